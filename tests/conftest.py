@@ -6,7 +6,7 @@ import gc
 import os
 import sys
 from collections import Counter
-from collections.abc import Generator, Iterator
+from collections.abc import Generator
 from zlib import crc32
 
 import pytest
@@ -25,33 +25,6 @@ settings.register_profile(
     derandomize="Z4_EXAMPLES_TIMES" not in os.environ,
 )
 settings.load_profile("any machine")
-
-ON_BOTH_SERVERS = {
-    "test_service",
-    "test_a_task_is_leased_delivered_and_done_when_acknowledged",
-    "test_competing_consumers_share_and_nothing_is_delivered_twice",
-    "test_draining_stops_deliveries_but_takes_answers",
-}
-"""Modules and tests that `make test` runs on grpcio's server too; `make test-long` runs all on both."""
-
-
-def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    if "service_server" in metafunc.fixturenames:
-        module = metafunc.module.__name__.rpartition(".")[2]
-        marks = () if {module, metafunc.function.__name__} & ON_BOTH_SERVERS else pytest.mark.long
-        servers = ("own", pytest.param("grpcio", marks=marks))
-        metafunc.parametrize("service_server", servers, indirect=True, scope="module")
-
-
-@pytest.fixture(scope="module")
-def service_server(request: pytest.FixtureRequest) -> Iterator[str]:
-    """Which server the peers of a module's tests answer clients with.
-
-    A fixture that starts peers for a module takes it, so that each server has peers of its own.
-    """
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("Z4_GRPCIO_SERVER", "true" if request.param == "grpcio" else "false")
-        yield request.param
 
 
 @pytest.hookimpl(wrapper=True)

@@ -62,7 +62,7 @@ class ClockWatch:
         if not self._leadership.is_caught_up:
             return
         self._compare_at_us = 0
-        if machine.cluster_version < 3 or not time.is_in_doubt:
+        if not time.is_in_doubt:
             self._begin()
         elif len(self._voters()) == 1 and not agree([time.own()], 0, machine.clock.offset_us).offset_us:
             self._take({}, machine)
@@ -92,7 +92,7 @@ class ClockWatch:
         :raises RaftError: the clock could not be set, or that is not known.
         """
         machine = self._machine()
-        if machine is not None and machine.cluster_version >= 3 and self._leadership.is_caught_up:
+        if machine is not None and self._leadership.is_caught_up:
             time = self._host.time
             is_due = time.clocks.passed_us() >= self._compare_at_us
             if is_due or time.is_in_doubt or self._voters() != self._heard:

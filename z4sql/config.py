@@ -54,7 +54,6 @@ class Settings:
     metrics_host: str = ""
     http_origins: tuple[str, ...] = ()
     cluster_name: str = ""
-    grpcio_server: bool = False
     faults: bool = False
     keys_max: int = 2 << 30
     """Bytes of all keys and values together."""
@@ -272,7 +271,6 @@ _READERS = {
     "metrics_host": _host,
     "http_origins": _origins,
     "cluster_name": lambda text: str(text).strip(),
-    "grpcio_server": _boolean,
     "faults": _boolean,
     "keys_max": _size,
     "disk_reserve": _size,
@@ -305,7 +303,6 @@ _HELP = {
     "keys_max": "room for the keys and values of `z4t kv`, such as 4GiB (default 2GiB)",
     "disk_reserve": "room that is kept free on each disk, such as 2GB; without it by the size of the disk",
     "faults": "let `z4t fault` make this peer sick, for tests of applications",
-    "grpcio_server": "serve clients with grpcio's server instead of z4's own; for this release only",
 }
 
 
@@ -457,12 +454,8 @@ def _settle_addresses(values: dict[str, object]) -> None:
 
 
 def without_settings(environment: Mapping[str, str]) -> dict[str, str]:
-    """For a child process that is a peer by settings of its own; which server it runs is taken over."""
-    return {
-        key: value
-        for key, value in environment.items()
-        if not key.startswith(PREFIX) or key == f"{PREFIX}GRPCIO_SERVER"
-    }
+    """Return ``environment`` without z4's variables, for a child process that has its own settings."""
+    return {key: value for key, value in environment.items() if not key.startswith(PREFIX)}
 
 
 _TLS_FILES = ("tls_cert_file", "tls_key_file", "tls_ca_file")

@@ -66,7 +66,7 @@ from z4sql.api.placement import PlacementCalls
 from z4sql.api.queue import Queue
 from z4sql.api.registration import Registration
 from z4sql.api.schedules import Schedules
-from z4sql.api.server import GrpcioServer, Services, admission, direct_calls, malformed_answer
+from z4sql.api.server import Services, admission, direct_calls, malformed_answer
 from z4sql.api.service_app import ServiceApp, metrics_app
 from z4sql.api.shard_calls import ShardCalls
 from z4sql.api.sql_queries import SqlQueries
@@ -249,11 +249,6 @@ class PeerState:
     def cluster_version(self) -> int:
         return NEWEST if self.machine is None else self.machine.cluster_version
 
-    def version_needed(self) -> int:
-        """The first release does not say what it knows, and may join a cluster of its version."""
-        version = self.cluster_version()
-        return version if version >= 3 else 0
-
     def clock(self) -> ClockSteps:
         return NEVER_SET if self.machine is None else self.machine.clock
 
@@ -363,7 +358,7 @@ class Peer:
                 enough_vote=lambda: self._registry.enough_vote(),  # noqa: PLW0108 - it is made of the host
                 secrets=security.peer_tokens,
                 version=NEWEST,
-                version_needed=self._state.version_needed,
+                version_needed=self._state.cluster_version,
                 formation_wait_s=formation_wait_s,
                 clocks=clocks,
                 server_tls=security.peer_server_tls,
@@ -381,7 +376,7 @@ class Peer:
             self.host, self._state.service_address_of, self._state.applied_index, security.dialer
         )
         builder = CommandBuilder(
-            self._count_us, self._state.clock_us, self._state.cluster_version, self._state.offset_us
+            self.host.time.count_us, self._state.clock_us, self._state.cluster_version, self._state.offset_us
         )
         self._clock_watch = ClockWatch(
             self.host, self._leadership, builder, lambda: self._state.machine, self._on_begin
@@ -391,7 +386,7 @@ class Peer:
             self.host,
             BUILT_IN,
             builder.create_shard,
-            lambda: self._leadership.leads and self._state.cluster_version() >= 3,
+            lambda: self._leadership.leads,
             self._registry.desired_state,
             recorded=self._registry.places,
         )
@@ -485,7 +480,7 @@ class Peer:
             propose=self.host.propose,
             leads=lambda: self._leadership.leads,
             store=self._state.store,
-            clock=_Clock(builder, self._count_us, self._state.clock),
+            clock=_Clock(builder, self.host.time.count_us, self._state.clock),
             observer=self._metrics,
             entries=self.host.entries,
             applied_index=self._state.applied_index,
@@ -498,14 +493,13 @@ class Peer:
         self._changing = TaskChanges(
             forwarding, builder, self._state.reader, self._metrics.removed, self._reports.check_room
         )
-        self._keys = KeyValue(self._stores, self._reports.check_room, self._state.cluster_version)
+        self._keys = KeyValue(self._stores, self._reports.check_room)
         self._queue = Queue(
             self._dispatcher,
             forwarding,
             self._collection,
             self._changing,
             self._metrics.streamed,
-            cluster_version=self._state.cluster_version,
         )
         self._leasing = Leasing(self._dispatcher, forwarding, self._metrics.streamed)
         feed_dir = settings.db_data_dir / "sql"
@@ -545,7 +539,7 @@ class Peer:
             name=settings.peer_id,
         )
         self._services: Services | None = None
-        self._server: GrpcioServer | Listener | None = None
+        self._server: Listener | None = None
         self._metrics_server: Listener | None = None
         self._registration: asyncio.Task[None] | None = None
         self._upgrading: asyncio.Task[None] | None = None
@@ -670,12 +664,9 @@ class Peer:
         await self._leadership.close()
         _log.info("peer_stopped", peer=self._settings.peer_id)
 
-    def _listen(self, methods: Methods, services: Services) -> GrpcioServer | Listener:
+    def _listen(self, methods: Methods, services: Services) -> Listener:
         """:raises CannotListen:"""
         settings, security = self._settings, self._security
-        if settings.grpcio_server:
-            address = f"{settings.bind_host}:{settings.service_port}"
-            return GrpcioServer(services, address, security.service_credentials())
         grpc = GrpcApp(admit=admission(methods))
         services.add_to(grpc)
         guard, reader, bodies = security.guard, self._state.reader, Bodies()
@@ -717,13 +708,6 @@ class Peer:
         """Whether this peer is to be emptied, and others go on without it."""
         leader, name = self.host.leader(), self._settings.peer_id
         return leader is not None and leader.name != name and name in self._registry.draining()
-
-    def _count_us(self) -> int:
-        """The time that passes. Clusters of 0.1.0 have none but their leader's wall clock."""
-        time = self.host.time
-        if self._state.cluster_version() < 3:
-            time.at_least(time.clocks.wall_us())
-        return time.count_us()
 
     def _clock_us(self) -> int:
         """The cluster's clock, or that of this machine while nobody has told the time."""
@@ -809,8 +793,7 @@ class Peer:
         addresses = self._addresses()
 
         def own() -> MemberAddresses:
-            # The first release could not say what it was.
-            return replace(addresses, version=RELEASE) if self._state.cluster_version() >= 3 else addresses
+            return replace(addresses, version=RELEASE)
 
         def known() -> MemberAddresses | None:
             reader = self._state.reader()

@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from ssl import SSLContext
-from typing import Any
 
 import structlog
 
 from raftcore.http2.certificates import problem_of
 from raftcore.http2.listener import ALPN
-from z4sql.access.tls import client_contexts, server_context, server_credentials
+from z4sql.access.tls import client_contexts, server_context
 from z4sql.access.users import AccessBook
 from z4sql.api.guard import Guard
 from z4sql.api.leader import Dialer
@@ -70,15 +69,12 @@ class Security:
             return problem_of(tls.certificate.read_bytes())
         return ""
 
-    def service_credentials(self) -> Any:
-        """Of the service port on grpcio's server. :raises OSError: a certificate cannot be read."""
-        settings = self._settings
-        if settings.tls is None:
-            return None
-        return server_credentials(settings.tls, mutual=settings.tls_clients == "required")
-
     def service_tls(self) -> SSLContext | None:
-        """The same for `Listener`. :raises OSError: a certificate cannot be read."""
+        """Return the TLS context of the service port, or None if TLS is disabled.
+
+        Raises:
+            OSError: If a certificate cannot be read.
+        """
         settings = self._settings
         if settings.tls is None:
             return None

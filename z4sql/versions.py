@@ -1,14 +1,15 @@
-"""The releases of z4, and the versions of what they store and tell each other.
+"""The releases of z4 and the cluster versions that they support.
 
-A cluster has a *cluster version*: of how commands are written to its log, what they do to the state, and the
-format of that state. The replicated state holds it (`z4sql.tasks.machine.TaskMachine.cluster_version`). A new
-cluster begins with the newest. Later it rises when every member runs a release that knows the next one
-(`z4sql.api.upgrade`), and never falls. Whatever is new in a release is written only from its version on::
+The *cluster version* defines the format of commands in the Raft log, their effect on the state, and the
+format of that state. It is stored in the replicated state (`TaskMachine.cluster_version`). A new cluster
+starts at `NEWEST`. An existing cluster moves to the next version once every member runs a release that
+supports it, and it never moves back. A release writes its new commands and fields only after that::
 
-    if self._cluster_version() >= 3:
-        command.what_0_1_0_does_not_know = ...
+    if builder.cluster_version() < 4:
+        raise old_members("there are no quotas")
 
-and applied by a function of (state, command, cluster version), the same in every release that knows it.
+Applying a command is a function of the state, the command and the cluster version, and that function is the
+same in every release that supports the version.
 """
 
 from __future__ import annotations
@@ -16,16 +17,18 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-RELEASE: Final = "0.2.0"
-"""This program's; the package takes its version from this line."""
+RELEASE: Final = "0.3.0.dev0"
+"""The version of this program. The package metadata reads it from this line."""
 
 
 @dataclass(slots=True, frozen=True)
 class Release:
-    """What a release knows.
+    """The formats that one release supports.
 
-    ``cluster_version``: the newest; it also knows the one before. ``peer_protocol``: that of frames between
-    peers, which both of two neighbours speak.
+    Attributes:
+        name: The version number of the release.
+        cluster_version: The newest cluster version that it supports. It also supports the previous one.
+        peer_protocol: The version of the frames between peers, which adjacent releases must share.
     """
 
     name: str
@@ -33,14 +36,18 @@ class Release:
     peer_protocol: int
 
 
-RELEASES: Final = (Release("0.1.0", 2, 1), Release(RELEASE, 3, 1))
-"""All there were, the oldest first, and this one."""
+RELEASES: Final = (Release("0.1.0", 2, 1), Release("0.2.0", 3, 1), Release(RELEASE, 4, 1))
+"""All releases up to this one, oldest first."""
 NEWEST: Final = RELEASES[-1].cluster_version
+"""The cluster version of a new cluster."""
 OLDEST: Final = RELEASES[-2].cluster_version
+"""The oldest cluster version that this release can open or write."""
+OLDEST_REPLAYED: Final = RELEASES[0].cluster_version
+"""The oldest command version that this release applies. A log can hold entries from before an upgrade."""
 
 
 def who_reads(cluster_version: int) -> str:
-    """What reads data and logs of a version that this release does not know, for people to be told."""
+    """Return the part of an error message that names the release to use for an unsupported version."""
     if cluster_version > NEWEST:
         return f"a newer z4 than this, {RELEASE}, wrote it: use that one"
     if cluster_version < RELEASES[0].cluster_version:

@@ -31,7 +31,7 @@ from raftcore.http2.grpc_messages import Messages
 from raftcore.http2.listener import ALPN, Listener
 from z4sql.access import tls
 from z4sql.access.certificates import make_set
-from z4sql.access.tls import TlsFiles, client_contexts, server_context, server_credentials
+from z4sql.access.tls import TlsFiles, client_contexts, server_context
 from z4sql.access.users import (
     PEER,
     AccessBook,
@@ -811,7 +811,9 @@ async def test_calls_to_other_peers_follow_a_replaced_authority(tmp_path: Path) 
     leadership = Leadership(host, lambda _: "", lambda: 0, Dialer(own))
     theirs = TlsFiles(*(tmp_path / "new" / name for name in ("peer.crt", "peer.key", "ca.crt")))
     server = grpc.aio.server()
-    port = server.add_secure_port("localhost:0", server_credentials(theirs, mutual=True))
+    pair = (theirs.key.read_bytes(), theirs.certificate.read_bytes())
+    credentials = grpc.ssl_server_credentials([pair], theirs.authority.read_bytes(), require_client_auth=True)
+    port = server.add_secure_port("localhost:0", credentials)
     await server.start()
     address = f"localhost:{port}"
 

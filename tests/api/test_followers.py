@@ -23,8 +23,6 @@ from z4sql.api._pb import z4_pb2 as pb
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, InvalidTask, NewTask
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 T = TypeVar("T")
 
 FAR = 4_000_000_000
@@ -76,7 +74,7 @@ class Peers:
 
 
 @pytest.fixture(scope="module")
-def peers(service_server: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peers]:
+def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peers]:
     with LocalCluster(tmp_path_factory.mktemp("followers"), free_ports(3), sql=False) as cluster:
         cluster.form()
         peers = Peers(cluster)

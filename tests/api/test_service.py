@@ -16,13 +16,11 @@ from tests.api.plain_calls import call
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.cli.local_cluster import LocalCluster, free_ports
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 Request = pb.CreateTaskRequest
 
 
 @pytest.fixture(scope="module")
-def channel(service_server: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[grpc.Channel]:
+def channel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[grpc.Channel]:
     with LocalCluster(tmp_path_factory.mktemp("api"), free_ports(1), sql=False) as cluster:
         cluster.form()
         with grpc.insecure_channel(cluster.peers[0].service_address) as opened:

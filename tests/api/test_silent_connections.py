@@ -16,7 +16,7 @@ from raftcore.http2.connection import ConnectionLimits
 from raftcore.http2.grpc_app import GrpcApp
 from raftcore.http2.listener import Listener, ListenerConfig
 from z4sql.api.methods import Methods
-from z4sql.api.server import GrpcioServer, Services
+from z4sql.api.server import Services
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS = b"\x00\x00\x00\x04\x00\x00\x00\x00\x00"
@@ -41,30 +41,21 @@ PATIENCE = ListenerConfig(patience_s=HANDSHAKE_MS / 1000, limits=ConnectionLimit
 
 
 @asynccontextmanager
-async def served(server_name: str, config: ListenerConfig) -> AsyncIterator[int]:
+async def served(config: ListenerConfig) -> AsyncIterator[int]:
     """The port of a server that has no methods but those of health."""
     services = Services(Methods())
-    server: GrpcioServer | Listener
-    if server_name == "grpcio":
-        server = GrpcioServer(services, "127.0.0.1:0", config=config)
-    else:
-        application = GrpcApp()
-        services.add_to(application)
-        server = Listener(application, "127.0.0.1", 0, config=config)
+    application = GrpcApp()
+    services.add_to(application)
+    server = Listener(application, "127.0.0.1", 0, config=config)
     await server.start()
     services.set_serving(True)
     yield server.port
     await server.stop(0)
 
 
-@pytest.fixture(params=["own", "grpcio"])
-def server_name(request: pytest.FixtureRequest) -> str:
-    return str(request.param)
-
-
 @pytest.fixture
-async def port(server_name: str) -> AsyncIterator[int]:
-    async with served(server_name, PATIENCE) as port:
+async def port() -> AsyncIterator[int]:
+    async with served(PATIENCE) as port:
         yield port
 
 
@@ -132,8 +123,8 @@ async def test_silent_connections_keep_nobody_waiting_and_are_all_dropped(port: 
             connection.close()
 
 
-async def test_connections_above_the_cap_are_dropped_at_once(server_name: str) -> None:
-    async with served(server_name, ListenerConfig(connections_max=CONNECTIONS_MAX)) as port:
+async def test_connections_above_the_cap_are_dropped_at_once() -> None:
+    async with served(ListenerConfig(connections_max=CONNECTIONS_MAX)) as port:
         strangers = [opened(port, b"") for _ in range(4 * CONNECTIONS_MAX)]
         dropped = [asyncio.ensure_future(is_dropped(connection)) for connection in strangers]
         while sum(one.done() for one in dropped) < 3 * CONNECTIONS_MAX:

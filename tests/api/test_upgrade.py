@@ -12,12 +12,6 @@ import pytest
 
 from z4sql.api import upgrade
 from z4sql.api._pb import z4_pb2 as pb
-from z4sql.api.collection import TaskChanges
-from z4sql.api.creator import Creator
-from z4sql.api.errors import CallError
-from z4sql.api.leader import LeaderAnswer
-from z4sql.api.methods import LocalCall
-from z4sql.api.namespaces import Namespaces
 from z4sql.api.upgrade import Upgrade
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.commands import CommandBuilder
@@ -75,10 +69,10 @@ async def test_it_waits_for_who_is_silent_older_or_somebody_else(monkeypatch: py
     watched = Upgrade(cluster, cluster, builder, str, cluster.channel, name="peer1")  # type: ignore[arg-type]
     running = asyncio.create_task(watched.run())
     new = said("peer2")
-    for third in (None, pb.ClusterInfo(server_id="peer3"), said("peer4"), said("peer3", "0.1.0", OLDEST)):
+    for third in (None, pb.ClusterInfo(server_id="peer3"), said("peer4"), said("peer3", "0.2.0", OLDEST)):
         cluster.answers = {"peer2": new, "peer3": third}
         assert await cluster.looked() == OLDEST
-    assert watched.releases == {"peer1": RELEASE, "peer2": RELEASE, "peer3": "0.1.0"}
+    assert watched.releases == {"peer1": RELEASE, "peer2": RELEASE, "peer3": "0.2.0"}
     cluster.answers["peer3"] = said("peer3", "9.9.9", NEWEST + 1)
     assert await cluster.looked() == NEWEST
     running.cancel()
@@ -94,7 +88,7 @@ async def test_a_member_of_the_last_release_that_is_being_replaced_holds_it_up(
     cluster = Cluster()
     builder = CommandBuilder(lambda: 1, lambda: 0, lambda: cluster.version)
     watched = Upgrade(cluster, cluster, builder, str, cluster.channel, name="peer1")  # type: ignore[arg-type]
-    cluster.answers = {"peer2": said("peer2"), "peer3": said("peer3", "0.1.0", OLDEST)}
+    cluster.answers = {"peer2": said("peer2"), "peer3": said("peer3", "0.2.0", OLDEST)}
     cluster.members.remove("peer3")
     running = asyncio.create_task(watched.run())
     assert await cluster.looked() == OLDEST, "it may have been removed just before this peer led"
@@ -110,64 +104,3 @@ async def test_a_member_of_the_last_release_that_is_being_replaced_holds_it_up(
     running.cancel()
     with suppress(asyncio.CancelledError):
         await running
-
-
-class OldLeader:
-    """Stands for a `Forwarding` to a leader of the last release: it leaves out what that does not know."""
-
-    leads = False
-
-    def __init__(self) -> None:
-        self.took: list[bytes] = []
-
-    async def ask(self, path: str, data: bytes, *_: object, **__: object) -> LeaderAnswer:
-        self.took.append(data)
-        created = [{"task_id": task.namespace} for task in pb.CreateTasksRequest.FromString(data).tasks]
-        return LeaderAnswer(pb.CreateTasksResponse(results=created).SerializeToString(), "old:1")
-
-    async def unary(self, path: str, data: bytes, *_: object, **__: object) -> LeaderAnswer:
-        return await self.ask(path, data)
-
-
-async def test_a_leader_of_the_last_release_gets_nothing_that_it_would_leave_out() -> None:
-    """Without the names of tasks it would change all, without a unique key make a second one."""
-    leader, call = OldLeader(), LocalCall((), 1.0)
-    builder = CommandBuilder(lambda: 1, lambda: 0, lambda: OLDEST)
-    creator = Creator(None, leader, builder)  # type: ignore[arg-type]  # this peer does not lead
-    changing = TaskChanges(leader, builder, lambda: None, lambda *_: None)  # type: ignore[arg-type]
-    namespaces = Namespaces(leader, builder, lambda: None, lambda: 0)  # type: ignore[arg-type]
-    task_id = "400SHNE50V6H6G0000000S0000"
-    purge = pb.ChangeTasksRequest(namespace="n", change="purge", task_ids=[task_id])
-    for refused, field in (
-        (changing.change_tasks(purge.SerializeToString(), call), "task_ids"),  # type: ignore[arg-type]
-        (
-            namespaces.update(
-                pb.UpdateNamespaceRequest(namespace="n", running_max=3).SerializeToString(),
-                call,  # type: ignore[arg-type]
-            ),
-            "running_max",
-        ),
-        (
-            namespaces.update(
-                pb.UpdateNamespaceRequest(namespace="mail.*", attempts_max=3).SerializeToString(),
-                call,  # type: ignore[arg-type]
-            ),
-            "namespace",
-        ),
-    ):
-        with pytest.raises(CallError, match="once every member") as ended:
-            await refused
-        assert ended.value.field == field
-    for news in ({"priority": 7}, {"group": "g"}, {"limit_key": "k"}, {"unique_key": "u"}):
-        one = pb.CreateTaskRequest(namespace="n", **news)  # type: ignore[arg-type]
-        with pytest.raises(CallError, match="once every member"):
-            creator.create(one.SerializeToString(), one, lambda _: None)
-    assert not leader.took
-
-    batch = pb.CreateTasksRequest(
-        tasks=[{"namespace": "a"}, {"namespace": "b", "group": "g"}, {"namespace": "c"}]
-    )
-    answer = await creator.create_batch(batch.SerializeToString(), 1.0)
-    results = pb.CreateTasksResponse.FromString(answer.data).results
-    assert [(one.task_id, one.field) for one in results] == [("a", ""), ("", "group"), ("c", "")]
-    assert answer.counts == {"a": 1, "c": 1}

@@ -255,4 +255,4 @@ def test_a_peer_that_tells_no_shards_is_no_cluster_without_any(capsys: pytest.Ca
     led = pb.ClusterInfo(server_id="peer1", leader_address="peer1:6356").SerializeToString()
     with answering({"GetClusterInfo": led}) as address:
         assert z4t.main(["-t", address, "shards"]) == 4
-    assert "peer1 does not know the shards: it runs z4 0.1.0" in capsys.readouterr().err
+    assert "peer1 has no shard information" in capsys.readouterr().err

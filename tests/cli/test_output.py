@@ -197,17 +197,6 @@ def test_status_says_what_an_upgrade_waits_for(capsys: pytest.CaptureFixture[str
     assert "cluster version" not in capsys.readouterr().out
 
 
-def test_status_counts_nothing_that_an_earlier_release_does_not_tell(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    namespaces = [Namespace.from_message(pb.Namespace(id="mail"))]
-    print_status(pb.ClusterInfo(leader_id="peer1"), namespaces)
-    told = capsys.readouterr().out
-    assert "the leader runs z4 0.1.0" in told and told.splitlines()[-1].split()[:4] == ["mail", "?", "?", "?"]
-    print_status(pb.ClusterInfo(leader_id="peer1", version="0.2.0"), namespaces)
-    assert capsys.readouterr().out.splitlines()[-1].split()[:4] == ["mail", "0", "0", "0"]
-
-
 def test_status_names_a_shard_that_nobody_leads(capsys: pytest.CaptureFixture[str]) -> None:
     info = pb.ClusterInfo(
         leader_id="peer1", shards=[{"name": "tasks", "leader_id": "peer1"}, {"name": "keys"}]

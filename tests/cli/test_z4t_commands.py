@@ -26,13 +26,11 @@ from z4sql.cli import z4t
 from z4sql.client import Client, InvalidTask, NewTask, UniqueKeyHeld
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 Run = Callable[..., tuple[int, str, str]]
 
 
 @pytest.fixture(scope="module")
-def cluster(service_server: str) -> Iterator[TestCluster]:
+def cluster() -> Iterator[TestCluster]:
     with TestCluster() as started:
         yield started
 
@@ -854,10 +852,8 @@ def test_an_interrupted_consumer_exits_130(cluster: TestCluster, client: Client)
 
 
 def test_top_shows_what_needs_somebody_until_it_is_interrupted(
-    run: Run, client: Client, cluster: TestCluster, service_server: str
+    run: Run, client: Client, cluster: TestCluster
 ) -> None:
-    if service_server == "grpcio":
-        pytest.skip("the overview comes over HTTP, which grpcio's server does not speak")
     client.create_many([NewTask("unwatched [/b]", deliver_at=datetime.now(UTC) - timedelta(hours=1))] * 3)
     code, out, err = run("top", "--once")
     assert (code, err) == (0, "")

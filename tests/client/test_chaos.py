@@ -18,8 +18,6 @@ from z4sql.client import AsyncClient, NewTask, Outcome
 from z4sql.client.consumer import Delivery
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 COUNT = 120
 CREDIT = 30
 ANSWERS_BETWEEN = 3
@@ -27,7 +25,7 @@ ANSWERS_BETWEEN = 3
 
 
 @pytest.fixture(scope="module")
-def cluster(service_server: str) -> Iterator[TestCluster]:
+def cluster() -> Iterator[TestCluster]:
     with TestCluster() as started:
         yield started
 

@@ -28,11 +28,9 @@ from z4sql.client import (
 from z4sql.client.consumer import Consumer
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 
 @pytest.fixture(scope="module")
-def cluster(service_server: str) -> Iterator[TestCluster]:
+def cluster() -> Iterator[TestCluster]:
     with TestCluster() as started:
         yield started
 

@@ -16,11 +16,9 @@ import pytest
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, NewTask, Outcome, Task, Worker
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 
 @pytest.fixture(scope="module")
-def cluster(service_server: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with LocalCluster(tmp_path_factory.mktemp("failover"), free_ports(3), sql=False) as formed:
         formed.form()
         yield formed

@@ -21,8 +21,6 @@ from z4sql.cli.local_cluster import LocalCluster, free_ports
 from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Outcome, Tls, TokenFile, Unavailable
 from z4sql.client.connection import ClusterConnection
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 TOKENS = {name: new_token() for name in ("root", "producer", "consumer", "renewed", "shop")}
 
 
@@ -34,7 +32,7 @@ class Secured:
 
 
 @pytest.fixture(scope="module")
-def secured(service_server: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     directory = tmp_path_factory.mktemp("secured-client")
     certificates, users = directory / "certificates", directory / "access.toml"
     make_set(certificates, ["peer1"], ["localhost", "127.0.0.1"])

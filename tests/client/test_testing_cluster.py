@@ -18,11 +18,9 @@ from tests.cluster.idle_process import within
 from z4sql.client import Outcome, Task, Worker
 from z4sql.testing import Clock, TestCluster
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 
 @pytest.fixture(scope="module")
-def cluster(service_server: str) -> Iterator[TestCluster]:
+def cluster() -> Iterator[TestCluster]:
     with TestCluster() as started:
         yield started
 

@@ -32,8 +32,6 @@ class Actors:
         self.consuming = True
         self.finishing = True
         """Steady consumers stay so long."""
-        self.newest = True
-        """Whether some tasks have a unique key, a group, a limit key or a priority."""
         self._addresses = list(addresses)
         self._seed = seed
         self._later: list[str] = []
@@ -79,8 +77,6 @@ class Actors:
                 wish.expire_at_us = wish.deliver_at_us + generator.randrange(1, 1_500_000)
             case _:
                 wish.deliver_at_us = now + generator.randrange(2_500_000)
-        if not self.newest:
-            return wish
         if generator.random() < 0.2:
             wish.unique_key = f"key {generator.randrange(3)}"
             wish.on_existing = generator.choice(("skip", "replace", "refuse"))

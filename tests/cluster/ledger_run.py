@@ -33,7 +33,6 @@ from z4sql.client import AsyncClient
 from z4sql.client.model import Task
 from z4sql.tasks.audit import audit
 from z4sql.tasks.machine import TaskMachine
-from z4sql.versions import NEWEST
 
 ATTEMPTS_MAX = 12
 PATIENCE_S = 30.0
@@ -168,13 +167,10 @@ async def run(
             backoff_max_ms=300,
             ack_deadline_seconds=2,
         )
-        # An upgrade begins with a release that knows no schedules, unique keys, groups and limits.
-        actors.newest = (await client.cluster_info()).cluster_version == NEWEST
-        if actors.newest:
-            await client.namespaces.set("ledger", key_running_max=KEY_RUNNING_MAX)
-            every = timedelta(microseconds=OCCURRENCE_US)
-            schedule = await client.schedule(_SCHEDULED, every=every, overlap="all", catch_up="all")
-            history.first_occurrence_us = instant_us(schedule.next_times[0])
+        await client.namespaces.set("ledger", key_running_max=KEY_RUNNING_MAX)
+        every = timedelta(microseconds=OCCURRENCE_US)
+        schedule = await client.schedule(_SCHEDULED, every=every, overlap="all", catch_up="all")
+        history.first_occurrence_us = instant_us(schedule.next_times[0])
         producing = [actors.produce(f"producer{n}") for n in range(3)] + [actors.cancel("canceler")]
         consuming = [actors.consume(f"consumer{n}") for n in range(4)] + [actors.call("caller")]
         loose = [asyncio.create_task(one) for one in (*producing, *consuming)]

@@ -13,7 +13,7 @@ import pytest
 from z4sql.cli.local_cluster import PeerProcess
 
 ROOT = Path(__file__).resolve().parents[2]
-COMMITS = {"0.1.0": "c1f662d", "before 0.1.0": "5865336"}
+COMMITS = {"0.2.0": "5cdcf85"}
 """CHANGELOG.md names those of the releases."""
 
 

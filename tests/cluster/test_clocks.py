@@ -15,8 +15,6 @@ from tests.cluster.clocked_server import OFFSET, OFFSET_FILE
 from tests.cluster.peers import FaultyCluster, PeerProcess, info_of, wait_for
 from tests.samples import first_seed
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 ROOT = Path(__file__).resolve().parents[2]
 HOUR_S = 3600
 

@@ -10,8 +10,6 @@ import uvloop
 from tests.bench.writes import beside_a_flood
 from z4sql.cli.local_cluster import LocalCluster, free_ports
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 
 @pytest.mark.long
 def test_no_election_happens_while_streams_flood_the_leader(tmp_path: Path) -> None:

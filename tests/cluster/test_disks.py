@@ -27,11 +27,9 @@ from tests.samples import first_seed
 from z4sql.cli import z4t
 from z4sql.client import Client
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 
 @pytest.fixture(scope="module")
-def formed(service_server: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyCluster]:
+def formed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyCluster]:
     with FaultyCluster(tmp_path_factory.mktemp("cluster")) as cluster:
         cluster.form()
         yield cluster

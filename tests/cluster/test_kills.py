@@ -22,13 +22,11 @@ from tests.samples import first_seed
 from z4sql.client import Client, Z4Error
 from z4sql.testing import ClusterFailed
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 SCRIPT_WRITES = 12
 
 
 @pytest.fixture(scope="module")
-def formed(service_server: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyCluster]:
+def formed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyCluster]:
     with FaultyCluster(tmp_path_factory.mktemp("cluster")) as cluster:
         cluster.form()
         yield cluster

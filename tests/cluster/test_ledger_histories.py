@@ -23,8 +23,6 @@ from tests.cluster.ledger_run import FAULTS, LIMITS, PARTITIONS, judge, observe
 from tests.cluster.peers import FaultyCluster, needs_root
 from tests.samples import first_seed
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 ROOT = Path(__file__).resolve().parents[2]
 HERE = "tests/cluster/test_ledger_histories.py"
 LONG_SEEDS = range(1, 5)

@@ -13,7 +13,7 @@ from tests.cluster.peers import FaultyCluster, info_of, wait_for
 from z4sql.cli.local_cluster import PeerProcess
 from z4sql.client import Client, OutcomeUnknown, Unavailable
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("service_server")]
+pytestmark = pytest.mark.long
 
 
 def z4t(*arguments: str) -> str:

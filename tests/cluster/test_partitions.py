@@ -11,8 +11,6 @@ import pytest
 from tests.cluster.partitions import SCENARIOS
 from tests.cluster.peers import needs_root
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 ROOT = Path(__file__).resolve().parents[2]
 
 

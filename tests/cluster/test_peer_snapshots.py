@@ -15,8 +15,6 @@ import pytest
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 WAIT_S = 40.0
 SERVER = """
 import functools, sys

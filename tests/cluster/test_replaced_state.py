@@ -26,8 +26,6 @@ from z4sql.tasks.reader import TaskReader
 from z4sql.testing.ports import free_address
 from z4sql.versions import NEWEST
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 WAIT_S = 60.0
 NOW_US = 1_650_000_000_000_000
 

@@ -30,8 +30,6 @@ from z4sql.api._pb import z4_pb2 as pb
 from z4sql.cli import z4t
 from z4sql.cli.local_cluster import LocalCluster, free_ports
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 ADMIN, MAILER, EATER, LEAVER, VIEWER = (new_token() for _ in range(5))
 _WAIT_S = 60.0
 
@@ -131,7 +129,7 @@ def _healthy(secured: Secured, peer: int) -> bool:
 
 
 @pytest.fixture(scope="module")
-def secured(service_server: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     directory = tmp_path_factory.mktemp("secured")
     certificates, access = directory / "certificates", directory / "access.toml"
     make_set(certificates, ["peer1", "peer2", "peer3"], ["localhost", "127.0.0.1"])
@@ -181,9 +179,7 @@ def test_calls_are_let_in_by_token_role_and_namespace_at_every_peer(secured: Sec
     secured.call(0, path, _create("other"), ADMIN)
 
 
-def test_who_changed_what_is_told_once_whatever_way_the_call_came(
-    secured: Secured, service_server: str
-) -> None:
+def test_who_changed_what_is_told_once_whatever_way_the_call_came(secured: Secured) -> None:
     """Through leader and followers, over gRPC and as JSON: one event each, of the user, never of a peer."""
     collection, expected = "/z4.Collection/", Counter[tuple[object, ...]]()
     for peer in range(3):
@@ -205,10 +201,7 @@ def test_who_changed_what_is_told_once_whatever_way_the_call_came(
                 asked = pb.ChangeTasksRequest(namespace=namespace, change=change, dry_run=dry_run)
                 secured.call(peer, f"{collection}ChangeTasks", asked.SerializeToString(), ADMIN)
         setting = pb.UpdateNamespaceRequest(namespace=namespace, attempts_max=7)
-        if service_server == "own":
-            secured.json(peer, "/z4.Admin/UpdateNamespace", MessageToDict(setting), ADMIN)
-        else:
-            secured.call(peer, "/z4.Admin/UpdateNamespace", setting.SerializeToString(), ADMIN)
+        secured.json(peer, "/z4.Admin/UpdateNamespace", MessageToDict(setting), ADMIN)
         expected += Counter(
             [
                 ("create", "mailer", namespace, 5),

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -16,7 +15,7 @@ from tests.cluster.releases import ROOT, run_source, source_of
 from tests.cluster.test_ledger_histories import chosen_seed
 from z4sql.cli import z4t
 from z4sql.cli.members import EQUAL, check
-from z4sql.client import Client, InvalidTask, Z4Error
+from z4sql.client import Client
 from z4sql.versions import NEWEST, OLDEST, RELEASE, RELEASES
 
 HERE = "tests/cluster/test_upgrades.py"
@@ -32,27 +31,8 @@ def replace(cluster: FaultyCluster, name: str, source: Path) -> None:
 
 
 def versions_of(cluster: FaultyCluster) -> set[int]:
-    """What each peer says that the cluster's version is; the last release says nothing, which is 0."""
+    """Return the cluster versions that the peers report. An unreachable peer counts as 0."""
     return {info.cluster_version if (info := info_of(peer)) else 0 for peer in cluster.members}
-
-
-def check_news_are_refused(client: Client) -> None:
-    """A leader of the last release would change all tasks instead of one, and make two with a unique key."""
-    kept = client.create("named", delay=timedelta(hours=1))
-    client.create("named", delay=timedelta(hours=1))
-    with pytest.raises(InvalidTask, match="task_ids"):
-        client.change_tasks("named", "purge", task_ids=[kept])
-    with pytest.raises(InvalidTask, match="unique_key"):
-        client.create("named", unique_key="one")
-    with pytest.raises(InvalidTask, match="running_max"):
-        client.namespaces.set("named", running_max=1)
-    with pytest.raises(Z4Error, match="is every member of the cluster upgraded"):
-        client.keys.set("one", "value")
-    with pytest.raises(InvalidTask, match="a pattern is there once"):
-        client.namespaces.set("name*", attempts_max=1)
-    with pytest.raises(InvalidTask, match="a pattern is there once"), client.consume("name*"):
-        pass
-    assert client.change_tasks("named", "purge", dry_run=True) == 2
 
 
 @pytest.mark.long
@@ -70,9 +50,7 @@ def test_two_releases_work_together_until_all_members_run_the_new_one(
             for peer in (second, first):
                 client.create("n", payload=b"before")
                 replace(cluster, peer.name, ROOT)
-                assert peer is first or versions_of(cluster) == {0, OLDEST}
-                if peer is second:
-                    check_news_are_refused(client)
+                assert peer is first or versions_of(cluster) == {OLDEST}
                 client.create("n", payload=b"after", request_id=peer.name)
             wait_for(lambda: versions_of(cluster) == {NEWEST}, 20, "the newest cluster version")
             with client.consume("n", credit=4) as deliveries:
@@ -118,18 +96,3 @@ def test_upgrades_under_traffic_lose_nothing_and_part_no_replicas(
             run_source(peer, last)
         cluster.form()
         judge(cluster, seed, faults, replay, tmp_path)
-
-
-@pytest.mark.long
-def test_data_from_before_the_first_release_is_refused_by_name_and_not_called_damaged(tmp_path: Path) -> None:
-    with FaultyCluster(tmp_path, 1) as cluster:
-        (peer,) = cluster.members
-        run_source(peer, source_of("before 0.1.0", tmp_path))
-        peer.start()
-        cluster.wait_healthy(peer)
-        peer.stop()
-        run_source(peer, ROOT)
-        peer.start()
-        assert peer.wait_ended(20) == 1
-        said = peer.log_text().splitlines()[-1]
-        assert "a version before 0.1.0 wrote it" in said and "data is whole" in said, said

@@ -24,13 +24,11 @@ from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, OutcomeUnknown, Unavailable
 from z4sql.versions import NEWEST, RELEASE
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 COUNT = "SELECT COUNT(*) FROM tasks WHERE namespace = %s AND deliver_at >= '1970-01-01'"
 
 
 @pytest.fixture(scope="module")
-def cluster(service_server: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with LocalCluster(tmp_path_factory.mktemp("cluster"), free_ports(3)) as formed:
         formed.form()
         yield formed
@@ -236,7 +234,7 @@ def test_a_peer_is_emptied_and_another_one_votes_in_its_place(cluster: LocalClus
 
 
 def test_a_store_of_its_own_is_on_some_peers_and_answers_through_all(
-    cluster: LocalCluster, tmp_path: Path, service_server: str
+    cluster: LocalCluster, tmp_path: Path
 ) -> None:
     names = {peer.name for peer in cluster.peers}
 
@@ -264,10 +262,9 @@ def test_a_store_of_its_own_is_on_some_peers_and_answers_through_all(
     for peer in cluster.peers:
         assert told(peer, "kv", "--shard", "sessions", "get", "ada") == "7\n"
         assert told(peer, "kv", "get", "ada", code=1) == ""
-    if service_server == "own":
-        page = f"http://{without.service_address}/v1/kv/ada?shard=sessions"
-        with urllib.request.urlopen(page, timeout=10) as answered:
-            assert json.load(answered)["value"] == "7"
+    page = f"http://{without.service_address}/v1/kv/ada?shard=sessions"
+    with urllib.request.urlopen(page, timeout=10) as answered:
+        assert json.load(answered)["value"] == "7"
     assert told(without, "kv", "watch", "--shard", "sessions", "--count", "1") == "set ada 7\n"
     version = json.loads(told(without, "bus", "propose", "sessions", '{"set": {"key": "b", "value": "1"}}'))
     assert version["done"] is True

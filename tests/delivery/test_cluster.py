@@ -17,14 +17,12 @@ from tests.delivery.streams import ConsumeCall, StuckConsumer, TaskStream, wait_
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 T = TypeVar("T")
 _names = count()
 
 
 @pytest.fixture(scope="module")
-def cluster(service_server: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with LocalCluster(tmp_path_factory.mktemp("delivery"), free_ports(3), sql=False) as formed:
         formed.form()
         yield formed

@@ -19,13 +19,11 @@ from z4sql.api._pb import z4_pb2 as pb
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 ELECTION_TIMEOUT_S = CoreConfig().election_timeout_us / 1e6
 
 
 @pytest.fixture(scope="module")
-def cluster(service_server: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with LocalCluster(tmp_path_factory.mktemp("loads"), free_ports(3)) as formed:
         formed.form()
         yield formed

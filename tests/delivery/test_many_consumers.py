@@ -17,14 +17,12 @@ from tests.waiting import wait_for
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 CONSUMERS_PER_CLIENT = 50
 CREDIT = 4
 
 
 @pytest.fixture(scope="module")
-def cluster(service_server: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with LocalCluster(tmp_path_factory.mktemp("many"), free_ports(3), sql=False) as formed:
         formed.form()
         yield formed

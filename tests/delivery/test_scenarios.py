@@ -16,8 +16,6 @@ from tests.delivery.streams import ConsumeCall, wait_for
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
 
-pytestmark = pytest.mark.usefixtures("service_server")
-
 _names = count()
 EDGES = [
     datetime(1970, 1, 1, tzinfo=UTC),
@@ -31,7 +29,7 @@ EDGES = [
 
 
 @pytest.fixture(scope="module")
-def peer(service_server: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
+def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
     with LocalCluster(tmp_path_factory.mktemp("scenarios"), free_ports(1)) as cluster:
         cluster.form()
         (only,) = cluster.peers

@@ -186,21 +186,15 @@ class History:
         # Answers get lost, and what was said is said again.
         again = self._some(State.DONE) if self.random.random() < 0.3 else []
         for task in self._some(State.LEASED) + again:
-            kind = self.random.choice(self._settle_kinds)
+            kind = self.random.choice(list(SettleKind))
             if task.state is State.DONE and self.random.random() < 0.5:
                 kind = SettleKind.ACK
             token = task.lease_token + self.random.choice((0, 0, 0, 0, 1))
             at_us, error = self._soon_us(), self.random.choice(("", "fehler ö"))
             result = self.random.choice((b"", b"kept")) if kind is SettleKind.ACK else b""
             items.append(Settlement(place_of(task), token, kind, at_us, error, result))
-            if self.log.cluster_version < 3:
-                result = b""
             expected.append(self.model.settle(task.sequence, token, kind, at_us, error, result, now_us))
         return Step(self.life.settle(items), settle_outcome, expected)
-
-    @property
-    def _settle_kinds(self) -> list[SettleKind]:
-        return [kind for kind in SettleKind if kind is not SettleKind.SNOOZE or self.log.cluster_version >= 3]
 
     def _change(self) -> Step:
         now_us, kind = self.log.now_us, self.random.choice(list(ChangeKind))

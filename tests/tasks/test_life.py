@@ -39,7 +39,7 @@ from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import ETAG_BYTES, State
 from z4sql.tasks.requests import WINDOW_US
-from z4sql.versions import NEWEST, OLDEST
+from z4sql.versions import NEWEST
 
 MINUTE_US = 60_000_000
 
@@ -149,16 +149,6 @@ class TestLeases:
             before.next_attempt_at_us,
         )
         assert (after.lease_owner, after.lease_token, after.lease_until_us) == ("", 0, None)
-
-    def test_members_of_the_first_release_need_not_know_of_snoozing_and_results(self, bench: Bench) -> None:
-        bench.log.cluster_version = OLDEST
-        items = [
-            Settlement(b"p", 1, SettleKind.SNOOZE, 7),
-            Settlement(b"q", 2, SettleKind.ACK, result=b"kept"),
-        ]
-        command = pb.Command.FromString(bench.life.settle(items)).settle
-        assert command.kinds == bytes((SettleKind.NACK, SettleKind.ACK)) and not command.results
-        assert list(command.at_us) == [7, 0]
 
     def test_a_task_past_its_expiry_is_expired_and_not_leased(self, bench: Bench) -> None:
         task_id = bench.create(deliver_at_us=START_US + 1, expire_at_us=START_US + 2)

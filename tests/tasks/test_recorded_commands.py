@@ -95,45 +95,42 @@ def others(history: History, number: int) -> list[Entry]:
     ]
     batch += [NewTask("other", payload=b"l" * 5000, deliver_at_us=log.now_us + number // 3)]
     creates = [build.create_tasks(batch, request).data or b"" for request in ("", f"all {number // 2}")]
-    if log.cluster_version >= 3:
-        lanes = [
-            NewTask("lanes", priority=at % 3 * 4, group="g" * (at % 2), limit_key="k" * (1 - at % 2))
-            for at in range(4)
-        ]
-        creates += [
-            build.create_tasks(lanes).data or b"",
-            build.set_limit("lanes", "k", running_max=number % 3 - 1, starts_per_second=number % 2),
-            build.set_namespace("lanes", SettingsChange(running_max=number - 2, key_starts_per_second=0.5)),
-        ]
-        unique = [
-            NewTask(
-                *("unique", {}, bytes(at * 2_000)),
-                unique_key="k" * (at % 2 + 1),
-                unique_for_ms=number * 400,
-                on_existing=("", "replace", "refuse")[(at + number) % 3],
-            )
-            for at in range(5)
-        ]
-        plan = checked_plan(pb.Schedule(every_ms=60_000, overlap="all"), None, log.now_us)
-        due_us = log.now_us + 60_000_000
-        occurrence = pb.Occurrence(
-            namespace="s", name="s", due_us=due_us + number % 2, next_us=due_us + 7, last_us=due_us
+    lanes = [
+        NewTask("lanes", priority=at % 3 * 4, group="g" * (at % 2), limit_key="k" * (1 - at % 2))
+        for at in range(4)
+    ]
+    creates += [
+        build.create_tasks(lanes).data or b"",
+        build.set_limit("lanes", "k", running_max=number % 3 - 1, starts_per_second=number % 2),
+        build.set_namespace("lanes", SettingsChange(running_max=number - 1, key_starts_per_second=0.5)),
+    ]
+    unique = [
+        NewTask(
+            *("unique", {}, bytes(at * 2_000)),
+            unique_key="k" * (at % 2 + 1),
+            unique_for_ms=number * 400,
+            on_existing=("", "replace", "refuse")[(at + number) % 3],
         )
-        creates += [
-            build.create_tasks(unique).data or b"",
-            ScheduleCommands(build).set("s", "s", plan if number % 4 else None),
-            build.create_tasks([NewTask("s")], occurrence=occurrence).data or b"",
-            build.set_limit("gone", "k", running_max=1),
-            build.set_archive(
-                "a", 0 if number % 2 else 1, pb.Archive(location="file:///a", after=bytes(number))
-            ),
-            build.set_namespace("g*", SettingsChange(attempts_max=1 + number)),
-            build.delete_namespace("gone" if number % 2 else "unique"),
-        ]
-        settings = [build.set_clock(number * 1_000_000), *settings, build.set_clock(0)]
-        settings += [build.create_shard(ShardId(2 + number % 3), MEMBERS)]
-        # Each takes a microsecond.
-        log.now_us += 2
+        for at in range(5)
+    ]
+    plan = checked_plan(pb.Schedule(every_ms=60_000, overlap="all"), None, log.now_us)
+    due_us = log.now_us + 60_000_000
+    occurrence = pb.Occurrence(
+        namespace="s", name="s", due_us=due_us + number % 2, next_us=due_us + 7, last_us=due_us
+    )
+    creates += [
+        build.create_tasks(unique).data or b"",
+        ScheduleCommands(build).set("s", "s", plan if number % 4 else None),
+        build.create_tasks([NewTask("s")], occurrence=occurrence).data or b"",
+        build.set_limit("gone", "k", running_max=1),
+        build.set_archive("a", 0 if number % 2 else 1, pb.Archive(location="file:///a", after=bytes(number))),
+        build.set_namespace("g*", SettingsChange(attempts_max=1 + number)),
+        build.delete_namespace("gone" if number % 2 else "unique"),
+    ]
+    settings = [build.set_clock(number * 1_000_000), *settings, build.set_clock(0)]
+    settings += [build.create_shard(ShardId(2 + number % 3), MEMBERS)]
+    # Each takes a microsecond.
+    log.now_us += 2
     return [
         log.add(kind=EntryKind.NOOP),
         log.add(*settings, build.register_member(member)),

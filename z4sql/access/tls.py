@@ -221,31 +221,7 @@ class _Connection(ssl.SSLObject):
             raise ConnectionAbortedError("a flood of tiny TLS records")
 
 
-# For gRPC's own server and channels. Who needs no gRPC, as the SQL process, does not import it.
-
-
-def server_credentials(files: TlsFiles, *, mutual: bool) -> Any:
-    """For a listener; ``mutual``: callers must show a certificate of the same authority.
-
-    :raises OSError: a file cannot be read.
-    """
-    import grpc
-
-    last = (files.mark(), _pair(files, mutual))
-
-    def fetch() -> Any:
-        nonlocal last
-        try:
-            mark = files.mark()
-            if mark != last[0]:
-                last = (mark, _pair(files, mutual))
-                _log.info("certificates_read", certificate=str(files.certificate))
-        except OSError as problem:
-            _log.error("certificates_refused", reason=str(problem))
-            return None
-        return last[1]
-
-    return grpc.dynamic_ssl_server_credentials(last[1], fetch, require_client_authentication=mutual)
+# For grpcio's channels. Who needs no gRPC, as the SQL process, does not import it.
 
 
 def channel_credentials(files: TlsFiles) -> Any:
@@ -256,13 +232,4 @@ def channel_credentials(files: TlsFiles) -> Any:
     ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(files.certificate, files.key)
     return grpc.ssl_channel_credentials(
         files.authority.read_bytes(), files.key.read_bytes(), files.certificate.read_bytes()
-    )
-
-
-def _pair(files: TlsFiles, mutual: bool) -> Any:
-    import grpc
-
-    pair = [(files.key.read_bytes(), files.certificate.read_bytes())]
-    return grpc.ssl_server_certificate_configuration(
-        pair, root_certificates=files.authority.read_bytes() if mutual else None
     )

@@ -35,7 +35,7 @@ from z4sql.api.leader import TIMEOUT_S, Forwarding, is_forwarded, time_left
 from z4sql.api.messages import instant_us, parse, task_message
 from z4sql.api.methods import Answer, CallHeaders, Context, Methods, opened, refuse_pattern
 from z4sql.api.request_memory import Holder, RequestMemory
-from z4sql.tasks.commands import CommandBuilder, LifeCommands, not_yet
+from z4sql.tasks.commands import CommandBuilder, LifeCommands
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.keys import SUFFIX_BYTES, format_id, unpack_place
 from z4sql.tasks.lifecycle import (
@@ -654,9 +654,6 @@ class TaskChanges:
         try:
             lo, hi = range_places(request.namespace, from_us, to_us)
             _check_named(request)
-            if request.task_ids and self._commands.cluster_version() < 3:
-                # A leader of release 0.1.0 would change the whole range.
-                raise not_yet("task_ids")
         except InvalidTask as problem:
             field = "task_ids" if problem.field == "task_id" else problem.field
             raise invalid(field, problem.problem) from None

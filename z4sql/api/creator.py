@@ -33,7 +33,6 @@ from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.keys import parse_id
 from z4sql.tasks.model import PAYLOAD_BYTES_MAX, NewTask, check_sizes
 from z4sql.tasks.record import metadata_json
-from z4sql.versions import NEWEST
 
 BATCH_TASKS_MAX: Final = 10_000
 """Of a client's CreateTasks."""
@@ -142,8 +141,6 @@ class Creator:
         if not self._forwarding.leads:
             if len(data) > _TASK_BYTES_MAX:
                 raise _too_large(request)
-            if (refused := self._unknown(request)) is not None:
-                raise refused
             return self._forwarder.add(data, done)
         self._check_room()
         self._batch.add(pipelined=pipelined)
@@ -208,11 +205,6 @@ class Creator:
         :raises CallError: when the batch as a whole was refused, or it is not known to be carried out.
         """
         tried = False
-        if self._builder.cluster_version() < NEWEST:
-            request = parse(pb.CreateTasksRequest, data)
-            refused = [self._unknown(task) for task in request.tasks]
-            if any(refused):
-                return await self._create_others(request, refused, timeout_s)
         if self._forwarding.leads:
             try:
                 return await self._lead(data)
@@ -233,32 +225,6 @@ class Creator:
             response + pb.CreateTasksResponse(forwarded_to=address).SerializeToString(),
             _counts(request, response),
         )
-
-    def _unknown(self, request: pb.CreateTaskRequest) -> CallError | None:
-        """Why a task is not to be passed on to a leader of an earlier release; None when it may be."""
-        if self._builder.cluster_version() == NEWEST:
-            return None
-        try:
-            self._builder.check_known(new_task(request))
-        except InvalidTask as problem:
-            return refusal_error(problem)
-        return None
-
-    async def _create_others(
-        self, request: pb.CreateTasksRequest, refused: Sequence[CallError | None], timeout_s: float
-    ) -> BatchAnswer:
-        """As `create_batch`, but for the tasks that are ``refused``."""
-        others = [task for task, problem in zip(request.tasks, refused, strict=True) if problem is None]
-        del request.tasks[:]
-        request.tasks.extend(others)
-        answer = BatchAnswer(b"", {})
-        if others:
-            answer = await self.create_batch(request.SerializeToString(), timeout_s)
-        response = pb.CreateTasksResponse.FromString(answer.data)
-        created = iter(response.results)
-        results = [next(created) if problem is None else refused_result(problem) for problem in refused]
-        whole = pb.CreateTasksResponse(results=results, forwarded_to=response.forwarded_to)
-        return BatchAnswer(whole.SerializeToString(), answer.counts)
 
     async def lead_batch(self, data: bytes) -> bytes:
         """As `create_batch`, for a call that another peer passed on: never passed on again."""

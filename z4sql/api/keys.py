@@ -30,7 +30,6 @@ from z4sql.api.errors import (
     invalid,
     malformed,
     no_leader,
-    old_members,
     reused,
     undecided,
 )
@@ -42,8 +41,6 @@ from z4sql.api.methods import Context, Methods
 
 KEY_CHANGED: Final = "KEY_CHANGED"
 """The reason of an error: a key was not as it was expected."""
-_SINCE: Final = 3
-"""The cluster version that keys came with."""
 _LIMIT: Final = 100
 _PAUSE_S: Final = 0.03
 _ASKED_PAUSE_S: Final = 0.2
@@ -67,10 +64,8 @@ class KeyValue:
         self,
         stores: KeyStores,
         check_room: Callable[[ShardId], None],
-        cluster_version: Callable[[], int],
     ) -> None:
         """``check_room`` raises `CallError` while a store can keep no more."""
-        self._cluster_version = cluster_version
         self._stores = stores
         self._check_room = check_room
 
@@ -162,7 +157,6 @@ class KeyValue:
 
     async def watch(self, context: Context) -> None:
         """Until the client leaves, or this peer hears no leader any more."""
-        self._check_version()
         data = await context.read()
         if not isinstance(data, bytes):
             raise malformed("a watch begins with a request")
@@ -252,7 +246,6 @@ class KeyValue:
 
         :raises CallError:
         """
-        self._check_version()
         loop, tries = asyncio.get_running_loop(), count()
         deadline_s = loop.time() + time_left(context)
         shard = await self._stores.find(shard_name)
@@ -288,11 +281,6 @@ class KeyValue:
             if is_forwarded(context) or deadline_s - loop.time() <= _PAUSE_S:
                 raise undecided() if may_be_done else problem
             await asyncio.sleep(pause_s)
-
-    def _check_version(self) -> None:
-        """:raises CallError: members of the last release know no keys."""
-        if self._cluster_version() < _SINCE:
-            raise old_members("there are no keys")
 
 
 def _is_for_here(context: Context) -> bool:

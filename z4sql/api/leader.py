@@ -283,13 +283,8 @@ class Forwarding:
             raise CallError.passed_on(error) from None
         return LeaderAnswer(answer, leader.service_address)
 
-    async def stream(
-        self, path: str, context: Context, check: Callable[[bytes], None] = lambda _: None
-    ) -> bool:
-        """Pass a whole stream through, bytes for bytes, to its end; False when this peer leads.
-
-        ``check`` raises a `CallError` for what is not to be passed on.
-        """
+    async def stream(self, path: str, context: Context) -> bool:
+        """Forward a stream to the leader until it ends. Return False if this peer is the leader."""
         if self._leads_for(context):
             return False
         leader = await self._leadership.wait(_WAIT_S)
@@ -300,7 +295,7 @@ class Forwarding:
         call = self._leadership.channel(leader.service_address).stream_stream(path)(
             metadata=((FORWARDED, "1"), *_metadata(context))
         )
-        sending = call_task(_send(context, call, check))
+        sending = call_task(_send(context, call))
         # What is refused here is not passed on: the leader would wait for it, and so would the client.
         sending.add_done_callback(lambda ended: _refusal(ended) is None or call.cancel())
         watching = asyncio.create_task(self._watch(leader.service_address, call))
@@ -399,12 +394,10 @@ def _refusal(sending: asyncio.Task[None]) -> CallError | None:
     return error if isinstance(error, CallError) else None
 
 
-async def _send(context: Context, call: grpc.aio.StreamStreamCall, check: Callable[[bytes], None]) -> None:
+async def _send(context: Context, call: grpc.aio.StreamStreamCall) -> None:
     # What goes wrong with the call shows where it is read.
     with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
         while (data := await context.read()) is not grpc.aio.EOF:
-            if isinstance(data, bytes):
-                check(data)
             await call.write(data)
         await call.done_writing()
 

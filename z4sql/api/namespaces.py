@@ -71,10 +71,6 @@ class Namespaces:
             except InvalidTask as problem:
                 raise invalid(problem.field, problem.problem) from None
 
-        try:
-            self._builder.check_known(change, request.namespace)
-        except InvalidTask as problem:
-            raise invalid(problem.field, problem.problem) from None
         passed = await self._forwarding.unary("/z4.Admin/UpdateNamespace", data, context)
         if passed is not None:
             return passed.data

@@ -38,7 +38,6 @@ from z4sql.delivery.consumer import (
 from z4sql.delivery.dispatcher import Dispatcher, NotLeading
 from z4sql.delivery.leases import Settled, TaskLease
 from z4sql.delivery.sessions import SessionTakenOver
-from z4sql.tasks.commands import not_yet
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.model import checked_namespace, id_place
@@ -75,11 +74,8 @@ class Queue:
         collection: Collection,
         changing: TaskChanges,
         on_streamed: Callable[[str, str, int], None],
-        *,
-        cluster_version: Callable[[], int],
     ) -> None:
         """``on_streamed`` is told method, namespace and count of what streams of tasks sent from here."""
-        self._cluster_version = cluster_version
         self._dispatcher = dispatcher
         self._forwarding = forwarding
         self._collection = collection
@@ -96,20 +92,13 @@ class Queue:
         methods.unary("/z4.Queue/Delete", self.delete)
 
     async def consume(self, context: Context) -> None:
-        if not await self._forwarding.stream("/z4.Queue/Consume", context, self._check_known):
+        if not await self._forwarding.stream("/z4.Queue/Consume", context):
             await ConsumeStream(
                 self._dispatcher,
                 self._forwarding.own_address,
                 context,
                 lambda namespace, count: self._on_streamed("Consume", namespace, count),
             ).run()
-
-    def _check_known(self, data: bytes) -> None:
-        """Release 0.1.0 takes a pattern for a name, and waits for its tasks. :raises CallError:"""
-        if self._cluster_version() < 3:
-            names = parse(pb.ConsumeRequest, data).start.namespaces
-            if any(name.endswith("*") for name in names):
-                raise invalid("start.namespaces", not_yet("namespaces", "a pattern").problem)
 
     async def get_task_stream(self, context: Context) -> None:
         """The first message tells the form."""

@@ -1,4 +1,4 @@
-"""What the service port offers beside the methods, and grpcio's own server for it."""
+"""Connects the RPC method table, health checks and reflection to the service port."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-import grpc
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import FileDescriptor
 from grpc_health.v1 import health, health_pb2_grpc
@@ -16,8 +15,7 @@ from raftcore.http2.engine import Headers
 from raftcore.http2.grpc_app import MESSAGE_BYTES_MAX, GrpcApp
 from raftcore.http2.grpc_direct import UnaryCall
 from raftcore.http2.grpc_messages import CONTENT_TYPE, CallEnded, status_fields
-from raftcore.http2.listener import Direct, ListenerConfig
-from raftcore.sockets import CannotListen, connections_room
+from raftcore.http2.listener import Direct
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.errors import CallError, malformed
 from z4sql.api.guard import Metadata, token_required
@@ -30,26 +28,16 @@ SERVICES = tuple(
 
 _STRANGERS_MESSAGE_BYTES_MAX: Final = 4 << 10
 """They ask for health, and for the names of methods."""
-_OPTIONS = (
-    ("grpc.so_reuseport", 0),
-    ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
-    ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
-    ("grpc.max_concurrent_streams", 10_000),
-    ("grpc.keepalive_permit_without_calls", 1),
-    ("grpc.http2.max_pings_without_data", 0),
-    ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
-    ("grpc.http2.max_ping_strikes", 0),
-)
 
 
 class Services:
-    """``methods`` beside grpc.health.v1 and reflection, for either server."""
+    """z4's RPC methods together with the standard gRPC health and reflection services."""
 
     def __init__(self, methods: Methods) -> None:
         self._methods = methods
         self._health = HealthService(("", *SERVICES))
 
-    def add_to(self, server: grpc.aio.Server | GrpcApp) -> None:
+    def add_to(self, server: GrpcApp) -> None:
         server.add_generic_rpc_handlers((self._methods,))
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         names = (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME)
@@ -134,38 +122,3 @@ def malformed_answer(*, guarded: bool) -> Headers:
 def _end_with(error: CallError) -> CallEnded:
     status = error.to_status()
     return CallEnded(status.code, status.details, status.trailing_metadata)
-
-
-class GrpcioServer:
-    """grpcio's server in the place of `Listener` and `GrpcApp`: gRPC and nothing else."""
-
-    def __init__(
-        self,
-        services: Services,
-        address: str,
-        credentials: Any = None,
-        config: ListenerConfig = ListenerConfig(),  # noqa: B008 - frozen
-    ) -> None:
-        """``credentials``: gRPC's, of the listener; None is plain text. :raises CannotListen:"""
-        ping_ms = int(config.limits.ping_s * 1000)
-        # A stopped client is noticed by the ping's timeout alone: the keepalive timeout does not cover it.
-        patience = (
-            ("grpc.server_handshake_timeout_ms", int(config.patience_s * 1000)),
-            ("grpc.keepalive_time_ms", ping_ms),
-            ("grpc.keepalive_timeout_ms", ping_ms // 2),
-            ("grpc.http2.ping_timeout_ms", ping_ms // 2),
-            ("grpc.max_allowed_incoming_connections", min(config.connections_max, connections_room())),
-        )
-        self._server = grpc.aio.server(options=(*_OPTIONS, *patience))
-        services.add_to(self._server)
-        try:
-            if credentials is None:
-                self.port: int = self._server.add_insecure_port(address)
-            else:
-                self.port = self._server.add_secure_port(address, credentials)
-        except RuntimeError:
-            raise CannotListen(
-                f"cannot listen on {address}: the port is taken or not of this machine"
-            ) from None
-        self.start = self._server.start
-        self.stop = self._server.stop

@@ -18,7 +18,7 @@ from raftcore.host.host import Host
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.leader import Forwarding
 from z4sql.tasks.commands import CommandBuilder
-from z4sql.versions import NEWEST, OLDEST, RELEASE, RELEASES
+from z4sql.versions import NEWEST, RELEASE
 
 _POLL_S: Final = 1.0
 _REPLACED_S: Final = 10.0
@@ -97,5 +97,4 @@ class Upgrade:
             return None
         if info.server_id != name:
             return None
-        # The first release did not say.
-        return info.version or RELEASES[0].name, min(info.cluster_version_max or OLDEST, NEWEST)
+        return info.version, min(info.cluster_version_max, NEWEST)

@@ -100,8 +100,8 @@ def _shards(options: argparse.Namespace) -> None:
     call_admin(options, "GetClusterInfo", pb.GetClusterInfoRequest(), info)
     if not info.shards:
         raise CommandError(
-            f"{info.server_id} does not know the shards: it runs z4 0.1.0, or has only just joined; "
-            "ask another peer with -t",
+            f"{info.server_id} has no shard information yet because it has only just joined. "
+            "Use -t to query another peer",
             UNAVAILABLE,
         )
     if options.output == "json":

@@ -111,7 +111,6 @@ def _ask_the_silent(options: argparse.Namespace, info: pb.ClusterInfo) -> None:
     }
     for address, call in ask_each(list(silent), access(options), _SILENT_ANSWER_S):
         if call.code() is grpc.StatusCode.OK:
-            # One of 0.1.0 tells no more than that.
             state = "without data" if has_no_data(call) else silent[address].report.state or "alive"
             silent[address].report.state = state
             for member in pb.ClusterInfo.FromString(call.result()).members:
@@ -123,8 +122,6 @@ def print_status(info: pb.ClusterInfo, namespaces: list[Namespace]) -> None:
     """What is there, for people."""
     now = datetime.now(UTC)
     _print_members(info, now)
-    if not info.version:
-        print("the leader runs z4 0.1.0, which does not tell versions, disks and what waits")
     if 0 < info.cluster_version < info.cluster_version_max:
         print(f"cluster version {info.cluster_version}: it rises when every member runs z4 {info.version}")
     print()
@@ -133,10 +130,7 @@ def print_status(info: pb.ClusterInfo, namespaces: list[Namespace]) -> None:
         (
             (
                 namespace.name,
-                *(
-                    str(namespace.tasks.get(state, 0)) if info.version else "?"
-                    for state in ("scheduled", "leased", "dead")
-                ),
+                *(str(namespace.tasks.get(state, 0)) for state in ("scheduled", "leased", "dead")),
                 "" if namespace.due_since is None else format_duration(now - namespace.due_since),
                 pause_text(namespace, now),
             )

@@ -140,7 +140,6 @@ class AsyncClient:
         )
         request = task.to_request()
         self._connection.enter_loop()
-        await self._connection.check_known(request, self._timeout_s)
         return await self._batcher.add(request)
 
     async def schedule(
@@ -211,8 +210,6 @@ class AsyncClient:
         """
         created: Created = []
         requests = [task.to_request() for task in tasks]
-        for request in requests:
-            await self._connection.check_known(request, self._timeout_s)
         for group in cut(requests):
             if len(group) == 1 and (refused := too_large(group[0], group[0].ByteSize())) is not None:
                 created.append(refused)
@@ -377,7 +374,6 @@ class AsyncClient:
             dry_run=dry_run,
         )
         _set_range(request, deliver_from, deliver_to)
-        await self._connection.check_known(request, self._timeout_s)
         response = await self._connection.call(
             "/z4.Collection/ChangeTasks",
             request,
@@ -668,7 +664,6 @@ class AsyncNamespaces:
                 return
 
     async def _update(self, request: pb.UpdateNamespaceRequest) -> Namespace:
-        await self._connection.check_known(request, self._timeout_s)
         request.request_id = uuid.uuid4().hex
         return Namespace.from_message(
             await self._connection.call("/z4.Admin/UpdateNamespace", request, pb.Namespace, self._timeout_s)

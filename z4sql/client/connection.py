@@ -23,9 +23,7 @@ from grpc import StatusCode
 
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.client.errors import (
-    AccessDenied,
     Closed,
-    InvalidTask,
     OutcomeUnknown,
     Overloaded,
     Unavailable,
@@ -77,15 +75,6 @@ _WRITES = frozenset(
         "/z4.Archives/SetArchive",
     }
 )
-_SINCE_0_2_0 = frozenset(
-    {
-        *("task_ids", "priority", "group", "limit_key", "unique_key"),
-        *("running_max", "starts_per_second", "key_running_max", "key_starts_per_second"),
-    }
-)
-"""Fields that change what a call does."""
-_KNOWING_THEM = 3
-"""The cluster version from which on every member knows these fields."""
 _BUSY = frozenset({StatusCode.RESOURCE_EXHAUSTED})
 _DETAILS_KEY = "grpc-status-details-bin"
 """What a peer ends with an error carries this, what gRPC ends does not."""
@@ -167,8 +156,6 @@ class ClusterConnection:
         self._current: str | None = None
         self._finding: asyncio.Task[None] | None = None
         self._closed = False
-        self._is_upgraded = False
-        """Whether every member is known to run release 0.2.0 or a later one."""
         self._process = os.getpid()
 
     async def close(self) -> None:
@@ -258,33 +245,6 @@ class ClusterConnection:
             # Outside of the except clause: there the exception would keep its channel alive.
             await asyncio.sleep(min(wait_s, max(0.0, deadline - loop.time())))
         raise problem
-
-    async def check_known(self, request: Message, timeout_s: float) -> None:
-        """Whether every member knows what is asked: one of release 0.1.0 would leave it out in silence.
-
-        Who may not see the cluster has to know it.
-
-        :raises InvalidTask: naming the field that is too new.
-        """
-        if self._is_upgraded:
-            return
-        news = [f"{field.name}:" for field, _ in request.ListFields() if field.name in _SINCE_0_2_0]
-        match request:
-            case pb.UpdateNamespaceRequest() if request.namespace.endswith("*"):
-                news.append("namespace: a pattern")
-            case pb.ConsumeStart() if any(name.endswith("*") for name in request.namespaces):
-                news.append("namespaces: a pattern")
-            case _:
-                pass
-        if not news:
-            return
-        with suppress(AccessDenied):
-            info = await self.call(
-                "/z4.Admin/GetClusterInfo", pb.GetClusterInfoRequest(), pb.ClusterInfo, timeout_s
-            )
-            if info.cluster_version < _KNOWING_THEM:
-                raise InvalidTask(f"{news[0]} is there once every member of the cluster runs z4 0.2.0")
-        self._is_upgraded = True
 
     async def _try(self, endpoint: str, path: str, data: bytes, response: type[R], timeout_s: float) -> R:
         """:raises grpc.aio.AioRpcError:"""
@@ -415,7 +375,6 @@ class ClusterConnection:
                 endpoint, info = await probe
                 if info is None:
                     continue
-                self._is_upgraded |= info.cluster_version >= _KNOWING_THEM
                 leader = self._named = info.leader_service_address
                 if leader:
                     self._learn(info)

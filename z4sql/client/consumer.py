@@ -27,8 +27,6 @@ from z4sql.client.connection import ClusterConnection
 from z4sql.client.errors import (
     AFTER_S_MAX,
     InvalidTask,
-    OutcomeUnknown,
-    Unavailable,
     Z4Error,
     error_of,
     error_text,
@@ -413,8 +411,6 @@ class Consumer:
         pause_s = _PAUSE_FIRST_S
         while True:
             endpoint = await self._connection.leader(self._timeout_s)
-            with contextlib.suppress(Unavailable, OutcomeUnknown):
-                await self._connection.check_known(self._start, self._timeout_s)
             self._reached = False
             call = self._connection.stream(endpoint, _PATH, pb.ConsumeResponse)
             self._stream = (endpoint, call)

@@ -32,7 +32,6 @@ from z4sql.tasks.lifecycle import (
     RETIRED_MAX,
     ChangeKind,
     RangeChange,
-    SettleKind,
     Settlement,
     TaskChange,
 )
@@ -82,13 +81,6 @@ _DELAY = struct.Struct(">Q")
 CREATED = struct.Struct("<BQq")
 """Result of a create: `CreateOutcome`, the first task's sequence, the time that delays were reckoned from."""
 _ITEM_BYTES = 17
-_SNOOZE, _NACK = bytes((SettleKind.SNOOZE,)), bytes((SettleKind.NACK,))
-
-
-def not_yet(field: str, what: str = "") -> InvalidTask:
-    """What is wrong with a field that members of the release before do not know, or with ``what`` it asks."""
-    problem = f"{what} is there once every member of the cluster runs z4 0.2.0: upgrade the others"
-    return InvalidTask(field, problem.lstrip())
 
 
 class CreateOutcome(IntEnum):
@@ -257,24 +249,6 @@ class CommandBuilder:
         self._last_stamp_us = stamp
         return stamp
 
-    def check_known(self, asked: NewTask | SettingsChange, namespace: str = "") -> None:
-        """Whoever passes a request on asks this first: an earlier release that leads leaves out what is new.
-
-        ``namespace``: whose settings change, perhaps a pattern, which would be a name there.
-
-        :raises InvalidTask: naming what not every member knows.
-        """
-        if self.cluster_version() >= 3:
-            return
-        if isinstance(asked, SettingsChange):
-            if namespace.endswith("*"):
-                raise not_yet("namespace", "a pattern")
-            new = asked.limits
-        else:
-            new = [name for name in _SINCE_VERSION_3 if getattr(asked, name)]
-        if new:
-            raise not_yet(new[0])
-
     def create_tasks(
         self,
         tasks: Sequence[NewTask],
@@ -294,7 +268,6 @@ class CommandBuilder:
             return CreateCommand(None, tasks, [], dict.fromkeys(range(len(tasks)), problem))
         stamp, offset_us = self.stamp_us(), self.offset_us()
         clock_us = stamp + offset_us
-        knows_clock = self.cluster_version() >= 3
         whole = pb.Command(version=self.cluster_version(), stamp_us=stamp, request_id=request_id)
         command = whole.create_tasks
         any_by_clock = any_lanes = False
@@ -318,7 +291,6 @@ class CommandBuilder:
                 extras, in_lane = b"", task.priority or task.group or task.limit_key
                 if in_lane or task.unique_key:
                     extras = encode_extras(checked_extras(task))
-                    self.check_known(task)
                 unique = None
                 if task.unique_key or task.unique_for_ms or task.on_existing:
                     unique = _unique_task(task)
@@ -330,8 +302,7 @@ class CommandBuilder:
                 invalid[position] = InvalidTask("metadata", "is not valid Unicode")
                 continue
             # The very number that was given, when that counts: a delay may come to an equal one.
-            at_time = due_us is task.deliver_at_us
-            by_clock = at_time and knows_clock
+            by_clock = due_us is task.deliver_at_us
             record = new_record(
                 created_at_us=stamp,
                 due_us=due_us if by_clock else due_us - offset_us,
@@ -346,7 +317,7 @@ class CommandBuilder:
             any_lanes = any_lanes or bool(in_lane)
             if unique is not None:
                 command.unique_tasks[len(records)].CopyFrom(unique)
-            if not at_time:
+            if not by_clock:
                 delays[len(records)] = prefix + _delay(task)
             if len(task.payload) > PAYLOAD_INLINE_BYTES_MAX:
                 command.payloads[len(records)] = task.payload
@@ -384,7 +355,6 @@ class CommandBuilder:
         checked_request_id(request_id)
         new_namespace(namespace, may_be_pattern=True)
         check_change(change)
-        self.check_known(change)
         command = pb.SetNamespace(namespace=namespace, **change.given())  # type: ignore[arg-type]  # by name
         asked = command.SerializeToString(deterministic=True) if request_id else b""
         return pb.Command(
@@ -398,8 +368,6 @@ class CommandBuilder:
     def delete_namespace(self, namespace: str) -> bytes:
         """Forget a namespace that has no tasks. :raises InvalidTask: when it cannot exist."""
         checked_namespace(namespace)
-        if self.cluster_version() < 3:
-            raise not_yet("namespace", "deleting one")
         return pb.Command(
             version=self.cluster_version(),
             stamp_us=self.stamp_us(),
@@ -409,8 +377,6 @@ class CommandBuilder:
     def set_archive(self, namespace: str, revision: int, archive: pb.Archive | None) -> bytes:
         """Begin, move on or end (None) the archive of a namespace. :raises InvalidTask:"""
         checked_namespace(namespace)
-        if self.cluster_version() < 3:
-            raise not_yet("archive")
         command = pb.SetArchive(namespace=namespace, revision=revision, archive=archive)
         return pb.Command(
             version=self.cluster_version(), stamp_us=self.stamp_us(), set_archive=command
@@ -431,8 +397,6 @@ class CommandBuilder:
         new_namespace(namespace)
         checked_name("limit_key", limit_key)
         check_change(SettingsChange(running_max=running_max, starts_per_second=starts_per_second))
-        if self.cluster_version() < 3:
-            raise not_yet("limit_key")
         limit = pb.SetLimit(
             namespace=namespace,
             limit_key=limit_key,
@@ -479,9 +443,6 @@ class CommandBuilder:
                 version=member.version,
             ),
         ).SerializeToString()
-
-
-_SINCE_VERSION_3 = ("priority", "group", "limit_key", "unique_key")
 
 
 def _unique_task(task: NewTask) -> pb.UniqueTask:
@@ -588,20 +549,15 @@ class LifeCommands:
             lease_until_us=lease_until_us,
             owner=clipped(owner.encode(errors="replace"), LEASE_OWNER_BYTES_MAX),
         )
-        if session and self.cluster_version() >= 3:
+        if session:
             command.session, command.session_stream = session, session_stream
             command.by_calls = by_calls
         return self._command(lease=command)
 
     def settle(self, items: Sequence[Settlement]) -> bytes:
-        """What consumers and the leader say of leases, in order; see `settle_outcome`.
-
-        Members of release 0.1.0 keep no results, and with them an attempt counts that was put off.
-        """
+        """What consumers and the leader say of leases, in order; see `settle_outcome`."""
         kinds = bytes([item.kind for item in items])
         results = {position: item.result for position, item in enumerate(items) if item.result}
-        if self.cluster_version() < 3:
-            kinds, results = kinds.replace(_SNOOZE, _NACK), {}
         command = pb.Settle(
             places=[item.place for item in items],
             tokens=[item.token for item in items],

@@ -77,7 +77,7 @@ from z4sql.tasks.requests import RequestTable
 from z4sql.tasks.schedules import ScheduleTable
 from z4sql.tasks.table import CounterTable, TaskTable, first_standing
 from z4sql.tasks.unique_keys import OnExisting, UniqueKeys
-from z4sql.versions import NEWEST, OLDEST, who_reads
+from z4sql.versions import NEWEST, OLDEST, OLDEST_REPLAYED, who_reads
 
 _SEQUENCE = struct.Struct(">Q")
 _TASKS_MAX = 1 << SEQUENCE_BITS
@@ -156,7 +156,7 @@ class TaskMachine:
     @property
     def cluster_version(self) -> int:
         """That of the newest command applied: a new cluster begins with the newest that its founder knows."""
-        return self.command_version or NEWEST
+        return max(self.command_version or NEWEST, OLDEST)
 
     @property
     def store(self) -> Store:
@@ -703,6 +703,6 @@ def _parse(data: bytes) -> pb.Command:
         command = pb.Command.FromString(data)
     except DecodeError as error:
         raise NewerCommand(f"command that cannot be read: {error}") from error
-    if not OLDEST <= command.version <= NEWEST:
+    if not OLDEST_REPLAYED <= command.version <= NEWEST:
         raise NewerCommand(f"the log has cluster version {command.version}; {who_reads(command.version)}")
     return command

@@ -23,7 +23,7 @@ from cronsim import CronSim, CronSimError
 from raftcore.core.errors import require
 from raftcore.storage.kv import Batch, Store
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import CommandBuilder, not_yet
+from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.keys import BIAS, OCCURRENCE, SCHEDULE, TIME_BYTES, namespace_part, time_bytes
 from z4sql.tasks.model import NewTask, checked_name, new_namespace
@@ -380,8 +380,6 @@ class ScheduleCommands:
         new_namespace(namespace)
         if len(checked_name("name", name)) > NAME_BYTES_MAX:
             raise InvalidTask("name", f"must not have more than {NAME_BYTES_MAX} bytes")
-        if self._builder.cluster_version() < 3:
-            raise not_yet("schedule")
         command = pb.SetSchedule(namespace=namespace, name=name)
         if plan is not None:
             for problem in self._builder.create_tasks([_task(namespace, name, plan, None)]).invalid.values():

@@ -3,5 +3,5 @@ name: z4
 description: A distributed database for tasks, with a MySQL port to look at them
 type: application
 version: 0.1.0
-appVersion: "0.2.0"
+appVersion: "0.3.0.dev0"
 kubeVersion: ">=1.25.0-0"

@@ -37,7 +37,7 @@ demo: $(STAMP)
 # Whatever has to be fetched comes at once.
 test:
 	$(MAKE) --no-print-directory --jobs lint $(MYSQL) .tools clients/typescript/node_modules
-	$(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder --timeout 300 -p tests.second_runs -m 'not long and not client' $(ARGS)
+	$(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder --timeout 300 -m 'not long and not client' $(ARGS)
 
 # Where Debian's packages are out of reach, what compares is skipped, and counted.
 .mysql/mysqld:

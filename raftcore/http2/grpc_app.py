@@ -20,6 +20,7 @@ from grpc import StatusCode
 from raftcore.http2.asgi import Event, Receive, Scope, Send
 from raftcore.http2.grpc_messages import (
     CONTENT_TYPE,
+    MAX_QUOTED_CHARACTERS,
     CallEnded,
     CallOptions,
     Messages,
@@ -100,7 +101,9 @@ class GrpcApp:
         try:
             handler = self.handler(path)
             if handler is None:
-                raise CallEnded(StatusCode.UNIMPLEMENTED, f"there is no method {path}")
+                raise CallEnded(
+                    StatusCode.UNIMPLEMENTED, f"there is no method {path[:MAX_QUOTED_CHARACTERS]}"
+                )
             await call.run(handler, partial(self._admit, path))
         except CallEnded as ended:
             await call.end(ended.code, ended.details, ended.metadata)

@@ -26,6 +26,8 @@ _PROGRESS_BYTES: Final = 64 << 10
 _UNPACKED_AT_ONCE_BYTES: Final = 256 << 10
 _UNPACKING_S_MAX: Final = 1.0
 """For the first of those that wait to be unpacked: while it takes longer, no more may wait."""
+MAX_QUOTED_CHARACTERS: Final = 200
+"""Length of a path or header that an error quotes. Clients drop a stream whose trailers exceed 8 KiB."""
 CONTENT_TYPE: Final = (b"content-type", b"application/grpc")
 _CONTENT_TYPE: Final = re.compile(rb"application/grpc(?![\w-])")
 
@@ -138,7 +140,7 @@ class Messages:
 
     def _inflated(self, message: bytes) -> bytes | Packed:
         if self._encoding not in (b"gzip", b"deflate"):
-            named = self._encoding.decode("latin-1")
+            named = self._encoding[:MAX_QUOTED_CHARACTERS].decode("latin-1")
             raise CallEnded(StatusCode.UNIMPLEMENTED, f"compressed as {named!r}: use gzip or deflate")
         inflater = zlib.decompressobj(_EITHER_HEADER)
         begun = _next(inflater, message, min(self._bytes_max, _UNPACKED_AT_ONCE_BYTES))
@@ -251,7 +253,8 @@ class CallOptions(NamedTuple):
                 try:
                     _unpacked(value)
                 except binascii.Error:
-                    raise CallEnded(StatusCode.INVALID_ARGUMENT, f"{name!r}: is not base64") from None
+                    quoted = name[:MAX_QUOTED_CHARACTERS]
+                    raise CallEnded(StatusCode.INVALID_ARGUMENT, f"{quoted!r}: is not base64") from None
         return cls(timeout, encoding)
 
 

@@ -14,7 +14,7 @@ from google.rpc.error_details_pb2 import BadRequest, ErrorInfo
 from grpc import StatusCode
 from grpc_status import rpc_status
 
-from tests.api.plain_calls import call
+from tests.api.plain_calls import call, create_in_batches
 from tests.delivery.streams import ConsumeCall, Stream, wait_for
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.cli.local_cluster import LocalCluster, free_ports
@@ -41,8 +41,7 @@ def create_many(channel: grpc.Channel, namespace: str, number: int, **fields: ob
         pb.CreateTaskRequest(namespace=namespace, **fields)  # type: ignore[arg-type]
         for _ in range(number)
     ]
-    answer = call(channel, "Collection/CreateTasks", pb.CreateTasksRequest(tasks=items))
-    return [result.task_id for result in pb.CreateTasksResponse.FromString(answer).results]
+    return create_in_batches(channel, items)
 
 
 def get(channel: grpc.Channel, namespace: str, task_id: str) -> pb.Task:

@@ -259,12 +259,12 @@ def test_what_is_held_of_requests_at_once_is_bounded(port: int) -> None:
     )
 
 
-def test_a_batch_of_ten_thousand_has_a_result_for_each(port: int) -> None:
-    tasks = [{"namespace": "batch", "metadata": {"n": str(n)}, "tts_seconds": 3600} for n in range(10_000)]
+def test_largest_batch_has_a_result_for_each_task(port: int) -> None:
+    tasks = [{"namespace": "batch", "metadata": {"n": str(n)}, "tts_seconds": 3600} for n in range(1_000)]
     body = json.dumps({"tasks": tasks}).encode()
     results = ask(port, "/z4.Collection/CreateTasks", body).content["results"]
     assert isinstance(results, list)
-    assert len({one["taskId"] for one in results}) == 10_000
+    assert len({one["taskId"] for one in results}) == 1_000
 
 
 def test_a_deadline_ends_a_call_that_waits(port: int) -> None:

@@ -30,6 +30,7 @@ import uvloop
 
 from tests.bench import http2
 from z4sql.api._pb import z4_pb2 as pb
+from z4sql.api.limits import MAX_BATCH_TASKS
 from z4sql.cli.local_cluster import LocalCluster, free_ports
 
 BATCH: Final = 200
@@ -278,14 +279,15 @@ def compare_lanes(address: tuple[str, int], work: Work, count: int) -> Run:
 async def z4_lateness(address: tuple[str, int], namespace: str, per_second: int, seconds: int) -> list[float]:
     """Tasks spread evenly over the coming seconds, consumed as they become due."""
     first_us = int((time.time() + 3) * 1e6)
-    bodies = []
+    requests = []
     for second in range(seconds):
-        request = pb.CreateTasksRequest()
         for number in range(per_second):
+            if number % MAX_BATCH_TASKS == 0:
+                requests.append(request := pb.CreateTasksRequest())
             due_us = first_us + second * 1_000_000 + number * 1_000_000 // per_second
             task = request.tasks.add(namespace=namespace, payload=_BODY)
             task.deliver_at.seconds, task.deliver_at.nanos = divmod(due_us * 1000, 1_000_000_000)
-        bodies.append(request.SerializeToString())
+    bodies = [request.SerializeToString() for request in requests]
     consumer = Consumer(address, namespace, per_second * seconds)
     await consumer.start()
     await _create(address, bodies)

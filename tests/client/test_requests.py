@@ -298,7 +298,7 @@ def test_closing_a_client_ends_its_calls_with_its_own_errors() -> None:
 
 def test_tasks_are_cut_into_commands_by_their_number_and_by_their_size() -> None:
     small = pb.CreateTaskRequest(namespace="a")
-    assert [len(group) for group in cut([small] * 20_001)] == [10_000, 10_000, 1]
+    assert [len(group) for group in cut([small] * 2_001)] == [1_000, 1_000, 1]
     large = pb.CreateTaskRequest(namespace="a", payload=bytes(3 << 20))
     assert [len(group) for group in cut([small, large, large])] == [2, 1]
     assert [len(group) for group in cut([])] == [0]

@@ -10,7 +10,7 @@ from itertools import count, pairwise
 import grpc
 import pytest
 
-from tests.api.plain_calls import call, create
+from tests.api.plain_calls import call, create, create_in_batches
 from tests.delivery.streams import ConsumeCall, wait_for
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.cli.local_cluster import LocalCluster, free_ports
@@ -39,8 +39,7 @@ def create_many(channel: grpc.Channel, namespace: str, number: int, **fields: ob
         pb.CreateTaskRequest(namespace=namespace, payload=str(at).encode(), **fields)  # type: ignore[arg-type]
         for at in range(number)
     ]
-    answer = call(channel, "Collection/CreateTasks", pb.CreateTasksRequest(tasks=items))
-    return [result.task_id for result in pb.CreateTasksResponse.FromString(answer).results]
+    return create_in_batches(channel, items)
 
 
 def get(channel: grpc.Channel, namespace: str, task_id: str) -> pb.Task:

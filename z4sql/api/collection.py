@@ -53,6 +53,7 @@ from z4sql.tasks.lifecycle import (
 from z4sql.tasks.model import (
     DELIVER_AT_MAX_US,
     DELIVER_AT_MIN_US,
+    REQUEST_ID_BYTES_MAX,
     Task,
     id_place,
     out_of_range,
@@ -85,8 +86,6 @@ PAGE_SIZE_MAX: Final = 1_000
 PAYLOADS_PER_PAGE_MAX: Final = 64
 PAGE_BYTES: Final = 2 << 20
 """A page that holds payloads ends behind the task that reaches it."""
-NAMED_TASKS_MAX: Final = 10_000
-"""Tasks that one change may name."""
 _NAMED_IN_ONE_GO: Final = 250
 WAIT_MS_MAX: Final = 60_000
 """For a call that waits: proxies give up on longer ones."""
@@ -243,7 +242,7 @@ class Collection:
                 answer = pb.TaskStreamResponse(
                     status=made.code.value[0],
                     message=made.message,
-                    request_id=request.request_id,
+                    request_id=request.request_id[:REQUEST_ID_BYTES_MAX],
                     reason=made.reason,
                     field=made.field,
                 ).SerializeToString()
@@ -814,13 +813,11 @@ class TaskChanges:
 
 
 def _check_named(request: pb.ChangeTasksRequest) -> None:
-    """:raises CallError: :raises InvalidTask: when tasks are named that cannot exist, or are too many."""
+    """:raises CallError: :raises InvalidTask: when tasks are named that cannot exist."""
     if not request.task_ids:
         return
     if request.HasField("from") or request.HasField("to"):
         raise invalid("task_ids", "cannot go with from or to: name the tasks, or a range of time")
-    if len(request.task_ids) > NAMED_TASKS_MAX:
-        raise invalid("task_ids", f"has {len(request.task_ids)}; the limit is {NAMED_TASKS_MAX}")
     for task_id in request.task_ids:
         id_place(request.namespace, task_id)
 

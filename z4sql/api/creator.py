@@ -32,10 +32,7 @@ from z4sql.tasks.commands import CommandBuilder, CreateCommand, KeyHeld, Refusal
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.keys import parse_id
 from z4sql.tasks.model import PAYLOAD_BYTES_MAX, NewTask, check_sizes
-from z4sql.tasks.record import metadata_json
 
-BATCH_TASKS_MAX: Final = 10_000
-"""Of a client's CreateTasks."""
 COMMAND_TASKS_MAX: Final = 1_000
 GATHERED_TASKS_MAX: Final = 256
 """Then single tasks wait no longer: a third of what streams may have under way.
@@ -263,18 +260,16 @@ class Creator:
 def _too_large(request: pb.CreateTaskRequest) -> CallError:
     """What is too large about a request."""
     try:
-        check_sizes(new_task(request), metadata_json(request.metadata))
+        check_sizes(new_task(request))
     except InvalidTask as problem:
         return refusal_error(problem)
     return CallError(StatusCode.INVALID_ARGUMENT, "the request is too large", reason=TOO_LARGE)
 
 
 def _check_batch(request: pb.CreateTasksRequest) -> None:
-    """:raises CallError: when the batch is empty or too long."""
+    """Raise `CallError` if the batch is empty."""
     if not request.tasks:
         raise invalid("tasks", "is empty")
-    if len(request.tasks) > BATCH_TASKS_MAX:
-        raise invalid("tasks", f"has {len(request.tasks)} items; the limit of a batch is {BATCH_TASKS_MAX}")
 
 
 def _after_a_try(done: Done) -> Done:

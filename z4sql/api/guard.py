@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from google.protobuf.message import Message
 from grpc import StatusCode
 
+from raftcore.kv.shard import KEY_BYTES_MAX
 from z4sql.access.users import EVERYTHING, PEER, AccessBook, Grant, User, UserRole
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.errors import CallError
@@ -338,6 +339,8 @@ def token_required() -> CallError:
 
 def _place(name: str, *, of_keys: bool) -> str:
     """Where somebody lacks a role."""
+    if len(name) > KEY_BYTES_MAX + len(_ALL):
+        return f"for a name of {len(name)} characters"
     prefix = name.removesuffix(_ALL)
     if of_keys:
         return f"for keys that begin with {prefix!r}" if name != prefix else f"for the key {name!r}"

@@ -17,6 +17,7 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from raftcore.core.errors import RaftError
 from raftcore.host.host import Host
 from raftcore.replica import ReplicaStatus
+from z4sql.api.json_messages import shortened
 
 _TOLD_AT_ONCE: Final = 32
 _CATCH_UP_S: Final = 0.5
@@ -64,7 +65,7 @@ class HealthService(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # gr
 
     async def Check(self, request: HealthCheckRequest, context: Any) -> HealthCheckResponse:
         if request.service not in self._services:
-            await context.abort(StatusCode.NOT_FOUND, f"there is no service {request.service!r}")
+            await context.abort(StatusCode.NOT_FOUND, f"there is no service {shortened(request.service)!r}")
         return HealthCheckResponse(status=self._status)
 
     async def Watch(self, request: HealthCheckRequest, context: Any) -> None:

@@ -8,15 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache, lru_cache
 from json import JSONDecoder
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
+from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.errors import CallError, invalid, malformed
+from z4sql.api.limits import check_limits
 from z4sql.delivery.consumer import Delivery
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.events import EVENT_NAMES
@@ -36,9 +38,12 @@ from z4sql.tasks.record import (
 
 M = TypeVar("M", bound=Message)
 _STATES: Final = tuple(b"\x52" + bytes((len(name),)) + name.encode() for name in STATE_NAMES)
-_FIELDS_MAX: Final = 20_000
-"""Of a request, without those of the messages in it: a batch has 10 000 tasks."""
-_FIELD_BYTES_MIN: Final = 2
+_MAX_FIELDS: Final = 100_000
+"""Fields of a request on the wire, including nested ones. The largest valid batch has about 80,000."""
+_MAX_UNCOUNTED_BYTES: Final = 512 << 10
+"""Size up to which a request decodes within milliseconds, whatever it contains."""
+_MAX_FLAT_BYTES: Final = 8
+"""Size up to which a nested message counts as one field."""
 _FIXED_BYTES: Final = {1: 8, 5: 4}
 """By the type of a field on the wire."""
 _SMALL: Final = tuple(bytes((number,)) for number in range(128))
@@ -125,34 +130,62 @@ def namespace_message(name: str, settings: NamespaceSettings, clock: ClockSteps)
 
 
 def parse(kind: type[M], data: bytes) -> M:
-    """Decode a request.
+    """Decode a request and enforce the limits of its fields.
 
-    :raises CallError: INVALID_ARGUMENT when the bytes are no such message, or have more fields than any
-        needs: millions of empty ones would take a second and a gigabyte.
+    Args:
+        kind: The message type.
+        data: The encoded request.
+
+    Returns:
+        The request.
+
+    Raises:
+        CallError: INVALID_ARGUMENT if the data is not a message of this type or exceeds a limit of
+            `z4sql.api.limits`. Fields are counted first, because decoding millions of empty ones would take
+            a second and a gigabyte.
     """
-    if len(data) > _FIELDS_MAX * _FIELD_BYTES_MIN and _has_too_many_fields(data):
-        raise malformed(f"the request has more than {_FIELDS_MAX} fields: split it")
+    if len(data) > _MAX_UNCOUNTED_BYTES and _count_fields(kind.DESCRIPTOR, data, 0, len(data)) > _MAX_FIELDS:
+        raise malformed(f"the request has more than {_MAX_FIELDS} fields: split it")
     try:
-        return kind.FromString(data)
+        request = kind.FromString(data)
     except DecodeError:
         raise malformed(f"the request is not a valid {kind.DESCRIPTOR.full_name} message") from None
+    check_limits(request)
+    return request
 
 
-def _has_too_many_fields(data: bytes) -> bool:
-    """Steps over the fields of a message (Protocol Buffers manual, Encoding), not into them."""
-    at = fields = 0
-    with suppress(IndexError):  # it is cut or damaged, and will be refused for that
-        while at < len(data) and fields <= _FIELDS_MAX:
+def _count_fields(kind: Any, data: bytes, at: int, end: int, fields: int = 0) -> int:
+    """Add the number of fields in ``data[at:end]`` to ``fields``, stopping once `_MAX_FIELDS` is exceeded.
+
+    See the Protocol Buffers manual, "Encoding". No request type is recursive, which bounds the depth.
+    """
+    nested = _find_nested_types(kind)
+    with suppress(IndexError):  # The decoder rejects truncated or damaged data.
+        while at < end and fields <= _MAX_FIELDS:
             fields += 1
-            # Numbers of one byte are read here: a call for each would take ten times as long.
+            # One-byte numbers are read inline, because a call for each would take ten times as long.
             tag, at = (data[at], at + 1) if data[at] <= 0x7F else _varint(data, at)
-            kind = tag & 7
-            if kind in (0, 2):
-                value, at = (data[at], at + 1) if data[at] <= 0x7F else _varint(data, at)
-                at += value if kind == 2 else 0
-            else:
-                at += _FIXED_BYTES.get(kind, 0)
-    return fields > _FIELDS_MAX
+            wire_type = tag & 7
+            if wire_type not in (0, 2):
+                at += _FIXED_BYTES.get(wire_type, 0)
+                continue
+            value, at = (data[at], at + 1) if data[at] <= 0x7F else _varint(data, at)
+            if wire_type == 2:
+                if value > _MAX_FLAT_BYTES and tag >> 3 in nested:
+                    fields = _count_fields(nested[tag >> 3], data, at, at + value, fields)
+                at += value
+    return fields
+
+
+@cache
+def _find_nested_types(kind: Descriptor) -> dict[int, Descriptor]:
+    """Return the message types inside ``kind`` that can contain a list or a map, by field number."""
+    types = {field.number: field.message_type for field in kind.fields if field.message_type is not None}
+    return {
+        number: nested
+        for number, nested in types.items()
+        if any(field.is_repeated or field.message_type is not None for field in nested.fields)
+    }
 
 
 def _varint(data: bytes, at: int) -> tuple[int, int]:
@@ -186,7 +219,11 @@ def subscription_of(data: bytes) -> tuple[str, bool]:
         if start.namespace:
             return start.namespace, True
     except CallError as error:
-        problem = problem and error
+        if error.field:
+            raise
+        # A message that is malformed in only one of the two forms merely lacks its namespace.
+        if problem is not None and not problem.field:
+            problem = error
     if problem is not None:
         raise problem
     raise invalid("namespace", "is required in the first message")

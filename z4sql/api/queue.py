@@ -24,6 +24,7 @@ from z4sql.api.collection import Collection, StreamItems, TaskChanges
 from z4sql.api.errors import CallError, invalid
 from z4sql.api.guard import NAMESPACE_KEYS
 from z4sql.api.leader import Forwarding, is_plain, moved
+from z4sql.api.limits import MAX_SETTLEMENTS
 from z4sql.api.messages import deliveries_bytes, done_bytes, parse, set_instant, subscription_of, task_bytes
 from z4sql.api.methods import Answer, CallHeaders, Context, Methods
 from z4sql.delivery.consumer import (
@@ -41,13 +42,12 @@ from z4sql.delivery.sessions import SessionTakenOver
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.model import checked_namespace, id_place
-from z4sql.tasks.record import LEASE_OWNER_BYTES_MAX, RESULT_BYTES_MAX
+from z4sql.tasks.record import LAST_ERROR_BYTES_MAX, RESULT_BYTES_MAX
 
 DELIVERIES_PER_MESSAGE_MAX: Final = 128
 OUTCOMES_PER_MESSAGE_MAX: Final = 500
 MESSAGE_BYTES: Final = 1 << 20
 """A message ends behind the task that reaches it."""
-SETTLEMENTS_PER_MESSAGE_MAX: Final = 10_000
 UNANSWERED_MAX: Final = 20_000
 """Settlements that may be under way or unread; then the consumer is not read from."""
 SESSION_BYTES_MIN: Final = 16
@@ -304,10 +304,8 @@ class ConsumeStream:
     def _take_in(self, consumer: Consumer, request: pb.ConsumeRequest) -> None:
         if consumer.closed:
             return
-        if len(request.acks) + len(request.nacks) + len(request.extensions) > SETTLEMENTS_PER_MESSAGE_MAX:
-            raise invalid(
-                "acks", f"a message settles at most {SETTLEMENTS_PER_MESSAGE_MAX} leases; send several"
-            )
+        if len(request.acks) + len(request.nacks) + len(request.extensions) > MAX_SETTLEMENTS:
+            raise invalid("acks", f"a message settles at most {MAX_SETTLEMENTS} leases; send several")
         if acks := [ack.lease_token for ack in request.acks if not ack.result]:
             self._asked(len(acks))
             consumer.acknowledge(acks, self._on_acknowledged)
@@ -344,7 +342,8 @@ class ConsumeStream:
         if delay_ms is not None and delay_ms > _DELAY_MS_MAX:
             self._refuse(nack.lease_token, f"delay_ms: must not exceed {_DELAY_MS_MAX}")
             return
-        self._settle(consumer, nack.lease_token, kind, delay_ms=delay_ms, error=nack.error)
+        error = nack.error[:LAST_ERROR_BYTES_MAX]
+        self._settle(consumer, nack.lease_token, kind, delay_ms=delay_ms, error=error)
 
     def _settle(
         self,
@@ -420,8 +419,6 @@ def registered(
 ) -> Consumer:
     """A consumer as ``start`` asks for it; ``start_field``: as for a `ConsumeStream`. :raises CallError:"""
     name = start.consumer or f"consumer-{uuid.uuid4().hex[:12]}"
-    if len(name.encode()) > LEASE_OWNER_BYTES_MAX:
-        raise invalid(f"{start_field}consumer", f"has more than {LEASE_OWNER_BYTES_MAX} bytes")
     if start.lease_ms and not LEASE_MS_MIN <= start.lease_ms <= LEASE_MS_MAX:
         raise invalid(
             f"{start_field}lease_ms", f"must lie between {LEASE_MS_MIN} and {LEASE_MS_MAX}, or be 0"

@@ -28,6 +28,8 @@ SERVICES = tuple(
 
 _STRANGERS_MESSAGE_BYTES_MAX: Final = 4 << 10
 """They ask for health, and for the names of methods."""
+_STANDARD_SERVICES: Final = "/grpc."
+"""Path prefix of health checks and reflection. Their requests have the small limit for every caller."""
 
 
 class Services:
@@ -76,7 +78,8 @@ def admission(methods: Methods) -> Callable[[str, Metadata], int]:
 
     def admit(path: str, metadata: Metadata) -> int:
         try:
-            return MESSAGE_BYTES_MAX if methods.admit(path, metadata) else _STRANGERS_MESSAGE_BYTES_MAX
+            is_large_allowed = methods.admit(path, metadata) and not path.startswith(_STANDARD_SERVICES)
+            return MESSAGE_BYTES_MAX if is_large_allowed else _STRANGERS_MESSAGE_BYTES_MAX
         except CallError as refusal:
             raise _end_with(refusal) from None
 

@@ -677,7 +677,7 @@ Send = Callable[[list[pb.CreateTaskRequest]], Awaitable[Created]]
 BATCH_TASKS_MAX = 500
 BATCH_BYTES = 4 << 20
 """A batch ends with the task that reaches it: the cluster takes commands of up to 8 MiB."""
-COMMAND_TASKS_MAX = 10_000
+COMMAND_TASKS_MAX = 1_000
 """So many tasks the cluster takes in one command."""
 BATCHES_IN_FLIGHT_MAX = 2
 QUEUED_TASKS_MAX = 100_000

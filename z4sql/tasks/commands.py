@@ -285,8 +285,7 @@ class CommandBuilder:
                 prefix = prefixes.get(task.namespace)
                 if prefix is None:
                     prefix = prefixes[task.namespace] = namespace_part(new_namespace(task.namespace))
-                text = metadata_json(task.metadata)
-                check_sizes(task, text)
+                text = check_sizes(task)
                 task_request_id = checked_request_id(task.request_id) if task.request_id else b""
                 extras, in_lane = b"", task.priority or task.group or task.limit_key
                 if in_lane or task.unique_key:
@@ -454,6 +453,7 @@ def _unique_task(task: NewTask) -> pb.UniqueTask:
         raise InvalidTask("unique_for_ms", f"must not exceed {UNIQUE_FOR_MS_MAX}, which are ten years")
     names = {kind.name.lower(): kind for kind in OnExisting}
     if (on_existing := names.get(task.on_existing or "skip")) is None:
+        checked_name("on_existing", task.on_existing)
         raise InvalidTask("on_existing", f"must be one of {', '.join(names)}, is {task.on_existing!r}")
     return pb.UniqueTask(
         on_existing=pb.UniqueTask.OnExisting.Name(on_existing), period_us=task.unique_for_ms * 1_000

@@ -21,7 +21,7 @@ from z4sql.tasks.keys import (
     places_between,
     unpack_place,
 )
-from z4sql.tasks.record import NONE, Extra, Record, State, etag
+from z4sql.tasks.record import NONE, Extra, Record, State, etag, metadata_json
 
 NAMESPACE_BYTES_MAX: Final = 255
 REQUEST_ID_BYTES_MAX: Final = 255
@@ -201,16 +201,28 @@ def check_time(task: NewTask, due_us: int) -> None:
             raise InvalidTask("expire_at", "must be later than the time of delivery")
 
 
-def check_sizes(task: NewTask, metadata_text: bytes) -> None:
-    """:raises InvalidTask: when a part of the task is larger than allowed."""
+def check_sizes(task: NewTask) -> bytes:
+    """Check the sizes of a task's payload and metadata.
+
+    Args:
+        task: The requested task.
+
+    Returns:
+        The metadata as JSON, the form in which it is measured and stored.
+
+    Raises:
+        InvalidTask: If the payload or the metadata exceeds its limit.
+    """
     if len(task.payload) > PAYLOAD_BYTES_MAX:
         raise InvalidTask("payload", f"has {len(task.payload)} bytes; the limit is {PAYLOAD_BYTES_MAX}")
     if len(task.metadata) > METADATA_PAIRS_MAX:
         raise InvalidTask("metadata", f"has {len(task.metadata)} pairs; the limit is {METADATA_PAIRS_MAX}")
+    metadata_text = metadata_json(task.metadata)
     if len(metadata_text) > METADATA_BYTES_MAX:
         raise InvalidTask(
             "metadata", f"has {len(metadata_text)} bytes as JSON; the limit is {METADATA_BYTES_MAX}"
         )
+    return metadata_text
 
 
 @dataclass(slots=True, frozen=True)

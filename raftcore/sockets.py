@@ -82,6 +82,11 @@ def address_text(address: tuple[str, int] | None) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def host_of(address: str) -> str:
+    """Return the host of an address that `address_text` formatted."""
+    return address.rpartition(":")[0].strip("[]")
+
+
 @contextmanager
 def socket_name(path: Path) -> Iterator[str]:
     """What a Unix socket at ``path`` is bound and reached by: unix(7) has no room for a long path."""

@@ -66,7 +66,7 @@ from z4sql.api.placement import PlacementCalls
 from z4sql.api.queue import Queue
 from z4sql.api.registration import Registration
 from z4sql.api.schedules import Schedules
-from z4sql.api.server import Services, admission, direct_calls, malformed_answer
+from z4sql.api.server import Services, UserConnections, admission, direct_calls, malformed_answer
 from z4sql.api.service_app import ServiceApp, metrics_app
 from z4sql.api.shard_calls import ShardCalls
 from z4sql.api.sql_queries import SqlQueries
@@ -94,6 +94,7 @@ _GRACE_S = 2.0
 _REGISTER_TIMEOUT_S = 2.0
 _POLL_S = 1.0
 _DISK_S = 10
+_LABELS_S = 2
 _CERTIFICATE_S = 60
 
 _log = structlog.get_logger()
@@ -656,6 +657,8 @@ class Peer:
         if self._server is not None:
             await self._server.stop(_GRACE_S)
         self._audit_log.flush()
+        if self._security.guard is not None:
+            self._security.guard.log.flush()
         await self._creator.close()
         await self._feed.stop()
         await self.host.stop()
@@ -699,6 +702,7 @@ class Peer:
             security.service_tls(),
             ListenerConfig(
                 is_known=guard.knows if guard is not None else lambda _headers: True,
+                shares=UserConnections(guard) if guard is not None else None,
                 malformed=malformed_answer(guarded=guard is not None),
             ),
             direct=direct_calls(methods),
@@ -739,6 +743,8 @@ class Peer:
                 if second % _DISK_S == 0 or has_state > had_state:
                     await asyncio.to_thread(self._measure_disk)
                 await self._measure_host()
+                if second % _LABELS_S == 0 and (reader := self._state.reader()) is not None:
+                    self._metrics.release_deleted_namespaces(reader)
                 if second % _CERTIFICATE_S == 0 and (problem := self._security.certificate_problem()):
                     _log.error("certificate_refused", own=True, reason=problem)
             except Exception as error:

@@ -8,7 +8,8 @@ import os
 import platform
 import sys
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
+from contextlib import suppress
 from enum import IntEnum
 from itertools import accumulate
 from select import PIPE_BUF, select
@@ -23,6 +24,9 @@ from structlog.typing import EventDict
 
 from raftcore.core.types import Role
 from raftcore.replica import ReplicaStatus
+from z4sql.namespace_metrics import NamespaceLabels, NamespaceSurvey
+from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.reader import TaskReader
 from z4sql.versions import RELEASE
 
 _LEVEL_OF: Final = "z4.events"
@@ -105,8 +109,6 @@ def configure_logging(*, debug: bool) -> None:
 _LATENESS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 60, 600, 3600)
 _CALL_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
 _ACK_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 30, 60, 300, 3600)
-_NAMESPACES_MAX: Final = 200
-_OTHER: Final = "other"
 
 
 class Tally(Collector):
@@ -121,6 +123,10 @@ class Tally(Collector):
 
     def add(self, count: int, *labels: str) -> None:
         self._counts[labels] = self._counts.get(labels, 0) + count
+
+    def remove(self, values: Set[str]) -> None:
+        """Delete the series whose last label has one of `values`."""
+        self._counts = {labels: count for labels, count in self._counts.items() if labels[-1] not in values}
 
     def collect(self) -> Iterator[CounterMetricFamily]:
         for name in self._names:
@@ -223,12 +229,9 @@ class Metrics:
         self._credits = Gauge("z4_credits", "tasks that the consumers of this leader still take")
         self._leases = Gauge("z4_leases", "leases of the consumers of this leader")
         self._consumers = Gauge("z4_consumers", "consumers of this leader")
-        self._tasks = Gauge(
-            "z4_tasks", "tasks by state, as the leader counts them", ["task_namespace", "state"]
-        )
-        self._oldest_due = Gauge(
-            "z4_oldest_due_age_seconds", "how long the task is due that waits longest", ["task_namespace"]
-        )
+        self._labels = NamespaceLabels()
+        self._survey = NamespaceSurvey(self._labels)
+        REGISTRY.register(self._survey)
         self._calls = Tally(["grpc_server_handled_total"], "calls by how they ended", ["method", "code"])
         self._calls_took = Spread(
             "grpc_server_handling_seconds", "how long unary calls took", _CALL_S, ["method"]
@@ -270,17 +273,16 @@ class Metrics:
             "when this peer's certificate ends, seconds since the epoch; 0: it has none",
         )
         Gauge("z4_build_info", "1", ["version", "python"]).labels(RELEASE, platform.python_version()).set(1)
-        self._namespaces: set[str] = set()
 
     def created(self, method: str, namespace: str, count: int) -> None:
         """Tasks that were created through this peer."""
-        namespace = self._known(namespace)
+        namespace = self._labels.assign(namespace)
         self._created.add(count, method, namespace)
         self._pushed.add(count, method, namespace)
 
     def streamed(self, method: str, namespace: str, count: int) -> None:
         """Tasks sent by a stream of this peer."""
-        namespace = self._known(namespace)
+        namespace = self._labels.assign(namespace)
         self._streamed.add(count, method, namespace)
         self._pulled.add(count, method, namespace)
 
@@ -293,22 +295,34 @@ class Metrics:
         """What was said of leases; ``outcome`` 0: it was done."""
         self._settled.add(count, kind, outcome.name.lower())
         if kind == "ack" and not outcome:
-            self._removed.add(count, kind, self._known(namespace))
+            self._removed.add(count, kind, self._labels.assign(namespace))
 
     def removed(self, why: str, namespace: str, count: int) -> None:
         """Tasks that are over without an acknowledgement."""
         if why == "retention":
             for gauge in self._collected:
                 gauge.set_to_current_time()
-        self._removed.add(count, why, self._known(namespace))
+        self._removed.add(count, why, self._labels.assign(namespace))
 
     def surveyed(self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float) -> None:
-        """What a namespace holds now, by the names of states; 0 seconds when nothing that is due waits."""
-        if self._known(namespace) == _OTHER:
-            return
-        for state, count in counts.items():
-            self._tasks.labels(namespace, state).set(count)
-        self._oldest_due.labels(namespace).set(oldest_due_age_s)
+        """Record a namespace's task counts by state, and the age of its oldest due task (0 if none)."""
+        self._survey.add(namespace, counts, oldest_due_age_s)
+
+    def on_survey_complete(self) -> None:
+        """Publish the gauges after `surveyed` has been called for every namespace."""
+        self._survey.publish()
+
+    def release_deleted_namespaces(self, reader: TaskReader) -> None:
+        """Free the labels of the namespaces that no longer exist, and delete their counters."""
+        missing = set()
+        for namespace in self._labels.assigned:
+            with suppress(InvalidTask):
+                if reader.settings(namespace) is not None:
+                    continue
+            missing.add(namespace)
+        if freed := self._labels.release(missing):
+            for tally in (self._created, self._pushed, self._streamed, self._pulled, self._removed):
+                tally.remove(freed)
 
     def called(self, method: str, code: str) -> None:
         """A call ended; ``code`` is the name of its gRPC status."""
@@ -362,8 +376,7 @@ class Metrics:
             self._leader_changes.inc()
         if not leads:
             # Only the leader counts; what this peer knew grows old.
-            self._tasks.clear()
-            self._oldest_due.clear()
+            self._survey.clear()
         self._term.set(status.term)
 
     def positions(self, status: ReplicaStatus) -> None:
@@ -379,15 +392,6 @@ class Metrics:
         """A copy of the state was made or taken over at that time, by the wall clock."""
         for gauge in self._snapshots:
             gauge.set(snapshot_at_s)
-
-    def _known(self, namespace: str) -> str:
-        """The label of a namespace: clients choose the names, so their number is bounded."""
-        if namespace in self._namespaces:
-            return namespace
-        if len(self._namespaces) >= _NAMESPACES_MAX:
-            return _OTHER
-        self._namespaces.add(namespace)
-        return namespace
 
 
 def _with_prefix(name: str) -> tuple[str, str]:

@@ -112,6 +112,8 @@ class Http2Connection(asyncio.Protocol):
         self.loop = asyncio.get_running_loop()
         self.transport: asyncio.Transport
         self.engine: Http2Engine
+        self.client_address = ""
+        """The client's ``HOST:PORT``. The listener sets it on the server side."""
         self._accept = accept
         self._limits = limits
         self._malformed_answer = malformed

@@ -58,13 +58,14 @@ class GrpcApp:
     def __init__(
         self,
         message_bytes_max: int = MESSAGE_BYTES_MAX,
-        admit: Callable[[str, Metadata], int] | None = None,
+        admit: Callable[[str, Metadata, str], int] | None = None,
     ) -> None:
         """``admit`` is asked before anything of a call is read, and answers how large its messages may be.
 
-        It may raise `CallEnded`. None: ``message_bytes_max``, for everybody.
+        It receives the path, the metadata and the client's address, and may raise `CallEnded`.
+        None: ``message_bytes_max``, for everybody.
         """
-        self._admit = admit or (lambda _path, _metadata: message_bytes_max)
+        self._admit = admit or (lambda _path, _metadata, _address: message_bytes_max)
         self._handlers: list[grpc.GenericRpcHandler] = []
         self._found: dict[str, grpc.RpcMethodHandler] = {}
 
@@ -220,10 +221,10 @@ class ServerCall:
 
     # For the application.
 
-    async def run(self, handler: grpc.RpcMethodHandler, admit: Callable[[Metadata], int]) -> None:
+    async def run(self, handler: grpc.RpcMethodHandler, admit: Callable[[Metadata, str], int]) -> None:
         """:raises CallEnded: the status that the call is to end with."""
         options = CallOptions.of(self._headers)
-        self._messages = Messages(admit(self.invocation_metadata()), options.encoding)
+        self._messages = Messages(admit(self.invocation_metadata(), self.peer()), options.encoding)
         if options.timeout_s is not None:
             self._deadline_s = asyncio.get_running_loop().time() + options.timeout_s
         self._decode, self._encode = handler.request_deserializer, handler.response_serializer

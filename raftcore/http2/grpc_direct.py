@@ -48,6 +48,10 @@ class DirectCall:
     def invocation_metadata(self) -> Metadata:
         return metadata_of(self._headers)
 
+    def peer(self) -> str:
+        """Return the client's ``HOST:PORT``."""
+        return self._connection.client_address
+
     def end(self, status: CallEnded) -> None:
         """Answer with a status alone; without effect once the call has ended."""
         if not self.has_ended:
@@ -137,7 +141,7 @@ class UnaryCall(DirectCall):
         *,
         begin: Callable[[bytes, UnaryCall], None],
         message_bytes_max: int,
-        admit: Callable[[Metadata], object] = lambda _metadata: None,
+        admit: Callable[[Metadata, str], object] = lambda _metadata, _address: None,
     ) -> None:
         """``begin`` is given the request, and raises nothing.
 
@@ -145,7 +149,7 @@ class UnaryCall(DirectCall):
         """
         super().__init__(connection, number, headers, ended, message_bytes_max)
         self._begin = begin
-        self._admit: Callable[[Metadata], object] | None = admit
+        self._admit: Callable[[Metadata, str], object] | None = admit
         self._unpacking: asyncio.Future[bytes] | None = None
         if ended:
             self.on_data(b"", ended)
@@ -158,7 +162,7 @@ class UnaryCall(DirectCall):
         is_plain_and_whole = ended and self._options.encoding == b"identity"
         if self._admit is not None and not (is_plain_and_whole or self.has_ended):
             try:
-                self._admit(self.invocation_metadata())
+                self._admit(self.invocation_metadata(), self.peer())
             except CallEnded as refusal:
                 self.end(refusal)
             self._admit = None

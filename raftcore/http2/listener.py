@@ -10,6 +10,7 @@ import logging
 import re
 import socket
 import ssl
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -26,7 +27,7 @@ from raftcore.http2.engine import REFUSED_STREAM, Headers
 from raftcore.http2.grpc_messages import is_grpc
 from raftcore.http2.http1 import HEADER_BYTES_MAX, Http1
 from raftcore.http2.read_scheduler import HTTP1_REQUEST_S, ReadScheduler, Share
-from raftcore.sockets import connections_room, listening_sockets
+from raftcore.sockets import address_text, connections_room, listening_sockets
 
 ALPN: Final = ("h2", "http/1.1")
 """What the TLS context of a listener offers."""
@@ -51,6 +52,18 @@ _LAST_WORDS_S: Final = 2.0
 """How long what was cancelled may take to say so: hundreds of calls keep a busy machine busy for a second."""
 
 
+class ConnectionShares(Protocol):
+    """Divides the connections of a listener among authenticated users."""
+
+    def acquire(self, connection: object, headers: Iterable[tuple[bytes, bytes]], limit: int) -> bool:
+        """Count `connection` as one of `limit`. Return False if the user in `headers` has too many."""
+        ...
+
+    def release(self, connection: object) -> None:
+        """Stop counting `connection`, if it was counted."""
+        ...
+
+
 @dataclass(slots=True, frozen=True)
 class ListenerConfig:
     """What clients are given."""
@@ -59,8 +72,10 @@ class ListenerConfig:
     """For a further one a stranger's is dropped, and where there is none, the new one."""
     is_known: Callable[[Iterable[tuple[bytes, bytes]]], bool] = lambda _headers: True
     """Whether the headers of a request show that its sender may call at all; strangers get little."""
+    shares: ConnectionShares | None = None
+    """Per-user shares. A connection beyond its user's share is treated as unauthenticated."""
     strangers_max: int = 1_000
-    """Connections of theirs: for a further one the oldest is dropped."""
+    """Limit on unauthenticated connections. Beyond it, the address with the most loses its oldest."""
     stranger_streams_max: int = 32
     """Of each such connection, at once."""
     stranger_header_bytes_max: int = 16 << 10
@@ -125,8 +140,10 @@ class Listener:
         self._open: set[_Open] = set()
         self._share_of = lru_cache(_ADDRESSES_MAX)(lambda _host: Share(arrives=True))
         """By address: who opens many connections waits behind all others."""
-        self._strangers: dict[_Open, None] = {}
-        """Those of them who are, the oldest first."""
+        self._strangers: dict[_Open, str] = {}
+        """The client address of each unauthenticated connection, oldest first."""
+        self._other_files = 0
+        """Estimated number of open files that are not connections of this listener."""
         self._all_ended = asyncio.Event()
         self.http1 = Config(
             application,
@@ -178,14 +195,16 @@ class Listener:
                 for connection in list(self._open):
                     connection.abort()
 
-    def opened(self, connection: _Open) -> None:
-        """Count a connection."""
+    def opened(self, connection: _Open, host: str) -> None:
+        """Count a connection from the client address `host`."""
         self._open.add(connection)
         if not connection.share.is_known:
-            self._strangers[connection] = None
+            self._strangers[connection] = host
 
     def ended(self, connection: _Open) -> None:
         self._open.discard(connection)
+        if self.config.shares is not None:
+            self.config.shares.release(connection)
         self._strangers.pop(connection, None)
         if not self._open:
             self._all_ended.set()
@@ -194,6 +213,11 @@ class Listener:
         """Look whether a stranger's request shows who it is; whether it does."""
         if not self.config.is_known(headers):
             return False
+        if (shares := self.config.shares) is not None:
+            limit = min(self.config.connections_max, connections_room() - self._other_files)
+            # An HTTP/1.1 request can start after its connection has ended, and would never release the slot.
+            if connection not in self._open or not shares.acquire(connection, headers, limit):
+                return False
         connection.share.is_known = True
         self._strangers.pop(connection, None)
         return True
@@ -203,7 +227,8 @@ class Listener:
             asyncio.get_running_loop().add_reader(listening, self._accept, listening)
 
     def _accept(self, listening: socket.socket) -> None:
-        room = min(self.config.connections_max, connections_room())
+        max_files = connections_room()
+        room = min(self.config.connections_max, max_files)
         for _ in range(_ACCEPTED_AT_ONCE):
             try:
                 accepted, address = listening.accept()
@@ -216,20 +241,25 @@ class Listener:
                 self._drop_oldest_stranger()
                 return
             # Numbers are given out from the lowest one on: they tell how many files are open.
-            is_full = len(self._open) >= room or accepted.fileno() >= room
+            self._other_files = max(accepted.fileno() - len(self._open), 0)
+            is_full = len(self._open) >= room or accepted.fileno() >= max_files
             if (is_full or len(self._strangers) >= self.config.strangers_max) and not (
                 self._drop_oldest_stranger()
             ):
                 accepted.close()
                 continue
             accepted.setblocking(False)
-            self.opened(_Arrival(self, accepted, self._tls, self._share_of(address[0])))
+            self.opened(_Arrival(self, accepted, self._tls, self._share_of(address[0])), address[0])
 
     def _drop_oldest_stranger(self) -> bool:
-        """Whether there was one."""
+        """Drop the oldest unauthenticated connection of the address that has the most, if there is one.
+
+        A flood from one address therefore cannot displace a client that is still authenticating.
+        """
         if not self._strangers:
             return False
-        oldest = next(iter(self._strangers))
+        [(busiest, _)] = Counter(self._strangers.values()).most_common(1)
+        oldest = next(one for one, host in self._strangers.items() if host == busiest)
         del self._strangers[oldest]
         oldest.abort()
         return True
@@ -254,6 +284,7 @@ class _Http2(Http2Connection):
         config = listener.config
         super().__init__(self._begin, config.limits, config.malformed, listener.scheduler, share)
         self._listener = listener
+        self.client_address = address_text(_address(transport, "peername"))
         self._shared: Scope = {
             "type": "http",
             "asgi": {"version": "3.0", "spec_version": "2.4"},
@@ -399,6 +430,7 @@ class _Opening(asyncio.Protocol):
         self._listener = listener
         self.share = Share()
         self._data = b""
+        self._host = ""
         self.transport: asyncio.Transport
         self._timer: asyncio.TimerHandle
 
@@ -406,7 +438,8 @@ class _Opening(asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(self._listener.patience_s, self.transport.abort)
-        self._listener.opened(self)
+        self._host = (transport.get_extra_info("peername") or ("",))[0]
+        self._listener.opened(self, self._host)
 
     def data_received(self, data: bytes) -> None:
         self._data += data
@@ -422,7 +455,7 @@ class _Opening(asyncio.Protocol):
             protocol = _Http2(self._listener, self.transport, self.share)
         else:
             protocol = Http1(self._listener, self.share)
-        self._listener.opened(protocol)
+        self._listener.opened(protocol, self._host)
         if isinstance(protocol, Http1):
             shown = _AUTHORIZATION.findall(self._data, 0, _LOOKED_AT_BYTES)
             if not self._listener.meet(protocol, [(b"authorization", value) for value in shown]):

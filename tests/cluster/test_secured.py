@@ -415,6 +415,8 @@ def _rows_about(connection: pymysql.Connection, namespace: str) -> Counter[str]:
         cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         cursor.execute("SHOW TABLES")
         tables = {name for (name,) in cursor.fetchall()} - {"tasks", "task_events", "members"}
+        if connection.user != b"operator":
+            tables.remove("metrics")  # It requires the read role in all namespaces.
         for table in sorted(tables):
             cursor.execute(f"SELECT * FROM {table}")  # noqa: S608 - a name that the server told
             found[table] = sum(

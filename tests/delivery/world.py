@@ -95,6 +95,9 @@ class Observed:
     def surveyed(self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float) -> None:
         assert oldest_due_age_s >= 0 and min(counts.values(), default=0) >= 0
 
+    def on_survey_complete(self) -> None:
+        pass
+
 
 class World:
     """One replicated state, seen by whichever dispatcher leads."""

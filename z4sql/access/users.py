@@ -23,8 +23,9 @@ import os
 import secrets
 import time
 import tomllib
+from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from hmac import compare_digest
 from pathlib import Path
@@ -100,6 +101,8 @@ class User:
     token_hashes: tuple[bytes, ...] = field(default=(), repr=False)
     connections_max: int = 0
     """SQL connections at once; 0: no limit of its own."""
+    is_only_user: bool = False
+    """True if the access file has no other user, in which case per-user shares do not apply."""
 
     def has(self, role: UserRole) -> bool:
         return role in self.roles or not self.roles.isdisjoint(_COMPRISED_BY[role])
@@ -133,6 +136,8 @@ class Directory:
 
 
 _TOKEN_BYTES: Final = 32
+TOKEN_PATTERN: Final = r"z4_[A-Za-z0-9_-]{43}"  # noqa: S105
+"""Matches the tokens that `new_token` generates."""
 _KEYS: Final = frozenset({"roles", "namespaces", "passwords", "tokens", "connections_max"})
 _SECRETS: Final = ("passwords", "tokens")
 """Several at once are valid, so that they can change without a gap."""
@@ -233,7 +238,7 @@ def _directory(path: Path, content: Mapping[str, object]) -> Directory:
         if not isinstance(entry, dict):
             raise AccessFileError(f"{path}: users.{name}: must be a table")
         try:
-            users[name] = _user(name, entry)
+            users[name] = replace(_user(name, entry), is_only_user=len(entries) == 1)
         except ValueError as problem:
             raise AccessFileError(f"{path}: users.{name}.{problem}") from None
     return Directory(users, tuple(token for token in tokens if token))
@@ -351,8 +356,10 @@ class AccessBook:
             return None
         token = new_token()
         self._signed_in[token_hash(token)] = _SignedIn(name, given, time.monotonic() + _SIGNED_IN_S)
-        while len(self._signed_in) > _SIGNED_IN_MAX:
-            del self._signed_in[next(iter(self._signed_in))]
+        if len(self._signed_in) > _SIGNED_IN_MAX:
+            # Evict from the user with the most sessions, so that one user cannot log the others out.
+            [(busiest, _)] = Counter(one.name for one in self._signed_in.values()).most_common(1)
+            del self._signed_in[next(key for key, one in self._signed_in.items() if one.name == busiest)]
         return token
 
     def _by_sign_in(self, digest: bytes) -> User | None:

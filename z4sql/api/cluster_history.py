@@ -10,6 +10,7 @@ import asyncio
 import json
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final
@@ -27,6 +28,7 @@ from z4sql.api.errors import CallError
 from z4sql.api.guard import HISTORY, Guard
 from z4sql.api.json_calls import CONTENT_TYPE, error_response
 from z4sql.api.methods import Context, LocalCall
+from z4sql.api.redaction import clear_disk_figures
 from z4sql.shards import known_shards
 from z4sql.tasks.reader import TaskReader
 from z4sql.times import format_instant
@@ -84,7 +86,7 @@ class ClusterHistory:
         self._points: deque[tuple[datetime, Mapping[str, int]]] = deque(maxlen=_POINTS)
         """How long syncs of the log took in microseconds, 99 of 100, by peer."""
         self._events: deque[tuple[datetime, str]] = deque(maxlen=_EVENTS)
-        self._answers: dict[bool, bytes] = {}
+        self._answers: dict[tuple[bool, bool], bytes] = {}
         """Until the next look, brief and whole: many pages may ask."""
 
     async def run(self) -> None:
@@ -110,17 +112,19 @@ class ClusterHistory:
 
     async def respond(self, request: Request) -> Response:
         try:
-            if self._guard is not None:
-                self._guard.admit(HISTORY, request.headers.items())
+            admitted = None if self._guard is None else self._guard.admit_request(HISTORY, request)
         except CallError as error:
             return error_response(error)
         brief = request.query_params.get("points") == "0"
-        answer = self._answers.get(brief) or self._answers.setdefault(brief, self._told(brief=brief))
+        restricted = admitted is not None and admitted.user.restricted
+        answer = self._answers.get((brief, restricted))
+        if answer is None:
+            answer = self._answers[brief, restricted] = self._told(brief=brief, restricted=restricted)
         return Response(answer, headers={"cache-control": "no-store"}, media_type=CONTENT_TYPE)
 
-    def _told(self, *, brief: bool) -> bytes:
-        """``brief``: how the peers stand now, and nothing else."""
-        points = () if brief else tuple(self._points)
+    def _told(self, *, brief: bool, restricted: bool) -> bytes:
+        """Encode the response. `brief` omits the history, and `restricted` the load and disk figures."""
+        points = () if brief or restricted else tuple(self._points)
         told = {
             "leader": self._leader,
             "leads_since": self._leads_since and format_instant(self._leads_since),
@@ -129,8 +133,10 @@ class ClusterHistory:
                     "silent_since": format_instant(peer.since) if peer.info is None else None,
                     "version": peer.version,
                     "lag_entries": peer.lag_entries,
-                    "host": None if peer.info is None else MessageToDict(peer.info.host),
-                    "report": None if peer.report is None else MessageToDict(peer.report),
+                    "host": None if peer.info is None or restricted else MessageToDict(peer.info.host),
+                    "report": None
+                    if peer.report is None
+                    else _encode_report(peer.report, restricted=restricted),
                     "sync_us": [syncs.get(name) for _, syncs in points],
                 }
                 for name, peer in sorted(self._peers.items())
@@ -188,6 +194,13 @@ class ClusterHistory:
         except grpc.aio.AioRpcError:
             return None
         return pb.ClusterInfo.FromString(answer)
+
+
+def _encode_report(report: pb.MemberReport, *, restricted: bool) -> dict[str, object]:
+    if restricted:
+        report = deepcopy(report)
+        clear_disk_figures(report)
+    return MessageToDict(report)
 
 
 def _now(name: str, peer: _Peer) -> PeerNow:

@@ -14,6 +14,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
+from raftcore.sockets import address_text
 from z4sql.access.users import UserRole
 from z4sql.api.errors import CallError
 from z4sql.api.guard import Guard
@@ -87,8 +88,9 @@ class Console:
             if self._guard is None:
                 told |= {"user": None, "roles": list(UserRole), "namespaces": ["*"]}
             else:
-                # Sign-ins are checked one after another: that of a client that has left ends here.
-                signing_in = self._guard.signed_in(request.headers.items())
+                # A throttled attempt is abandoned if its client disconnects.
+                address = address_text(request.scope.get("client"))
+                signing_in = self._guard.sign_in(request.headers.items(), address)
                 user, token = await while_connected(request, signing_in)
                 roles = [role for role in UserRole if user.has(role)]
                 told |= {"user": user.name, "roles": roles, "namespaces": user.grant.patterns}

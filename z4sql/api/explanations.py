@@ -44,7 +44,7 @@ class Explanations:
         namespace, task_id = (request.query_params.get(name, "") for name in ("namespace", "task_id"))
         asked = pb.GetTaskRequest(namespace=namespace, task_id=task_id)
         try:
-            admitted = self._guard and self._guard.admit(EXPLAIN, request.headers.items())
+            admitted = self._guard and self._guard.admit_request(EXPLAIN, request)
             if admitted:
                 admitted.check(asked.SerializeToString())
             task = await self._collection.find(asked, LocalCall((), None))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from base64 import b64decode
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from operator import attrgetter
@@ -15,21 +16,33 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import Message
 from grpc import StatusCode
+from starlette.requests import Request
 
 from raftcore.kv.shard import KEY_BYTES_MAX
+from raftcore.sockets import address_text, host_of
+from z4sql.access.access_log import AccessLog
+from z4sql.access.throttle import LoginThrottle, Throttled
 from z4sql.access.users import EVERYTHING, PEER, AccessBook, Grant, User, UserRole
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.errors import CallError
 from z4sql.api.messages import parse, subscription_of
+from z4sql.api.redaction import (
+    redact_changed_schedule,
+    redact_changed_task,
+    redact_cluster_info,
+    redact_set_schedule,
+)
 
 AUTHORIZATION: Final = "authorization"
 FORWARDED: Final = "z4-forwarded"
 """Metadata key of a call that a peer passed on to the leader: it is never passed on again."""
 _BEARER: Final = "bearer "
 _BASIC: Final = "basic "
-_WRONG_PASSWORD_S: Final = 0.25
-"""Before the next one can be tried."""
-_SIGNING_IN_MAX: Final = 16
+_FREE_WRONG_TOKENS: Final = 20
+"""Number of wrong tokens from one address that are rejected without delay."""
+_WRONG_TOKEN_DELAY_S: Final = 0.5
+_MAX_LOGGED_CONNECTIONS: Final = 20_000
+_THROTTLED_RETRY_MS: Final = 4_000
 NAMESPACE_KEYS: Final = ("queue", "namespace")
 """Metadata that may name a namespace, for calls of the later generation."""
 _RETRY_MS: Final = 50
@@ -49,12 +62,16 @@ class Method(NamedTuple):
     """What a method takes. ``first_only``: it heeds the namespaces of the first message, and no others.
 
     ``of_keys``: what is named are keys, which users have as they have namespaces.
+
+    ``redact`` is applied to the response if the caller lacks the ``read`` role. For a method that requires
+    that role, it is applied if the caller cannot read every namespace.
     """
 
     role: UserRole
     named: Named
     first_only: bool = False
     of_keys: bool = False
+    redact: Callable[[bytes, bytes], bytes] | None = None
 
 
 def _namespace(kind: type[Message]) -> Named:
@@ -92,13 +109,17 @@ def _set_key(data: bytes) -> list[str]:
     return [request.key, request.lease]
 
 
+def _everything(_: bytes) -> list[str]:
+    return [_ALL]
+
+
 def _nothing(_: bytes) -> list[str]:
     return []
 
 
 METHODS: Final[Mapping[str, Method]] = {
-    "/z4.Admin/GetClusterInfo": Method(UserRole.READ, _nothing),
-    "/z4.Admin/CheckState": Method(UserRole.READ, _nothing),
+    "/z4.Admin/GetClusterInfo": Method(UserRole.READ, _nothing, redact=redact_cluster_info),
+    "/z4.Admin/CheckState": Method(UserRole.READ, _everything),
     "/z4.Admin/GetPlan": Method(UserRole.READ, _nothing),
     "/z4.Admin/GetNamespace": Method(UserRole.READ, _namespace(pb.GetNamespaceRequest)),
     "/z4.Admin/ListNamespaces": Method(UserRole.READ, _nothing),
@@ -109,16 +130,22 @@ METHODS: Final[Mapping[str, Method]] = {
     "/z4.Queue/Get": Method(UserRole.READ, lambda data: [parse(pb.TaskLookup, data).reference.queue]),
     "/z4.Collection/CreateTasks": Method(UserRole.PRODUCE, _create_tasks),
     "/z4.Collection/CreateTasksStream": Method(UserRole.PRODUCE, _create_tasks),
-    "/z4.Collection/ChangeTask": Method(UserRole.PRODUCE, _namespace(pb.ChangeTaskRequest)),
+    "/z4.Collection/ChangeTask": Method(
+        UserRole.PRODUCE, _namespace(pb.ChangeTaskRequest), redact=redact_changed_task
+    ),
     "/z4.Collection/ChangeTasks": Method(UserRole.OPERATE, _namespace(pb.ChangeTasksRequest)),
     "/z4.Admin/UpdateNamespace": Method(UserRole.OPERATE, _namespace(pb.UpdateNamespaceRequest)),
     "/z4.Admin/ListLimits": Method(UserRole.READ, _namespace(pb.ListLimitsRequest)),
     "/z4.Admin/DeleteNamespace": Method(UserRole.OPERATE, _namespace(pb.DeleteNamespaceRequest)),
     "/z4.Admin/SetLimit": Method(UserRole.OPERATE, _namespace(pb.SetLimitRequest)),
     "/z4.Schedules/SetSchedule": Method(
-        UserRole.PRODUCE, lambda data: [parse(pb.SetScheduleRequest, data).schedule.namespace]
+        UserRole.PRODUCE,
+        lambda data: [parse(pb.SetScheduleRequest, data).schedule.namespace],
+        redact=redact_set_schedule,
     ),
-    "/z4.Schedules/ChangeSchedule": Method(UserRole.PRODUCE, _namespace(pb.ChangeScheduleRequest)),
+    "/z4.Schedules/ChangeSchedule": Method(
+        UserRole.PRODUCE, _namespace(pb.ChangeScheduleRequest), redact=redact_changed_schedule
+    ),
     "/z4.Schedules/GetSchedule": Method(UserRole.READ, _namespace(pb.GetScheduleRequest)),
     "/z4.Schedules/ListSchedules": Method(UserRole.READ, _namespace(pb.ListSchedulesRequest)),
     "/z4.Archives/GetArchive": Method(UserRole.READ, _namespace(pb.GetArchiveRequest)),
@@ -167,7 +194,7 @@ EXPLAIN: Final = "/v1/explain"
 HISTORY: Final = "/v1/cluster/history"
 _RULES: Final = {
     **METHODS,
-    METRICS: Method(UserRole.READ, lambda _: [_ALL]),
+    METRICS: Method(UserRole.READ, _everything),
     SQL: Method(UserRole.READ, _nothing),
     OVERVIEW: Method(UserRole.READ, _nothing),
     EXPLAIN: METHODS["/z4.Collection/GetTask"],
@@ -175,19 +202,34 @@ _RULES: Final = {
 }
 
 
+class _Call(NamedTuple):
+    path: str
+    metadata: Sequence[tuple[str, str]]
+    address: str
+
+
 class Admitted:
     """A caller at one method: what it sends is looked at before the method sees it."""
 
-    __slots__ = ("_looked", "_method", "_named", "_renewed", "_user")
+    __slots__ = ("_call", "_guard", "_looked", "_method", "_named", "_user")
 
-    def __init__(self, user: User, method: Method, renewed: Callable[[], User]) -> None:
-        """``renewed`` admits the caller again, by the access file as it is then."""
-        self._user = user
-        self._method = method
-        self._renewed = renewed
+    def __init__(self, guard: Guard, call: _Call) -> None:
+        """Authenticate and authorize the caller.
+
+        Raises:
+            CallError: As `Guard.admit` does.
+        """
+        self._guard = guard
+        self._call = call
+        self._method = _RULES.get(call.path, _ADMINISTERING)
+        self._user = self._authorize()
         self._looked = False
         self._named: Sequence[str] = ()
         """What a stream goes on with, when only its first message says it."""
+
+    @property
+    def user(self) -> User:
+        return self._user
 
     @property
     def user_name(self) -> str:
@@ -210,7 +252,7 @@ class Admitted:
     def check_again(self) -> None:
         """For a call that goes on. :raises CallError: when the caller may not make it any more."""
         try:
-            self._user = self._renewed()
+            self._user = self._authorize()
         except CallError:
             if self._user is not PEER:
                 raise
@@ -227,104 +269,189 @@ class Admitted:
         """Whether the method may tell the caller of ``namespace``."""
         return self._user.may(self._method.role, namespace)
 
+    def redact(self, request: bytes, response: bytes) -> bytes:
+        """Return `response` without the data that the caller is not permitted to read."""
+        method = self._method
+        if method.redact is None:
+            return response
+        can_read = (
+            not self._user.restricted if method.role is UserRole.READ else self._user.has(UserRole.READ)
+        )
+        return response if can_read else method.redact(request, response)
+
+    def _authorize(self) -> User:
+        path, metadata, address = self._call
+        user, role = self._guard.authenticate(metadata, address), self._method.role
+        if user is PEER:
+            return user
+        if not user.has(role):
+            raise self._deny(user, role, f"for {path}")
+        for key, value in metadata:
+            if key == FORWARDED:
+                raise self._deny(user, UserRole.ADMIN, "to pass calls on: only peers do")
+            if key in NAMESPACE_KEYS and not user.may(role, value):
+                raise self._deny(user, role, f"in namespace {value!r}", value)
+        return user
+
+    def _deny(self, user: User, role: UserRole, where: str, namespace: str | None = None) -> CallError:
+        """Record a denial in the audit log, and return its error."""
+        self._guard.log.record_denial(user.name, host_of(self._call.address), self._call.path, namespace)
+        return CallError(
+            StatusCode.PERMISSION_DENIED,
+            f"user {user.name!r} lacks the role {role.value!r} {where}",
+            reason="ROLE_REQUIRED",
+        )
+
     def _check(self, named: Sequence[str]) -> None:
         for namespace in named:
             # An empty name comes from the metadata, which was checked, or is refused by the method.
             if namespace and not self.may(namespace):
-                raise _denied(self._user, self._method.role, _place(namespace, of_keys=self._method.of_keys))
+                of_keys = self._method.of_keys
+                logged = None if of_keys or namespace == _ALL else namespace
+                raise self._deny(self._user, self._method.role, _place(namespace, of_keys=of_keys), logged)
 
 
 class Guard:
-    """Admits callers by the access file."""
+    """Authenticates and authorizes the callers of the service port against the access file."""
 
     def __init__(self, book: AccessBook) -> None:
         self._book = book
-        self._signing_in = asyncio.Semaphore(_SIGNING_IN_MAX)
-        self._sign_in_from_s = 0.0
-        """No password is looked at before: the last one was wrong."""
+        self.log = AccessLog("service")
+        self._passwords = LoginThrottle()
+        self._wrong_tokens = LoginThrottle()
+        self._logged: OrderedDict[tuple[str, str], None] = OrderedDict()
+        """User and address of recent connections. Only the first call of each is logged as a login."""
 
     @property
     def version(self) -> int:
         """Another one whenever rights may have changed."""
         return self._book.version
 
-    def admit(self, path: str, metadata: Metadata) -> Admitted | None:
-        """Let a call in; None at methods that are open to everybody.
+    def admit(self, path: str, metadata: Metadata, address: str) -> Admitted | None:
+        """Check the token and role of a call.
 
-        :raises CallError: UNAUTHENTICATED without a known token, PERMISSION_DENIED without the role.
+        Args:
+            path: The RPC method or HTTP endpoint.
+            metadata: The headers of the call.
+            address: The client's ``HOST:PORT``, for the audit log.
+
+        Returns:
+            The admitted caller, or None if `path` requires no authentication.
+
+        Raises:
+            CallError: UNAUTHENTICATED without a valid token, or PERMISSION_DENIED without the role.
         """
         if path.startswith(_OPEN):
             return None
-        said = [
+        decoded = [
             (key, value.decode(errors="replace") if isinstance(value, bytes) else value)
             for key, value in metadata
         ]
-        method = _RULES.get(path, _ADMINISTERING)
+        return Admitted(self, _Call(path, decoded, address))
 
-        def admitted() -> User:
-            return self._admitted(path, method.role, said)
+    def admit_request(self, path: str, request: Request) -> Admitted | None:
+        """Call `admit` for an HTTP request."""
+        return self.admit(path, request.headers.items(), address_text(request.scope.get("client")))
 
-        return Admitted(admitted(), method, admitted)
+    def authenticate(self, metadata: Metadata, address: str) -> User:
+        """Return the user whose bearer token is in `metadata`, and record the outcome in the audit log.
 
-    def _admitted(self, path: str, role: UserRole, said: Sequence[tuple[str, str]]) -> User:
-        user = self.user_of(said)
-        if user is PEER:
-            return user
-        if not user.has(role):
-            raise _denied(user, role, f"for {path}")
-        if any(key == FORWARDED for key, _ in said):
-            raise _denied(user, UserRole.ADMIN, "to pass calls on: only peers do")
-        for key, value in said:
-            if key in NAMESPACE_KEYS and not user.may(role, value):
-                raise _denied(user, role, f"in namespace {value!r}")
+        Raises:
+            CallError: UNAUTHENTICATED if the token is missing or unknown.
+        """
+        token = _bearer_token(metadata)
+        user = None if token is None else self._book.by_token(token)
+        if user is None:
+            host = host_of(address)
+            if token is not None:
+                self._wrong_tokens.record_failure("", host, is_known=False)
+            self.log.record_failure(None, host, "TOKEN_MISSING" if token is None else "WRONG_TOKEN")
+            raise token_required()
+        if user is not PEER and (user.name, address) not in self._logged:
+            self._logged[user.name, address] = None
+            if len(self._logged) > _MAX_LOGGED_CONNECTIONS:
+                self._logged.popitem(last=False)
+            self.log.record_login(user.name, host_of(address))
         return user
 
-    def user_of(self, said: Iterable[tuple[str, str]]) -> User:
-        """Whose token it is that a caller sent. :raises CallError: UNAUTHENTICATED without a known one."""
-        for key, value in said:
-            if key == AUTHORIZATION and value[: len(_BEARER)].lower() == _BEARER:
-                user = self._book.by_token(value[len(_BEARER) :].strip())
-                if user is not None:
-                    return user
-                break
-        raise token_required()
+    def identify(self, headers: Iterable[tuple[bytes, bytes]]) -> User | None:
+        """Return the user whose bearer token is in the raw `headers`, or None. Nothing is logged."""
+        token = _bearer_token(decode_authorization(headers))
+        return None if token is None else self._book.by_token(token)
 
     def knows(self, headers: Iterable[tuple[bytes, bytes]]) -> bool:
-        """Whether a request shows a known token, whatever that allows."""
-        try:
-            self.user_of((name.decode("latin-1"), value.decode("latin-1")) for name, value in headers)
-        except CallError:
-            return False
-        return True
+        """Return True if the raw `headers` contain a valid token, regardless of its permissions."""
+        return self.identify(headers) is not None
 
-    async def signed_in(self, said: Sequence[tuple[str, str]]) -> tuple[User, str | None]:
-        """Who shows a token; or a name and a password (RFC 7617), and then the token for further calls.
+    def get_rejection_delay_s(self, metadata: Metadata, address: str) -> float:
+        """Return how long to delay a call with a wrong token from an address that has sent many of them.
 
-        :raises CallError: UNAUTHENTICATED, after a pause when it was a password.
+        A valid token is never delayed. A token has no user name, so delaying it would let one client slow
+        down every user behind the same proxy.
         """
-        shown = next((value for key, value in said if key == AUTHORIZATION), "")
-        if shown[: len(_BASIC)].lower() != _BASIC:
-            return self.user_of(said), None
+        token = _bearer_token(metadata)
+        if token is None or self._book.by_token(token) is not None:
+            return 0.0
+        is_guessing = self._wrong_tokens.count_failures("", host_of(address)) >= _FREE_WRONG_TOKENS
+        return _WRONG_TOKEN_DELAY_S if is_guessing else 0.0
+
+    async def sign_in(self, metadata: Sequence[tuple[str, str]], address: str) -> tuple[User, str | None]:
+        """Authenticate with a bearer token, or with a user name and password (RFC 7617).
+
+        Returns:
+            The user and, after a password, a new token for further calls.
+
+        Raises:
+            CallError: UNAUTHENTICATED for wrong credentials, or RESOURCE_EXHAUSTED if the password was not
+                checked because other attempts for this name and address keep failing.
+        """
+        header = next((value for key, value in metadata if key == AUTHORIZATION), "")
+        if header[: len(_BASIC)].lower() != _BASIC:
+            return self.authenticate(metadata, address), None
         try:
-            name, _, password = b64decode(shown[len(_BASIC) :], validate=True).decode().partition(":")
+            name, password = b64decode(header[len(_BASIC) :], validate=True).decode().split(":", 1)
         except ValueError:
             name = password = ""
-        loop = asyncio.get_running_loop()
-        async with self._signing_in:
-            # A wrong password delays the next attempt, even if its client has left.
-            await asyncio.sleep(max(self._sign_in_from_s - loop.time(), 0.0))
-            token = self._book.token_for(name, password)
-            user = self._book.by_token(token) if token else None
-            if user is None:
-                self._sign_in_from_s = loop.time() + _WRONG_PASSWORD_S
-                await asyncio.sleep(_WRONG_PASSWORD_S)
-                raise CallError(
-                    StatusCode.UNAUTHENTICATED,
-                    "authorization: no user has this name and password",
-                    reason="WRONG_PASSWORD",
-                    field="authorization",
-                )
+        host, is_known = host_of(address), self._book.by_name(name) is not None
+        try:
+            await self._passwords.wait(name, host)
+        except (Throttled, asyncio.CancelledError) as error:
+            self.log.record_failure(name, host, "THROTTLED", is_known=is_known)
+            if not isinstance(error, Throttled):
+                raise
+            raise CallError(
+                StatusCode.RESOURCE_EXHAUSTED,
+                "authorization: too many failed logins for this user from this address. "
+                "The password was not checked; retry later",
+                reason="LOGIN_THROTTLED",
+                field="authorization",
+                retry_ms=_THROTTLED_RETRY_MS,
+            ) from None
+        token = self._book.token_for(name, password)
+        user = self._book.by_token(token) if token else None
+        if user is None:
+            self._passwords.record_failure(name, host, is_known=is_known)
+            self.log.record_failure(name, host, "WRONG_PASSWORD", is_known=is_known)
+            raise CallError(
+                StatusCode.UNAUTHENTICATED,
+                "authorization: no user has this name and password",
+                reason="WRONG_PASSWORD",
+                field="authorization",
+            )
+        self.log.record_login(user.name, host)
         return user, token
+
+
+def decode_authorization(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
+    """Return the ``authorization`` fields of raw HTTP headers as metadata."""
+    return [(AUTHORIZATION, value.decode("latin-1")) for name, value in headers if name == b"authorization"]
+
+
+def _bearer_token(metadata: Metadata) -> str | None:
+    for key, value in metadata:
+        if key == AUTHORIZATION and isinstance(value, str) and value[: len(_BEARER)].lower() == _BEARER:
+            return value[len(_BEARER) :].strip()
+    return None
 
 
 def token_required() -> CallError:
@@ -345,14 +472,6 @@ def _place(name: str, *, of_keys: bool) -> str:
     if of_keys:
         return f"for keys that begin with {prefix!r}" if name != prefix else f"for the key {name!r}"
     return f"in namespace {name!r}" if prefix else "in all namespaces"
-
-
-def _denied(user: User, role: UserRole, where: str) -> CallError:
-    return CallError(
-        StatusCode.PERMISSION_DENIED,
-        f"user {user.name!r} lacks the role {role.value!r} {where}",
-        reason="ROLE_REQUIRED",
-    )
 
 
 class _Stream:

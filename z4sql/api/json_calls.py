@@ -163,7 +163,7 @@ class JsonCalls:
             caller = address_text(request.scope.get("client"))
             context = LocalCall(metadata, timeout_of(request.headers), caller)
             # Before anything is read: who may not call may not make this peer work either.
-            user = self._methods.admit(path, metadata)
+            user = self._methods.admit(path, metadata, caller)
             by = f"{user} {caller.rpartition(':')[0]}"
             data = await self._request(request, GetMessageClass(method.input_type)(), by)
             answered = await self._call(request, path, data, context)

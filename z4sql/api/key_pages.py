@@ -125,7 +125,7 @@ class KeyPages:
 
     def _admit(self, method: str, request: Request) -> None:
         """Before anything is read: who may not call may not make this peer work either. :raises CallError:"""
-        self._methods.admit(_SERVICE + method, tuple(request.headers.items()))
+        self._methods.admit(_SERVICE + method, *_caller(request))
 
     async def _written(self, method: str, request: Request, data: bytes) -> Response:
         written = pb.KeysWritten.FromString(await self._call(method, request, data))
@@ -146,7 +146,7 @@ class _WatchPage:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
         try:
-            self._methods.admit(f"{_SERVICE}WatchKeys", tuple(request.headers.items()))
+            self._methods.admit(f"{_SERVICE}WatchKeys", *_caller(request))
             events = _Events(request, send, *_watched(request))
         except CallError as error:
             await error_response(error)(scope, receive, send)

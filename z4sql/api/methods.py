@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
 from itertools import count
 from typing import Final, Protocol
 
@@ -24,6 +25,8 @@ from raftcore.core.errors import (
     Stalled,
     StoreClosed,
 )
+from z4sql.access.shares import Shares
+from z4sql.access.users import PEER, User
 from z4sql.api.errors import REMOVED, CallError, from_raft, invalid
 from z4sql.api.guard import Admitted, Guard, Metadata, OpenStreams
 from z4sql.tasks.errors import InvalidTask
@@ -37,6 +40,10 @@ class CallHeaders(Protocol):
 
     def time_remaining(self) -> float | None: ...
 
+    def peer(self) -> str:
+        """The caller's address."""
+        ...
+
 
 class Context(CallHeaders, Protocol):
     """What is used of grpc.aio's context of a call; the library carries no types."""
@@ -44,10 +51,6 @@ class Context(CallHeaders, Protocol):
     async def read(self) -> object: ...
 
     async def write(self, message: bytes) -> None: ...
-
-    def peer(self) -> str:
-        """The caller's address."""
-        ...
 
     async def abort_with_status(self, status: object) -> None: ...
 
@@ -61,6 +64,12 @@ DirectHandler = Callable[[bytes, CallHeaders, Answer], None]
 """Calls the `Answer` once, now or later."""
 
 EVERYBODY: Final = "everybody"
+MAX_OPEN_CALLS = 10_000
+"""Concurrent calls and streams that the users of a peer share.
+
+A follower forwards the calls of all users over one connection, which has this many streams.
+"""
+_SHARE_RETRY_MS: Final = 500
 _OPENING_RETRY_MS: Final = 100
 _REMOVED_RETRY_MS: Final = 1_000
 _BROKEN_OFF: Final = CallError(StatusCode.CANCELLED, "the call was broken off")
@@ -106,6 +115,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         self._on_told = on_told
         self._on_took = on_took
         self._guard = guard
+        self._shares = Shares()
         self._open = None if guard is None else OpenStreams(guard)
         self._on_ended = on_ended
         self.refusal: Callable[[], CallError | None] = lambda: None
@@ -135,7 +145,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         """As `unary_calls`, for those of a whole stream."""
         return self._streams
 
-    def admit(self, path: str, metadata: Metadata) -> str:
+    def admit(self, path: str, metadata: Metadata, address: str) -> str:
         """Ask the guard before the request is there; the caller's name, `EVERYBODY` where there is no guard.
 
         Empty at methods that are open to strangers. :raises CallError: who may not call at all.
@@ -143,7 +153,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         if self._guard is None:
             return EVERYBODY
         try:
-            admitted = self._guard.admit(path, metadata)
+            admitted = self._guard.admit(path, metadata, address)
             return "" if admitted is None else admitted.user_name
         except CallError as refusal:
             self._on_ended(path, refusal.code.name)
@@ -153,16 +163,21 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         async def answered(data: bytes, context: Context) -> bytes:
             begun_s = time.perf_counter()
             try:
+                admitted = None
                 self._check_open(path, context)
                 if self._guard is not None:
-                    admitted = self._guard.admit(path, context.invocation_metadata() or ())
+                    admitted = self._guard.admit(path, context.invocation_metadata() or (), context.peer())
                     if admitted is not None:
                         admitted.check(data)
                         context = Guarded(context, admitted)
-                answer = await handler(data, context)
+                if admitted is None:
+                    answer = await handler(data, context)
+                else:
+                    with self._hold_share(admitted.user):
+                        answer = await handler(data, context)
                 self._on_ended(path, "OK")
                 self._on_told(path, data, answer, context)
-                return answer
+                return answer if admitted is None else admitted.redact(data, answer)
             except asyncio.CancelledError:
                 self._on_ended(path, "CANCELLED")
                 self._on_told(path, data, _BROKEN_OFF, context)
@@ -199,12 +214,12 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             try:
                 self._check_open(path, headers)
                 if self._guard is not None:
-                    admitted = self._guard.admit(path, headers.invocation_metadata() or ())
+                    admitted = self._guard.admit(path, headers.invocation_metadata() or (), headers.peer())
                     if admitted is not None:
                         admitted.check(data)
                 begin(data, headers, ended)
             except Exception as problem:
-                ended(as_call_error(problem, path))
+                self._reject(as_call_error(problem, path), headers, ended)
 
         async def wait(data: bytes, context: Context) -> bytes:
             future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -232,12 +247,12 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                 admitted = None
                 self._check_open(path, context)
                 if self._guard is not None:
-                    admitted = self._guard.admit(path, context.invocation_metadata() or ())
+                    admitted = self._guard.admit(path, context.invocation_metadata() or (), context.peer())
                 if self._open is None or admitted is None:
                     await handler(context)
                 else:
                     context = Guarded(context, admitted)
-                    with self._open.watched(admitted):
+                    with self._hold_share(admitted.user), self._open.watched(admitted):
                         await handler(context)
                 self._on_ended(path, "OK")
                 self._on_told(path, b"", b"", context)
@@ -268,6 +283,39 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         for task, call in self._streaming.items():
             if self.fault(*call) is not None:
                 task.cancel()
+
+    def _reject(self, error: CallError, headers: CallHeaders, answer: Answer) -> None:
+        """End a direct call with `error`, after a delay if the client appears to be guessing tokens."""
+        metadata = headers.invocation_metadata() or ()
+        if self._guard is not None and (
+            delay_s := self._guard.get_rejection_delay_s(metadata, headers.peer())
+        ):
+            asyncio.get_running_loop().call_later(delay_s, answer, error)
+        else:
+            answer(error)
+
+    @contextmanager
+    def _hold_share(self, user: User) -> Iterator[None]:
+        """Count a call or stream against the user's share of `MAX_OPEN_CALLS`.
+
+        Raises:
+            CallError: RESOURCE_EXHAUSTED if the share is exhausted.
+        """
+        if user is PEER:  # The peer that forwarded the call has counted it.
+            yield
+            return
+        if not self._shares.acquire(user, MAX_OPEN_CALLS):
+            raise CallError(
+                StatusCode.RESOURCE_EXHAUSTED,
+                f"user {user.name!r} has exhausted its share of the {MAX_OPEN_CALLS} concurrent calls and "
+                "streams of this peer. Nothing was done; close some streams, or retry on another peer",
+                reason="TOO_MANY_CALLS",
+                retry_ms=_SHARE_RETRY_MS,
+            )
+        try:
+            yield
+        finally:
+            self._shares.release(user)
 
     def _check_open(self, path: str, headers: CallHeaders) -> None:
         if (refusal := self.refusal() or self.fault(path, headers)) is not None:

@@ -182,7 +182,7 @@ class Overview:
 
     async def respond(self, request: Request) -> Response:
         try:
-            admitted = self._guard and self._guard.admit(OVERVIEW, request.headers.items())
+            admitted = self._guard and self._guard.admit_request(OVERVIEW, request)
             user, grant = (admitted.user_name, admitted.grant) if admitted else (WITHOUT_ACCOUNTS, EVERYTHING)
             answer = await asyncio.shield(self._answer(user, grant))
         except CallError as error:

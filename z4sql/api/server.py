@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
@@ -16,9 +16,11 @@ from raftcore.http2.grpc_app import MESSAGE_BYTES_MAX, GrpcApp
 from raftcore.http2.grpc_direct import UnaryCall
 from raftcore.http2.grpc_messages import CONTENT_TYPE, CallEnded, status_fields
 from raftcore.http2.listener import Direct
+from z4sql.access.shares import Shares
+from z4sql.access.users import User
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.errors import CallError, malformed
-from z4sql.api.guard import Metadata, token_required
+from z4sql.api.guard import Guard, Metadata, token_required
 from z4sql.api.health import HealthService
 from z4sql.api.methods import DirectHandler, Methods
 
@@ -73,12 +75,14 @@ class _Symbols:
             return self._pool.FindMethodByName(name).containing_service.file
 
 
-def admission(methods: Methods) -> Callable[[str, Metadata], int]:
-    """Lets calls in by path and metadata, and answers as `GrpcApp` asks. It raises `CallEnded`."""
+def admission(methods: Methods) -> Callable[[str, Metadata, str], int]:
+    """Lets calls in by path, metadata and address, and answers as `GrpcApp` asks. It raises `CallEnded`."""
 
-    def admit(path: str, metadata: Metadata) -> int:
+    def admit(path: str, metadata: Metadata, address: str) -> int:
         try:
-            is_large_allowed = methods.admit(path, metadata) and not path.startswith(_STANDARD_SERVICES)
+            is_large_allowed = methods.admit(path, metadata, address) and not path.startswith(
+                _STANDARD_SERVICES
+            )
             return MESSAGE_BYTES_MAX if is_large_allowed else _STRANGERS_MESSAGE_BYTES_MAX
         except CallError as refusal:
             raise _end_with(refusal) from None
@@ -104,6 +108,28 @@ def direct_calls(methods: Methods) -> dict[bytes, Direct]:
         return partial(UnaryCall, begin=take, message_bytes_max=MESSAGE_BYTES_MAX, admit=partial(admit, path))
 
     return {path.encode(): handler(path, begin) for path, begin in methods.direct.items()}
+
+
+class UserConnections:
+    """Limits each user to a share of the connections of the service port."""
+
+    def __init__(self, guard: Guard) -> None:
+        self._guard = guard
+        self._shares = Shares()
+        self._owners: dict[object, User] = {}
+
+    def acquire(self, connection: object, headers: Iterable[tuple[bytes, bytes]], limit: int) -> bool:
+        """Count `connection` for the user in `headers`. Return False if that exceeds the user's share."""
+        user = self._guard.identify(headers)
+        if user is None or not self._shares.acquire(user, limit):
+            return False
+        self._owners[connection] = user
+        return True
+
+    def release(self, connection: object) -> None:
+        """Stop counting `connection`, if it was counted."""
+        if (user := self._owners.pop(connection, None)) is not None:
+            self._shares.release(user)
 
 
 def malformed_answer(*, guarded: bool) -> Headers:

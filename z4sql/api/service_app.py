@@ -23,11 +23,12 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from raftcore.core.errors import RaftError
 from raftcore.http2.grpc_app import MESSAGE_BYTES_MAX
 from raftcore.http2.grpc_messages import is_grpc
+from raftcore.sockets import address_text
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.bodies import Bodies
 from z4sql.api.console import Console
 from z4sql.api.errors import CallError
-from z4sql.api.guard import METRICS, SQL, Guard
+from z4sql.api.guard import METRICS, SQL, Guard, decode_authorization
 from z4sql.api.health import Health
 from z4sql.api.json_calls import JsonCalls, error_response
 from z4sql.api.json_messages import shortened
@@ -96,13 +97,17 @@ class ServiceApp:
         self._pages = OriginCheck(pages, origins, None if guard else hosts)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if self._guard is not None:
+            address = address_text(scope.get("client"))
+            if delay_s := self._guard.get_rejection_delay_s(decode_authorization(scope["headers"]), address):
+                await asyncio.sleep(delay_s)
         answering = self._grpc if _is_grpc(scope) else self._pages
         await answering(scope, receive, send)
 
     async def _metrics(self, request: Request) -> Response:
         """They name every namespace: for those who may read them all."""
         try:
-            admitted = self._guard and self._guard.admit(METRICS, request.headers.items())
+            admitted = self._guard and self._guard.admit_request(METRICS, request)
             if admitted:
                 admitted.check(b"")
         except CallError as error:

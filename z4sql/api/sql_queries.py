@@ -44,7 +44,7 @@ class SqlQueries:
     async def answer(self, request: Request) -> Response:
         """The route's endpoint."""
         try:
-            admitted = self._guard and self._guard.admit(SQL, request.headers.items())
+            admitted = self._guard and self._guard.admit_request(SQL, request)
             if not is_json(request.headers.get("content-type", "")):
                 problem = invalid("content-type", f"must be {CONTENT_TYPE}")
                 return error_response(problem, HTTPStatus.UNSUPPORTED_MEDIA_TYPE)

@@ -208,6 +208,12 @@ def _json(schedule: Schedule) -> dict[str, object]:
 
 
 def _print(options: argparse.Namespace, schedule: Schedule) -> None:
+    if schedule.is_redacted:
+        if options.output == "json":
+            print_json({"namespace": schedule.namespace, "name": schedule.name, "paused": schedule.paused})
+        else:
+            print(f"{schedule.namespace} {schedule.name} {'paused' if schedule.paused else 'active'}")
+        return
     if options.output == "json":
         print_json(_json(schedule))
         return

@@ -239,7 +239,7 @@ def _member_json(info: pb.ClusterInfo, member: pb.Server) -> dict[str, object]:
         "state": member.report.state or None,
         "silent_ms": member.silent_ms if _is_known(info, member) else None,
         "lag_entries": member.lag_entries if info.leader_id else None,
-        "disk_free_bytes": member.report.disk_free_bytes if member.HasField("report") else None,
+        "disk_free_bytes": member.report.disk_free_bytes or (0 if member.report.disk_is_low else None),
         "disk_is_low": member.report.disk_is_low,
         "disk_trouble": member.report.disk_trouble or None,
         "certificate_ends_at": ends_at and ends_at.isoformat(),

@@ -355,7 +355,11 @@ def _each(
             report(text if task_id in text else f"{task_id}: {text}")
             worst = code_of(problem) if worst in (OK, code_of(problem)) else FAILED
             continue
-        if options.output == "json":
+        if options.output == "json" and task is not None and task.is_redacted:
+            print_json(
+                {"id": task.id, "namespace": namespace, "state": task.state, "etag": task.etag}, lines=True
+            )
+        elif options.output == "json":
             print_json({"id": task_id} if task is None else task_json(task), lines=True)
         elif task is None:
             print(f"{task_id} removed")
@@ -368,7 +372,7 @@ def _standing(task: Task) -> str:
     from z4sql.times import format_both
 
     now = datetime.now(UTC)
-    if task.state == "scheduled":
+    if task.state == "scheduled" and not task.is_redacted:
         return f"scheduled, due {format_both(task.next_attempt_at, now)}"
     return task.state
 

@@ -128,6 +128,11 @@ class Task:
     held_up_by: str = ""
     """What keeps a due task from starting, in words; told when one task is read."""
 
+    @property
+    def is_redacted(self) -> bool:
+        """True if the server omitted the stored fields because the caller lacks the ``read`` role."""
+        return self.created_at.timestamp() == 0
+
     @classmethod
     def from_message(cls, message: pb.Task) -> Task:
         return cls(

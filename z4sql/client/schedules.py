@@ -43,6 +43,11 @@ class Schedule:
     tasks: int
     """How many were made so far."""
 
+    @property
+    def is_redacted(self) -> bool:
+        """True if the server omitted the stored fields because the caller lacks the ``read`` role."""
+        return self.created_at.timestamp() == 0
+
     @classmethod
     def from_message(cls, message: pb.Schedule) -> Schedule:
         return cls(

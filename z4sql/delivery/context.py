@@ -52,6 +52,8 @@ class DeliveryObserver(Protocol):
 
     def surveyed(self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float) -> None: ...
 
+    def on_survey_complete(self) -> None: ...
+
 
 class DeliveryContext:
     """What the parts of delivery share during one leadership.

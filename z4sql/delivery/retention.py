@@ -151,6 +151,8 @@ class Retention:
                     self._survey(name, settings)
             if len(namespaces) < _NAMESPACES_PER_STEP:
                 break
+        if surveying:
+            self._context.observer.on_survey_complete()
         self._leases.forget_lost(self._context.clock.stamp_us() - _LEASE_GRACE_US)
 
     async def _namespace(self, name: str, settings: NamespaceSettings) -> None:

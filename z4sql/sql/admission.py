@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
@@ -93,24 +92,14 @@ def _share(of: int) -> int:
     return of - of // 4
 
 
-_NAMESPACE_LABELS: Final = ("namespace", "task_namespace")
-
-
-def _of_labels(text: str) -> str:
-    """The namespace that a metric is about; empty when it is about the peer."""
-    labels = json.loads(text)
-    return next((labels[name] for name in _NAMESPACE_LABELS if labels.get(name)), "")
-
-
-_NAMESPACES: Final[dict[str, tuple[str, Callable[[str], str]]]] = {
-    "namespaces": ("name", str),
-    "lanes": ("namespace", str),
-    "schedules": ("namespace", str),
-    "consumers": ("namespace", str),
-    "leases": ("namespace", str),
-    "metrics": ("labels", _of_labels),
+_NAMESPACES: Final = {
+    "namespaces": "name",
+    "lanes": "namespace",
+    "schedules": "namespace",
+    "consumers": "namespace",
+    "leases": "namespace",
 }
-"""By table: the column that tells what namespace a row is about, and how; empty is everybody's."""
+"""By table, the column that holds the namespace of a row."""
 _EVERYBODYS: Final = frozenset({"members"})
 
 
@@ -127,13 +116,22 @@ def granted_rows(table: TableDefinition, rows: pa.Table, context: StatementConte
     """The rows of a small table that are about granted namespaces.
 
     Of a table of which that is not known nothing is shown: `_NAMESPACES` or `_EVERYBODYS` has to name it.
+
+    Raises:
+        SqlError: 1142 for `metrics`, which follows the same rule as the ``/metrics`` endpoint.
     """
     if context.grant.everything or table.database != DATABASE or table.name in _EVERYBODYS:
         return rows
+    if table.name == "metrics":
+        raise SqlError(
+            f"SELECT command denied to user '{context.user}'@'{context.host}' for table 'metrics': "
+            "it requires the role 'read' in all namespaces",
+            code=1142,
+            state="42000",
+        )
     if table.name not in _NAMESPACES:
         return rows.slice(0, 0)
-    column, namespace_of = _NAMESPACES[table.name]
-    namespaces = map(namespace_of, rows.column(column).to_pylist())
+    namespaces = rows.column(_NAMESPACES[table.name]).to_pylist()
     granted = [not namespace or context.grant.allows(namespace) for namespace in namespaces]
     return rows.filter(pc.equal(pa.array(granted, pa.bool_()), True))
 

@@ -30,6 +30,11 @@ class SqlError(Exception):
         if state is not None:
             self.state = state
 
+    @property
+    def is_permission_denial(self) -> bool:
+        """True if the user lacked a permission, which belongs in the audit log."""
+        return self.code in (1044, 1045, 1095, 1142, 1227)
+
 
 def _messages() -> Iterator[tuple[int, tuple[str, str]]]:
     for line in Path(__file__).with_name("errors.txt").read_text().splitlines():

@@ -12,6 +12,7 @@ import json
 import math
 import time
 from base64 import b64encode
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
 from decimal import Decimal
@@ -22,6 +23,9 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 
 from raftcore.sockets import socket_name
+from z4sql.access.access_log import AccessLog
+from z4sql.access.shares import is_within_share
+from z4sql.access.users import AccessBook
 from z4sql.sql.catalog.z4_tables import DATABASE
 from z4sql.sql.errors import Interrupted, SqlError, Unbounded, mysql_error
 from z4sql.sql.result import FrontEnd, Ok, Result, ResultSet, SessionView, few_texts, size_bytes
@@ -126,14 +130,25 @@ class _Query:
 class JsonQueries:
     """Listens from `start` to `stop`. Who may connect is a matter of the socket's directory."""
 
-    def __init__(self, front: FrontEnd, connections: ConnectionRegistry, lag_ms: Callable[[], int]) -> None:
-        """``connections`` gives the sessions their ids. ``lag_ms``: how old the data are now."""
+    def __init__(
+        self,
+        front: FrontEnd,
+        connections: ConnectionRegistry,
+        lag_ms: Callable[[], int],
+        book: AccessBook | None = None,
+    ) -> None:
+        """``connections`` gives the sessions their ids. ``lag_ms``: how old the data are now.
+
+        ``book`` holds the users, or is None if authentication is disabled.
+        """
+        self._book = book
+        self._access_log = AccessLog("service")
         self._front = front
         self._connections = connections
         self._lag_ms = lag_ms
         self._server: asyncio.Server | None = None
         self._running: set[asyncio.Task[None]] = set()
-        self._sessions = 0
+        self._sessions: Counter[str] = Counter()
         self._kept: dict[tuple[str, bytes], _Kept] = {}
         """Answers by user and request, for those who take older ones; the oldest first."""
 
@@ -150,6 +165,7 @@ class JsonQueries:
         for task in running:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
+        self._access_log.flush()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
@@ -187,6 +203,8 @@ class JsonQueries:
                 return 200, await self._shared((user, body), request, connection_id, host)
             return 200, await self._run(user, host, connection_id, request)
         except SqlError as error:
+            if error.is_permission_denial and self._book is not None:
+                self._access_log.record_denial(user, host, "/v1/sql")
             return 400, _told(error)
         except Exception as error:
             return 500, _told(internal_error(error, connection_id))
@@ -214,10 +232,12 @@ class JsonQueries:
             del self._kept[key]
 
     async def _run(self, user: str, host: str, connection_id: int, request: _Request) -> bytes:
-        if self._sessions >= _SESSIONS_MAX:
+        free = _SESSIONS_MAX - self._sessions.total()
+        account = None if self._book is None else self._book.by_name(user)
+        if free <= 0 or not is_within_share(account, self._sessions[user], free):
             raise mysql_error(1040, "connections")
         session = self._front.open_session(connection_id, user, host, DATABASE, {})
-        self._sessions += 1
+        self._sessions[user] += 1
         query = _Query(connection_id, user, host, request.query)
         try:
             with self._connections.listed(query):
@@ -229,7 +249,7 @@ class JsonQueries:
             task.uncancel()
             raise Interrupted from None
         finally:
-            self._sessions -= 1
+            self._sessions[user] -= 1
             self._front.close_session(session)
 
     async def _answered(self, session: SessionView, request: _Request) -> bytes:

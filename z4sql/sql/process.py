@@ -115,7 +115,7 @@ async def _serve(options: ProcessOptions) -> int:
     tls = server_context(options.tls) if options.tls else None
     settings = WireSettings(tls=tls, tls_required=options.tls_required)
     server = WireServer(front, book.by_name if book else None, settings, connections)
-    json_queries = JsonQueries(front, connections, lambda: copy.lag_ms)
+    json_queries = JsonQueries(front, connections, lambda: copy.lag_ms, book)
     try:
         port = await server.start(options.host, options.port)
         if options.json_socket is not None:

@@ -141,7 +141,7 @@ class FixedFront:
             for name, sql_type, _ in EVERY_KIND
         )
 
-    def statistics(self) -> str:
+    def statistics(self, session: SessionView) -> str:
         return "Uptime: 1  Threads: 1  Questions: 1"
 
     def execute_at_once(self, session: SessionView, sql: str) -> BriefResult | None:

@@ -297,6 +297,8 @@ class ServerState:
     everything: bool
     uptime_s: int
     statements: int
+    is_restricted: bool
+    """True if the user cannot read every namespace, and therefore sees no server-wide counters."""
 
     @property
     def user(self) -> str:
@@ -315,12 +317,14 @@ class ServerState:
         ]
 
     def status(self, *, of_session: bool) -> Sequence[tuple[str, str]]:
-        known = self.connections.list()
+        known = self.processes() if self.is_restricted else self.connections.list()
         running = sum(one.info is not None for one in known)
         own = self.session.attributes if of_session else {}
         told: dict[str, object] = {
             **dict.fromkeys(_NEVER_COUNTED, 0),
-            **dict.fromkeys(("Com_select", "Queries", "Questions"), self.statements),
+            **dict.fromkeys(
+                ("Com_select", "Queries", "Questions"), 0 if self.is_restricted else self.statements
+            ),
             **dict.fromkeys(("Uptime", "Uptime_since_flush_status"), self.uptime_s),
             "Compression": "OFF",
             "Connections": max((one.connection_id for one in known), default=0),

@@ -170,11 +170,13 @@ class Front:
             raise UnknownTable(f"Table '{database}.{table}' doesn't exist")
         return table_columns(found)
 
-    def statistics(self) -> str:
-        uptime_s = self._uptime_s()
-        rate = self._statements / max(1, uptime_s)
+    def statistics(self, session: SessionView) -> str:
+        """Return the response to COM_STATISTICS, with the counters that SHOW STATUS reports to `session`."""
+        status = dict(self.server_state(_own(session)).status(of_session=False))
+        uptime_s, statements = int(status["Uptime"]), int(status["Questions"])
+        rate = statements / max(1, uptime_s)
         return (
-            f"Uptime: {uptime_s}  Threads: {len(self._connections.list())}  Questions: {self._statements}  "
+            f"Uptime: {uptime_s}  Threads: {status['Threads_connected']}  Questions: {statements}  "
             f"Slow queries: 0  Opens: 0  Flush tables: 0  Open tables: 0  Queries per second avg: {rate:.3f}"
         )
 
@@ -511,12 +513,14 @@ class Front:
 
     def server_state(self, session: Session) -> ServerState:
         """The server as that session may see it, for the rows of system tables."""
+        user = self._user(session.user)
         return ServerState(
             session,
             self._connections,
             everything=self._is_administrator(session),
             uptime_s=self._uptime_s(),
             statements=self._statements,
+            is_restricted=user is None or user.restricted,
         )
 
     def _uptime_s(self) -> int:

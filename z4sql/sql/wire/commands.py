@@ -86,7 +86,7 @@ class Commands:
                 table = self._text(PacketReader(body).bytes_null())
                 self.replies.listed_definitions(self._front.field_list(self.session, table))
             case Command.COM_STATISTICS:
-                self.replies.raw(self._front.statistics().encode())
+                self.replies.raw(self._front.statistics(self.session).encode())
             case Command.COM_PROCESS_INFO:
                 await self._query("SHOW PROCESSLIST")
             case Command.COM_PROCESS_KILL:

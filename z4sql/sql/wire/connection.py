@@ -13,17 +13,17 @@ from typing import Final
 
 import structlog
 
+from z4sql.access.shares import is_within_share
 from z4sql.access.users import User
 from z4sql.sql.errors import Interrupted, SqlError, mysql_error
 from z4sql.sql.result import FrontEnd, SessionView
 from z4sql.sql.wire.commands import Commands
 from z4sql.sql.wire.connections import ConnectionInfo, ConnectionRegistry
 from z4sql.sql.wire.login import (
-    AccessDenied,
+    Accounts,
     Credentials,
     LoginRequest,
     OpenedStream,
-    Users,
     authenticate,
     open_stream,
     read_change_user,
@@ -95,16 +95,17 @@ class Connection:
         port: int,
         *,
         front: FrontEnd,
-        users: Users | None,
+        accounts: Accounts | None,
         settings: WireSettings,
         registry: ConnectionRegistry,
     ) -> None:
         self.connection_id = connection_id
         self._accepted = accepted
-        self._host = host
+        self.host = host
         self._port = port
         self._front = front
-        self._users = users
+        self._accounts = accounts
+        self._authenticating: asyncio.Timeout | None = None
         self._settings = settings
         self._registry = registry
         self._nonce = b""
@@ -128,7 +129,7 @@ class Connection:
         return ConnectionInfo(
             connection_id=self.connection_id,
             user=session.user if session else "unauthenticated user",
-            host=f"{self._host}:{self._port}",
+            host=f"{self.host}:{self._port}",
             database=session.database if session else None,
             command=self._command,
             time_s=time.monotonic() - self._since,
@@ -184,6 +185,8 @@ class Connection:
 
     def _client_gone(self) -> None:
         self._ending = _Ending.GONE
+        if self._authenticating is not None and not self._authenticating.expired():
+            self._authenticating.reschedule(0)
         if self._running is not None:
             self._running.cancel()
 
@@ -224,31 +227,34 @@ class Connection:
         *,
         ask_again: bool = False,
     ) -> User | None:
+        # The timeout lets `_client_gone` interrupt an attempt that is waiting for the throttle.
         try:
-            return await authenticate(
-                stream,
-                self._users,
-                credentials,
-                host=self._host,
-                capabilities=capabilities,
-                nonce=self._nonce,
-                ask_again=ask_again,
-            )
-        except AccessDenied:
-            log.warning("login_refused", host=self._host, connection_id=self.connection_id)
-            await asyncio.sleep(self._settings.failed_login_pause_s)
-            raise
+            async with asyncio.timeout(0 if self._ending is _Ending.GONE else None) as self._authenticating:
+                return await authenticate(
+                    stream,
+                    self._accounts,
+                    credentials,
+                    host=self.host,
+                    capabilities=capabilities,
+                    nonce=self._nonce,
+                    ask_again=ask_again,
+                )
+        finally:
+            self._authenticating = None
 
     def _open_session(
         self, name: str, user: User | None, database: str | None, attributes: dict[str, str]
     ) -> SessionView:
-        own = user.connections_max if user else 0
+        own, held = user.connections_max if user else 0, self._registry.count_of(name)
         for allowed in (self._settings.connections_per_user_max, own):
-            if allowed and self._registry.count_of(name) >= allowed:
+            if allowed and held >= allowed:
                 raise mysql_error(1226, name, allowed)
+        free = self._settings.connections_max - sum(one.user is not None for one in self._registry)
+        if not is_within_share(user, held, free):
+            raise mysql_error(1226, name, held)
         said = {name: value for name, value in attributes.items() if not name.startswith(OWN_ATTRIBUTES)}
         return self._front.open_session(
-            self.connection_id, name, self._host, database, said | self._own_attributes
+            self.connection_id, name, self.host, database, said | self._own_attributes
         )
 
     def _serve_as(self, stream: PacketStream, session: SessionView, login: LoginRequest) -> Commands:
@@ -305,6 +311,8 @@ class Connection:
         finally:
             self._running = None
         error = self._error_of(task)
+        if error is not None and error.is_permission_denial and self._accounts is not None:
+            self._accounts.log.record_denial(commands.session.user, self.host, self._command)
         if error is not None and payload[:1] not in _NO_REPLY:
             commands.replies.error(error)
         if self._ending in (_Ending.CONNECTION, _Ending.SHUTDOWN):

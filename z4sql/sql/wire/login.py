@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from secrets import token_bytes
 from typing import Final
 
+from z4sql.access.access_log import AccessLog
+from z4sql.access.throttle import LoginThrottle, Throttled
 from z4sql.access.users import PasswordHashes, User, UserRole
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.wire.packets import (
@@ -64,9 +66,52 @@ class Credentials:
     answer: bytes
 
 
+class LoginThrottled(SqlError):
+    """The password was not checked. The code is the one that MySQL uses for a temporarily locked account."""
+
+    code, state = 3955, "HY000"
+    text = "Access denied for user '{}'@'{}': too many failed logins from this address. Retry later"
+
+
+class Accounts:
+    """Checks the passwords of the SQL port, throttles failures, and writes the audit log."""
+
+    def __init__(self, users: Users, first_delay_s: float) -> None:
+        """Create the accounts. `first_delay_s` is the delay after the first failure; see `LoginThrottle`."""
+        self._users = users
+        self._throttle = LoginThrottle(first_delay_s)
+        self.log = AccessLog("sql")
+
+    async def verify(self, name: str, host: str, answer: bytes, plugin: str, nonce: bytes) -> User:
+        """Return the user if `answer` is the correct response of `plugin` to the challenge `nonce`.
+
+        Raises:
+            AccessDenied: If the user is unknown or lacks the ``read`` role, or the password is wrong.
+            LoginThrottled: If other attempts for this name and host keep failing.
+        """
+        try:
+            await self._throttle.wait(name, host)
+        except (Throttled, asyncio.CancelledError) as error:
+            self.log.record_failure(name, host, "THROTTLED", is_known=self._users(name) is not None)
+            if not isinstance(error, Throttled):
+                raise
+            raise LoginThrottled(name, host) from None
+        user = self._users(name)
+        is_known = user is not None
+        if user is None or not user.passwords or not user.has(UserRole.READ):
+            user = _NOBODY
+        matches = [_proves(answer, password, plugin, nonce) for password in user.passwords]
+        if user is _NOBODY or not any(matches):
+            self._throttle.record_failure(name, host, is_known=is_known)
+            self.log.record_failure(name, host, "WRONG_PASSWORD", is_known=is_known)
+            raise AccessDenied(name, host, "YES" if answer else "NO")
+        self.log.record_login(name, host)
+        return user
+
+
 async def authenticate(
     stream: PacketStream,
-    users: Users | None,
+    accounts: Accounts | None,
     credentials: Credentials,
     *,
     host: str,
@@ -76,10 +121,11 @@ async def authenticate(
 ) -> User | None:
     """Finish the exchange that the greeting began; who it is, or None where anyone may log in.
 
-    ``users``: None lets in everybody, with any password; else who may read and has a password.
+    ``accounts``: None lets in everybody, with any password; else who may read and has a password.
     ``ask_again`` sends a new challenge also to a client that named the greeting's plugin (COM_CHANGE_USER).
 
     :raises AccessDenied: in the same words and after the same steps for unknown users and wrong passwords.
+    :raises LoginThrottled: if the password was not checked because of earlier failures.
     """
     answer = credentials.answer
     plugin = NATIVE_PLUGIN
@@ -92,14 +138,7 @@ async def authenticate(
             answer = await stream.read(LOGIN_PACKET_BYTES_MAX)
     if answer == b"\0":
         answer = b""  # how some clients say "no password"
-    user = None
-    if users is not None:
-        user = users(credentials.user)
-        if user is None or not user.passwords or not user.has(UserRole.READ):
-            user = _NOBODY
-        matches = [_proves(answer, password, plugin, nonce) for password in user.passwords]
-        if user is _NOBODY or not any(matches):
-            raise AccessDenied(credentials.user, host, "YES" if answer else "NO")
+    user = None if accounts is None else await accounts.verify(credentials.user, host, answer, plugin, nonce)
     if plugin == SHA2_PLUGIN and answer:
         stream.put(_FAST_AUTH_SUCCESS)
     return user

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+from collections import Counter
 from typing import Final
 
 import structlog
@@ -14,7 +15,7 @@ from z4sql.sql.errors import mysql_error
 from z4sql.sql.result import FrontEnd
 from z4sql.sql.wire.connection import Connection
 from z4sql.sql.wire.connections import ConnectionRegistry
-from z4sql.sql.wire.login import Users
+from z4sql.sql.wire.login import Accounts, Users
 from z4sql.sql.wire.packets import error_packet, frame
 from z4sql.sql.wire.stream import WireSettings
 
@@ -36,8 +37,8 @@ class WireServer:
         connections: ConnectionRegistry | None = None,
     ) -> None:
         self._front = front
-        self._users = users
         self._settings = settings or WireSettings()
+        self._accounts = None if users is None else Accounts(users, self._settings.failed_login_pause_s)
         self.connections = connections if connections is not None else ConnectionRegistry()
         self._listeners: list[socket.socket] = []
         self._accepting: list[asyncio.Task[None]] = []
@@ -71,6 +72,8 @@ class WireServer:
         for task in self._tasks:
             task.cancel()
         await self._wait(None)
+        if self._accounts is not None:
+            self._accounts.log.flush()
         log.info("sql_stopped")
 
     async def _wait(self, timeout_s: float | None) -> None:
@@ -104,7 +107,7 @@ class WireServer:
             "localhost" if address in _LOOPBACK else address,
             port,
             front=self._front,
-            users=self._users,
+            accounts=self._accounts,
             settings=self._settings,
             registry=self.connections,
         )
@@ -114,11 +117,16 @@ class WireServer:
         task.add_done_callback(self._tasks.discard)
 
     def _dropped_stranger(self) -> bool:
-        """Drop who has been about to log in for the longest: strangers keep no place from those who come."""
-        strangers = (one for one in self.connections if isinstance(one, Connection) and one.user is None)
-        oldest = next((one for one in strangers if one not in self._dropped), None)
-        if oldest is None:
+        """Drop the oldest unauthenticated connection of the address that has the most, if there is one."""
+        strangers = [
+            one
+            for one in self.connections
+            if isinstance(one, Connection) and one.user is None and one not in self._dropped
+        ]
+        if not strangers:
             return False
+        [(busiest, _)] = Counter(one.host for one in strangers).most_common(1)
+        oldest = next(one for one in strangers if one.host == busiest)
         self._dropped.add(oldest)
         oldest.abort()
         return True

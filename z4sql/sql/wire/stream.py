@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from z4sql.access.throttle import FIRST_DELAY_S
 from z4sql.sql.catalog.system_variables import VARIABLES
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.wire.packets import PAYLOAD_MAX, Frames, frame
@@ -24,8 +25,8 @@ class WireSettings:
     connections_per_user_max: int = 0
     """0: no limit."""
     login_timeout_s: float = 10.0
-    failed_login_pause_s: float = 0.25
-    """Slows guessing: an answer of "access denied" comes no sooner."""
+    failed_login_pause_s: float = FIRST_DELAY_S
+    """Delay of the next attempt for the same user and address after a first failed login."""
     read_timeout_s: float = 30.0
     """Within a packet that has begun."""
     write_timeout_s: float = 600.0

@@ -1,0 +1,88 @@
+"""Slows down password guessing for each combination of user name and client address.
+
+The delay comes before a password is checked, not before the failure is reported. A client therefore learns
+nothing from disconnecting early, and concurrent attempts are checked no faster than sequential ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from ipaddress import IPv6Network
+from time import monotonic
+from typing import Final, NamedTuple
+
+FIRST_DELAY_S: Final = 0.25
+MAX_WAIT_S: Final = 8.0
+"""Longest time that an attempt waits. It is shorter than the login timeout of the SQL port."""
+_MAX_DOUBLINGS: Final = 4
+_EXPIRY_S: Final = 300.0
+"""Time without a failure after which the delay starts again from `FIRST_DELAY_S`."""
+_MAX_ENTRIES: Final = 10_000
+_MAX_NAME_CHARS: Final = 128
+
+
+class Throttled(Exception):
+    """The attempt was not checked because it would have had to wait for more than `MAX_WAIT_S`."""
+
+
+class _Failures(NamedTuple):
+    total: int
+    last_s: float
+
+
+class LoginThrottle:
+    """Recent authentication failures on one port.
+
+    A successful login does not reset the delay. Otherwise a legitimate client behind the same proxy would
+    keep resetting it for an attacker.
+    """
+
+    def __init__(self, first_delay_s: float = FIRST_DELAY_S) -> None:
+        """Create a throttle whose delay starts at `first_delay_s` and doubles up to 16 times that value."""
+        self._first_delay_s = first_delay_s
+        # Separate tables keep a flood of invented names from evicting the failures of a real user.
+        self._known: OrderedDict[tuple[str, str], _Failures] = OrderedDict()
+        self._unknown: OrderedDict[tuple[str, str], _Failures] = OrderedDict()
+
+    async def wait(self, name: str, host: str) -> None:
+        """Wait until a password for `name` from `host` may be checked.
+
+        The caller must check the password and call `record_failure` without yielding to the event loop.
+
+        Raises:
+            Throttled: If other attempts keep failing for longer than `MAX_WAIT_S`.
+        """
+        key, deadline_s = _key(name, host), monotonic() + MAX_WAIT_S
+        while (failures := self._get(key)) is not None:
+            allowed_s = failures.last_s + self._first_delay_s * 2 ** min(failures.total - 1, _MAX_DOUBLINGS)
+            if allowed_s <= monotonic():
+                return
+            if allowed_s > deadline_s:
+                raise Throttled
+            await asyncio.sleep(allowed_s - monotonic())
+
+    def record_failure(self, name: str, host: str, *, is_known: bool) -> None:
+        """Delay further attempts for `name` from `host`. `is_known` is True if the user exists."""
+        key, table = _key(name, host), self._known if is_known else self._unknown
+        table[key] = _Failures(self.count_failures(name, host) + 1, monotonic())
+        table.move_to_end(key)
+        (self._unknown if is_known else self._known).pop(key, None)
+        if len(table) > _MAX_ENTRIES:
+            table.popitem(last=False)
+
+    def count_failures(self, name: str, host: str) -> int:
+        """Return the number of recent failures for `name` from `host`."""
+        failures = self._get(_key(name, host))
+        return 0 if failures is None else failures.total
+
+    def _get(self, key: tuple[str, str]) -> _Failures | None:
+        failures = self._known.get(key) or self._unknown.get(key)
+        return failures if failures is not None and monotonic() - failures.last_s < _EXPIRY_S else None
+
+
+def _key(name: str, host: str) -> tuple[str, str]:
+    if ":" in host:
+        # One machine usually controls a whole /64 network.
+        host = str(IPv6Network((host.partition("%")[0], 64), strict=False))
+    return name[:_MAX_NAME_CHARS], host

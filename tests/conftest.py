@@ -7,6 +7,7 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Generator
+from pathlib import Path
 from zlib import crc32
 
 import pytest
@@ -26,6 +27,8 @@ settings.register_profile(
 )
 settings.load_profile("any machine")
 
+PROCESS_EVENTS = frozenset({"os.fork", "os.forkpty", "os.posix_spawn", "os.system", "subprocess.Popen"})
+
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
@@ -37,10 +40,42 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--fast", action="store_true", help="run only the modules that are marked `fast`")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Skip other modules under ``--fast`` without importing them, which would take a third of the run."""
+    if config.getoption("--fast") and collection_path.match("test_*.py"):
+        return "pytestmark = pytest.mark.fast\n" not in collection_path.read_text() or None
+    return None
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Workers take module by module. Mixed, those that start many processes seldom run at the same time."""
+    """Apply the ``long_after`` marker before ``-m`` selects tests, and interleave the modules."""
+    cases: Counter[str] = Counter()
+    for item in items:
+        marker = item.get_closest_marker("long_after")
+        if marker is not None and item.get_closest_marker("long") is None:
+            function = item.nodeid.partition("[")[0]
+            cases[function] += 1
+            if cases[function] > marker.args[0]:
+                item.add_marker(pytest.mark.long)
     if hasattr(config, "workerinput"):
+        # In this order, modules that start many processes seldom run at the same time.
         items.sort(key=lambda item: crc32(item.nodeid.partition("::")[0].encode()))
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("--fast"):
+        sys.addaudithook(forbid_subprocesses)
+
+
+def forbid_subprocesses(event: str, _arguments: tuple[object, ...]) -> None:
+    """Fail the running test or fixture if it starts a process."""
+    if event in PROCESS_EVENTS and "PYTEST_CURRENT_TEST" in os.environ:
+        pytest.fail(f"a module marked `fast` must not start a process ({event})")
 
 
 def pytest_collection_finish() -> None:

@@ -8,6 +8,8 @@ import pytest
 
 from z4sql.config import ConfigError, load, split_address, unknown_variables
 
+pytestmark = pytest.mark.fast
+
 
 def test_flags_win_over_variables_over_the_file_over_defaults(tmp_path: Path) -> None:
     file = tmp_path / "z4.toml"

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.fast
+
 pytest_plugins = ["pytester"]
 CONFTEST = Path(__file__).with_name("conftest.py")
 SKIPPING = """

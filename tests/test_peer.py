@@ -17,6 +17,8 @@ from z4sql.api.member_reports import MemberReports
 from z4sql.config import load
 from z4sql.peer import Peer, PeerState, Unusable, _check_directories
 
+pytestmark = pytest.mark.fast
+
 
 def made(kind: Any, **parts: object) -> Any:
     """One that has only the ``parts`` that its loop needs."""

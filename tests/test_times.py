@@ -17,6 +17,8 @@ from z4sql.times import (
     parse_instant,
 )
 
+pytestmark = pytest.mark.fast
+
 NOW = datetime(2022, 4, 16, 10, 0, tzinfo=UTC)
 
 

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
+import pytest
+
 from z4sql.trouble import ErrorGroup, PeerNow, Waiting, failing, late, of_peers
+
+pytestmark = pytest.mark.fast
 
 NOW = datetime(2026, 3, 12, 14, 32, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)

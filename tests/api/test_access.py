@@ -562,6 +562,7 @@ def test_z4_access_prints_a_table_that_the_file_takes(
     assert token not in said.out
 
 
+@pytest.mark.long
 def test_a_user_gets_further_tokens_and_the_file_stays_whole(tmp_path: Path) -> None:
     """Appended as the first time, a second table would keep every peer from starting."""
     path = tmp_path / "access.toml"

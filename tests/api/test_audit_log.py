@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from z4sql.access.users import UserRole
 from z4sql.api.audit_log import _TOLD
 from z4sql.api.guard import METHODS
+
+pytestmark = pytest.mark.fast
 
 CREATING = {"Push", "PushStream", "KeepLease"}
 """With the methods that are called so. Only batches of new tasks are told, by `AuditLog.created`."""

@@ -10,6 +10,8 @@ import pytest
 from z4sql.api import backups
 from z4sql.api.errors import CallError
 
+pytestmark = pytest.mark.fast
+
 
 class Idle:
     """A client that reads nothing."""

@@ -8,6 +8,8 @@ from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.creator import created_task, task_field
 from z4sql.tasks.keys import format_id
 
+pytestmark = pytest.mark.fast
+
 _DUE_S = 1_893_456_000
 _ID = format_id(_DUE_S * 1_000_000, 77)
 

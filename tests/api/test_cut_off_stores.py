@@ -21,6 +21,8 @@ from z4sql.api.keys import KeyValue
 from z4sql.api.methods import LocalCall
 from z4sql.shards import KEYS
 
+pytestmark = pytest.mark.fast
+
 NAMES = ("cut off", "leader", "between")
 REQUEST = pb.SetKeyRequest(key="k", value=b"v").SerializeToString()
 
@@ -46,7 +48,7 @@ class Cluster:
             cast("Any", host), cast("Any", None), str, lambda to: self._way(name, to), bytes_max=1
         )
         stores.copy = SimpleNamespace(write=self._write if name == NAMES[1] else _refuse)
-        return KeyValue(stores, lambda _shard: None, lambda: 3)
+        return KeyValue(stores, lambda _shard: None)
 
     async def _write(self, command: kv.Command, _left_s: float) -> kv.WriteResult:
         self.written.append(command.set.key)

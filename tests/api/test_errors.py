@@ -17,6 +17,8 @@ from z4sql.api.json_calls import error_response
 from z4sql.api.methods import LocalCall, Methods, removed
 from z4sql.tasks.errors import InvalidTask
 
+pytestmark = pytest.mark.fast
+
 
 @pytest.mark.parametrize("retry_ms", [1, 999, 1000, 61_500])
 def test_a_pause_of_any_length_is_told(retry_ms: int) -> None:

@@ -23,6 +23,8 @@ from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader
 
+pytestmark = pytest.mark.fast
+
 NOW_US = 1_700_000_000_000_000
 Find = Callable[[bytes, Context], Awaitable[bytes]]
 

@@ -170,6 +170,7 @@ def refusal(error: grpc.RpcError) -> tuple[StatusCode, str, str]:
 
 @pytest.mark.parametrize("role", [pytest.param("leader", marks=pytest.mark.long), "follower"])
 @pytest.mark.parametrize("how", ["calls", "stream", "client"])
+@pytest.mark.long_after(1)
 def test_tasks_of_the_largest_size_are_created_many_at_once(
     peers: Peers, namespace: str, role: str, how: str
 ) -> None:

@@ -33,6 +33,8 @@ from z4sql.api.json_messages import read_message
 from z4sql.api.key_pages import KeyPages
 from z4sql.api.methods import Context, Methods
 
+pytestmark = pytest.mark.fast
+
 PATH = "/z4.Collection/CreateTask"
 WAIT_S = 20.0
 

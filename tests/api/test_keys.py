@@ -326,7 +326,7 @@ async def test_a_watch_that_is_passed_on_to_a_dead_peer_ends_as_unavailable() ->
     (dead,) = free_port_numbers(1)
     async with Dialer().dial(f"127.0.0.1:{dead}") as channel:
         stores = cast(KeyStores, SimpleNamespace(others=lambda _shard: [channel]))
-        keys = KeyValue(stores, lambda _shard: None, lambda: 3)
+        keys = KeyValue(stores, lambda _shard: None)
         for _ in range(20):
             with pytest.raises(CallError) as refused:
                 await keys._watch_elsewhere(KEYS, b"", LocalCall((), None))

@@ -18,6 +18,8 @@ from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.member_reports import MemberReports
 from z4sql.disks import Disks
 
+pytestmark = pytest.mark.fast
+
 
 class Follower:
     """The host of a peer, and its leader, which says that others have room."""

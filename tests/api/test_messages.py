@@ -9,6 +9,8 @@ from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.errors import MALFORMED, CallError
 from z4sql.api.messages import parse, varint
 
+pytestmark = pytest.mark.fast
+
 
 def test_the_largest_batch_is_read() -> None:
     task = pb.CreateTaskRequest(namespace="a", payload=b"x" * 200, tts_ms=5)

@@ -10,6 +10,8 @@ from starlette.types import Message, Scope
 
 from z4sql.api.origins import OriginCheck
 
+pytestmark = pytest.mark.fast
+
 TOOLS = "https://tools.example"
 
 

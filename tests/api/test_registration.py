@@ -12,6 +12,8 @@ from z4sql.api import registration
 from z4sql.api.registration import Registration
 from z4sql.tasks.model import MemberAddresses
 
+pytestmark = pytest.mark.fast
+
 OWN = MemberAddresses("peer1", "h:1", "h:2", "h:3", "h:4")
 
 

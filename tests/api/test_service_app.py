@@ -16,6 +16,8 @@ from z4sql.api.bodies import Bodies
 from z4sql.api.methods import Methods
 from z4sql.api.service_app import ServiceApp
 
+pytestmark = pytest.mark.fast
+
 
 async def answered(error: RaftError) -> tuple[int, dict[str, Any]]:
     """By a page that ends with ``error``."""

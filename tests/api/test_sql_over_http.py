@@ -236,6 +236,7 @@ def test_the_overview_says_what_sql_and_prometheus_say(port: int) -> None:
     assert below_s / 2 <= point["most_ms"] / 1000 <= 2 * within_s + 0.01
 
 
+@pytest.mark.long
 def test_errors_are_told_however_many_namespaces_wait(port: int) -> None:
     def look() -> dict[str, Any]:
         told: dict[str, Any] = ask(port, "/v1/overview", headers=as_user(PARTIAL)).content

@@ -16,6 +16,8 @@ from z4sql.api.collection import STREAM_SHARE, STREAMS_WINDOW, Collection, pause
 from z4sql.api.creator import BatchAnswer, Made
 from z4sql.api.errors import OUTCOME_UNKNOWN, CallError
 
+pytestmark = pytest.mark.fast
+
 
 class Creator:
     """As much of one as a stream asks: it keeps what comes until it is told to answer."""

@@ -17,6 +17,8 @@ from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.versions import NEWEST, OLDEST, RELEASE
 
+pytestmark = pytest.mark.fast
+
 
 class Cluster:
     """Three members, one of which this peer is; ``answers`` of the others by their addresses."""

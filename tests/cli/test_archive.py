@@ -12,6 +12,8 @@ import pytest
 from z4sql import archive
 from z4sql.cli import archive as command
 
+pytestmark = pytest.mark.fast
+
 
 async def test_each_round_begins_with_the_credentials_of_that_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -148,6 +148,7 @@ _CHANGES: Final = (
 @pytest.mark.parametrize(
     "changes", [_CHANGES[:3], pytest.param(_CHANGES[3:], marks=pytest.mark.long)], ids=["some", "others"]
 )
+@pytest.mark.long
 def test_what_takes_a_leader_soon_says_who_is_missing(
     peers: list[PeerProcess], capsys: pytest.CaptureFixture[str], changes: Sequence[str]
 ) -> None:

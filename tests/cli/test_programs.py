@@ -10,6 +10,8 @@ import pytest
 
 from z4sql.cli.programs import Programs
 
+pytestmark = pytest.mark.fast
+
 
 async def test_a_program_that_cannot_be_started_leaves_no_pipe_open(monkeypatch: pytest.MonkeyPatch) -> None:
     opened: list[int] = []

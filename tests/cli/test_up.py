@@ -8,6 +8,8 @@ import pytest
 
 from z4sql.cli import up, z4
 
+pytestmark = pytest.mark.fast
+
 EXAMPLE = Path(__file__).parents[2] / "examples" / "cluster.yaml"
 
 

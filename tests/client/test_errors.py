@@ -8,6 +8,8 @@ import pytest
 
 from z4sql.client import Closed, Dead, NotDone, Retry, Snooze, UniqueKeyHeld, UnknownToken
 
+pytestmark = pytest.mark.fast
+
 
 @pytest.mark.parametrize(
     "error",

@@ -323,6 +323,7 @@ def test_a_system_without_threads_costs_attempts_and_not_the_worker(
     assert "RuntimeError: can't start new thread" in errors
 
 
+@pytest.mark.long
 def test_whatever_handlers_do_the_worker_lives_and_says_what_happened(
     cluster: TestCluster, tmp_path: Path
 ) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 
 import duckdb
 import pymysql
+import pytest
 
 from tests.cli.called import called
 from tests.cluster.idle_process import within
@@ -135,6 +136,7 @@ def test_each_finish_is_archived_once_wherever_the_archiver_dies(tmp_path: Path)
                 time.sleep(0.05)
 
 
+@pytest.mark.long
 def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -> None:
     def run(module: str, *words: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(

@@ -157,6 +157,7 @@ def test_probes_health_and_status_say_the_same_of_a_peer_that_is_emptied(cluster
     wait_for(lambda: cluster.states(emptied) == ("ok", True, "ready"), 10, "it is ready again")
 
 
+@pytest.mark.long
 def test_a_leader_that_is_cut_off_is_followed_by_another_until_it_is_well(
     cluster: Running,
 ) -> None:
@@ -240,6 +241,7 @@ def test_a_wrong_fault_is_refused_by_its_field(cluster: Running, command: str, p
     assert problem in cluster.z4t("fault", *command.split())
 
 
+@pytest.mark.long
 def test_nobody_is_left_when_it_is_killed(tmp_path: Path) -> None:
     (ports,) = free_ports(1)
     settings = {f"{kind}_port": getattr(ports, kind) for kind in ("service", "peer", "sql", "metrics")}

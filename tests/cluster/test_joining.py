@@ -28,6 +28,7 @@ def tasks(peer: PeerProcess) -> object:
         return str(error)
 
 
+@pytest.mark.long
 def test_peers_form_a_cluster_and_one_that_was_removed_shows_nothing_and_comes_back_empty(
     tmp_path: Path,
 ) -> None:

@@ -127,6 +127,7 @@ def single_peer_run(directory: Path, moment: Moment) -> Death:
         pytest.param(Moment(SCRIPT_WRITES, 2), id="in a clean stop"),
     ],
 )
+@pytest.mark.long_after(1)
 def test_a_peer_killed_at_a_sync_after_scripted_writes_keeps_what_it_acknowledged(
     tmp_path: Path, moment: Moment
 ) -> None:

@@ -233,6 +233,7 @@ def test_a_peer_is_emptied_and_another_one_votes_in_its_place(cluster: LocalClus
     wait_for(lambda: voters() == names, 20, "three peers that vote")
 
 
+@pytest.mark.long
 def test_a_store_of_its_own_is_on_some_peers_and_answers_through_all(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:

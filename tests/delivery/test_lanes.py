@@ -166,6 +166,7 @@ def test_priorities_go_first_and_starve_nobody(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "limit", [{"key_running_max": 1}, {"key_running_max": 2}, {"key_starts_per_second": 10}], ids=str
 )
+@pytest.mark.long_after(1)
 def test_of_ten_starts_of_a_key_that_is_full_one_goes_to_a_lower_priority(
     tmp_path: Path, limit: dict[str, int]
 ) -> None:

@@ -14,6 +14,8 @@ from z4sql.tasks.clock_steps import CLOCK_KEY, ClockSteps
 from z4sql.tasks.due import DueReader, cursor_before
 from z4sql.tasks.keys import AT_TIME, DUE, index_key, namespace_part, place, time_bytes
 
+pytestmark = pytest.mark.fast
+
 NAME = b"mail"
 START_US = 1_700_000_000_000_000
 HOUR_US = 3_600_000_000
@@ -47,6 +49,7 @@ class Index:
 
 
 @pytest.mark.parametrize("seed", sampled(range(30), 10))
+@pytest.mark.long_after(3)
 def test_it_is_never_later_than_the_first_task(tmp_path: Path, seed: int) -> None:
     """Replay one: pytest tests/delivery/test_next_due.py -k 'first_task[SEED]'"""
     generator = random.Random(seed)

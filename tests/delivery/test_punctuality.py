@@ -5,9 +5,13 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from tests.delivery.world import Worker, World, run
 from z4sql.delivery.leases import SPACING_S
 from z4sql.tasks.model import NewTask
+
+pytestmark = pytest.mark.fast
 
 LOG_S = 0.003
 TASKS = 300

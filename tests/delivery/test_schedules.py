@@ -38,6 +38,7 @@ def made(world: World, name: str) -> list[Task]:
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.long_after(1)
 def test_each_occurrence_has_one_task_through_changes_of_the_leader(tmp_path: Path, seed: int) -> None:
     async def history() -> None:
         world = World(tmp_path / "state", seed)

@@ -16,6 +16,8 @@ from z4sql.delivery.sessions import RETURN_S, RETURN_TO_LEADER_S, SessionTakenOv
 from z4sql.tasks.audit import audit
 from z4sql.tasks.model import NewTask
 
+pytestmark = pytest.mark.fast
+
 LEASE_MS = 300_000
 
 
@@ -288,6 +290,7 @@ async def what_was_begun_comes_back_when_the_stream_breaks(world: World) -> None
     ],
     ids=lambda history: history.__name__,
 )
+@pytest.mark.long_after(5)
 def test_sessions(tmp_path: Path, history: Callable[[World], Coroutine[object, object, None]]) -> None:
     async def told() -> None:
         world = World(tmp_path / "state", seed=1)

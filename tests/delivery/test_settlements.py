@@ -15,6 +15,8 @@ from z4sql.tasks.commands import LifeCommands
 from z4sql.tasks.lifecycle import SettleKind, Settlement, SettleOutcome
 from z4sql.versions import NEWEST
 
+pytestmark = pytest.mark.fast
+
 
 @pytest.mark.parametrize("at_once", [True, False])
 @pytest.mark.parametrize("refusal", [Busy(), TransferInProgress(), NotLeader()])

@@ -10,6 +10,8 @@ import pytest
 
 from z4sql.delivery.dispatcher import TimeSlice
 
+pytestmark = pytest.mark.fast
+
 WORK_S = 0.001
 SLICE_S = 0.003
 WORKERS = 120

@@ -146,6 +146,7 @@ async def settle_down(world: World, made: dict[str, str]) -> None:
     "seed",
     [*SEEDS, *(pytest.param(n, marks=pytest.mark.long) for n in range(SEEDS_LONG) if n not in SEEDS)],
 )
+@pytest.mark.long_after(4)
 def test_every_task_is_delivered_in_time_and_settled_once(tmp_path: Path, seed: int) -> None:
     """Replay one: pytest tests/delivery/test_world.py -k 'settled_once[SEED]'"""
     with capture_logs() as events:

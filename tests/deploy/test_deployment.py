@@ -241,6 +241,7 @@ def run_job(job: Manifest, paths: Mapping[str, Path], **environment: str) -> Man
     return container
 
 
+@pytest.mark.long
 def test_the_backup_job_leaves_a_file_that_is_whole_and_the_other_one_restores_it(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:

@@ -11,6 +11,8 @@ import pytest
 
 from tests.documents.named_tests import TESTS, is_run_every_time, require_shown
 
+pytestmark = pytest.mark.fast
+
 TABLE = TESTS.parent / "docs" / "raft-checks.md"
 ROW = re.compile(r"^\| (\d+) \| (.+?) \| (.+) \|$", re.MULTILINE)
 ROWS = [(int(number), text, shown) for number, text, shown in ROW.findall(TABLE.read_text())]

@@ -8,6 +8,8 @@ import pytest
 
 from tests.documents.named_tests import TESTS, require_shown
 
+pytestmark = pytest.mark.fast
+
 TABLE = TESTS.parent / "docs" / "raft-thesis.md"
 ROWS = re.findall(r"^\| (\d[\d.]*) \| (.+?) \| (.+) \|$", TABLE.read_text(), re.MULTILINE)
 SECTIONS = ["3.3", "3.4", "3.5", "3.6", "3.7", "3.8", "3.10", "4.1", "4.2", "4.3", "5.1", "6.4"]

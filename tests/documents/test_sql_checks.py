@@ -8,6 +8,8 @@ import pytest
 
 from tests.documents.named_tests import TESTS, require_shown
 
+pytestmark = pytest.mark.fast
+
 ROW = re.compile(r"^\| (\d+) \| (.+?) \| (.+) \|$", re.MULTILINE)
 TABLE = (TESTS.parent / "docs" / "sql-checks.md").read_text()
 ROWS = [(int(number), shown) for number, _, shown in ROW.findall(TABLE)]

@@ -9,6 +9,8 @@ import pytest
 from z4sql.sql.admission import Admission
 from z4sql.sql.errors import SqlError, TimedOut
 
+pytestmark = pytest.mark.fast
+
 
 async def test_no_user_takes_all_turns_from_the_others() -> None:
     turns = Admission(running_max=8, waiting_max=8)

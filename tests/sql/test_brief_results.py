@@ -28,6 +28,8 @@ from z4sql.sql.wire.packets import Capabilities, Frames
 from z4sql.sql.wire.stream import PacketStream
 from z4sql.tasks.machine import TaskMachine
 
+pytestmark = pytest.mark.fast
+
 RANGE = "namespace = '{n}' AND deliver_at >= '{lo}' AND deliver_at < '{hi}'"
 FORMS = (
     f"SELECT * FROM tasks WHERE {RANGE}",

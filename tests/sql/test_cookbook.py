@@ -8,7 +8,11 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import pytest
+
 from tests.sql.cookbook import PAGE, Kitchen, recipes
+
+pytestmark = pytest.mark.fast
 
 
 async def test_every_recipe_gives_the_answer_that_the_page_shows(tmp_path: Path) -> None:

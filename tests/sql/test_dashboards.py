@@ -7,10 +7,13 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
 from prometheus_client import REGISTRY
 
 from tests.sql.cookbook import Kitchen
 from z4sql.telemetry import Metrics
+
+pytestmark = pytest.mark.fast
 
 DIRECTORY = Path(__file__).parents[2] / "docs" / "grafana"
 _MACROS = (

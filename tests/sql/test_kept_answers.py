@@ -118,6 +118,7 @@ def machine(tmp_path: Path) -> Iterator[TaskMachine]:
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.long_after(1)
 async def test_a_kept_answer_is_what_the_store_holds(tmp_path: Path, engine: Engine, seed: int) -> None:
     choose = random.Random(seed)
     witness = opened(tmp_path / "witness")

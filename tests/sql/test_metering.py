@@ -11,6 +11,8 @@ import pytest
 from z4sql.sql.errors import ReadOnly, SqlError, TimedOut
 from z4sql.sql.result import Meter, Ok, Result, ResultSet
 
+pytestmark = pytest.mark.fast
+
 
 class Answers:
     """Does as the text says."""

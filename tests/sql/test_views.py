@@ -43,6 +43,7 @@ NAMING = {
 @pytest.mark.parametrize("seed", sampled(range(1, 9), 2))
 @pytest.mark.parametrize("rows_max", [5, 2_000])
 @pytest.mark.parametrize("observed", [True, False])
+@pytest.mark.long_after(2)
 async def test_a_view_is_its_query_over_all_namespaces(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, rows_max: int, observed: bool
 ) -> None:

@@ -16,6 +16,8 @@ from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FINISHED
 
+pytestmark = pytest.mark.fast
+
 Finished = tuple[str, int]
 """The id of a task, and when it finished."""
 

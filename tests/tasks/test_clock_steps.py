@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,6 +14,8 @@ from z4sql.tasks.clock_steps import STEPS_MAX, ClockSteps
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import NONE
+
+pytestmark = pytest.mark.fast
 
 HOUR_US = 3_600_000_000
 INSTANTS = st.integers(-(1 << 60), 1 << 60)

@@ -17,6 +17,8 @@ from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import FORMAT_KEY, TaskReader
 from z4sql.versions import NEWEST, OLDEST, RELEASES, Release, who_reads
 
+pytestmark = pytest.mark.fast
+
 
 def test_a_new_cluster_begins_with_the_newest_and_a_former_one_where_it_was(tmp_path: Path) -> None:
     for version in (OLDEST, NEWEST):

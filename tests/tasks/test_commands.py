@@ -18,6 +18,8 @@ from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.requests import WINDOW_US
 from z4sql.versions import NEWEST
 
+pytestmark = pytest.mark.fast
+
 GOOD = NewTask("n")
 
 

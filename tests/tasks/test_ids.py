@@ -11,6 +11,8 @@ from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.keys import format_id, format_ids, parse_id, place
 from z4sql.tasks.model import DELIVER_AT_MAX_US
 
+pytestmark = pytest.mark.fast
+
 INSTANTS = (-(1 << 63), -1, 0, 1, 1_650_000_000_123_456, DELIVER_AT_MAX_US, (1 << 63) - 1)
 SEQUENCES = (0, 1, 31, 32, 1 << 20, (1 << 63) - 1, 1 << 63, (1 << 64) - 1)
 PLACES = [(instant, sequence) for instant in INSTANTS for sequence in SEQUENCES]

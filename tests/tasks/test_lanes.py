@@ -255,6 +255,7 @@ def test_a_rate_is_kept_though_each_start_comes_late(per_second: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.long_after(4)
 def test_limits_and_order_hold_and_everything_starts(tmp_path: Path, seed: int) -> None:
     play(tmp_path / "state", seed)
 
@@ -329,6 +330,7 @@ BUGS = {
 
 
 @pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.long_after(2)
 def test_a_planted_bug_is_found(tmp_path: Path, bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "LaneTable", planted(*BUGS[bug]))
     for seed in range(4 * SEEDS):

@@ -41,6 +41,8 @@ from z4sql.tasks.record import ETAG_BYTES, State
 from z4sql.tasks.requests import WINDOW_US
 from z4sql.versions import NEWEST
 
+pytestmark = pytest.mark.fast
+
 MINUTE_US = 60_000_000
 
 

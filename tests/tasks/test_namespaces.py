@@ -17,6 +17,8 @@ from z4sql.tasks.namespaces import NamespaceSettings, SettingsChange
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.schedules import ScheduleCommands, checked_plan
 
+pytestmark = pytest.mark.fast
+
 
 def test_settings_of_a_pattern_are_those_of_all_that_it_means(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()

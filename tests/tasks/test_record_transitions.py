@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -17,6 +18,8 @@ from z4sql.tasks.record import (
     acknowledged,
     leased,
 )
+
+pytestmark = pytest.mark.fast
 
 OWNERS = st.binary(max_size=LEASE_OWNER_BYTES_MAX) | st.text(max_size=85).map(str.encode)
 

@@ -33,6 +33,8 @@ from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.schedules import ScheduleCommands, checked_plan
 from z4sql.versions import NEWEST, OLDEST, RELEASE, RELEASES
 
+pytestmark = pytest.mark.fast
+
 RECORDED = Path(__file__).with_name("recorded")
 SEED = 20
 PARTS = 12

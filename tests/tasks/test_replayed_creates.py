@@ -6,6 +6,7 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -18,6 +19,8 @@ from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import TTS_SECONDS_MAX, NewTask
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.requests import WINDOW_US
+
+pytestmark = pytest.mark.fast
 
 _S = 1_000_000
 _times = st.sampled_from([START_US + offset * _S for offset in (-60, -1, 0, 1, 5, 60, 1200)])

@@ -25,6 +25,8 @@ from z4sql.tasks.schedules import (
     owed,
 )
 
+pytestmark = pytest.mark.fast
+
 ZONES = (
     *("UTC", "Europe/Berlin", "America/New_York", "Asia/Kolkata", "Australia/Lord_Howe", "Africa/Casablanca"),
     *("America/St_Johns", "Pacific/Chatham", "Asia/Tehran", "America/Santiago"),

@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from pathlib import Path
 
+import pytest
+
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks.commands import LifeCommands
 from z4sql.tasks.due import DueReader
@@ -25,6 +27,8 @@ from z4sql.tasks.lifecycle import (
 from z4sql.tasks.model import MemberAddresses, NewTask, id_place, range_places
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.tasks.reader import TaskReader
+
+pytestmark = pytest.mark.fast
 
 STORED = Path(__file__).with_name("stored_bytes.txt")
 MINUTE_US = 60_000_000

@@ -31,6 +31,8 @@ from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FINISHED, State
 from z4sql.tasks.requests import WINDOW_US
 
+pytestmark = pytest.mark.fast
+
 MINUTE_US = 60_000_000
 KEYS = ("k", "kk", "é")
 

@@ -32,6 +32,8 @@ from raftcore.cluster.placement import (
 )
 from raftcore.core.types import Member, Membership, NodeId, ShardId
 
+pytestmark = pytest.mark.fast
+
 NAMES = ("a", "b", "c", "d", "e", "f", "g")
 FIRST, KEYS, SESSIONS = ShardId(1), ShardId(3), ShardId(4)
 """All tasks; a shard that is everywhere, too; one that some hosts have."""

@@ -179,6 +179,7 @@ async def test_a_host_that_lost_its_disk_is_another_member_of_every_shard(tmp_pa
         assert await total(again, CHILD) == b"4"
 
 
+@pytest.mark.long
 async def test_a_host_that_moved_is_reached_and_written_down_in_every_shard(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as hosts, reconciling(hosts):
         await until(lambda: all(host.status(CHILD) is not None for host in hosts))
@@ -219,6 +220,7 @@ async def test_votes_and_leadership_go_where_they_are_desired(tmp_path: Path) ->
         await until(lambda: vote(1, *{2, 3, 4} - {silent}))
 
 
+@pytest.mark.long
 async def test_a_shard_has_its_copies_on_some_hosts_whatever_becomes_of_these(tmp_path: Path) -> None:
     """Created, emptied, fallen silent, removed, deleted: what was written is there, from every host."""
     sessions = ShardId(4)
@@ -277,6 +279,7 @@ async def test_a_shard_has_its_copies_on_some_hosts_whatever_becomes_of_these(tm
         await until(lambda: {each.parent.name for each in tmp_path.glob("*/state-4-*")} <= away)
 
 
+@pytest.mark.long
 async def test_a_new_leader_lets_nobody_go_whom_a_leaderless_shard_needs(tmp_path: Path) -> None:
     """It has never seen that shard led, and those who founded it are not those who have it."""
     sessions = ShardId(4)

@@ -18,6 +18,8 @@ from raftcore.kv.machine import KvMachine
 from raftcore.kv.shard import KvShard
 from tests.raftcore.host.led_host import config_of, led
 
+pytestmark = pytest.mark.fast
+
 SHARD = ShardId(1)
 
 

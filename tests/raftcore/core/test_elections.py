@@ -35,6 +35,8 @@ from tests.raftcore.core.cluster import (
     voter_of,
 )
 
+pytestmark = pytest.mark.fast
+
 TIMEOUT = CONFIG.election_timeout_us
 
 

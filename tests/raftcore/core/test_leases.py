@@ -35,6 +35,8 @@ from tests.raftcore.core.cluster import (
     recovered_of,
 )
 
+pytestmark = pytest.mark.fast
+
 LEASES = replace(CONFIG, lease_reads=True, clock_drift_ppm_max=250_000)
 LENGTH_US = 1000 * 1_000_000 // 1_250_000 - 2
 

@@ -25,6 +25,8 @@ from tests.raftcore.core.cluster import (
     voter_of,
 )
 
+pytestmark = pytest.mark.fast
+
 
 def test_a_read_is_confirmed_by_a_quorum_of_echoes_of_its_own_position() -> None:
     core = leader_of(1, 2, 3)

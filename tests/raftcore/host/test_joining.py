@@ -259,6 +259,7 @@ async def test_a_host_is_not_let_in_by_the_name_of_a_member_that_is_there_or_wit
 
 
 @pytest.mark.parametrize("has_led", [False, True])
+@pytest.mark.long_after(1)
 async def test_a_host_does_not_take_the_place_of_its_namesake_that_is_started_again(
     hosts: Hosts, has_led: bool
 ) -> None:
@@ -277,6 +278,7 @@ async def test_a_host_does_not_take_the_place_of_its_namesake_that_is_started_ag
     await hosts.until_all_vote("peer1", "peer2", "peer3")
 
 
+@pytest.mark.long
 async def test_a_host_without_its_data_comes_back_to_its_place_by_another_name_of_that(hosts: Hosts) -> None:
     await hosts.start("peer1", "peer2", "peer3")
     await hosts.until_all_vote()
@@ -288,6 +290,7 @@ async def test_a_host_without_its_data_comes_back_to_its_place_by_another_name_o
     await hosts.until_all_vote()
 
 
+@pytest.mark.long
 async def test_former_members_of_a_recovered_cluster_end_whichever_of_it_is_there(hosts: Hosts) -> None:
     await hosts.start("peer1", "peer2", "peer3")
     await hosts.until_all_vote()

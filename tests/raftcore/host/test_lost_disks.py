@@ -35,6 +35,7 @@ async def said(peer: Peer, words: str, timeout_s: float = 60.0) -> None:
         pytest.param(False, True, marks=pytest.mark.long),
     ],
 )
+@pytest.mark.long_after(1)
 async def test_a_member_whose_disk_is_gone_forms_no_cluster_and_comes_back_by_remove_and_add(
     peers: list[Peer], bootstrap: bool, was_leader: bool
 ) -> None:

@@ -168,6 +168,7 @@ async def test_a_founder_that_the_entry_names_without_a_host_begins_alone_and_le
         assert await total(hosts[1], CHILD) == b"7"
 
 
+@pytest.mark.long
 async def test_a_survivor_that_had_no_replica_begins_anew_and_lets_others_in(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -290,6 +290,7 @@ async def received(peer: Peer, size_bytes: int) -> None:
 
 
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 3), pytest.param(2, 30, marks=pytest.mark.long)])
+@pytest.mark.long
 async def test_peers_killed_at_random_moments_of_compaction_and_installation_agree_and_lose_nothing(
     peers: list[Peer], seed: int, rounds: int
 ) -> None:

@@ -20,6 +20,8 @@ from tests.raftcore.http2.frames import (
     request,
 )
 
+pytestmark = pytest.mark.fast
+
 GET = b"\x82\x86\x84\x01\x09localhost"
 """GET / with the fields of the static table (RFC 7541, appendix A)."""
 ANSWER = ((b":status", b"400"), (b"x", b"what is wrong"))

@@ -22,6 +22,8 @@ from tests.raftcore.http2.frames import (
     message,
 )
 
+pytestmark = pytest.mark.fast
+
 
 async def test_answers_that_come_together_with_a_goodbye_all_arrive() -> None:
     def answer(stream: int) -> bytes:

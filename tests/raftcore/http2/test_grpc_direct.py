@@ -28,6 +28,8 @@ from tests.raftcore.http2.frames import (
 )
 from tests.raftcore.http2.test_listener import told, windows
 
+pytestmark = pytest.mark.fast
+
 WAIT_S = 20.0
 
 

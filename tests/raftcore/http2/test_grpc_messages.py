@@ -16,6 +16,8 @@ from grpc import StatusCode
 from raftcore.http2 import grpc_messages
 from raftcore.http2.grpc_messages import CallEnded, Messages, Packed
 
+pytestmark = pytest.mark.fast
+
 BYTES_MAX = 1 << 20
 AT_ONCE_BYTES = 256 << 10
 

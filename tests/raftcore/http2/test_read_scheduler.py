@@ -11,6 +11,8 @@ import pytest
 from raftcore.http2 import read_scheduler
 from raftcore.http2.read_scheduler import Metered, ReadScheduler, Share, call_task
 
+pytestmark = pytest.mark.fast
+
 PART_S = 0.001
 
 

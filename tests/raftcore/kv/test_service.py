@@ -51,6 +51,7 @@ def command(capfd):
     return run
 
 
+@pytest.mark.long
 async def test_every_command_answers_with_its_documented_exit_code(cluster: Cluster, command) -> None:
     at = ("--endpoints", ",".join(reversed(cluster.endpoints)))
 

@@ -9,6 +9,8 @@ from raftcore.core.errors import Busy, NotLeader, PayloadTooLarge
 from raftcore.replica import ReplicaLimits
 from tests.raftcore.replica.driver import Calls, Cluster
 
+pytestmark = pytest.mark.fast
+
 
 def test_a_lone_command_goes_in_the_turn_that_brings_it() -> None:
     cluster, calls = Cluster(1), Calls()

@@ -9,6 +9,8 @@ from raftcore.core.messages import ReadReply
 from raftcore.replica import ReplicaLimits
 from tests.raftcore.replica.driver import Calls, Cluster
 
+pytestmark = pytest.mark.fast
+
 
 def test_a_read_ends_with_an_index_that_is_applied_here() -> None:
     cluster, calls = Cluster(3), Calls()

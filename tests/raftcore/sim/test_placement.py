@@ -49,6 +49,7 @@ def test_a_reader_that_votes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("plant", [spread_votes_for_the_least_gain, move_copies_for_the_least_gain])
+@pytest.mark.long_after(1)
 def test_steps_without_an_end_are_caught(
     plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:

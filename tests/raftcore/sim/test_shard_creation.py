@@ -78,6 +78,7 @@ def forget_the_replica(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("first", [1, 9])
+@pytest.mark.long_after(1)
 def test_a_shard_is_created_whatever_happens(first: int) -> None:
     for seed in range(first, first + 8):
         ParentWorld(seed, duration_us=DURATION_US).run()

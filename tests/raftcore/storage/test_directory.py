@@ -11,6 +11,8 @@ import pytest
 from raftcore.storage import directory
 from raftcore.storage.directory import directory_bytes, replace_directory, settle_directory, sync_tree
 
+pytestmark = pytest.mark.fast
+
 
 class Cut(BaseException):
     """The process ends here."""

@@ -9,6 +9,8 @@ from raftcore.core.types import HardState, Index, NodeId, SnapshotMeta, Term
 from raftcore.storage.memory import MemoryLogStore
 from tests.raftcore.storage.conformance import NODE, SHARD, entries_in, membership_of, write_of
 
+pytestmark = pytest.mark.fast
+
 
 def store_with_batches(count: int) -> MemoryLogStore:
     """Batch n writes entry n + 1 behind the bootstrap's."""

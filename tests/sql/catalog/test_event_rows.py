@@ -16,6 +16,8 @@ from z4sql.sql.parser.grammar import parse
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 
+pytestmark = pytest.mark.fast
+
 DUE_US = 1_700_000_000_000_000
 BOUNDS = "namespace = 'a' AND deliver_at >= '2020-01-01'"
 

@@ -11,6 +11,8 @@ from z4sql.sql.catalog.rows import arrow_type, static_rows
 from z4sql.sql.types import Collation, TableDefinition
 from z4sql.sql.wire.connections import ConnectionInfo
 
+pytestmark = pytest.mark.fast
+
 CATALOG = Z4Catalog()
 SYSTEM = [table for database in CATALOG.databases() if database != "z4" for table in CATALOG.tables(database)]
 

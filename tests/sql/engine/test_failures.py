@@ -15,6 +15,8 @@ from z4sql.sql.executor import ScannedRelation
 from z4sql.sql.scan.requests import ScanRequest
 from z4sql.sql.scan.store_scan import TaskSource
 
+pytestmark = pytest.mark.fast
+
 OVERFLOW = "select 9223372036854770000 + range as n from range({rows})"
 
 

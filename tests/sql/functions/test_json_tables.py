@@ -12,6 +12,8 @@ import pytest
 
 from tests.sql.reference.compared_answers import Ours, rows_of_corpus
 
+pytestmark = pytest.mark.fast
+
 ROWS = rows_of_corpus(200)[:20]
 LINES = (Path(__file__).resolve().parents[2] / "corpus" / "json_tables.jsonl").read_text().splitlines()
 

@@ -8,6 +8,8 @@ from tests.sql.service import answer
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor import QueryService
 
+pytestmark = pytest.mark.fast
+
 
 @pytest.mark.parametrize(
     ("expression", "code"),

@@ -8,6 +8,8 @@ import pytest
 
 from tests.sql.reference.compared_answers import Ours, rows_of_corpus
 
+pytestmark = pytest.mark.fast
+
 ROWS = rows_of_corpus(200)
 
 

@@ -37,6 +37,7 @@ def length(nested: str, column: str, depth: int) -> int:
 
 
 @pytest.mark.parametrize("column", ["id", "deliver_at"])
+@pytest.mark.long_after(1)
 def test_what_the_engine_reads_of_nested_functions_grows_steadily(column: str) -> None:
     looked_at, multiplied = 0, {}
     for nested in (*CALLS, *SYNTAX):

@@ -10,6 +10,8 @@ import pytest
 
 from z4sql.sql.lowering.tree import Column, Node, call, clause, constant, joined, listed, sql
 
+pytestmark = pytest.mark.fast
+
 A, B = Column("t", "a"), Column("t", 'b"c')
 
 

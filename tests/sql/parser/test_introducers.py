@@ -9,6 +9,8 @@ from tests.sql.planner_tables import ranges
 from tests.sql.reference.compared_answers import Ours, rows_of_corpus
 from z4sql.sql.errors import SqlError
 
+pytestmark = pytest.mark.fast
+
 TEXTS = [
     ("_utf8mb4'a'", "a"),
     ("_UTF8MB4 'é'", "é"),

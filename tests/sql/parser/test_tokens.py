@@ -12,6 +12,8 @@ from sqlglot.tokenizer_core import TokenType as T
 from z4sql.sql.errors import SqlError
 from z4sql.sql.parser.tokens import NO_MODES, read_statement
 
+pytestmark = pytest.mark.fast
+
 
 def words(text: str, *modes: str) -> str:
     """All tokens, by what they mean, with blanks between them."""

@@ -16,6 +16,8 @@ from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.fold import Folder, Moment, Null, Number, Text
 from z4sql.sql.temporal import EPOCH
 
+pytestmark = pytest.mark.fast
+
 EXPRESSIONS = [
     "NOW()",
     "NOW(3)",

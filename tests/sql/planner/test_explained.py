@@ -8,6 +8,8 @@ from tests.sql.planner_tables import NOW_US, planned
 from z4sql.sql.context import StatementContext
 from z4sql.sql.planner.plan import explained
 
+pytestmark = pytest.mark.fast
+
 
 @pytest.mark.parametrize(
     ("where", "scanned"),

@@ -13,6 +13,8 @@ from tests.sql.planner_tables import ranges, us
 from z4sql.sql.errors import BadTemporal, Unbounded
 from z4sql.sql.temporal import try_temporal
 
+pytestmark = pytest.mark.fast
+
 DAY = "deliver_at >= '2022-01-01' AND deliver_at < '2022-01-02'"
 
 NAMES = [

@@ -125,6 +125,7 @@ def conditions(draw: st.DrawFn, zone: tzinfo) -> str:
 @pytest.mark.parametrize("zone", dict.fromkeys(SESSION_ZONES), ids=str)
 @examples(12)
 @given(data=st.data())
+@pytest.mark.long_after(1)
 def test_no_time_at_which_a_condition_holds_is_left_out(zone: tzinfo, data: st.DataObject) -> None:
     condition = data.draw(conditions(zone))
     other = data.draw(st.one_of(st.just(""), conditions(zone).map("AND {}".format)))

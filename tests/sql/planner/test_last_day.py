@@ -9,6 +9,8 @@ import pytest
 
 from z4sql.sql.planner.fold import instants
 
+pytestmark = pytest.mark.fast
+
 EPOCH = datetime(1970, 1, 1)
 
 

@@ -11,6 +11,8 @@ from tests.sql.planner_tables import NOW_US, every_range, only, ranges, us
 from z4sql.sql.errors import BadTemporal, Unbounded
 from z4sql.sql.scan.requests import INSTANT_MAX, INSTANT_MIN
 
+pytestmark = pytest.mark.fast
+
 DAY = 86_400_000_000
 A, B = us("2022-04-16"), us("2022-04-17")
 NOW = NOW_US // 1_000_000 * 1_000_000

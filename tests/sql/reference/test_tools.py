@@ -153,6 +153,7 @@ def difference(statement: Statement, theirs: Answer) -> str | None:
 @pytest.mark.parametrize(
     "tool", [tool if tool in _SAMPLE else pytest.param(tool, marks=pytest.mark.long) for tool in TOOLS]
 )
+@pytest.mark.long_after(1)
 def test_tools_see_the_columns_and_rows_that_the_server_shows(reference: Reference, tool: str) -> None:
     wrong, compared = [], 0
     for one in statements(tool):

@@ -154,6 +154,7 @@ def held_bytes(cache: SegmentCache) -> int:
 
 
 @pytest.mark.parametrize("seed", sampled(range(12), 5))
+@pytest.mark.long_after(2)
 def test_scans_see_the_store_as_it_was_when_they_began(tmp_path: Path, engine: Engine, seed: int) -> None:
     check_history(tmp_path, engine, seed, steps=60)
 

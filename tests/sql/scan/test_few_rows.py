@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -21,6 +22,8 @@ from z4sql.tasks.record import (
     State,
     encode_extras,
 )
+
+pytestmark = pytest.mark.fast
 
 INSTANT = st.integers(-(1 << 62), 1 << 62)
 INSTANT_OR_NONE = st.one_of(st.just(NONE), INSTANT)

@@ -40,6 +40,7 @@ def rank(value: str | None) -> tuple[bool, bytes]:
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.long_after(1)
 async def test_the_first_rows_are_the_first_of_all(
     world: tuple[TaskMachine, QueryService], seed: int
 ) -> None:
@@ -96,6 +97,7 @@ async def test_whole_rows_are_found_by_the_column_in_memory(world: tuple[TaskMac
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.long_after(1)
 async def test_the_first_by_time_are_those_of_all_namespaces(
     world: tuple[TaskMachine, QueryService], tmp_path: Path, seed: int
 ) -> None:

@@ -63,6 +63,7 @@ def left_by_a_kill(machine: TaskMachine, directory: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.long_after(1)
 def test_the_next_process_shows_no_column_that_changed(tmp_path: Path, engine: Engine, seed: int) -> None:
     check_lives(tmp_path, engine, seed, steps=80)
 

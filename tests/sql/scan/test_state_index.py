@@ -12,6 +12,8 @@ from z4sql.tasks.clock_steps import NEVER_SET
 from z4sql.tasks.keys import SUFFIX_BYTES, namespace_part, place
 from z4sql.tasks.record import NONE, Record, State, new_record
 
+pytestmark = pytest.mark.fast
+
 MAIL = namespace_part(b"mail")
 
 

@@ -19,6 +19,8 @@ from z4sql.sql.parser.grammar import parse
 from z4sql.sql.scan.column_cache import SegmentCache
 from z4sql.tasks.machine import TaskMachine
 
+pytestmark = pytest.mark.fast
+
 TALLIED = (
     "SELECT state, COUNT(*) FROM tasks WHERE {range} GROUP BY state",
     "SELECT COUNT(*) AS n, state FROM tasks t WHERE {range} GROUP BY t.state ORDER BY n DESC, state LIMIT 2",

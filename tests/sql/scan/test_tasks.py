@@ -33,6 +33,8 @@ from z4sql.tasks.record import NONE, RECORD_VERSION, Header, Record, State
 from z4sql.tasks.schedules import ScheduleCommands, checked_plan
 from z4sql.versions import NEWEST
 
+pytestmark = pytest.mark.fast
+
 EVERY = tuple(TYPES)
 
 

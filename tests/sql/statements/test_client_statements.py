@@ -6,6 +6,8 @@ import pytest
 
 from tests.sql.front_driver import FrontDriver
 
+pytestmark = pytest.mark.fast
+
 STATEMENTS = [
     # mysql and mariadb command lines, and their dump
     ("select @@version_comment limit 1", "rows"),

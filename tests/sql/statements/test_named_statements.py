@@ -10,6 +10,8 @@ from z4sql.sql.errors import SqlError
 from z4sql.sql.statements.session import STATEMENTS_MAX
 from z4sql.sql.wire.prepared import TEXTS_MAX
 
+pytestmark = pytest.mark.fast
+
 
 async def test_a_statement_runs_under_its_name_with_the_values_of_variables() -> None:
     driver = FrontDriver()

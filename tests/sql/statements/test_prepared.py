@@ -14,6 +14,8 @@ from z4sql.sql.errors import SqlError, Unsupported
 from z4sql.sql.result import Parameter
 from z4sql.sql.statements.prepared import literal
 
+pytestmark = pytest.mark.fast
+
 
 @pytest.mark.parametrize(
     ("value", "written"),

@@ -12,6 +12,8 @@ from z4sql.sql.statements.show import _classic
 from z4sql.sql.types import Kind
 from z4sql.sql.wire.connection import SSL_CIPHER, SSL_VERSION
 
+pytestmark = pytest.mark.fast
+
 
 async def headers(driver: FrontDriver, sql: str) -> list[str]:
     result = await driver.run(sql)

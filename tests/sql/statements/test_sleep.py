@@ -9,6 +9,8 @@ import pytest
 
 from tests.sql.front_driver import FrontDriver
 
+pytestmark = pytest.mark.fast
+
 
 @pytest.mark.parametrize(
     "sql",

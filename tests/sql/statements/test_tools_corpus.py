@@ -52,6 +52,7 @@ async def test_every_statement_of_a_tool_gets_its_answer(front: Front, tool: str
 
 
 @pytest.mark.parametrize("tool", TOOLS)
+@pytest.mark.long
 async def test_prepared_statements_announce_the_columns_they_give(front: Front, tool: str) -> None:
     for one in statements(tool):
         if one.outcome != "rows":

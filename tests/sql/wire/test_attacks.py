@@ -197,6 +197,7 @@ LONG = {
 
 
 @pytest.mark.parametrize("sql", LONG.values(), ids=LONG)
+@pytest.mark.long_after(2)
 async def test_long_texts_have_so_many_bytes_together_and_no_more(tmp_path: Path, sql: str) -> None:
     """The engine counts no texts that functions make, and works out constants without being asked to stop."""
     machine = open_machine(tmp_path / "state")

@@ -326,6 +326,7 @@ SSL_REQUEST = struct.pack("<I", 32 | 1 << 24) + struct.pack("<IIB23x", PLAIN | S
 
 
 @pytest.mark.parametrize("coalesced", [True, False])
+@pytest.mark.long_after(1)
 async def test_a_client_hello_in_the_segment_of_the_request_is_served(
     tls: ssl.SSLContext, coalesced: bool
 ) -> None:

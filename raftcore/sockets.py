@@ -7,6 +7,7 @@ import os
 import resource
 import socket
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -62,10 +63,18 @@ def listening_sockets(host: str, port: int) -> list[socket.socket]:
 
 
 def allow_open_files() -> None:
-    """Let this process open as many files and connections as it may, and not only what shells begin with."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    most = _FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, _FILES_MAX)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
+    """Raise this process's limit on open files as far as the operating system allows."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = _FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, _FILES_MAX)
+    while True:
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            return
+        except (OSError, ValueError):
+            # macOS reports no hard limit, but rejects values above kern.maxfilesperproc.
+            wanted //= 2
+            if wanted <= soft:
+                return
 
 
 def connections_room() -> int:
@@ -89,12 +98,22 @@ def host_of(address: str) -> str:
 
 @contextmanager
 def socket_name(path: Path) -> Iterator[str]:
-    """What a Unix socket at ``path`` is bound and reached by: unix(7) has no room for a long path."""
-    if len(os.fsencode(path)) <= _SOCKET_NAME_BYTES_MAX or not sys.platform.startswith("linux"):
+    """Yield the name with which to bind or connect to the Unix socket at ``path``.
+
+    A socket address holds about 100 bytes (unix(7)), so a longer path is reached through a short alias of
+    its directory. The name is valid only inside the ``with`` block.
+    """
+    if len(os.fsencode(path)) <= _SOCKET_NAME_BYTES_MAX:
         yield str(path)
-        return
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        yield f"/proc/self/fd/{directory}/{path.name}"
-    finally:
-        os.close(directory)
+    elif sys.platform.startswith("linux"):
+        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            yield f"/proc/self/fd/{directory}/{path.name}"
+        finally:
+            os.close(directory)
+    else:
+        # TMPDIR is itself a long path on macOS.
+        with tempfile.TemporaryDirectory(dir="/tmp") as parent:
+            alias = Path(parent, "d")
+            alias.symlink_to(path.parent.absolute())
+            yield str(alias / path.name)

@@ -163,10 +163,19 @@ def _take_ballast(room: Room) -> None:
 
 
 def _allocate(path: Path, size_bytes: int) -> None:
-    """Make a file that has its blocks on the disk, or none. :raises OSError:"""
+    """Create a file whose blocks are all allocated on the disk.
+
+    Raises:
+        OSError: If the disk is full. The file is removed.
+    """
     with path.open("wb") as file:
         try:
-            os.posix_fallocate(file.fileno(), 0, size_bytes)
+            if hasattr(os, "posix_fallocate"):
+                os.posix_fallocate(file.fileno(), 0, size_bytes)
+            else:
+                # macOS has no posix_fallocate, and truncate() would create a sparse file.
+                file.write(bytes(size_bytes))
+                file.flush()
         except OSError:
             path.unlink()
             raise

@@ -652,7 +652,7 @@ def _append(file: BinaryIO, data: bytes, crc: int, *, sync: bool) -> int:
     file.write(data)
     if sync:
         file.flush()
-        os.fdatasync(file.fileno())
+        os.fsync(file.fileno())
     return crc32(data, crc)
 
 

@@ -3,7 +3,8 @@ COPY . /source
 # Wheels laid beside the sources are preferred, so that the image can be built without a network.
 RUN python3 -m venv --without-pip /z4 \
  && mkdir -p /source/wheels \
- && python3 -m pip --python /z4/bin/python3 install --no-cache-dir --find-links /source/wheels \
+ && python3 -m pip --python /z4/bin/python3 install --no-cache-dir --constraint /source/constraints.txt \
+      --find-links /source/wheels \
       $(test -n "$(ls /source/wheels)" && echo --no-index) /source
 # Parts of Arrow that no peer loads: a seventh of the image.
 RUN cd /z4/lib/python3*/site-packages/pyarrow && rm -r include tests *flight*

@@ -1,5 +1,5 @@
-# Everything runs from its own virtual environment; the first target that needs it makes it.
-# The first of these that will do; PYTHON=PATH names another.
+# Every target runs in the virtual environment .venv, and creates it if it is missing.
+# The first suitable interpreter in this list is used. Set PYTHON=PATH to choose another.
 PYTHON ?= python3.11 python3.12 python3.13 python3.14 python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -7,11 +7,20 @@ STAMP := $(VENV)/.installed
 ARGS ?=
 SEEDS ?= 2000
 FILE ?= tests/corpus/mysql_queries.jsonl
-# To compare answers and speed with, unless one is named.
+# The MySQL server that tests and benchmarks compare with, unless Z4_REFERENCE_SERVER names one.
 MYSQL := $(if $(Z4_REFERENCE_SERVER),,.mysql/mysqld)
 
-.PHONY: setup demo test test-long lint sim sql-corpus test-clients test-console fuzz bench bench-reads bench-queues bench-consensus bench-backups screenshots proto compose_up compose_down clean
+PYTEST_PARALLEL := $(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder --timeout 300
 
+.PHONY: help setup upgrade-deps demo test test-fast test-long coverage lint sim sql-corpus test-clients \
+	test-console fuzz bench bench-reads bench-queues bench-consensus bench-backups screenshots proto \
+	compose_up compose_down clean
+
+## List the targets.
+help:
+	@awk '/^## /{text = substr($$0, 4)} /^[a-z_-]+:/ && text {sub(/:.*/, ""); printf "%-16s %s\n", $$0, text; text = ""}' Makefile
+
+## Create the virtual environment and install z4 with its development dependencies.
 setup: $(STAMP)
 
 $(BIN)/python:
@@ -24,22 +33,35 @@ $(BIN)/python:
 	echo "Install one (Debian, Ubuntu: apt install python3-venv), or name it: make PYTHON=/path/to/python3" >&2; \
 	exit 1
 
-# Most of what is there is never imported; the rest is compiled when it is.
-$(STAMP): pyproject.toml | $(BIN)/python
-	$(BIN)/pip install --quiet --disable-pip-version-check --no-compile -e '.[dev,demo]'
+# Most installed modules are never imported, so they are not compiled in advance.
+$(STAMP): pyproject.toml constraints.txt | $(BIN)/python
+	$(BIN)/pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e '.[dev,demo]'
 	touch $@
 
-## Three peers on loopback with a year of flights; ARGS=--once stops after the queries.
+## Pin the newest allowed version of every dependency in constraints.txt.
+upgrade-deps: | $(BIN)/python
+	$(BIN)/pip install --quiet --disable-pip-version-check uv
+	$(BIN)/uv pip compile --quiet --upgrade --all-extras --universal --python-version 3.11 --no-annotate \
+		--custom-compile-command 'make upgrade-deps' --output-file constraints.txt pyproject.toml
+
+## Start three peers, load a year of flights and run example queries. ARGS=--once exits afterwards.
 demo: $(STAMP)
 	$(BIN)/z4 demo $(ARGS)
 
-## Style, types, and all tests that end within a few minutes, with a real MySQL to compare answers with.
-# Whatever has to be fetched comes at once.
+## Run lint, type checks and the tests that CI runs.
 test:
 	$(MAKE) --no-print-directory --jobs lint $(MYSQL) .tools clients/typescript/node_modules
-	$(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder --timeout 300 -m 'not long and not client' $(ARGS)
+	$(PYTEST_PARALLEL) -m 'not long and not client' $(ARGS)
 
-# Where Debian's packages are out of reach, what compares is skipped, and counted.
+## Run the unit tests, which start no subprocesses.
+test-fast: $(STAMP)
+	$(BIN)/pytest -q -n 2 --dist loadfile --timeout 60 --fast -m 'not long' $(ARGS)
+
+## Run the tests of `make test` with branch coverage, and write a report to htmlcov/.
+coverage: $(STAMP) $(MYSQL) .tools clients/typescript/node_modules
+	$(PYTEST_PARALLEL) -m 'not long and not client' --cov --cov-report term --cov-report html $(ARGS)
+
+# If Debian's packages are unreachable, the tests that compare with MySQL are reported as skipped.
 .mysql/mysqld:
 	-tests/sql/reference/fetch_mysql .mysql
 
@@ -51,22 +73,23 @@ test:
 clients/typescript/node_modules:
 	-npm install --silent --no-audit --no-fund --no-package-lock --prefix clients/typescript
 
+## Run all tests, including the slow ones, with more random examples.
 test-long: $(STAMP) $(MYSQL) .tools clients/typescript/node_modules
 	Z4_EXAMPLES_TIMES=10 $(BIN)/pytest -q $(ARGS)
 
-## All scenarios of the console, in Debian's Chromium; axe-core comes from npm, and without it one of them is skipped.
+## Run the console tests in Chromium.
 test-console: $(STAMP) .axe
 	$(BIN)/pytest -q tests/console $(ARGS)
 
 .axe:
 	-npm install --silent --no-audit --no-fund --no-save --prefix $@ axe-core@4.14.1
 
-## Every MySQL client that can be had; tests/sql/clients/install brings them (as root), missing ones are skipped.
+## Test with MySQL clients in many languages. Installing them needs root.
 test-clients: $(STAMP)
 	PYTHON=$(CURDIR)/$(BIN)/python tests/sql/clients/install
 	$(BIN)/pytest -q -m client tests/sql/clients $(ARGS)
 
-## Each target of fuzz/ for FUZZ_S seconds; fails on a finding, which stays in .fuzz.
+## Run each fuzz target for FUZZ_S seconds. Findings are saved in .fuzz/.
 FUZZ_S ?= 60
 FUZZ_TARGETS ?= packets statements lowering connections
 fuzz: $(STAMP)
@@ -77,52 +100,58 @@ fuzz: $(STAMP)
 			-verbosity=0 -print_final_stats=1 -artifact_prefix=.fuzz/$$target- .fuzz/$$target fuzz/corpus/$$target; \
 	done
 
-## The README's picture of the console, made anew; needs Chromium.
+## Regenerate the README's screenshot of the console. Needs Chromium.
 screenshots: $(STAMP)
 	$(BIN)/python -m tests.console.screenshots
 
+## Run ruff and mypy.
 lint: $(STAMP)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 
-## The simulator: SEEDS=20000 for a long run.
+## Run the Raft simulator with SEEDS seeds.
 sim: $(STAMP)
 	$(BIN)/python -m raftcore.sim --seeds $(SEEDS) $(ARGS)
 
-## MySQL's recorded answers against ours: FILE=tests/corpus/mysql_queries.jsonl
+## Compare z4's results with those recorded from MySQL in FILE.
 sql-corpus: $(STAMP)
 	$(BIN)/python -m tests.sql.corpus $(FILE)
 
-## Durable creates per second beside etcd, then queries beside MySQL.
+## Benchmark durable creates against etcd.
 bench: $(STAMP)
 	$(BIN)/python -m tests.bench.writes $(ARGS)
 
+## Benchmark queries against MySQL.
 bench-reads: $(STAMP) $(MYSQL)
 	$(BIN)/python -m tests.bench.reads $(ARGS)
 
-## The consensus core by itself, failover, restart and snapshot transfer, beside etcd.
+## Benchmark Raft, failover, restarts and snapshots against etcd.
 bench-consensus: $(STAMP)
 	$(BIN)/python -m tests.bench.consensus $(ARGS)
 
-## Lease, deliver, acknowledge, and how late: beside Redis and beanstalkd, when they are installed.
+## Benchmark delivery throughput and lateness against Redis and beanstalkd.
 bench-queues: $(STAMP)
 	$(BIN)/python -m tests.bench.queues $(ARGS)
 
-## Backup and restore, and what creates keep of their rate meanwhile.
+## Benchmark backup and restore, and their effect on creates.
 bench-backups: $(STAMP)
 	$(BIN)/python -m tests.bench.backups $(ARGS)
 
+## Regenerate the protobuf code.
 proto: $(STAMP)
 	proto/generate
 
 COMPOSE ?= $(shell docker compose version >/dev/null 2>&1 && echo docker compose || echo docker-compose)
 
+## Start three peers with Docker Compose.
 compose_up:
 	$(COMPOSE) up -d --build
 
+## Stop those peers and delete their data.
 compose_down:
 	$(COMPOSE) down -v
 
+## Delete the virtual environment and caches.
 clean:
-	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .coverage htmlcov

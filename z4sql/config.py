@@ -48,9 +48,12 @@ class Settings:
     tls_cert_file: Path | None = None
     tls_key_file: Path | None = None
     tls_ca_file: Path | None = None
+    tls_client_ca_file: Path | None = None
     tls_clients: str = "none"
     """Whether programs at the service port show a certificate: none, optional or required."""
-    sql_require_secure_transport: bool = False
+    sql_require_secure_transport: bool | None = None
+    """None: if certificates are configured, require TLS except from loopback."""
+    join_unauthenticated_peers: bool = False
     metrics_host: str = ""
     http_origins: tuple[str, ...] = ()
     cluster_name: str = ""
@@ -266,7 +269,9 @@ _READERS = {
     "tls_cert_file": _existing_file,
     "tls_key_file": _existing_file,
     "tls_ca_file": _existing_file,
+    "tls_client_ca_file": _existing_file,
     "tls_clients": _certificates,
+    "join_unauthenticated_peers": _boolean,
     "sql_require_secure_transport": _boolean,
     "metrics_host": _host,
     "http_origins": _origins,
@@ -295,8 +300,11 @@ _HELP = {
     "tls_cert_file": "this peer's certificate, PEM; shown to clients and to other peers",
     "tls_key_file": "its key, PEM",
     "tls_ca_file": "the authority that signs the peers' certificates, PEM",
-    "tls_clients": "certificates of that authority that clients show: none, optional or required",
-    "sql_require_secure_transport": "refuse MySQL logins without TLS",
+    "tls_client_ca_file": "separate CA for client certificates, PEM; never trusted on the peer port",
+    "tls_clients": "whether clients present a certificate: none, optional or required (default: none)",
+    "join_unauthenticated_peers": "let a new peer join a cluster that still has 0.2.0 peers (default: false)",
+    "sql_require_secure_transport": "reject MySQL logins without TLS (default with certificates: yes, "
+    "except from loopback)",
     "cluster_name": "what people call this cluster; the console shows it",
     "http_origins": "origins of web pages that may call this peer, comma-separated: https://tools.example",
     "metrics_host": "address that /metrics binds; without it loopback, or every address if insecure",
@@ -466,6 +474,10 @@ def _check_tls(values: Mapping[str, object]) -> None:
     if missing and len(missing) < len(_TLS_FILES):
         raise ConfigError(
             f"{PREFIX}{missing[0].upper()} is missing: TLS takes certificate, key and authority"
+        )
+    if "tls_client_ca_file" in values and values.get("tls_clients", "none") == "none":
+        raise ConfigError(
+            f"{PREFIX}TLS_CLIENT_CA_FILE has no effect unless {PREFIX}TLS_CLIENTS is optional or required"
         )
     for name, without in (("sql_require_secure_transport", False), ("tls_clients", "none")):
         if missing and values.get(name, without) != without:

@@ -78,6 +78,7 @@ from z4sql.config import PREFIX, ConfigError, Settings, is_loopback, unknown_var
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.disks import Disks, disk_bytes
 from z4sql.host_watch import HostWatch
+from z4sql.peer_trust import PeerTrust
 from z4sql.restore import UNFINISHED, remedy
 from z4sql.security import Security
 from z4sql.shards import BUILT_IN, REGISTRY, TASKS, store_of_keys
@@ -250,6 +251,10 @@ class PeerState:
     def cluster_version(self) -> int:
         return NEWEST if self.machine is None else self.machine.cluster_version
 
+    def stored_version(self) -> int | None:
+        """Return the cluster version in the state: 0 if it is empty, None if there is no replica."""
+        return None if self.machine is None else self.machine.command_version
+
     def clock(self) -> ClockSteps:
         return NEVER_SET if self.machine is None else self.machine.clock
 
@@ -343,6 +348,7 @@ class Peer:
         """
         self._settings = settings
         self._security = security = Security(settings)
+        security.check_peer_authentication()
         self._state = PeerState(settings.db_data_dir)
         self._disks = Disks(settings.db_data_dir, settings.peer_data_dir, settings.disk_reserve)
         self.host = Host(
@@ -367,6 +373,8 @@ class Peer:
             ).on_disk(disk_bytes(settings.peer_data_dir)),
             self._state.machine_for,
         )
+        security.dialer.authenticator = self.host.authenticator
+        self._trust = PeerTrust(self.host, settings)
         self._bus = Bus(self.host, closed=(TASKS,), served=lambda shard: self._stores.opened(shard))  # noqa: PLW0108 - it is made of the bus
         self._registry = Registry(self.host, self._bus, REGISTRY)
         self._health = Health(self.host, self._is_draining)
@@ -544,6 +552,7 @@ class Peer:
         self._metrics_server: Listener | None = None
         self._registration: asyncio.Task[None] | None = None
         self._upgrading: asyncio.Task[None] | None = None
+        self._trusting: asyncio.Task[None] | None = None
         self._comparing: asyncio.Task[None] | None = None
         self._reconciling: asyncio.Task[None] | None = None
         self._recording: asyncio.Task[None] | None = None
@@ -590,6 +599,8 @@ class Peer:
         with _using("service_port", of=CannotListen):
             self._server = server = self._listen(methods, self._services)
         self.host.on_role_change(self._on_role_change)
+        for subscribe in (self.host.on_apply, self.host.on_install):
+            subscribe(lambda _: self._trust.on_version(self._state.stored_version() or 0))
         self.host.on_apply(self._feed.applied)
         self.host.on_install(self._feed.replaced)
         self.host.on_reclaim(self._feed.renew)
@@ -610,6 +621,9 @@ class Peer:
         with _using("peer_port", of=CannotListen):
             await self.host.start(settings.bootstrap_cluster)
         # The directories are this peer's alone from here on.
+        with _using("peer_data_dir"):
+            self._trust.start(self._state.stored_version())
+        self._trusting = asyncio.create_task(self._trust.run())
         await self._feed.start(anew=not settings.sql_enabled or self._disks.tightest().is_low)
         methods.refusal = self._refusal
         self._health.opened()
@@ -644,6 +658,7 @@ class Peer:
         for task in (
             *(self._registration, self._upgrading, self._watch, self._reporting, self._remembering),
             self._checking,
+            self._trusting,
             *(self._comparing, self._reconciling, self._recording),
         ):
             if task is not None:

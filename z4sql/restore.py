@@ -23,7 +23,6 @@ from raftcore.host.joining import ask_who_is_there
 from raftcore.host.replicas import FIRST_NODE, begun, leave_others
 from raftcore.host.states import check_state, state_directory
 from raftcore.http2.certificates import certificate_at
-from raftcore.http2.grpc_client import Tls
 from raftcore.kv.shard import KvShard
 from raftcore.storage.base import HostIdentity, Seed
 from raftcore.storage.directory import PRIVATE, sync_directory, sync_tree
@@ -31,6 +30,7 @@ from raftcore.storage.log_store import RocksLogStore
 from raftcore.storage.tables import MemoryTable
 from raftcore.transport.grpc_transport import GrpcTransport, GrpcTransportConfig
 from z4sql.backup import BackupInfo, read_backup
+from z4sql.security import Security
 from z4sql.shards import REGISTRY, TASKS, shard_of, store_of_keys
 from z4sql.tasks._pb import command_pb2 as command_pb
 from z4sql.tasks.commands import CommandBuilder, LifeCommands
@@ -346,13 +346,24 @@ def _created_shards(store: RocksLogStore, state_dir: Path, identity: HostIdentit
         registry.close()
 
 
-async def who_goes_on(found: Survivor, addresses: Iterable[str], tls: Tls | None) -> list[str]:
-    """The members of a survivor's cluster that answer, there or where they were, and have a leader.
+async def who_goes_on(found: Survivor, addresses: Iterable[str], security: Security) -> list[str]:
+    """Return the members of the survivor's cluster that respond and have a leader.
 
-    :raises CannotRecover: somebody speaks TLS there, and cannot be asked without certificates.
+    Raises:
+        CannotRecover: A peer may be running, but cannot be queried without certificates or the peer token.
     """
-    transport = GrpcTransport(GrpcTransportConfig(found.name, address="", listen="", client_tls=tls))
+    tls = security.peer_client_tls
+    transport = GrpcTransport(
+        GrpcTransportConfig(found.name, address="", listen="", client_tls=tls, secrets=security.peer_tokens)
+    )
+    # A response can only prevent the recovery, so one from a 0.2.0 peer counts too.
+    transport.authenticator.allows_unauthenticated = True
     answers = await ask_who_is_there(transport, dict.fromkeys((*found.addresses, *addresses)))
+    if rejecting := [answer.address for answer in answers if answer.is_rejected]:
+        raise CannotRecover(
+            f"cannot authenticate to the running peer at {' and '.join(rejecting)}. Run this command with "
+            "all settings of `z4 server`, including the access file with the peer_token"
+        )
     silent = [answer.address for answer in answers if answer.host is None]
     if tls is None:
         shown = await asyncio.gather(*(asyncio.to_thread(certificate_at, address) for address in silent))

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from ssl import SSLContext
 
 import structlog
 
 from raftcore.http2.certificates import problem_of
 from raftcore.http2.listener import ALPN
-from z4sql.access.tls import client_contexts, server_context
-from z4sql.access.users import AccessBook
+from z4sql.access.tls import TlsFiles, client_contexts, server_context
+from z4sql.access.users import AccessBook, AccessFileError
 from z4sql.api.guard import Guard
 from z4sql.api.leader import Dialer
-from z4sql.config import Settings
+from z4sql.config import PREFIX, Settings
 
 _log = structlog.get_logger()
 
@@ -28,12 +29,7 @@ class Security:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._book = book = AccessBook(settings.access_file) if settings.access_file else None
-        if book and not book.peer_tokens and len(settings.join) > 1:
-            _log.warning(
-                "peer_token_missing",
-                path=str(settings.access_file),
-                remedy="peers pass no calls on without one: put the same line into the access file of each",
-            )
+        self._peer_tokens = book.peer_tokens if book else ()
         tls = settings.tls
         self.guard = Guard(book) if book else None
         self.peer_server_tls = server_context(tls, clients="required", alpn=ALPN[:1]) if tls else None
@@ -41,15 +37,55 @@ class Security:
         self.dialer = Dialer(tls, lambda: self.peer_tokens()[0])
 
     def peer_tokens(self) -> Sequence[str]:
-        """What peers show each other, and what else they accept; an empty text where there is nothing."""
-        return (self._book is not None and self._book.peer_tokens) or ("",)
+        """Return the peer tokens, or one empty string if there are none.
+
+        An access file that loses its ``peer_token`` must not open the peer port, so the last tokens remain in
+        force until the peer is restarted.
+        """
+        if self._book is not None:
+            self._peer_tokens = self._book.peer_tokens or self._peer_tokens
+        return self._peer_tokens or ("",)
+
+    def check_peer_authentication(self) -> None:
+        """Warn about settings with which a client could pass as a peer.
+
+        Raises:
+            AccessFileError: The certificates that users must present would bypass their permissions.
+            OSError: A CA file cannot be read.
+        """
+        settings, tls = self._settings, self._service_files()
+        if self._peer_tokens or (tls is None and self._book is None):
+            return
+        remedy = "Add the same peer_token to the access file of every peer"
+        if tls is None:
+            risk = "every caller of the peer port is accepted as a peer"
+        elif tls.has_separate_client_ca():
+            risk = ""
+        else:
+            risk = f"every certificate issued by {PREFIX}TLS_CA_FILE is accepted as a peer certificate"
+            remedy += f", or issue client certificates from a separate CA ({PREFIX}TLS_CLIENT_CA_FILE)"
+            if self._book is not None and settings.tls_clients != "none":
+                raise AccessFileError(f"{settings.access_file}: peer_token is missing, so {risk}. {remedy}")
+        if self._book is not None and len(settings.join) > 1:
+            _log.warning(
+                "peer_token_missing",
+                path=str(settings.access_file),
+                remedy="peers cannot forward calls without it: add the same line to every access file",
+            )
+        if risk:
+            _log.warning("peer_port_unprotected", risk=risk, remedy=remedy)
+
+    def _service_files(self) -> TlsFiles | None:
+        """Return the files for the service port, which is the only port that trusts the client CA."""
+        tls = self._settings.tls
+        return tls and replace(tls, client_authority=self._settings.tls_client_ca_file)
 
     def read_again(self) -> None:
         """Take up the access file as it is now. New certificates are shown from the next connection on."""
         if self._book is not None:
             self._book.read_again()
-        if self._settings.tls is not None:
-            self._settings.tls.check()
+        if (tls := self._service_files()) is not None:
+            tls.check()
 
     def certificate_ends_us(self) -> int:
         """When what this peer shows ends, since the epoch; 0 when it has none."""
@@ -75,10 +111,8 @@ class Security:
         Raises:
             OSError: If a certificate cannot be read.
         """
-        settings = self._settings
-        if settings.tls is None:
-            return None
-        return server_context(settings.tls, clients=settings.tls_clients, alpn=ALPN)
+        tls = self._service_files()
+        return None if tls is None else server_context(tls, clients=self._settings.tls_clients, alpn=ALPN)
 
     def sql_flags(self) -> list[str]:
         """What the SQL process is told."""
@@ -91,4 +125,6 @@ class Security:
             flags += ["--tls-ca", str(tls.authority)]
         if settings.sql_require_secure_transport:
             flags.append("--tls-required")
+        elif settings.sql_require_secure_transport is None and settings.tls is not None:
+            flags.append("--tls-required-remotely")
         return flags

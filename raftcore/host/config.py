@@ -51,7 +51,7 @@ class HostConfig:
     avoided: Callable[[], Collection[str]] = lambda: ()
     """The names of hosts that are to lead only where no other can."""
     secrets: Callable[[], Sequence[str]] = lambda: ("",)
-    """What a host has to know, as the members do, to join them: it shows the first, and they accept each."""
+    """The secrets with which hosts authenticate each other. An empty string disables authentication."""
     version: int = 0
     """The newest of the application's versions that this host's state machines know..."""
     version_needed: Callable[[], int] = lambda: 0

@@ -51,6 +51,7 @@ class HostContext:
                 + _HEADS_BYTES,
                 server_tls=config.server_tls,
                 client_tls=config.client_tls,
+                secrets=config.secrets,
                 services=config.services,
             )
         )

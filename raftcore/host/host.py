@@ -31,6 +31,7 @@ from raftcore.host.replicas import MachineFactory, Replicas
 from raftcore.host.shard_creation import CreatedShard, created_shards_in
 from raftcore.host.snapshots import Snapshots
 from raftcore.replica import Done, ReadDone, ReplicaStatus
+from raftcore.transport.authentication import PeerAuthenticator
 from raftcore.transport.base import HostInfo, PeerRefused, TransportCounts, Unreachable
 from raftcore.transport.faults import LinkFaults
 
@@ -349,6 +350,11 @@ class Host:
     async def hello(self, address: str, timeout_s: float) -> HostInfo:
         """Who listens there. :raises Unreachable: nobody does, or not in time."""
         return await self._context.transport.hello(address, timeout_s)
+
+    @property
+    def authenticator(self) -> PeerAuthenticator:
+        """The authenticator of all connections between this host and others."""
+        return self._context.transport.authenticator
 
     @property
     def faults(self) -> LinkFaults:

@@ -53,6 +53,8 @@ class AddressAnswer:
     address: str
     host: HostInfo | None
     problem: str = ""
+    is_rejected: bool = False
+    """Whether a host is running at the address, but rejected the request."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -253,7 +255,7 @@ async def ask_who_is_there(transport: GrpcTransport, addresses: Iterable[str]) -
         try:
             return AddressAnswer(address, await transport.hello(address, _HELLO_TIMEOUT_S))
         except (Unreachable, PeerRefused) as error:
-            return AddressAnswer(address, None, str(error))
+            return AddressAnswer(address, None, str(error), isinstance(error, PeerRefused))
 
     return await asyncio.gather(*map(ask, addresses))
 

@@ -50,17 +50,34 @@ class Channel:
         """
         connection = self._connection
         if connection is None or connection.transport.is_closing():
-            host, _, port = self._address.rpartition(":")
-            context = None if self._tls is None else self._tls()
-            connection = dialled = Http2Connection(None, self._limits)
-            try:
-                await asyncio.get_running_loop().create_connection(
-                    lambda: dialled, host.strip("[]"), int(port), ssl=context
-                )
-            except BaseException:
-                dialled.give_up()
-                raise
-            self._connection = connection
+            connection = self._connection = await self._connect()
+        return self.open_call(connection, path, metadata, on_room)
+
+    async def _connect(self) -> Http2Connection:
+        host, _, port = self._address.rpartition(":")
+        context = None if self._tls is None else self._tls()
+        connection = Http2Connection(None, self._limits)
+        try:
+            await asyncio.get_running_loop().create_connection(
+                lambda: connection, host.strip("[]"), int(port), ssl=context
+            )
+        except BaseException:
+            connection.give_up()
+            raise
+        return connection
+
+    def _credentials(self, connection: Http2Connection) -> Metadata:
+        """Return the metadata that a subclass adds to every call on ``connection``."""
+        return ()
+
+    def open_call(
+        self,
+        connection: Http2Connection,
+        path: str,
+        metadata: Metadata = (),
+        on_room: Callable[[], None] = lambda: None,
+    ) -> ClientCall:
+        """Start a call on an established connection of this channel."""
         headers = (
             (b":method", b"POST"),
             (b":scheme", b"http" if self._tls is None else b"https"),
@@ -68,7 +85,7 @@ class Channel:
             (b":authority", self._address.encode()),
             (b"te", b"trailers"),
             CONTENT_TYPE,
-            *fields(metadata),
+            *fields((*metadata, *self._credentials(connection))),
         )
         return ClientCall(connection, headers, self._message_bytes_max, on_room)
 

@@ -24,7 +24,7 @@ from uvicorn.server import ServerState
 from raftcore.http2.asgi import Application, Request, Scope, scope_of, tls_extension
 from raftcore.http2.connection import ConnectionLimits, Http2Connection, Stream
 from raftcore.http2.engine import REFUSED_STREAM, Headers
-from raftcore.http2.grpc_messages import is_grpc
+from raftcore.http2.grpc_messages import CONTENT_TYPE, CallEnded, is_grpc, status_fields
 from raftcore.http2.http1 import HEADER_BYTES_MAX, Http1
 from raftcore.http2.read_scheduler import HTTP1_REQUEST_S, ReadScheduler, Share
 from raftcore.sockets import address_text, connections_room, listening_sockets
@@ -64,6 +64,14 @@ class ConnectionShares(Protocol):
         ...
 
 
+class Authenticator(Protocol):
+    """Checks every HTTP/2 request before it is routed. gRPC is not served over HTTP/1.1."""
+
+    def check_request(self, connection: Http2Connection, headers: Headers) -> CallEnded | None:
+        """Return the gRPC status with which to reject the request, or None to accept it."""
+        ...
+
+
 @dataclass(slots=True, frozen=True)
 class ListenerConfig:
     """What clients are given."""
@@ -85,6 +93,7 @@ class ListenerConfig:
     limits: ConnectionLimits = field(default_factory=ConnectionLimits)
     malformed: Headers = ()
     """Answers HTTP/2 requests whose headers are not allowed, such as a value that ends with a blank."""
+    authenticator: Authenticator | None = None
 
 
 class _Open(Protocol):
@@ -304,6 +313,10 @@ class _Http2(Http2Connection):
         self.transport.abort()
 
     def _begin(self, number: int, headers: Headers, ended: bool) -> Stream | None:
+        authenticator = self._listener.config.authenticator
+        if authenticator is not None and (rejection := authenticator.check_request(self, headers)):
+            self._refuse(number, b"200", ended, (CONTENT_TYPE, *status_fields(rejection)))
+            return None
         if not self.share.is_known:
             if self._listener.meet(self, headers):
                 self.engine.widen()
@@ -330,8 +343,8 @@ class _Http2(Http2Connection):
         self._refuse(number, b"400", ended)
         return None
 
-    def _refuse(self, number: int, status: bytes, ended: bool) -> None:
-        self.engine.respond(number, ((b":status", status),), end_stream=True)
+    def _refuse(self, number: int, status: bytes, ended: bool, headers: Headers = ()) -> None:
+        self.engine.respond(number, ((b":status", status), *headers), end_stream=True)
         if not ended:
             self.answered(number)
 

@@ -4,6 +4,8 @@ Both are simplex: each host dials each other and only writes, and reads what oth
 bytes; no message classes are generated. A stream opens with a handshake in its metadata: cluster, version,
 name and address of the sender, and whom it expects to meet. Answers go to that address. Of others nothing is
 read but invitations and requests to join, one at a time.
+
+Every request and every outgoing connection is authenticated first; see `raftcore.transport.authentication`.
 """
 
 from __future__ import annotations
@@ -34,6 +36,12 @@ from raftcore.http2.grpc_client import Channel, ClientCall, Tls
 from raftcore.http2.grpc_direct import SinkCall
 from raftcore.http2.grpc_messages import CallEnded, metadata_of
 from raftcore.http2.listener import Listener, ListenerConfig
+from raftcore.transport.authentication import (
+    AUTHENTICATE_PATH,
+    AuthenticatedChannel,
+    PeerAuthenticator,
+    SecretSource,
+)
 from raftcore.transport.base import (
     HostInfo,
     Invitation,
@@ -69,6 +77,8 @@ _UNKNOWN_CALLS = {
 }
 """What it means that a peer does not know a call, where it is not that there is no peer."""
 
+_REJECTED = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.UNAUTHENTICATED)
+
 _HEAD_BYTES = 96
 
 _LIMITS = ConnectionLimits(stream_unread_bytes_max=4 << 20, stream_unsent_bytes_max=1 << 20, ping_s=3.0)
@@ -78,6 +88,9 @@ _CONNECT_S = 1.0
 """For one attempt."""
 _CALLS_KEPT_S = 30.0
 """How long a connection for calls is kept without one."""
+
+_REVOCATION_CHECK_S = 1.0
+"""The interval at which connections that were authenticated with a withdrawn secret are closed."""
 
 _STEADY_S = 1.0
 """A stream that is open for so long was not refused."""
@@ -115,6 +128,8 @@ class GrpcTransportConfig:
     """How long a snapshot's files may stand still before the connection is given up."""
     server_tls: SSLContext | None = None
     client_tls: Tls | None = None
+    secrets: SecretSource = tuple
+    """The secrets with which hosts authenticate each other. By default there are none."""
     services: tuple[Any, ...] = ()
     """gRPC handlers of the application's, which are served at ``listen`` too."""
 
@@ -125,6 +140,8 @@ class GrpcTransport:
     def __init__(self, config: GrpcTransportConfig) -> None:
         self.counts = TransportCounts()
         self.faults = LinkFaults()
+        self.authenticator = PeerAuthenticator(config.name, config.secrets)
+        self._revocation_timer: asyncio.TimerHandle | None = None
         self._config = config
         self._receiver: Receiver
         self._listener: Listener | None = None
@@ -159,10 +176,19 @@ class GrpcTransport:
             host.strip("[]"),
             int(port),
             self._config.server_tls,
-            ListenerConfig(limits=_LIMITS, is_known=self._is_known),
-            direct={f"/{SERVICE}/{method}".encode(): self._accept_frames for method in ("Control", "Bulk")},
+            ListenerConfig(limits=_LIMITS, is_known=self._is_known, authenticator=self.authenticator),
+            direct={
+                AUTHENTICATE_PATH.encode(): self.authenticator.serve,
+                **{f"/{SERVICE}/{method}".encode(): self._accept_frames for method in ("Control", "Bulk")},
+            },
         )
         await self._listener.start()
+        self._close_revoked()
+
+    def _close_revoked(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._revocation_timer = loop.call_later(_REVOCATION_CHECK_S, self._close_revoked)
+        self.authenticator.close_revoked()
 
     def send(self, address: str, message: Message, *, urgent: bool = True) -> None:
         """Queue for ``address``; leaves with `flush`. Never blocks: what does not fit the outbox is dropped.
@@ -264,7 +290,7 @@ class GrpcTransport:
                 call.write(request, last=True)
                 answer = await call.read()
         except CallEnded as error:
-            if error.code is grpc.StatusCode.FAILED_PRECONDITION:
+            if error.code in _REJECTED:
                 raise PeerRefused(f"{address}: {error.details}") from error
             raise OutcomeUnknown(f"{address} ended the call: {error.code.name}") from error
         except TimeoutError:
@@ -298,8 +324,9 @@ class GrpcTransport:
             timer.cancel()
             channel.close()
         self._calling.clear()
-        if self._linger_timer is not None:
-            self._linger_timer.cancel()
+        for pending in (self._linger_timer, self._revocation_timer):
+            if pending is not None:
+                pending.cancel()
         streams = [stream for pair in self._peers.values() for stream in pair]
         self._peers.clear()
         await asyncio.gather(*(stream.close() for stream in streams))
@@ -319,7 +346,9 @@ class GrpcTransport:
     def client(self, address: str) -> Channel:
         """With a connection of its own, to be closed."""
         place = _NOWHERE if self.faults.is_cut(address) else address
-        return Channel(place, self._config.client_tls, _LIMITS, self._message_bytes_max)
+        return AuthenticatedChannel(
+            place, self._config.client_tls, _LIMITS, self._message_bytes_max, self.authenticator
+        )
 
     @property
     def _message_bytes_max(self) -> int:
@@ -358,10 +387,10 @@ class GrpcTransport:
                     except OSError as error:
                         # It may be starting, or its name become known.
                         problem = _NOT_TLS if "WRONG_VERSION_NUMBER" in str(error) else str(error)
-                        takes_time = isinstance(error, (gaierror, SSLCertVerificationError))
+                        takes_time = isinstance(error, (gaierror, SSLCertVerificationError, PermissionError))
                         await asyncio.sleep(_NAME_PAUSE_S if takes_time else self._config.backoff_first_s)
         except CallEnded as error:
-            if error.code is grpc.StatusCode.FAILED_PRECONDITION:
+            if error.code in _REJECTED:
                 raise PeerRefused(f"{address}: {error.details}") from error
             if error.code is grpc.StatusCode.UNIMPLEMENTED:
                 raise Unreachable(f"{address} {_UNKNOWN_CALLS.get(method, _NO_PEER)}") from error

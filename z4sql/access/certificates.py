@@ -20,23 +20,30 @@ _DAYS: Final = 825
 _SKEW: Final = datetime.timedelta(hours=1)
 
 
-def make_set(directory: Path, names: Sequence[str], hosts: Sequence[str]) -> list[Path]:
+def make_set(
+    directory: Path, names: Sequence[str], hosts: Sequence[str], *, for_clients: bool = False
+) -> list[Path]:
     """Write a certificate for each of ``names``, valid for ``hosts``, into ``directory``.
 
     The authority that is there signs them, or a new one. For development and tests: its key lies beside them.
-    Returns the files written.
+    Returns the files written. With ``for_clients``, a separate CA (``client-ca.crt``) signs certificates that
+    are valid only for client authentication.
 
     :raises FileExistsError: a certificate, or a part of an authority, is there already.
     :raises OSError: the authority that is there cannot sign.
     """
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-    authority = directory / "ca.crt", directory / "ca.key"
+    stem, purposes = "client-ca", [ExtendedKeyUsageOID.CLIENT_AUTH]
+    if not for_clients:
+        stem, purposes = "ca", [ExtendedKeyUsageOID.SERVER_AUTH, *purposes]
+    authority = directory / f"{stem}.crt", directory / f"{stem}.key"
     is_new = not all(file.exists() for file in authority)
     own = [directory / f"{name}.{kind}" for name in names for kind in ("crt", "key")]
     for file in (*own, *(authority if is_new else ())):
         if file.exists():
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(file))
-    written = _make_authority(*authority) if is_new else []
+    authority_name = "z4 development client CA" if for_clients else "z4 development authority"
+    written = _make_authority(*authority, authority_name) if is_new else []
     subject, authority_key = _read_authority(*authority)
     for name in names:
         key = ec.generate_private_key(ec.SECP256R1())
@@ -45,10 +52,7 @@ def make_set(directory: Path, names: Sequence[str], hosts: Sequence[str]) -> lis
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(x509.SubjectAlternativeName([_name(host) for host in hosts]), critical=False)
             .add_extension(_key_usage(signs_certificates=False), critical=True)
-            .add_extension(
-                x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]),
-                critical=False,
-            )
+            .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
             .add_extension(
                 x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key()), critical=False
             )
@@ -61,9 +65,9 @@ def make_set(directory: Path, names: Sequence[str], hosts: Sequence[str]) -> lis
     return written
 
 
-def _make_authority(certificate_file: Path, key_file: Path) -> list[Path]:
+def _make_authority(certificate_file: Path, key_file: Path, name: str) -> list[Path]:
     key = ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "z4 development authority")])
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     certificate = (
         _builder(subject, subject, key.public_key())
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)

@@ -28,15 +28,17 @@ _log = structlog.get_logger()
 
 @dataclass(slots=True, frozen=True)
 class TlsFiles:
-    """PEM files: this peer's certificate and key, and the authority that signs everybody's."""
+    """PEM files: this peer's certificate and key, the peers' CA, and optionally a separate CA for clients."""
 
     certificate: Path
     key: Path
     authority: Path
+    client_authority: Path | None = None
 
     def mark(self) -> tuple[tuple[int, int, int], ...]:
         """Another one after a file, or who may read it, was changed. :raises OSError: a file is not there."""
-        found = [path.stat() for path in (self.certificate, self.key, self.authority)]
+        files = (self.certificate, self.key, self.authority, self.client_authority)
+        found = [path.stat() for path in files if path is not None]
         return tuple((one.st_ino, one.st_ctime_ns, one.st_size) for one in found)
 
     def ends_us(self) -> int:
@@ -49,19 +51,35 @@ class TlsFiles:
             * 1_000_000
         )
 
+    def has_separate_client_ca(self) -> bool:
+        """Return True if there is a client CA, and it is neither a CA of the peers nor issued by one.
+
+        Raises:
+            OSError: A file cannot be read.
+            ValueError: A file contains no certificate.
+        """
+        if self.client_authority is None:
+            return False
+        from cryptography import x509
+
+        of_peers = {ca.subject for ca in x509.load_pem_x509_certificates(self.authority.read_bytes())}
+        of_clients = x509.load_pem_x509_certificates(self.client_authority.read_bytes())
+        return all(of_peers.isdisjoint((ca.subject, ca.issuer)) for ca in of_clients)
+
     def check(self) -> None:
         """Log whether a listener can use what the files hold now."""
         try:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.load_cert_chain(self.certificate, self.key)
-            context.load_verify_locations(self.authority)
+            for authority in filter(None, (self.authority, self.client_authority)):
+                context.load_verify_locations(authority)
             _log.info("certificates_checked", certificate=str(self.certificate))
         except (OSError, ssl.SSLError) as problem:
             _log.error("certificates_refused", reason=str(problem))
 
 
 TLS_CLIENTS: Final = {"none": ssl.CERT_NONE, "optional": ssl.CERT_OPTIONAL, "required": ssl.CERT_REQUIRED}
-"""Whether callers show a certificate of the same authority."""
+"""Whether callers must present a certificate."""
 
 
 def server_context(files: TlsFiles, *, clients: str = "none", alpn: Sequence[str] = ()) -> ssl.SSLContext:
@@ -79,7 +97,8 @@ def server_context(files: TlsFiles, *, clients: str = "none", alpn: Sequence[str
         context.load_cert_chain(files.certificate, files.key)
         if alpn:
             context.set_alpn_protocols(alpn)
-        context.load_verify_locations(files.authority)
+        for authority in filter(None, (files.authority, files.client_authority)):
+            context.load_verify_locations(authority)
         context.verify_mode = TLS_CLIENTS[clients]
         return context
 
@@ -224,12 +243,26 @@ class _Connection(ssl.SSLObject):
 # For grpcio's channels. Who needs no gRPC, as the SQL process, does not import it.
 
 
-def channel_credentials(files: TlsFiles) -> Any:
-    """For calls to other peers: shows this peer's certificate. :raises OSError: a file cannot be used."""
+def channel_credentials(files: TlsFiles, pinned: frozenset[bytes] | None = None) -> Any:
+    """Return gRPC credentials for calls to other peers, which present this peer's certificate.
+
+    Args:
+        files: This peer's certificate, key and CA.
+        pinned: The only server certificates (PEM) to accept in addition to this peer's own. If None, every
+            certificate that the CA issued is accepted.
+
+    Raises:
+        OSError: A file cannot be used.
+    """
     import grpc
 
     # gRPC would take what does not fit together, and fail in each call.
     ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(files.certificate, files.key)
-    return grpc.ssl_channel_credentials(
-        files.authority.read_bytes(), files.key.read_bytes(), files.certificate.read_bytes()
-    )
+    chain = files.certificate.read_bytes()
+    if pinned is None:
+        trusted = files.authority.read_bytes()
+    else:
+        # The rest of the file may be a CA, which would make all of its certificates trusted.
+        own, end, _ = chain.partition(b"-----END CERTIFICATE-----")
+        trusted = b"\n".join((own + end, *pinned))
+    return grpc.ssl_channel_credentials(trusted, files.key.read_bytes(), chain)

@@ -21,6 +21,7 @@ from raftcore.core.types import Member, Role
 from raftcore.host.host import Host
 from raftcore.http2.read_scheduler import call_task
 from raftcore.replica import ReplicaStatus
+from raftcore.transport.authentication import PeerAuthenticator
 from z4sql.access.tls import TlsFiles, channel_credentials
 from z4sql.api.errors import OUTCOME_UNKNOWN, CallError, from_raft, no_leader, old_members
 from z4sql.api.guard import AUTHORIZATION, FORWARDED, NAMESPACE_KEYS, Metadata
@@ -421,21 +422,32 @@ class Dialer:
         self._mark = None if tls is None else tls.mark()
         self._credentials = None if tls is None else channel_credentials(tls)
         self._interceptors = (_UnaryToken(token), _StreamToken(token))
+        self.authenticator: PeerAuthenticator | None = None
+        """If set, only the certificates of peers that have authenticated on the peer port are trusted.
+
+        Calls carry the peer token, so they must not reach a client that has a certificate of the same CA."""
+        self._pinned: frozenset[bytes] | None = None
 
     def has_changed(self) -> bool:
-        """Whether files were replaced since this was asked last; channels made from now on use them."""
+        """Return True if the files or the trusted certificates have changed since the last call."""
         if self._tls is None:
             return False
         try:
-            mark = self._tls.mark()
-            if mark == self._mark:
+            mark, pinned = self._tls.mark(), self._peer_certificates()
+            if mark == self._mark and pinned == self._pinned:
                 return False
-            self._credentials = channel_credentials(self._tls)
+            self._credentials = channel_credentials(self._tls, pinned)
         except OSError:
             # One may be missing for a moment; the listeners say so if it stays away.
             return False
-        self._mark = mark
+        self._mark, self._pinned = mark, pinned
         return True
+
+    def _peer_certificates(self) -> frozenset[bytes] | None:
+        peers = self.authenticator
+        if peers is None or peers.allows_unauthenticated or not peers.secrets:
+            return None
+        return frozenset(peers.certificates.values())
 
     def dial(self, address: str) -> grpc.aio.Channel:
         if self._credentials is None:

@@ -249,7 +249,12 @@ def _add_certs(parser: argparse.ArgumentParser) -> None:
         help="where the files go; an authority that is there signs the new certificates",
     )
     parser.add_argument(
-        "names", nargs="*", default=["peer1", "peer2", "peer3"], help="one certificate for each"
+        "names", nargs="*", help="one certificate for each (default: peer1 peer2 peer3, or client)"
+    )
+    parser.add_argument(
+        "--client",
+        action="store_true",
+        help="create client certificates, signed by a separate CA (client-ca.crt)",
     )
     parser.add_argument(
         "--host",
@@ -263,9 +268,10 @@ def _add_certs(parser: argparse.ArgumentParser) -> None:
 def _certs(options: argparse.Namespace) -> int:
     from z4sql.access.certificates import make_set
 
-    hosts = options.host or ["localhost", "127.0.0.1", "::1", *options.names]
+    names = options.names or (["client"] if options.client else ["peer1", "peer2", "peer3"])
+    hosts = options.host or (names if options.client else ["localhost", "127.0.0.1", "::1", *names])
     try:
-        for path in make_set(options.directory, options.names, hosts):
+        for path in make_set(options.directory, names, hosts, for_clients=options.client):
             print(path)
     except OSError as problem:
         print(f"z4 certs: {problem.filename or options.directory}: {problem.strerror}", file=sys.stderr)

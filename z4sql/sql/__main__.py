@@ -41,6 +41,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.add_argument(f"--tls-{part}", type=Path, metavar="FILE", help="PEM; all three offer TLS")
     parser.add_argument("--tls-required", action="store_true", help="refuse logins without TLS")
     parser.add_argument(
+        "--tls-required-remotely", action="store_true", help="reject logins without TLS, except from loopback"
+    )
+    parser.add_argument(
         "--report", dest="reporting", action="store_true", help="tell the parent what clients ask"
     )
     given = vars(parser.parse_args(arguments))

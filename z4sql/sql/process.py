@@ -72,6 +72,7 @@ class ProcessOptions:
     access_file: Path | None = None
     tls: TlsFiles | None = None
     tls_required: bool = False
+    tls_required_remotely: bool = False
     reporting: bool = False
     """Whether the parent wants to be told of what clients ask, on standard output."""
 
@@ -113,7 +114,9 @@ async def _serve(options: ProcessOptions) -> int:
         facts=facts,
     )
     tls = server_context(options.tls) if options.tls else None
-    settings = WireSettings(tls=tls, tls_required=options.tls_required)
+    settings = WireSettings(
+        tls=tls, tls_required=options.tls_required, tls_required_remotely=options.tls_required_remotely
+    )
     server = WireServer(front, book.by_name if book else None, settings, connections)
     json_queries = JsonQueries(front, connections, lambda: copy.lag_ms, book)
     try:
@@ -125,7 +128,7 @@ async def _serve(options: ProcessOptions) -> int:
         return 1
     facts["port"] = port
     facts["have_ssl"] = facts["have_openssl"] = "YES" if tls else "DISABLED"
-    facts["require_secure_transport"] = int(settings.tls_required)
+    facts["require_secure_transport"] = int(settings.tls_required or settings.tls_required_remotely)
     facts["max_connections"] = settings.connections_max
     queries.start_building()
     following = asyncio.create_task(copy.run(), name="follower copy")

@@ -21,6 +21,8 @@ class WireSettings:
     server_version: str = str(VARIABLES["version"].default)
     tls: ssl.SSLContext | None = None
     tls_required: bool = False
+    tls_required_remotely: bool = False
+    """Whether TLS is required for connections that do not come from a loopback address."""
     connections_max: int = 512
     connections_per_user_max: int = 0
     """0: no limit."""
@@ -34,6 +36,11 @@ class WireSettings:
     linger_s: float = 0.5
     prepared_statements_max: int = 1024
     """Of one connection."""
+
+    def requires_tls(self, host: str) -> bool:
+        """Return True if a client must use TLS. ``host`` is its IP address, or ``localhost``."""
+        is_loopback = host in ("localhost", "::1") or host.removeprefix("::ffff:").startswith("127.")
+        return self.tls_required or (self.tls_required_remotely and not is_loopback)
 
 
 WRITE_BUFFER_BYTES: Final = 64 * 1024

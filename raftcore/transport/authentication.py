@@ -1,0 +1,199 @@
+"""Mutual authentication of hosts by a shared secret, which is never sent.
+
+Every request carries proofs that the caller knows the secret. Before a host sends its first request on a new
+connection, it calls ``Authenticate``, and the other end returns its own proofs. A proof is an HMAC of the
+sender's role and the connection's ``tls-unique`` channel binding (RFC 5929), so it is worthless on any other
+TLS connection and cannot be relayed. Without TLS there is no binding, and an eavesdropper can replay a proof.
+
+A host sends one proof for each of its secrets. Two hosts therefore accept each other as long as they share
+one secret, which allows rotation without downtime.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import json
+import ssl
+import time
+from collections.abc import Collection
+from typing import Final, Protocol
+from weakref import WeakKeyDictionary
+
+import structlog
+from grpc import StatusCode
+
+from raftcore.http2.connection import ConnectionLimits, Http2Connection
+from raftcore.http2.engine import Headers
+from raftcore.http2.grpc_client import Channel, Tls
+from raftcore.http2.grpc_direct import UnaryCall
+from raftcore.http2.grpc_messages import CallEnded, Metadata
+from raftcore.sockets import address_text
+
+AUTHENTICATE_PATH: Final = "/raftcore.Peer/Authenticate"
+
+_PROOFS: Final = "raftcore-proofs"
+_CALLER: Final = b"raftcore caller\0"
+_LISTENER: Final = b"raftcore listener\0"
+_MAX_NAME_BYTES: Final = 1024
+_LOG_INTERVAL_S: Final = 10.0
+
+log = structlog.get_logger()
+
+
+class SecretSource(Protocol):
+    """A function that returns the current secrets. Empty strings are ignored."""
+
+    def __call__(self) -> Collection[str]: ...
+
+
+class PeerAuthenticator:
+    """Authenticates the connections of one host in both directions. Without secrets it accepts every host."""
+
+    def __init__(self, name: str, secrets: SecretSource) -> None:
+        self._name = name
+        self._read_secrets = secrets
+        self.allows_unauthenticated = False
+        """Whether hosts without a proof are accepted, for a rolling upgrade from a release that sends none.
+
+        Call `close_revoked` after resetting it."""
+        self.certificates: dict[str, bytes] = {}
+        """The TLS certificate (PEM) with which each host last authenticated, by host name."""
+        self._proven: WeakKeyDictionary[Http2Connection, frozenset[str]] = WeakKeyDictionary()
+        """The secrets that the other end of each accepted connection has proven to know."""
+        self._rejected_count = 0
+        self._next_log_s = 0.0
+
+    @property
+    def secrets(self) -> list[str]:
+        """The secrets that are valid now."""
+        return [secret for secret in self._read_secrets() if secret]
+
+    def check_request(self, connection: Http2Connection, headers: Headers) -> CallEnded | None:
+        """Return the status with which to reject an incoming request, or None if it is authenticated."""
+        fields = dict(headers)
+        if self._accept(connection, _CALLER, fields.get(_PROOFS.encode(), b"")):
+            return None
+        self._log_rejection(connection, fields.get(b":path", b""))
+        return CallEnded(
+            StatusCode.UNAUTHENTICATED,
+            "peer authentication failed: the caller does not know the secret that the members share",
+        )
+
+    def serve(self, connection: Http2Connection, number: int, headers: Headers, ended: bool) -> UnaryCall:
+        """Handle ``Authenticate``: prove the secrets that the caller has proven, and no others."""
+
+        def respond(name: bytes, call: UnaryCall) -> None:
+            self._record_certificate(connection, name.decode(errors="replace"))
+            proofs = _proofs(connection, _LISTENER, self._proven.get(connection, ()))
+            call.answer(json.dumps({"name": self._name, "proofs": proofs}).encode())
+
+        return UnaryCall(connection, number, headers, ended, begin=respond, message_bytes_max=_MAX_NAME_BYTES)
+
+    def credentials(self, connection: Http2Connection) -> Metadata:
+        """Return the metadata that authenticates an outgoing request on ``connection``."""
+        secrets = self.secrets
+        return ((_PROOFS, _proofs(connection, _CALLER, secrets)),) if secrets else ()
+
+    async def check_listener(self, channel: Channel, connection: Http2Connection) -> None:
+        """Authenticate the other end of a new outgoing connection.
+
+        Raises:
+            PermissionError: The other end did not prove that it knows a secret.
+            ConnectionError: The connection was lost.
+        """
+        name, proofs = "", b""
+        if self.secrets:
+            call = channel.open_call(connection, AUTHENTICATE_PATH)
+            try:
+                call.write(self._name.encode(), last=True)
+                response = json.loads(await call.read() or b"")
+                name, proofs = str(response["name"]), str(response["proofs"]).encode()
+            except CallEnded as ended:
+                if ended.code is StatusCode.UNAVAILABLE:
+                    raise ConnectionError("it closed the connection: check the TLS settings") from None
+            except (ValueError, KeyError, TypeError, RecursionError):
+                pass  # A malformed response is treated like a response without proofs.
+        if not self._accept(connection, _LISTENER, proofs):
+            raise PermissionError(
+                "peer authentication failed: one of the two hosts does not know the secret that the members "
+                "share, or runs a release without peer authentication"
+            )
+        self._record_certificate(connection, name)
+
+    def close_revoked(self) -> None:
+        """Close every connection that would no longer be accepted, together with its open streams."""
+        secrets = self.secrets
+        for connection, proven in list(self._proven.items()):
+            if secrets and not self.allows_unauthenticated and proven.isdisjoint(secrets):
+                del self._proven[connection]
+                if not connection.transport.is_closing():
+                    connection.transport.abort()
+
+    def _accept(self, connection: Http2Connection, role: bytes, proofs: bytes) -> bool:
+        secrets, received = self.secrets, proofs.split(b",")
+        expected = {secret: _proofs(connection, role, (secret,)).encode() for secret in secrets}
+        proven = frozenset(
+            secret
+            for secret in secrets
+            if any(hmac.compare_digest(expected[secret], one) for one in received)
+        )
+        if secrets and not proven and not self.allows_unauthenticated:
+            return False
+        self._proven[connection] = proven
+        return True
+
+    def _record_certificate(self, connection: Http2Connection, name: str) -> None:
+        tls: ssl.SSLObject | None = connection.transport.get_extra_info("ssl_object")
+        certificate = None if tls is None else tls.getpeercert(binary_form=True)
+        if certificate and self._proven.get(connection):
+            self.certificates[name] = ssl.DER_cert_to_PEM_cert(certificate).encode()
+
+    def _log_rejection(self, connection: Http2Connection, path: bytes) -> None:
+        """Log at most one event per interval, because the caller chooses how often it is rejected."""
+        self._rejected_count += 1
+        if (now_s := time.monotonic()) >= self._next_log_s:
+            address = connection.transport.get_extra_info("peername")
+            log.warning(
+                "peer_authentication_failed",
+                address=address_text(address and address[:2]),
+                method=path[:100].decode(errors="replace"),
+                count=self._rejected_count,
+            )
+            self._rejected_count, self._next_log_s = 0, now_s + _LOG_INTERVAL_S
+
+
+class AuthenticatedChannel(Channel):
+    """A channel that sends requests only to an authenticated host, and authenticates each request."""
+
+    def __init__(
+        self,
+        address: str,
+        tls: Tls | None,
+        limits: ConnectionLimits,
+        message_bytes_max: int,
+        authenticator: PeerAuthenticator,
+    ) -> None:
+        super().__init__(address, tls, limits, message_bytes_max)
+        self._authenticator = authenticator
+
+    async def _connect(self) -> Http2Connection:
+        connection = await super()._connect()
+        try:
+            await self._authenticator.check_listener(self, connection)
+        except (OSError, asyncio.CancelledError):
+            connection.transport.close()
+            raise
+        return connection
+
+    def _credentials(self, connection: Http2Connection) -> Metadata:
+        return self._authenticator.credentials(connection)
+
+
+def _proofs(connection: Http2Connection, role: bytes, secrets: Collection[str]) -> str:
+    tls: ssl.SSLObject | None = connection.transport.get_extra_info("ssl_object")
+    # In TLS 1.3 this is the client's Finished message too, which covers the whole handshake.
+    binding = b"" if tls is None else tls.get_channel_binding("tls-unique")
+    if binding is None:
+        raise ConnectionError("the TLS connection has no channel binding")
+    return ",".join(hmac.digest(secret.encode(), role + binding, "sha256").hex() for secret in secrets)

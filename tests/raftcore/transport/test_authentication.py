@@ -1,0 +1,153 @@
+"""Hosts authenticate each other on every call, even if an attacker has a certificate of the same CA."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from structlog.testing import capture_logs
+
+from raftcore.http2.connection import ConnectionLimits
+from raftcore.http2.grpc_client import Channel
+from raftcore.http2.grpc_messages import CallEnded
+from raftcore.transport.base import PeerRefused, Unreachable
+from raftcore.transport.frames import encode_frame
+from raftcore.transport.grpc_transport import SERVICE, GrpcTransport
+from tests.raftcore.transport.test_grpc import heartbeat, station, until
+from z4sql.access.certificates import make_set
+from z4sql.access.tls import TlsFiles, client_contexts, server_context
+
+
+@pytest.fixture
+def tls(tmp_path: Path) -> dict[str, Any]:
+    make_set(tmp_path, ["any"], ["127.0.0.1"])
+    files = TlsFiles(tmp_path / "any.crt", tmp_path / "any.key", tmp_path / "ca.crt")
+    return {
+        "server_tls": server_context(files, clients="required", alpn=["h2"]),
+        "client_tls": client_contexts(files, alpn=["h2"]),
+    }
+
+
+def served_paths(transport: GrpcTransport) -> list[str]:
+    listener: Any = transport._listener
+    generic = [path for handler in listener.application._handlers for path in handler._method_handlers]
+    return [*generic, *(path.decode() for path in listener.direct)]
+
+
+@pytest.mark.parametrize("uses_tls", [True, False])
+async def test_every_method_rejects_a_caller_without_the_secret(tls: dict[str, Any], uses_tls: bool) -> None:
+    settings = tls if uses_tls else {}
+    async with (
+        station("c", "peer1", secrets=lambda: ["s"], **settings) as (one, there, address),
+        station("c", "peer2", secrets=lambda: ["guess"], **settings) as (two, _, _),
+    ):
+        paths = served_paths(one)
+        assert {f"/{SERVICE}/{name}" for name in ("Hello", "Call", "Bulk", "SnapshotChunks")} <= set(paths)
+        channel = Channel(address, settings.get("client_tls"), ConnectionLimits(), 1 << 20)
+        connection = await channel._connect()
+        wrong = two.authenticator.credentials(connection)
+        with capture_logs() as events:
+            for path in (*paths, f"/{SERVICE}/%48ello", f"/{SERVICE}/AddedLater"):
+                for proofs in ((), (("raftcore-proofs", ""),), (("raftcore-proofs", "s"),), wrong):
+                    call = channel.open_call(connection, path, (*two.metadata(address), *proofs))
+                    call.write(encode_frame([heartbeat(1)]), last=True)
+                    with pytest.raises(CallEnded) as ended:
+                        await call.read()
+                    assert ended.value.code is grpc.StatusCode.UNAUTHENTICATED, path
+        connection.transport.close()
+        assert not (there.received or there.callers or there.invitations or there.claims)
+        assert 1 <= sum(event["event"] == "peer_authentication_failed" for event in events) < len(paths)
+
+
+@pytest.mark.parametrize("secrets", [[], ["guess"]])
+async def test_nothing_is_sent_to_a_listener_without_the_secret(
+    tls: dict[str, Any], secrets: list[str]
+) -> None:
+    async with (
+        station("c", "peer1", secrets=lambda: ["s"], **tls) as (one, here, _),
+        station("c", "peer2", secrets=lambda: secrets, **tls) as (impostor, there, address),
+    ):
+        impostor.authenticator.allows_unauthenticated = True
+        one.send(address, heartbeat(1))
+        one.flush()
+        await until(lambda: here.lost)
+        with pytest.raises(Unreachable):
+            await one.call(address, "bus", b"", 5)
+        with pytest.raises(Unreachable):
+            await one.hello(address, 0.2)
+        async with one.pull(address) as pull:
+            with pytest.raises(Unreachable):
+                await pull.manifest("id", 1)
+        assert not (there.received or there.callers or one.authenticator.certificates)
+
+
+async def test_proofs_cannot_be_relayed_between_tls_connections(tls: dict[str, Any]) -> None:
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            while data := await reader.read(1 << 16):
+                writer.write(data)
+        finally:
+            writer.close()
+
+    async with (
+        station("c", "peer1", secrets=lambda: ["s"], **tls) as (one, _, _),
+        station("c", "peer2", secrets=lambda: ["s"], **tls) as (two, there, address),
+    ):
+
+        async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            port = int(address.rpartition(":")[2])
+            back, forth = await asyncio.open_connection("127.0.0.1", port, ssl=tls["client_tls"]())
+            await asyncio.gather(copy(reader, forth), copy(back, writer), return_exceptions=True)
+
+        async with await asyncio.start_server(relay, "127.0.0.1", 0, ssl=tls["server_tls"]) as server:
+            with capture_logs() as events:
+                while not any(event["event"] == "peer_authentication_failed" for event in events):
+                    with pytest.raises(Unreachable):
+                        await one.call(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", "bus", b"", 5)
+        assert not (there.callers or two.authenticator.certificates)
+        assert (await one.hello(address, 60)).name == "peer2"
+
+
+async def test_hosts_stay_connected_through_every_step_of_a_rotation(tls: dict[str, Any]) -> None:
+    secrets = {"peer1": ["old"], "peer2": ["old"]}
+    async with (
+        station("c", "peer1", secrets=lambda: secrets["peer1"], **tls) as (one, _, address1),
+        station("c", "peer2", secrets=lambda: secrets["peer2"], **tls) as (two, _, address2),
+    ):
+        for step in (["old", "new"], ["new", "old"], ["new"]):
+            for name in secrets:
+                secrets[name] = step
+                assert (await one.hello(address2, 60)).name == "peer2"
+                assert (await two.hello(address1, 60)).name == "peer1"
+
+
+@pytest.mark.parametrize("is_upgrade", [True, False])
+async def test_open_streams_are_closed_in_both_directions_when_trust_ends(
+    tls: dict[str, Any], is_upgrade: bool
+) -> None:
+    """The other host has no secret during an upgrade, or keeps a secret that is then withdrawn."""
+    own, others = ["old", "new"], [] if is_upgrade else ["old"]
+    async with (
+        station("c", "peer1", secrets=lambda: own, **tls) as (one, here, address1),
+        station("c", "peer2", secrets=lambda: others, **tls) as (two, there, address2),
+    ):
+        one.authenticator.allows_unauthenticated = is_upgrade
+
+        def exchange(commit: int) -> None:
+            for transport, address in ((one, address2), (two, address1)):
+                transport.send(address, heartbeat(commit))
+                transport.flush()
+
+        await until(lambda: exchange(1) or (here.received and there.received))
+        here.lost.clear()
+        there.lost.clear()
+        one.authenticator.allows_unauthenticated = False
+        own.remove("old")
+        await until(lambda: here.lost and there.lost)
+        await until(lambda: exchange(2) or min(len(here.lost), len(there.lost)) > 2)
+        assert heartbeat(2) not in [message for message, _ in (*here.received, *there.received)]
+        with pytest.raises((PeerRefused, Unreachable)):
+            await two.hello(address1, 0.2)

@@ -61,7 +61,7 @@ class PeerProcess:
     def command(self) -> list[str]:
         """What `start` runs."""
         bound = ["--until-input-ends"] if self.ends_with_us else []
-        return [sys.executable, "-m", "z4sql.cli.z4", "server", *bound]
+        return [sys.executable, "-P", "-m", "z4sql.cli.z4", "server", *bound]
 
     def start(self) -> None:
         self.directory.mkdir(parents=True, exist_ok=True)

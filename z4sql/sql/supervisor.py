@@ -46,7 +46,7 @@ class SqlSupervisor:
         self.json_socket = socket_path.with_name("queries")
         """Where the process answers queries in JSON."""
         self._command = [
-            *(command or (sys.executable, "-m", "z4sql.sql")),
+            *(command or (sys.executable, "-P", "-m", "z4sql.sql")),
             *("--feed", str(socket_path), "--json", str(self.json_socket)),
             *("--host", host, "--port", str(port)),
             *(("--debug",) if debug else ()),

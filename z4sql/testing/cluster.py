@@ -116,7 +116,7 @@ class TestCluster:
         """False when another program took a port meanwhile."""
         self._log = (self._directory / "log").open("ab")
         self._process = subprocess.Popen(  # noqa: S603 - our own interpreter and our own module
-            [sys.executable, "-m", "z4sql.testing.peer", str(self._directory), *map(str, self._ports)],
+            [sys.executable, "-P", "-m", "z4sql.testing.peer", str(self._directory), *map(str, self._ports)],
             env=without_settings(os.environ),
             stdin=subprocess.PIPE,
             stdout=self._log,

@@ -29,7 +29,13 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "raftcore/storage": ("raftcore.core", "raftcore.storage"),
     "raftcore/sockets.py": (),
     "raftcore/http2": ("raftcore.http2", "raftcore.sockets"),
-    "raftcore/transport": ("raftcore.core", "raftcore.http2", "raftcore.storage", "raftcore.transport"),
+    "raftcore/transport": (
+        "raftcore.core",
+        "raftcore.http2",
+        "raftcore.sockets",
+        "raftcore.storage",
+        "raftcore.transport",
+    ),
     "raftcore/host": ("raftcore.",),
     "raftcore/sim": ("raftcore.",),
     "raftcore/application.py": (
@@ -127,6 +133,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "z4sql/disks.py": (),
     "z4sql/config.py": ("z4sql.access.tls",),
     "z4sql/security.py": ("raftcore.http2", "z4sql.access", "z4sql.api", "z4sql.config"),
+    "z4sql/peer_trust.py": ("raftcore.core.errors", "raftcore.host.host", "raftcore.storage", "z4sql.config"),
     "z4sql/backup.py": (),
     "z4sql/task_files.py": ("z4sql.client",),
     "z4sql/archive.py": ("z4sql.api._pb", "z4sql.client", "z4sql.task_files"),

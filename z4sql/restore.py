@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import wraps
@@ -23,6 +23,7 @@ from raftcore.host.joining import ask_who_is_there
 from raftcore.host.replicas import FIRST_NODE, begun, leave_others
 from raftcore.host.states import check_state, state_directory
 from raftcore.http2.certificates import certificate_at
+from raftcore.http2.grpc_client import Tls
 from raftcore.kv.shard import KvShard
 from raftcore.storage.base import HostIdentity, Seed
 from raftcore.storage.directory import PRIVATE, sync_directory, sync_tree
@@ -30,7 +31,6 @@ from raftcore.storage.log_store import RocksLogStore
 from raftcore.storage.tables import MemoryTable
 from raftcore.transport.grpc_transport import GrpcTransport, GrpcTransportConfig
 from z4sql.backup import BackupInfo, read_backup
-from z4sql.security import Security
 from z4sql.shards import REGISTRY, TASKS, shard_of, store_of_keys
 from z4sql.tasks._pb import command_pb2 as command_pb
 from z4sql.tasks.commands import CommandBuilder, LifeCommands
@@ -346,15 +346,16 @@ def _created_shards(store: RocksLogStore, state_dir: Path, identity: HostIdentit
         registry.close()
 
 
-async def who_goes_on(found: Survivor, addresses: Iterable[str], security: Security) -> list[str]:
+async def who_goes_on(
+    found: Survivor, addresses: Iterable[str], tls: Tls | None, peer_tokens: Sequence[str] = ()
+) -> list[str]:
     """Return the members of the survivor's cluster that respond and have a leader.
 
     Raises:
         CannotRecover: A peer may be running, but cannot be queried without certificates or the peer token.
     """
-    tls = security.peer_client_tls
     transport = GrpcTransport(
-        GrpcTransportConfig(found.name, address="", listen="", client_tls=tls, secrets=security.peer_tokens)
+        GrpcTransportConfig(found.name, address="", listen="", client_tls=tls, secrets=lambda: peer_tokens)
     )
     # A response can only prevent the recovery, so one from a 0.2.0 peer counts too.
     transport.authenticator.allows_unauthenticated = True

@@ -29,9 +29,7 @@ from z4sql.backup import BackupInfo, write_backup
 from z4sql.cli import backup
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
-from z4sql.config import Settings
 from z4sql.restore import CannotRecover, Survivor, restore, who_goes_on
-from z4sql.security import Security
 from z4sql.versions import NEWEST, RELEASE
 
 DAY = timedelta(days=1)
@@ -377,7 +375,7 @@ async def test_who_speaks_tls_is_not_taken_for_dead_without_certificates(tmp_pat
             clock_us=0,
         )
         with pytest.raises(CannotRecover, match="and speaks TLS"):
-            await who_goes_on(found, (), Security(Settings("a")))
+            await who_goes_on(found, (), None)
 
 
 @pytest.mark.long

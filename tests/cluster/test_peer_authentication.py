@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import socket
@@ -25,6 +26,7 @@ from z4sql.api._pb import z4_pb2 as pb
 from z4sql.cli import z4
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.config import load
+from z4sql.restore import CannotRecover, Survivor, who_goes_on
 from z4sql.security import Security
 
 ADMIN = new_token()
@@ -101,6 +103,16 @@ def test_client_certificate_neither_opens_the_peer_port_nor_obtains_the_token(tm
         cluster.start_joining()
         cluster.wait_until_all_write()
         assert {cluster.hello(peer) for peer in cluster.peers} == {grpc.StatusCode.UNAUTHENTICATED}
+
+        # `z4 recover` must not mistake peers that reject it for lost ones.
+        found = Survivor("peer0", cluster.info(cluster.peers[0]).cluster_id, False, (), (), (), 0, 0)
+        addresses = [peer.peer_address for peer in cluster.peers]
+        tls = Security(
+            load({"peer_id": "peer1"}, cluster.peers[0].environment | {"Z4_JOIN": ""})
+        ).peer_client_tls
+        until(lambda: asyncio.run(who_goes_on(found, addresses, tls, ["old"])), "the peers respond")
+        with pytest.raises(CannotRecover):
+            until(lambda: asyncio.run(who_goes_on(found, addresses, tls)), "a peer rejects the call")
 
         # The others keep calling the service port of a peer that is gone, with the token in each call.
         cluster.peers[0].stop()

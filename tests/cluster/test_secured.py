@@ -334,6 +334,42 @@ def test_plain_text_gets_nothing_from_the_client_and_peer_ports(secured: Secured
             channel.unary_unary("/z4.Admin/CheckHealth")(b"", timeout=3)
 
 
+@pytest.mark.parametrize("required", [None, pytest.param("false", marks=pytest.mark.long)])
+def test_sql_requires_tls_except_from_loopback_by_default(tmp_path: Path, required: str | None) -> None:
+    with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        try:
+            probe.connect(("192.0.2.1", 9))
+        except OSError:
+            pytest.skip("this machine has only loopback addresses")
+        outside = probe.getsockname()[0]
+    make_set(tmp_path, ["peer1"], ["127.0.0.1"])
+    _access(tmp_path / "access.toml")
+    with LocalCluster(tmp_path, free_ports(1)) as cluster:
+        (peer,) = cluster.peers
+        peer.environment |= {
+            "Z4_ACCESS_FILE": str(tmp_path / "access.toml"),
+            "Z4_TLS_CERT_FILE": str(tmp_path / "peer1.crt"),
+            "Z4_TLS_KEY_FILE": str(tmp_path / "peer1.key"),
+            "Z4_TLS_CA_FILE": str(tmp_path / "ca.crt"),
+            "Z4_SQL_REQUIRE_SECURE_TRANSPORT": required or "",
+        }
+        peer.start()
+        cluster.wait_sql(peer)
+
+        def log_in(host: str, password: str = "all", **options: Any) -> int:
+            try:
+                pymysql.connect(
+                    host=host, port=peer.ports.sql, user="operator", password=password, **options
+                ).close()
+            except pymysql.err.OperationalError as error:
+                return int(error.args[0])
+            return 0
+
+        assert log_in("127.0.0.1", ssl_disabled=True) == log_in(outside, ssl={"check_hostname": False}) == 0
+        found = [log_in(outside, password, ssl_disabled=True) for password in ("all", "wrong")]
+        assert found == ([0, 1045] if required else [3159, 3159])
+
+
 def test_metrics_are_not_for_other_machines(secured: Secured) -> None:
     """Of the addresses of this machine, one stands for how others reach it."""
     ports = secured.peers[0].ports

@@ -30,6 +30,7 @@ UNIT = ROOT / "deploy/systemd/z4.service"
 INSECURE = ("insecure=true",)
 SECURED = (
     "secret=keys",
+    "clientCertificates=true",
     "replicas=5",
     "prometheus.monitor=true",
     "prometheus.alerts=true",
@@ -80,7 +81,7 @@ def test_all_pods_have_the_same_settings_and_find_each_other(values: tuple[str, 
     manifests = rendered(values)
     peers = only(manifests, "StatefulSet")
     (container,) = peers["spec"]["template"]["spec"]["containers"]
-    for name in ("access.toml", "tls.crt", "tls.key", "ca.crt"):
+    for name in ("access.toml", "tls.crt", "tls.key", "ca.crt", "client-ca.crt"):
         (tmp_path / name).touch()
     addresses = []
     # The last one is there after `kubectl scale`, and not on the list.

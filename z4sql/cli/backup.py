@@ -233,7 +233,9 @@ def recover(options: argparse.Namespace) -> int:
                 f"{found.name} is the only member of cluster {found.cluster_id}: there is nothing to recover"
             )
             return 0
-        if alive := asyncio.run(who_goes_on(found, settings.join, Security(settings))):
+        security = Security(settings)
+        asking = who_goes_on(found, settings.join, security.peer_client_tls, security.peer_tokens())
+        if alive := asyncio.run(asking):
             return _failed(
                 "recover",
                 f"cluster {found.cluster_id} is not lost: {' and '.join(alive)} answered, and have a leader. "

@@ -11,7 +11,12 @@ image:
 
 # Name of a Secret with access.toml, tls.crt, tls.key and ca.crt, and the token of an administrator in admin-token
 # for the backups. docs/operations.md, "As a service", has the commands that make it.
+# access.toml must contain a peer_token. With a secret, MySQL clients must use TLS unless they connect from loopback.
 secret: ""
+
+# Require clients of the service port to present a certificate from a separate CA. The secret must then also contain
+# client-ca.crt, and client.crt and client.key for the backups (`z4 certs --client DIR` creates all three).
+clientCertificates: false
 
 # Instead of a secret, for trying out: whoever reaches the ports may do everything.
 insecure: false

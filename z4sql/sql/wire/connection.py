@@ -210,7 +210,7 @@ class Connection:
         self._stream = stream = opened.stream
         self._nonce = opened.nonce
         login = read_login(opened.login_packet, encrypted=opened.cipher is not None)
-        if opened.cipher is None and self._settings.requires_tls(self._host):
+        if opened.cipher is None and self._settings.requires_tls(self.host):
             raise mysql_error(3159)
         self._own_attributes = _own_attributes(opened, login)
         user = await self._authenticate(stream, login.credentials, login.capabilities)

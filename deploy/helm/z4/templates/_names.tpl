@@ -32,6 +32,20 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- join "," $addresses }}
 {{- end }}
 
+{{- /* The kubelet cannot present a client certificate, so it then probes the metrics port from inside the pod. */ -}}
+{{- define "z4.probe" -}}
+{{- $values := (first .).Values -}}
+{{- if $values.clientCertificates -}}
+exec:
+  command:
+    - /bin/bash
+    - -c
+    - exec 3<>/dev/tcp/127.0.0.1/2112 && printf 'GET {{ last . }} HTTP/1.0\r\n\r\n' >&3 && read -r _ status _ <&3 && test "$status" = 200
+{{- else -}}
+httpGet: {path: {{ last . }}, port: service, scheme: {{ ternary "HTTPS" "HTTP" (ne $values.secret "") }}}
+{{- end -}}
+{{- end }}
+
 {{- define "z4.podSecurity" -}}
 runAsNonRoot: true
 runAsUser: 6355

@@ -47,7 +47,7 @@ spec:
                 # The former file of this day stays until the new one is known to be whole.
                 - |
                   file=/backup/z4-$(date +%a).backup
-                  z4t backup "$file.new"
+                  z4t backup "$file.new"{{ if .Values.clientCertificates }} --cert /etc/z4/client.crt --key /etc/z4/client.key{{ end }}
                   z4t backup verify "$file.new"
                   mv "$file.new" "$file"
               env:
@@ -69,6 +69,12 @@ spec:
               secret:
                 secretName: {{ .Values.secret }}
                 defaultMode: 0440
-                items: [{key: admin-token, path: admin-token}, {key: ca.crt, path: ca.crt}]
+                items:
+                  - {key: admin-token, path: admin-token}
+                  - {key: ca.crt, path: ca.crt}
+                  {{- if .Values.clientCertificates }}
+                  - {key: client.crt, path: client.crt}
+                  - {key: client.key, path: client.key}
+                  {{- end }}
             {{- end }}
 {{- end }}

@@ -1,6 +1,9 @@
 {{- if not (or .Values.secret .Values.insecure) }}
 {{- fail "z4 needs to know its callers: name a Secret with `--set secret=NAME` (docs/operations.md, \"As a service\"), or try it out without credentials: `--set insecure=true`" }}
 {{- end }}
+{{- if and .Values.clientCertificates (not .Values.secret) }}
+{{- fail "clientCertificates requires a secret: add `--set secret=NAME`" }}
+{{- end }}
 {{- $name := include "z4.name" . }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -48,6 +51,10 @@ spec:
             - {name: Z4_TLS_CERT_FILE, value: /etc/z4/tls.crt}
             - {name: Z4_TLS_KEY_FILE, value: /etc/z4/tls.key}
             - {name: Z4_TLS_CA_FILE, value: /etc/z4/ca.crt}
+            {{- if .Values.clientCertificates }}
+            - {name: Z4_TLS_CLIENTS, value: required}
+            - {name: Z4_TLS_CLIENT_CA_FILE, value: /etc/z4/client-ca.crt}
+            {{- end }}
             # For z4t within the pod: its certificate has this name, and not that of the loopback.
             - {name: Z4_ENDPOINT, value: $(Z4_PEER_ID).{{ $name }}-peers.{{ .Release.Namespace }}.svc:6355}
             - {name: Z4_TOKEN_FILE, value: /etc/z4/admin-token}
@@ -69,12 +76,12 @@ spec:
             - {name: mysql, containerPort: 3306}
             - {name: metrics, containerPort: 2112}
           livenessProbe:
-            httpGet: {path: /livez, port: service, scheme: {{ ternary "HTTPS" "HTTP" (ne .Values.secret "") }}}
+            {{- include "z4.probe" (list . "/livez") | nindent 12 }}
             initialDelaySeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /readyz, port: service, scheme: {{ ternary "HTTPS" "HTTP" (ne .Values.secret "") }}}
+            {{- include "z4.probe" (list . "/readyz") | nindent 12 }}
             periodSeconds: 5
             timeoutSeconds: 3
           resources: {{- toYaml .Values.resources | nindent 12 }}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -59,13 +60,18 @@ class FeedingPeer:
 
 
 @asynccontextmanager
-async def sql_process(folder: Path) -> AsyncIterator[tuple[FeedingPeer, SqlSupervisor]]:
+async def sql_process(folder: Path, *flags: str) -> AsyncIterator[tuple[FeedingPeer, SqlSupervisor]]:
     """A peer and its SQL process, which serves clients."""
     machine = open_machine(folder / "state")
     peer = FeedingPeer(machine)
     peer.feed = ChangeFeed(peer, folder / "feed", folder / "sql")
     await peer.feed.start()
-    supervisor = SqlSupervisor(folder / "feed", "127.0.0.1", 0)
+    supervisor = SqlSupervisor(
+        folder / "feed",
+        "127.0.0.1",
+        0,
+        command=(sys.executable, "-m", "z4sql.sql", *flags) if flags else None,
+    )
     await supervisor.start()
     try:
         await supervisor.wait_ready(30)

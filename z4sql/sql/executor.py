@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Final, ParamSpec, Protocol, TypeVar
 
 import pyarrow as pa
@@ -22,7 +23,8 @@ from z4sql.sql.binder.bind import bind
 from z4sql.sql.catalog.z4_tables import DATABASE, LANES, SCHEDULES, VIEWS
 from z4sql.sql.context import Catalog, Consistency, StatementContext
 from z4sql.sql.engine.engine import Engine, RunningQuery
-from z4sql.sql.engine.warnings import Warnings, collecting, stopping
+from z4sql.sql.engine.memory import stopping
+from z4sql.sql.engine.warnings import Warnings, collecting
 from z4sql.sql.errors import (
     Interrupted,
     LimitExceeded,
@@ -521,6 +523,7 @@ _HANDED_OVER_MAX: Final = 2
 _STOP_TIMEOUT_S: Final = 0.2
 """For a thread to end once it was told; the engine answers between batches, and not while it binds."""
 _POLL_S: Final = 0.1
+_ENCODED_BYTES_MAX: Final = 16 << 20
 
 _log = structlog.get_logger()
 
@@ -670,7 +673,7 @@ class QueryRun:
         try:
             with collecting(self.warnings), stopping(lambda: self._limits.stopped):
                 if self._made is None:
-                    self._made = self._batches()
+                    self._made = chain.from_iterable(map(_split, self._batches()))
                 for batch in self._made:
                     self._require_sendable(batch)
                     if not at_once:
@@ -717,6 +720,14 @@ class QueryRun:
             if self._limits.stopped is not None:
                 raise self._limits.stopped
         self._loop.call_soon_threadsafe(self._queue.put_nowait, batch)
+
+
+def _split(batch: pa.RecordBatch) -> list[pa.RecordBatch]:
+    """Slice a large batch, because encoding it for the client makes several copies."""
+    if batch.num_rows < 2 or size_bytes(batch) <= _ENCODED_BYTES_MAX:
+        return [batch]
+    rows = max(batch.num_rows * _ENCODED_BYTES_MAX // size_bytes(batch), 1)
+    return [batch.slice(start, rows) for start in range(0, batch.num_rows, rows)]
 
 
 def _warnings(context: StatementContext) -> Warnings:

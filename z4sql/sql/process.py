@@ -19,10 +19,12 @@ import stat
 import sys
 import time
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import pyarrow as pa
 import structlog
 import uvloop
 
@@ -31,6 +33,7 @@ from z4sql.access.users import AccessBook, without_accounts
 from z4sql.allocator import keep_freed_memory
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.engine.engine import Engine
+from z4sql.sql.engine.memory import process_memory
 from z4sql.sql.executor import QueryService, QuerySettings
 from z4sql.sql.follower import FollowerCopy
 from z4sql.sql.json_queries import JsonQueries
@@ -45,9 +48,8 @@ _NICENESS: Final = 5
 _OOM_SCORE: Final = 300
 """Where memory runs out, the kernel ends this process, which comes back, before the peer: proc(5)."""
 _OOM_SCORE_MAX: Final = 1000
-_ADDRESS_SPACE_BYTES: Final = 16 << 30
-_DATA_BYTES: Final = 4 << 30
-"""Values under way inside a function of the engine are not counted by the engine's own limit."""
+_OWN_BYTES: Final = 768 << 20
+"""Allowance for everything but queries: the copy's write buffers, caches, connections and thread stacks."""
 _GRACE_S: Final = 2.0
 _REPORT_S: Final = 1.0
 _PR_SET_PDEATHSIG: Final = 1
@@ -93,6 +95,8 @@ def run(options: ProcessOptions) -> int:
 async def _serve(options: ProcessOptions) -> int:
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
+    # By default the number of threads grows with the CPUs, and their stacks count toward `_limit_memory`.
+    loop.set_default_executor(ThreadPoolExecutor(options.queries_max + 2))
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopping.set)
     # Sent to the peer's whole process group: the files are looked at in every login anyway.
@@ -131,6 +135,7 @@ async def _serve(options: ProcessOptions) -> int:
     facts["require_secure_transport"] = int(settings.tls_required or settings.tls_required_remotely)
     facts["max_connections"] = settings.connections_max
     queries.start_building()
+    _limit_memory(options.memory_limit_mb)
     following = asyncio.create_task(copy.run(), name="follower copy")
     following.add_done_callback(lambda _: stopping.set())
     parent = asyncio.create_task(_watch_parent(stopping), name="parent watch")
@@ -196,11 +201,20 @@ def _lower_priority() -> None:
     score = Path("/proc/self/oom_score_adj")
     with contextlib.suppress(OSError, ValueError):
         score.write_text(str(min(int(score.read_text()) + _OOM_SCORE, _OOM_SCORE_MAX)))
-    for kind, wanted in (
-        (resource.RLIMIT_AS, _ADDRESS_SPACE_BYTES),
-        (resource.RLIMIT_DATA, _DATA_BYTES),
-    ):
-        with contextlib.suppress(OSError, ValueError):
-            _, hard = resource.getrlimit(kind)
-            limit = wanted if hard == resource.RLIM_INFINITY else min(hard, wanted)
-            resource.setrlimit(kind, (limit, hard))
+
+
+def _limit_memory(query_limit_mb: int) -> None:
+    """Have the kernel reject allocations that neither DuckDB nor `z4sql.sql.engine.memory` accounted for.
+
+    The query that requested the memory fails with error 1104. Call this after the threads have started.
+    """
+    # Arrow's allocator reserves a large region at its first use, which must be part of the baseline.
+    pa.allocate_buffer(1)
+    _, data_bytes = process_memory()
+    if not data_bytes:
+        return
+    wanted = data_bytes + _OWN_BYTES + (query_limit_mb << 20)
+    with contextlib.suppress(OSError, ValueError):
+        _, hard = resource.getrlimit(resource.RLIMIT_DATA)
+        limit = wanted if hard == resource.RLIM_INFINITY else min(hard, wanted)
+        resource.setrlimit(resource.RLIMIT_DATA, (limit, hard))

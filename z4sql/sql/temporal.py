@@ -147,9 +147,14 @@ _OFFSET_MIN, _OFFSET_MAX = -(13 * 60 + 59), 14 * 60
 """Minutes. MySQL manual: MySQL Server Time Zone Support."""
 
 
-@lru_cache(maxsize=512)
 def zone_of(text: str) -> tzinfo | None:
     """A named zone or an offset; None when there is no such zone."""
+    # The cache must not retain long strings. MySQL's zone names have at most 64 characters.
+    return _find_zone(text) if len(text) <= 64 else None
+
+
+@lru_cache(maxsize=512)
+def _find_zone(text: str) -> tzinfo | None:
     match = re.fullmatch(r"([+-])(\d{1,2}):([0-5]\d)", text)
     if match:
         minutes = (int(match[2]) * 60 + int(match[3])) * (-1 if match[1] == "-" else 1)

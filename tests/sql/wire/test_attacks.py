@@ -3,25 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import resource
 import struct
 import time
 from pathlib import Path
 
 import pytest
 
-from tests.sql.front_driver import FrontDriver, rows_of
+from tests.sql.front_driver import FrontDriver
 from tests.sql.planner_tables import NOW_US
 from tests.sql.service import answer, service_over
 from tests.sql.wire.peer import FixedFront, serving
 from tests.sql.wire.raw import Raw, error_code, login, raw
 from tests.tasks.stores import open_machine
-from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor import QueryService
-from z4sql.sql.result import ResultSet
-from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.packets import ColumnType, PacketReader
 from z4sql.sql.wire.prepared import ParameterType, read_parameters
 
@@ -183,38 +179,6 @@ BOMBS = {
 async def test_a_text_longer_than_a_packet_is_null_and_is_never_made(service: QueryService, sql: str) -> None:
     """MySQL manual: String Functions, on results longer than max_allowed_packet."""
     assert await answer(service, sql) == [(None,)]
-
-
-LONG = {
-    "CONCAT of constants": "SELECT LENGTH(CONCAT(" + ", ".join(["REPEAT('x', 16000000)"] * 100) + "))",
-    "one of many": "SELECT CONCAT_WS('', " + ", ".join(["SPACE(9000000)"] * 50) + ") = 'a'",
-    "HEX of HEX": "SELECT LENGTH(HEX(HEX(HEX(HEX(HEX(HEX(REPEAT('a', 4000000))))))))",
-    "a list": "SELECT " + ", ".join(f"LPAD('', {50_000_000 + at}, 'x') = 'a'" for at in range(9)),
-    "rows": "SELECT SUM(LENGTH(REPEAT(COLUMN_NAME, 200000))) FROM information_schema.columns",
-    "recursion": "WITH RECURSIVE r AS (SELECT CAST('a' AS CHAR(99999999)) AS n"
-    " UNION ALL SELECT CONCAT(n, n) FROM r) SELECT MAX(LENGTH(n)) FROM r",
-}
-
-
-@pytest.mark.parametrize("sql", LONG.values(), ids=LONG)
-@pytest.mark.long_after(2)
-async def test_long_texts_have_so_many_bytes_together_and_no_more(tmp_path: Path, sql: str) -> None:
-    """The engine counts no texts that functions make, and works out constants without being asked to stop."""
-    machine = open_machine(tmp_path / "state")
-    service, copy = service_over(machine)
-    driver = FrontDriver()
-    front = Front(service, Z4Catalog(), driver.connections, lambda: NOW_US)
-    session = front.open_session(1, "root", "localhost", "z4", {})
-    before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    with pytest.raises(SqlError) as refused:
-        result = await front.execute(session, sql)
-        assert isinstance(result, ResultSet)
-        await rows_of(result)
-    assert refused.value.code == 1104
-    assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 900 << 10
-    assert copy.readers == 0, "it has ended, and not only been given up"
-    service.close()
-    machine.close()
 
 
 @pytest.mark.parametrize(

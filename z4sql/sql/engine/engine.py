@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
+import ctypes
+import re
+import sys
 import threading
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from typing import Final
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import wraps
+from typing import Any, Final
 
 import duckdb
 import pyarrow as pa
 import structlog
 from duckdb.func import FunctionNullHandling, PythonUDFType
 
-from z4sql.sql.engine.warnings import stoppable
+from z4sql.sql.engine.memory import out_of_memory, process_memory, require_running, reserve, start_budget
 from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, Unsupported, mysql_error, refusal
 from z4sql.sql.functions.python_code import PythonCode, python_code
 from z4sql.sql.lowering.tree import MACROS
 
 BATCH_ROWS = 8_192
+_SHORT_BYTES: Final = 128
+_RETAINED_BYTES_MAX: Final = 64 << 20
+_ALLOCATION_FAILED: Final = re.compile(r"MemoryError|bad_alloc|(?:m|re)alloc of size")
 
 _STABLE: Final = "stable"
 """Schema in which functions that warn have the same names, but are declared as those that do not.
@@ -91,7 +98,7 @@ class Engine:
     def _create(self, code: PythonCode, name: str, *, volatile: bool) -> None:
         self._connection.create_function(
             name,
-            stoppable(code.call),
+            _guard(code),
             [duckdb.sqltype(argument) for argument in code.arguments],
             duckdb.sqltype(code.result),
             type=PythonUDFType.ARROW if code.over_columns else PythonUDFType.NATIVE,
@@ -102,6 +109,37 @@ class Engine:
     def _cursor(self) -> duckdb.DuckDBPyConnection:
         with self._lock:
             return self._connection.cursor()
+
+
+def _guard(code: PythonCode) -> Callable[..., object]:
+    """Wrap a Python function so that it checks the deadline and the memory limit of its query."""
+
+    # The engine inspects the signature, which `wraps` preserves.
+    @wraps(code.call)
+    def guarded(*arguments: Any) -> object:
+        require_running()
+        size_bytes = 0
+        for argument in arguments:
+            if type(argument) in (str, bytes):
+                size_bytes += len(argument)
+        if size_bytes > _SHORT_BYTES:
+            reserve(size_bytes * code.copies)
+        return code.call(*arguments)
+
+    return guarded
+
+
+def _release_free_memory() -> None:
+    """Return freed memory to the kernel, so that repeated large queries do not add up.
+
+    Arrow, the C library and DuckDB each have an allocator, and none can reuse what another one retains.
+    """
+    pa.default_memory_pool().release_unused()
+    # Both functions exist only on Linux. 4096 is jemalloc's MALLCTL_ARENAS_ALL.
+    with suppress(AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
+        library = ctypes.CDLL(sys.modules["_duckdb"].__file__)
+        library.duckdb_je_mallctl(b"arena.4096.purge", None, None, None, ctypes.c_size_t(0))
 
 
 class MemberExtractor:
@@ -150,9 +188,12 @@ class RunningQuery:
         self._sources = sources
         self._memory_limit_mb = memory_limit_mb
         self._cancelled = False
+        self._start_bytes = 0
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Batches of the result, as they are produced. :raises SqlError:"""
+        self._start_bytes, _ = process_memory()
+        start_budget(self._memory_limit_mb, self._start_bytes)
         try:
             for name, source in self._sources.items():
                 self._cursor.register(name, source)
@@ -186,16 +227,17 @@ class RunningQuery:
 
     def close(self) -> None:
         self._cursor.close()
+        if self._start_bytes and process_memory()[0] - self._start_bytes > _RETAINED_BYTES_MAX:
+            _release_free_memory()
 
     def _mapped(self, error: Exception) -> SqlError:
         kind = _kind(error)
         if self._cancelled or issubclass(kind, duckdb.InterruptException):
             return Interrupted()
-        if issubclass(kind, duckdb.OutOfMemoryException):
-            return LimitExceeded(
-                f"The query needs more than the {self._memory_limit_mb} MB of memory that a query may use;"
-                " select fewer rows or columns, or a shorter range"
-            )
+        if issubclass(kind, duckdb.OutOfMemoryException | MemoryError) or _ALLOCATION_FAILED.search(
+            str(error)
+        ):
+            return LimitExceeded(out_of_memory(self._memory_limit_mb).message)
         if "More than one row returned by a subquery" in str(error):
             return mysql_error(1242)
         if isinstance(error, duckdb.BinderException) and "volatile" in str(error):

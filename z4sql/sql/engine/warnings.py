@@ -10,15 +10,15 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import reduce, wraps
+from functools import reduce
 from itertools import islice, repeat
-from typing import Final, NamedTuple, TypeVar, cast
+from typing import Final, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from z4sql.sql.errors import SqlError, refused
+from z4sql.sql.engine.memory import PACKET_BYTES, reserve
 from z4sql.sql.functions.python_code import over_columns
 
 CONDITIONS_MAX: Final = 1_024
@@ -27,7 +27,6 @@ CONCAT_BYTES_MAX: Final = 1_024
 """The default of group_concat_max_len."""
 _VALUE_MAX: Final = 128
 """Characters of a value in a message. MySQL's errmsg: ``'%-.128s'``."""
-_PACKET_BYTES: Final = 67_108_864
 
 
 class RaisedCondition(NamedTuple):
@@ -142,7 +141,7 @@ def _warning(name: str, arguments: str, code: int, form: str, gives: str = "TINY
 _OverColumns = Callable[..., pa.Array]
 _NULLS: Final = {"DOUBLE": pa.float64(), "INTEGER": pa.int32(), "TIMESTAMP": pa.timestamp("us")}
 _JSON_CAST: Final = "Invalid JSON value for CAST to {} from column json_extract at row 1"
-_TRUNCATED: Final = f"Result of {{}}() was larger than max_allowed_packet ({_PACKET_BYTES}) - truncated"
+_TRUNCATED: Final = f"Result of {{}}() was larger than max_allowed_packet ({PACKET_BYTES}) - truncated"
 
 _warning("my_bad_value", "VARCHAR VARCHAR", 1292, "Truncated incorrect {} value: '{}'")
 _warning("my_bad_argument", "VARCHAR VARCHAR", 1411, "Incorrect string value: ''{1}'' for function {0}")
@@ -152,7 +151,7 @@ _warning("my_out_of_range", "VARCHAR VARCHAR", 1264, "Out of range value for col
 _warning("my_by_zero", "VARCHAR VARCHAR", 1365, "Division by 0")
 _warning("my_no_logarithm", "DOUBLE", 3020, "Invalid argument for logarithm", "DOUBLE")
 _warning("my_out_of_calendar", "TIMESTAMP", 1441, "Datetime function: datetime field overflow", "TIMESTAMP")
-too_long = _warning("my_too_long", "VARCHAR VARCHAR", 1301, _TRUNCATED, "INTEGER")
+_warning("my_too_long", "VARCHAR VARCHAR", 1301, _TRUNCATED, "INTEGER")
 
 
 @over_columns("my_bad_constant", "VARCHAR VARCHAR", "TINYINT")
@@ -163,23 +162,20 @@ def bad_constant(kinds: pa.Array, texts: pa.Array) -> pa.Array:
     return pa.array(np.zeros(len(texts), np.int8))
 
 
-@over_columns("my_long", "BIGINT BIGINT", "BIGINT")
-def long_made(counts: pa.Array, sizes: pa.Array) -> pa.Array:
-    """``counts`` as they are, of functions that make texts of ``sizes`` bytes."""
-    claim(pc.sum(sizes).as_py() or 0)
-    return counts
+@over_columns("my_reserve", "BIGINT", "BOOLEAN")
+def reserve_rows(sizes: pa.Array) -> pa.Array:
+    """Reserve memory for values of ``sizes`` bytes, one for each row, and return TRUE for each."""
+    reserve(pc.sum(sizes).as_py() or 0)
+    return pa.array(np.ones(len(sizes), np.bool_))
 
 
-@over_columns("my_packet", "VARCHAR VARCHAR", "VARCHAR")
-def within_packet(names: pa.Array, texts: pa.Array) -> pa.Array:
-    """Texts that the functions ``names`` made; NULL for those that are larger than a packet."""
-    sizes = pc.binary_length(texts)
-    if (pc.max(sizes).as_py() or 0) < LONG_BYTES:
-        return texts
-    claim(pc.sum(pc.filter(sizes, pc.greater_equal(sizes, LONG_BYTES))).as_py() or 0)
-    beyond = pc.fill_null(pc.greater(sizes, _PACKET_BYTES), False)
-    too_long(names.filter(beyond), texts.filter(beyond))
-    return pc.if_else(beyond, pa.scalar(None, texts.type), texts)
+def fits_packet(function: str, size_bytes: int) -> bool:
+    """Return whether a result fits ``max_allowed_packet``. Reserve its memory if so, and warn otherwise."""
+    if size_bytes > PACKET_BYTES:
+        warn(1301, _TRUNCATED.format(function))
+        return False
+    reserve(3 * size_bytes)
+    return True
 
 
 @over_columns("my_cut", "VARCHAR VARCHAR", "VARCHAR")
@@ -190,6 +186,7 @@ def cut_concat(texts: pa.Array, separators: pa.Array) -> pa.Array:
     sizes = pc.binary_length(texts)
     if (pc.max(sizes).as_py() or 0) <= most:
         return texts
+    reserve(2 * pc.sum(sizes).as_py())
     cut = []
     for text, separator in _pairs(texts, separators):
         data = None if text is None else text.encode()
@@ -205,60 +202,3 @@ def cut_concat(texts: pa.Array, separators: pa.Array) -> pa.Array:
 
 def _pairs(one: pa.Array, other: pa.Array) -> Iterator[tuple[str, str]]:
     return ((first.as_py(), second.as_py()) for first, second in zip(one, other, strict=True))
-
-
-# Whether the query that this thread runs has to end, and what its long texts may take.
-#
-# The engine asks only between batches of rows, and counts no texts that functions make. A constant is worked
-# out in one go while the engine binds, and one row may hold megabytes: what works on values asks here.
-
-LONG_BYTES: Final = 1 << 16
-"""Texts of that length count."""
-LONG_BYTES_MAX: Final = 192 << 20
-"""Of all long texts that the functions of one query make: three packets."""
-
-_Function = TypeVar("_Function", bound=Callable[..., object])
-
-
-class _Running(threading.local):
-    stopped: Callable[[], SqlError | None] | None = None
-    long_bytes: int = 0
-
-
-_running = _Running()
-
-
-@contextmanager
-def stopping(stopped: Callable[[], SqlError | None]) -> Iterator[None]:
-    """What this thread works out inside ends when ``stopped`` gives a reason."""
-    before, _running.stopped = _running.stopped, stopped
-    _running.long_bytes = 0
-    try:
-        yield
-    finally:
-        _running.stopped = before
-
-
-def require_running() -> None:
-    """:raises SqlError: why the query of this thread has to end"""
-    reason = None if _running.stopped is None else _running.stopped()
-    if reason is not None:
-        raise reason
-
-
-def claim(long_bytes: int) -> None:
-    """Make room for long texts of so many bytes together. :raises Rejected: (1104) there is none"""
-    _running.long_bytes += long_bytes
-    if _running.long_bytes > LONG_BYTES_MAX:
-        raise refused(1104, LONG_BYTES_MAX >> 20)
-
-
-def stoppable(function: _Function) -> _Function:
-    """The same function, which is not begun any more once the query has to end."""
-
-    @wraps(function)
-    def begun(*arguments: object) -> object:
-        require_running()
-        return function(*arguments)
-
-    return cast(_Function, begun)

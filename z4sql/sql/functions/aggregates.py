@@ -21,11 +21,13 @@ from z4sql.sql.binder.expression_types import (
     decimal,
     unify,
 )
+from z4sql.sql.engine.memory import reserve
 from z4sql.sql.errors import mysql_error, unsupported
 from z4sql.sql.functions.dates import interval
 from z4sql.sql.functions.python_code import in_python
 from z4sql.sql.functions.registry import Arguments, Gives, Reader, declare, function
 from z4sql.sql.functions.registry import Kind as FunctionKind
+from z4sql.sql.functions.strings import concatenate
 from z4sql.sql.lowering.expressions import Lowering, lowers
 from z4sql.sql.lowering.operators import group_key, order_text
 from z4sql.sql.lowering.tree import Constant, Node, Operand, call, clause, joined, listed, sql
@@ -38,6 +40,7 @@ from z4sql.sql.lowering.typed import (
     divided,
     integer,
     number,
+    once,
     quotient,
     to_local,
 )
@@ -206,7 +209,10 @@ def _group_concat(lowering: Lowering, node: exp.Expression) -> Node:
     is_distinct, nodes = _concatenated(node)
     parts = [argument(lowering, part) for part in nodes]
     texts = [as_text(part) for part in parts]
-    whole = texts[0].node if len(texts) == 1 else sql("({})", joined(" || ", texts))
+    whole = texts[0].node
+    if len(texts) > 1:
+        row = Typed(concatenate(texts), texts[0].type)
+        whole = once(parts, lambda _: lowering.long_values.guard_call(node, row, lowering.operands).node)
     keys = [_ordered_by(lowering, each, parts) for each in orders]
     separator = node.args.get("separator")
     between = Constant(",") if separator is None else as_text(lowering.expression(separator)).node
@@ -272,6 +278,7 @@ def joined_once(texts: list[list[str | None]], separator: str) -> str:
     first: dict[str | None, str] = {}
     for key, text in texts:
         first.setdefault(key, text or "")
+    reserve(3 * sum(len(text) + len(separator) for text in first.values()))
     return separator.join(first.values())
 
 

@@ -25,11 +25,22 @@ from z4sql.sql.binder.expression_types import (
     time,
 )
 from z4sql.sql.catalog.charsets import character_set, collation
+from z4sql.sql.engine.memory import PACKET_BYTES
 from z4sql.sql.errors import SyntaxProblem, mysql_error, unsupported
 from z4sql.sql.functions.json_documents import as_json, member
 from z4sql.sql.lowering.expressions import Lowering, lowers
 from z4sql.sql.lowering.tree import Node, call, constant, sql
-from z4sql.sql.lowering.typed import Typed, as_bytes, as_text, clock_time, instant, integer, number, unrounded
+from z4sql.sql.lowering.typed import (
+    Typed,
+    as_bytes,
+    as_text,
+    clock_time,
+    engine_type,
+    instant,
+    integer,
+    number,
+    unrounded,
+)
 from z4sql.sql.temporal import EPOCH, parse_temporal
 from z4sql.sql.types import Collation, Kind, SqlType, collation_called
 
@@ -206,6 +217,9 @@ def _cast(lowering: Lowering, node: exp.Expression) -> Node | Typed:
     if kind == "JSON":
         return as_json(member(lowering, node.this)).node
     value, type_ = lowering.expression(node.this), lowering.gives
+    if type_.kind in (Kind.STRING, Kind.BINARY) and sizes and sizes[0] > PACKET_BYTES:
+        name = constant("cast_as_binary" if type_.kind is Kind.BINARY else "cast_as_char")
+        return sql("my_too_long({}, '')::varchar::{}", name, engine_type(type_))
     match kind:
         case "BIGINT":
             return call("my_reinterpreted", value) if value.kind is Kind.UINT else integer(value)

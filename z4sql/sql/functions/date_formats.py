@@ -6,7 +6,6 @@ import calendar
 import re
 from collections.abc import Callable, Mapping
 from datetime import MINYEAR, date, datetime, time, timedelta
-from functools import lru_cache
 from typing import Final, TypeVar
 
 from sqlglot import exp
@@ -14,6 +13,7 @@ from sqlglot import exp
 from z4sql.sql.binder.expression_types import DATE, NUMBERS, TEXT, Types
 from z4sql.sql.binder.expression_types import datetime as datetime_type
 from z4sql.sql.binder.expression_types import time as time_type
+from z4sql.sql.engine.memory import cache_patterns
 from z4sql.sql.engine.warnings import shown, warn
 from z4sql.sql.functions.date_reading import date_of
 from z4sql.sql.functions.python_code import in_python
@@ -307,7 +307,7 @@ def _parsed(
     return value
 
 
-@lru_cache(maxsize=256)
+@cache_patterns
 def _form(pattern: str) -> tuple[re.Pattern[str], str]:
     """What reads by a pattern, and the specifiers whose parts its groups are."""
     pattern = pattern.replace("%T", "%H:%i:%S").replace("%r", "%I:%i:%S %p")

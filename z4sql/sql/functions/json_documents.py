@@ -12,13 +12,13 @@ import struct
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from decimal import Decimal
-from functools import lru_cache
 from itertools import accumulate, chain
 from typing import Any, Final, NamedTuple, Never, TypeVar
 
 from sqlglot import exp
 
 from z4sql.sql.binder.expression_types import BOOL, INSTANTS, JSON, NUMBERS
+from z4sql.sql.engine.memory import cache_patterns, reserve
 from z4sql.sql.engine.warnings import warn_once
 from z4sql.sql.errors import Rejected, mysql_error, refused
 from z4sql.sql.functions.python_code import in_python
@@ -201,12 +201,13 @@ def _printed(value: JsonValue, between: str, indent: str, line: str) -> str:
             cells = (
                 f"{_text(name)}: {_printed(value[name], between, indent, inner)}" for name in by_name(value)
             )
-            return f"{{{inner}{(between + inner).join(cells)}{line}}}"
+            return f"{{{inner}{_join(between + inner, cells)}{line}}}"
         case list() if value:
             inner = line + indent
             cells = (_printed(cell, between, indent, inner) for cell in value)
-            return f"[{inner}{(between + inner).join(cells)}{line}]"
+            return f"[{inner}{_join(between + inner, cells)}{line}]"
         case str():
+            reserve(len(value))
             return _text(value)
         case float():
             return _double(value)
@@ -214,6 +215,13 @@ def _printed(value: JsonValue, between: str, indent: str, line: str) -> str:
             return f"{value:f}"
         case _:
             return json.dumps(value)
+
+
+def _join(separator: str, cells: Iterable[str]) -> str:
+    """Join printed values within the memory limit. The same long value may occur many times."""
+    parts = list(cells)
+    reserve(3 * (sum(map(len, parts)) + len(separator) * len(parts)))
+    return separator.join(parts)
 
 
 def _text(value: JsonValue) -> str:
@@ -518,7 +526,7 @@ _LEG: Final = re.compile(
 )
 
 
-@lru_cache(maxsize=512)
+@cache_patterns
 def path_legs(text: str) -> _Path:
     """The legs of a path. :raises Rejected: (3143)"""
     found, legs, at = _START.match(text), [], 0
@@ -563,7 +571,7 @@ def _position(text: str) -> int:
     return -1 - digits if text.startswith("last") else digits
 
 
-@lru_cache(maxsize=256)
+@cache_patterns
 def read_paths(listed: str) -> tuple[_Path, ...]:
     """The paths of a JSON list of texts. :raises Rejected: (3143)"""
     return tuple(map(path_legs, json.loads(listed)))
@@ -576,6 +584,10 @@ def require_one_place(legs: _Path) -> _Path:
     return legs
 
 
+_PLACE_BYTES: Final = 200
+"""Memory for one match of a path, in addition to the characters of its location."""
+
+
 def places(value: JsonValue, legs: _Path) -> dict[str, JsonValue]:
     """What is where the path leads, by the path of each place."""
     return dict(_located(value, legs, "$"))
@@ -583,6 +595,7 @@ def places(value: JsonValue, legs: _Path) -> dict[str, JsonValue]:
 
 def _located(value: JsonValue, legs: _Path, where: str) -> Iterator[tuple[str, JsonValue]]:
     if not legs:
+        reserve(len(where) + _PLACE_BYTES)
         yield where, value
         return
     leg, rest = legs[0], legs[1:]
@@ -663,12 +676,13 @@ def json_search(document: str, mode: str, pattern: str, escape: str, paths: str)
 
 def _texts(value: JsonValue, where: str) -> Iterator[tuple[str, str]]:
     if isinstance(value, str):
+        reserve(len(where) + _PLACE_BYTES)
         yield where, value
     for name, member in chain(_children(value, ("members",)), _children(value, ("cells",))):
         yield from _texts(member, where + name)
 
 
-@lru_cache(maxsize=256)
+@cache_patterns
 def _like(pattern: str, escape: str) -> re.Pattern[str]:
     letters = re.findall(rf"{re.escape(escape)}(.)|(.)", pattern, re.DOTALL)
     wild = {"%": ".*", "_": "."}

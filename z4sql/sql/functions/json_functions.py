@@ -21,6 +21,7 @@ from z4sql.sql.binder.expression_types import (
     Types,
     define,
 )
+from z4sql.sql.engine.memory import reserve
 from z4sql.sql.errors import Rejected, SqlError, mysql_error, refused
 from z4sql.sql.functions.casts import sizes_of, type_named
 from z4sql.sql.functions.json_documents import (
@@ -508,7 +509,13 @@ define(
 @in_python("my_json_rows")
 def json_rows(document: str, paths: str) -> list[list[str | None]]:
     """The rows of JSON_TABLE: for each level of its paths the number of a row there, and its document."""
-    return list(_rows(loaded(document), json.loads(paths)))
+    rows, size_bytes = [], 0
+    for row in _rows(loaded(document), json.loads(paths)):
+        # Nested rows share their parent's document here, but the engine makes copies for each of them.
+        size_bytes += sum(100 + len(cell or "") for cell in row)
+        reserve(3 * size_bytes)
+        rows.append(row)
+    return rows
 
 
 def _rows(value: JsonValue, level: Sequence[Any]) -> Iterator[list[str | None]]:

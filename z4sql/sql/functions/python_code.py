@@ -24,6 +24,8 @@ class PythonCode:
     result: str
     warns: bool
     over_columns: bool
+    copies: int = 0
+    """Memory that one call needs, as a multiple of the length of its string arguments."""
 
 
 _known: dict[str, PythonCode] = {}
@@ -39,11 +41,12 @@ _TYPES: Final = {
 }
 
 
-def in_python(name: str, *, warns: bool = False) -> Callable[[P], P]:
+def in_python(name: str, *, warns: bool = False, copies: int = 32) -> Callable[[P], P]:
     """Register a function that the engine calls for each row, by the types of its parameters.
 
     One with a parameter that may be None gets NULLs; of all others NULL makes NULL. ``warns``: the engine has
-    to call it as often as rows ask for it, and only then.
+    to call it as often as rows ask for it, and only then. ``copies``: see `PythonCode`. The default
+    is enough for a function that creates an object for every few characters, as a JSON parser does.
     """
 
     def register(call: P) -> P:
@@ -51,7 +54,7 @@ def in_python(name: str, *, warns: bool = False) -> Callable[[P], P]:
         result, *parameters = _engine_type(hints.pop("return")), *map(_engine_type, hints.values())
         takes_null = any(NoneType in get_args(hint) for hint in hints.values())
         _known[name] = PythonCode(
-            name, call if takes_null else _on_null_null(call), tuple(parameters), result, warns, False
+            name, call if takes_null else _on_null_null(call), tuple(parameters), result, warns, False, copies
         )
         return call
 

@@ -17,6 +17,7 @@ import regex
 from sqlglot import exp
 
 from z4sql.sql.binder.expression_types import BOOL, INT, common_type
+from z4sql.sql.engine.memory import PACKET_BYTES, reserve
 from z4sql.sql.errors import Rejected, mysql_error, refused
 from z4sql.sql.functions.json_documents import is_content
 from z4sql.sql.functions.python_code import in_python
@@ -112,13 +113,13 @@ def _matches(  # noqa: PLR0917 - as above
         raise refused(3699) from error
 
 
-@in_python("my_regexp_like")
+@in_python("my_regexp_like", copies=8)
 def regexp_like(text: str, pattern: str, mode: str) -> bool:
     """Whether a part of the text matches."""
     return any(True for _ in _matches(text, pattern, 1, mode, "regexp_like"))
 
 
-@in_python("my_regexp_instr")
+@in_python("my_regexp_instr", copies=8)
 def regexp_instr(  # noqa: PLR0917 - as MySQL has them
     text: str, pattern: str, position: int, occurrence: int, behind: int, mode: str
 ) -> int:
@@ -131,7 +132,7 @@ def regexp_instr(  # noqa: PLR0917 - as MySQL has them
     return 0 if found is None else found.span()[behind] + 1
 
 
-@in_python("my_regexp_substr")
+@in_python("my_regexp_substr", copies=8)
 def regexp_substr(text: str, pattern: str, position: int, occurrence: int, mode: str) -> str | None:
     """What matches; NULL for nothing."""
     _require_position(position, "regexp_substr")
@@ -141,7 +142,7 @@ def regexp_substr(text: str, pattern: str, position: int, occurrence: int, mode:
     return None if found is None else found[0]
 
 
-@in_python("my_regexp_replace")
+@in_python("my_regexp_replace", copies=8)
 def regexp_replace(  # noqa: PLR0917 - as MySQL has them
     text: str, pattern: str, new: str, position: int, occurrence: int, mode: str
 ) -> str:
@@ -150,8 +151,13 @@ def regexp_replace(  # noqa: PLR0917 - as MySQL has them
     first, last = (max(occurrence, 1) - 1, max(occurrence, 1)) if occurrence else (0, None)
     out, end = "", 0
     for match in islice(_matches(text, pattern, position, mode, "regexp_replace"), first, last):
-        out += text[end : match.start()] + _replacement(match, new)
+        piece = text[end : match.start()] + _replacement(match, new)
+        reserve(len(piece))
+        out += piece
         end = match.end()
+        if len(out) > PACKET_BYTES:
+            raise refused(3684)
+    reserve(3 * len(out))
     return out + text[end:]
 
 
@@ -179,7 +185,10 @@ def _replacement(match: regex.Match[str], new: str) -> str:
             raise refused(3887)
         return match[name] or ""
 
-    return _REFERENCE.sub(expanded, new) if "$" in new or "\\" in new else new
+    if "$" not in new and "\\" not in new:
+        return new
+    reserve(2 * new.count("$") * max(map(len, (match[0], *match.groups("")))))
+    return _REFERENCE.sub(expanded, new)
 
 
 def _operands(lowering: Lowering, nodes: Arguments, name: str) -> tuple[Operand, Operand, str]:

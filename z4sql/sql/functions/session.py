@@ -13,7 +13,7 @@ from sqlglot import exp
 from z4sql.sql.binder.expression_types import INT, TEXT, UINT, Types, type_of_value
 from z4sql.sql.catalog.system_variables import VARIABLES, system_variable
 from z4sql.sql.context import StatementContext
-from z4sql.sql.engine.warnings import require_running
+from z4sql.sql.engine.memory import require_running
 from z4sql.sql.errors import Rejected, unsupported
 from z4sql.sql.functions.python_code import in_python
 from z4sql.sql.functions.registry import Arguments, absent, function

@@ -8,9 +8,9 @@ import uuid
 import zlib
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import lru_cache
 from itertools import accumulate, pairwise
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from z4sql.sql.binder.expression_types import (
     BINARY,
@@ -23,7 +23,8 @@ from z4sql.sql.binder.expression_types import (
     common_type,
     printed,
 )
-from z4sql.sql.engine.warnings import shown, warn
+from z4sql.sql.engine.memory import PACKET_BYTES, reserve
+from z4sql.sql.engine.warnings import fits_packet, shown, warn
 from z4sql.sql.errors import Rejected
 from z4sql.sql.functions.python_code import in_python
 from z4sql.sql.functions.registry import Arguments, absent, formula, function, over_values
@@ -177,7 +178,15 @@ def _joined(name: str, takes: str, made: Callable[[Sequence[Typed]], Node]) -> N
         return found.gives(made(found.texts))
 
 
-_joined("CONCAT", "1-", partial(joined, " || "))
+def concatenate(texts: Sequence[Typed]) -> Node:
+    """Join strings with ``||``. Long lists are split in halves, because each operator copies its operands."""
+    if len(texts) <= 4:
+        return joined(" || ", texts)
+    middle = len(texts) // 2
+    return joined(" || ", [concatenate(texts[:middle]), concatenate(texts[middle:])])
+
+
+_joined("CONCAT", "1-", concatenate)
 _joined("CONCAT_WS", "2-", lambda texts: call("concat_ws", *texts))
 
 
@@ -219,7 +228,8 @@ def _padded(name: str) -> None:
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         found = _texts(lowering, arguments[::2])
         (value, fill), length = found.texts, integer(lowering.expression(arguments[1]))
-        width = call("my_width", constant(name), length)
+        # MySQL assumes four bytes for each character when it compares the result with max_allowed_packet.
+        width = call("my_width", constant(name), length, 1 if found.type.kind is Kind.BINARY else 4)
         if constant_text(fill):
             return found.gives(call(name, value, width, fill))
         # The engine refuses to pad with nothing, even where no row asks for it.
@@ -299,10 +309,12 @@ def _export_set(lowering: Lowering, arguments: Arguments) -> Node:
     return found.gives(call("my_exported", bits, on, off, separator, count))
 
 
-@in_python("my_exported")
-def exported(bits: int, on: str, off: str, separator: str, count: int) -> str:
+@in_python("my_exported", warns=True, copies=1)
+def exported(bits: int, on: str, off: str, separator: str, count: int) -> str | None:
     """EXPORT_SET, from the lowest bit on."""
-    return separator.join(on if bits >> at & 1 else off for at in range(count if 0 <= count <= 64 else 64))
+    parts = [on if bits >> at & 1 else off for at in range(count if 0 <= count <= 64 else 64)]
+    size = sum(map(len, parts)) + len(separator) * (len(parts) - 1)
+    return separator.join(parts) if fits_packet("export_set", size) else None
 
 
 @function("FIELD", "2-", INT)
@@ -393,12 +405,12 @@ _SOUNDS = {
 }
 
 
-@in_python("my_first_byte")
+@in_python("my_first_byte", copies=3)
 def first_byte(data: bytes) -> int:
     return data[0] if data else 0
 
 
-@in_python("my_trim")
+@in_python("my_trim", copies=3)
 def trim(text: str, piece: str, position: str) -> str:
     """TRIM of a text of any length, as often as it stands there."""
     if not piece:
@@ -411,18 +423,18 @@ def trim(text: str, piece: str, position: str) -> str:
     return text[start:end]
 
 
-@in_python("my_backwards")
+@in_python("my_backwards", copies=3)
 def backwards(text: str) -> str:
     """By code points: the engine's own goes by what is seen as one character."""
     return text[::-1]
 
 
-@in_python("my_ord")
+@in_python("my_ord", copies=3)
 def ord_(text: str) -> int:
     return int.from_bytes(text[:1].encode(), "big") if text else 0
 
 
-@in_python("my_soundex")
+@in_python("my_soundex", copies=64)
 def soundex(text: str) -> str:
     """SOUNDEX: a sound counts once until another comes, whatever vowels stand between."""
     letters = [letter for letter in text if (letter.isascii() and letter.isalpha()) or letter >= "\xc0"]
@@ -440,7 +452,7 @@ def char(number: int) -> bytes:
     return (number % 2**32).to_bytes(4, "big").lstrip(b"\0") or b"\0"
 
 
-@in_python("my_find")
+@in_python("my_find", copies=512)
 def find(text: str, piece: str) -> int:
     """Where ``piece`` stands in a text, whatever case and accents, from 1 on; 0 where it does not.
 
@@ -469,7 +481,7 @@ def _folded(character: str) -> str:
     return "".join(one for one in plain if not unicodedata.combining(one)).lower()
 
 
-@in_python("my_sha2", warns=True)
+@in_python("my_sha2", warns=True, copies=3)
 def sha2(data: bytes | None, bits: int | None) -> str | None:
     if bits not in (0, 224, 256, 384, 512):
         warn(1583, "Incorrect parameters in the call to native function 'sha2'")
@@ -477,28 +489,26 @@ def sha2(data: bytes | None, bits: int | None) -> str | None:
     return None if data is None else hashlib.new(f"sha{bits or 256}", data).hexdigest()
 
 
-_UNPACKED_MAX: Final = 67_108_864
-
-
-@in_python("my_compress")
+@in_python("my_compress", copies=3)
 def compress(data: bytes) -> bytes:
     """COMPRESS: how long the bytes are, and what zlib makes of them."""
     return len(data).to_bytes(4, "little") + zlib.compress(data) if data else data
 
 
-@in_python("my_uncompress", warns=True)
+@in_python("my_uncompress", warns=True, copies=3)
 def uncompress(data: bytes) -> bytes | None:
     """UNCOMPRESS: NULL for what `compress` did not make."""
     if not data:
         return data
     size = uncompressed_length(data)
-    if size > _UNPACKED_MAX:
+    if size > PACKET_BYTES:
         warn(
             1256,
-            f"Uncompressed data size too large; the maximum size is {_UNPACKED_MAX}"
+            f"Uncompressed data size too large; the maximum size is {PACKET_BYTES}"
             " (probably, length of uncompressed data was corrupted)",
         )
         return None
+    reserve(3 * size)
     reader = zlib.decompressobj()
     with suppress(zlib.error):
         found = reader.decompress(data[4:], size + 1)
@@ -508,7 +518,7 @@ def uncompress(data: bytes) -> bytes | None:
     return None
 
 
-@in_python("my_uncompressed_length", warns=True)
+@in_python("my_uncompressed_length", warns=True, copies=3)
 def uncompressed_length(data: bytes) -> int:
     if 0 < len(data) <= 4:
         warn(1259, "ZLIB: Input data corrupted")
@@ -516,7 +526,7 @@ def uncompressed_length(data: bytes) -> int:
     return int.from_bytes(data[:4], "little") & (1 << 30) - 1
 
 
-@in_python("my_text", warns=True)
+@in_python("my_text", warns=True, copies=3)
 def decoded(data: bytes) -> str | None:
     """Bytes as text; NULL where they are no UTF-8."""
     try:
@@ -528,28 +538,29 @@ def decoded(data: bytes) -> str | None:
         return None
 
 
-@in_python("my_latin1")
+@in_python("my_latin1", copies=3)
 def latin1(data: bytes) -> str:
     """Bytes as text of as many characters, for LIKE and LOCATE on blobs."""
     return data.decode("latin-1")
 
 
-@in_python("my_binary", warns=True)
+@in_python("my_binary", warns=True, copies=3)
 def sized_binary(data: bytes, size: int) -> bytes:
     """CAST AS BINARY(n): cut, or with zeros at its end."""
     if len(data) > size:
-        written = "".join(chr(one) if 32 <= one < 127 else f"\\x{one:02X}" for one in data)
+        written = "".join(chr(one) if 32 <= one < 127 else f"\\x{one:02X}" for one in data[:128])
         warn(1292, f"Truncated incorrect BINARY({size}) value: '{shown(written)}'")
+    reserve(3 * size)
     return data[:size].ljust(size, b"\0")
 
 
-@in_python("my_octets")
+@in_python("my_octets", copies=3)
 def octets(text: str) -> bytes:
     """What `latin1` made of bytes as bytes again."""
     return text.encode("latin-1")
 
 
-@in_python("my_crc32")
+@in_python("my_crc32", copies=3)
 def crc32(data: bytes) -> int:
     return zlib.crc32(data)
 

@@ -21,7 +21,8 @@ from z4sql.sql.binder.bind import (
 from z4sql.sql.binder.expression_types import Rule, Types, define
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, unsupported
-from z4sql.sql.lowering.tree import Column, Constant, Node, Operand, Value, call, clause, sql
+from z4sql.sql.lowering.long_values import LongValues, Sized, compares_huge_values
+from z4sql.sql.lowering.tree import Column, Node, Operand, Value, call, clause
 from z4sql.sql.lowering.typed import Typed, to_local, with_arguments_once
 from z4sql.sql.temporal import fixed_offset_us, from_utc_us, naive_text
 from z4sql.sql.types import Kind, SqlType, TableDefinition
@@ -162,8 +163,9 @@ class Lowering:
     over: Operand = ""
     """What the engine wants behind the function whose window this is."""
     depth: int = 0
-    inflated: bool = False
-    """Whether texts may have become long, so that functions of them must look at what they make."""
+    long_values: LongValues = field(default_factory=LongValues)
+    operands: list[Sized] = field(default_factory=list)
+    """The operands of the current expression that have been lowered so far, with their estimated lengths."""
     steady: bool = True
     """Whether all that was lowered gives the same for the same rows; RAND() does not."""
     random_series: int = 0
@@ -203,10 +205,12 @@ class Lowering:
         """
         outer, self.arguments = self.arguments, []
         outer_node, self.node = self.node, node
+        outer_operands, self.operands = self.operands, []
         lowered = self._lowered(node)
         if not _may_skip_arguments(node):
             lowered = with_arguments_once(lowered, self.arguments)
-        self.arguments, self.node = outer, outer_node
+        outer_operands.append(self.long_values.estimate(node, lowered, self.operands))
+        self.arguments, self.node, self.operands = outer, outer_node, outer_operands
         outer += [each for each in (lowered.node, lowered.exact, lowered.whole) if each is not None]
         return lowered
 
@@ -231,7 +235,9 @@ class Lowering:
             raise SqlError("The expression is nested too deeply", code=1436)
         made = handler(self, node)
         self.depth -= 1
-        lowered = self._within_packet(node, made if isinstance(made, Typed) else Typed(made, self.gives))
+        lowered = made if isinstance(made, Typed) else Typed(made, self.gives)
+        if _is_scalar_call(node) or compares_huge_values(node, self.operands):
+            lowered = self.long_values.guard_call(node, lowered, self.operands)
         for grouped in groups:
             # The same expression written otherwise: another case, with or without the table.
             if lowered.node == grouped.raw:
@@ -247,14 +253,6 @@ class Lowering:
         value = self.expression(item.node)
         self.scopes = scopes
         return _as_query(value) if at < len(scopes) - 1 and scopes[at].aggregated else value
-
-    def _within_packet(self, node: exp.Expression, lowered: Typed) -> Typed:
-        """Of texts made of long ones, what is larger than a packet is NULL. MySQL manual: String Functions"""
-        if self.inflated and lowered.kind is Kind.STRING and _is_called(node):
-            name = node.name.lower() if isinstance(node, exp.Anonymous) else node.key
-            return lowered.like(sql("my_packet({}, {})", Constant(name), lowered))
-        self.inflated = self.inflated or _inflates(node)
-        return lowered
 
     def query(self, node: exp.Expression) -> LoweredQuery:
         """Lower a query inside the statement."""
@@ -293,23 +291,10 @@ def _may_skip_arguments(node: exp.Expression) -> bool:
     return isinstance(node, (exp.AggFunc, exp.Window, exp.Query, exp.Case, exp.Connector))
 
 
-def _is_called(node: exp.Expression) -> bool:
-    return isinstance(node, exp.Func) and not isinstance(node, exp.AggFunc)
-
-
-_TIMES = {"REPEAT": (1, 64), "SPACE": (0, 4_096), "LPAD": (1, 4_096), "RPAD": (1, 4_096)}
-"""Functions that make texts as long as an argument says, and up to where that is nothing to look at."""
-
-
-def _inflates(node: exp.Expression) -> bool:
-    name = node.name.upper() if isinstance(node, exp.Anonymous) else ""
-    if name == "REPLACE":
-        return not isinstance(node.expressions[-1], exp.Literal)
-    if name not in _TIMES:
-        return False
-    place, harmless = _TIMES[name]
-    times = node.expressions[place]
-    return not (isinstance(times, exp.Literal) and times.name.isdecimal() and int(times.name) <= harmless)
+def _is_scalar_call(node: exp.Expression) -> bool:
+    """Return whether ``node`` is a function or cast that evaluates all its arguments for the current row."""
+    is_call = isinstance(node, (exp.Anonymous, exp.Cast)) and not isinstance(node.parent, exp.Window)
+    return is_call and not _may_skip_arguments(node)
 
 
 @lowers(exp.Column, reads="this table db catalog join_mark")

@@ -42,6 +42,7 @@ from z4sql.sql.lowering.expressions import (
     lowers,
     not_in_group,
 )
+from z4sql.sql.lowering.long_values import ACCUMULATED_BYTES, guard_result
 from z4sql.sql.lowering.operators import group_key, order_text
 from z4sql.sql.lowering.tree import (
     SIZE_MAX,
@@ -128,7 +129,7 @@ def _lower_with(lowering: Lowering, clause_: exp.Expression) -> Node:
     for cte in clause_.expressions:
         table = with_table_of(cte)
         if table.recursive:
-            lowering.inflated = True
+            lowering.long_values.longest_bytes += ACCUMULATED_BYTES
             parts, defined = _recursive(lowering, table)
         else:
             lowered, columns = lower_query(lowering, cte.this), table.columns
@@ -405,7 +406,10 @@ class _Select:
                 return value.step
             if value is not None:
                 return value
-        return self._lowering.expression(node)
+        value = self._lowering.expression(node)
+        if self._query is self._lowering.outermost and self._block.tables and not self._distinct:
+            return guard_result(self._lowering.operands[-1])
+        return value
 
     def _require_grouped(self, place: str) -> None:
         """:raises SqlError: what was lowered there has not one value for each group (1055, 1140)"""

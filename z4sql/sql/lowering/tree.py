@@ -60,6 +60,7 @@ class Weight(NamedTuple):
 
 
 _REPEATED_SIZE_MAX: Final = 60
+_REPEATED_CONSTANT_BYTES_MAX: Final = 64 << 10
 
 
 class Node:
@@ -160,6 +161,11 @@ class Constant(Node):
     def _said(self) -> tuple[type, str]:
         # 1, 1.0, True and Decimal("1.00") are equal in Python.
         return type(self.value), str(self.value)
+
+    def _weighed(self) -> Weight:
+        # A long string counts as heavy, so that it is not printed again for each use.
+        is_long = isinstance(self.value, (str, bytes)) and len(self.value) > _REPEATED_CONSTANT_BYTES_MAX
+        return Weight(_REPEATED_SIZE_MAX + 1 if is_long else 1)
 
     def _printed(self) -> str:
         match self.value:

@@ -15,7 +15,7 @@ from sqlglot.tokenizer_core import TokenType as T
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.parser.grammar import parse_query
 from z4sql.sql.parser.nodes import column_header
-from z4sql.sql.parser.tokens import Cursor, Statement
+from z4sql.sql.parser.tokens import TEXT_BYTES_MAX, Cursor, Statement
 from z4sql.sql.result import Parameter, Prepared
 from z4sql.sql.temporal import MICROSECOND
 from z4sql.sql.types import ResultColumn, time_text
@@ -73,6 +73,9 @@ def bind(
     """
     if len(offsets) != len(parameters):
         raise mysql_error(1210, "EXECUTE")
+    # Checked first because EXECUTE can pass the same long variable for every placeholder.
+    if sum(len(value) for value in parameters if isinstance(value, (str, bytes))) > TEXT_BYTES_MAX:
+        raise mysql_error(1153, TEXT_BYTES_MAX)
     parts: list[str] = []
     after = 0
     for index, (offset, value) in enumerate(zip(offsets, parameters, strict=True)):

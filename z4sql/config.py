@@ -230,7 +230,8 @@ def _tags(given: object) -> tuple[str, ...]:
 _SIZE: Final = re.compile(r"(\d+)\s*([kmgt]?)(i?)b?", re.IGNORECASE)
 
 
-def _size(text: object) -> int:
+def parse_size(text: object) -> int:
+    """Return the number of bytes in a size such as ``500MB`` or ``2GiB``, or raise `ValueError`."""
     found = _SIZE.fullmatch(str(text).strip())
     if found is None or isinstance(text, bool):
         raise ValueError("must be a size such as 500MB or 2GiB; 0 for none")
@@ -277,8 +278,8 @@ _READERS = {
     "http_origins": _origins,
     "cluster_name": lambda text: str(text).strip(),
     "faults": _boolean,
-    "keys_max": _size,
-    "disk_reserve": _size,
+    "keys_max": parse_size,
+    "disk_reserve": parse_size,
 }
 
 _HELP = {

@@ -502,7 +502,7 @@ class Peer:
         self._changing = TaskChanges(
             forwarding, builder, self._state.reader, self._metrics.removed, self._reports.check_room
         )
-        self._keys = KeyValue(self._stores, self._reports.check_room)
+        self._keys = KeyValue(self._stores, self._reports.check_room, builder)
         self._queue = Queue(
             self._dispatcher,
             forwarding,

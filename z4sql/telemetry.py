@@ -232,6 +232,10 @@ class Metrics:
         self._labels = NamespaceLabels()
         self._survey = NamespaceSurvey(self._labels)
         REGISTRY.register(self._survey)
+        self._schedule_lateness = Gauge(
+            "z4_schedule_lateness_seconds",
+            "age of the oldest occurrence of any schedule that has no task yet",
+        )
         self._calls = Tally(["grpc_server_handled_total"], "calls by how they ended", ["method", "code"])
         self._calls_took = Spread(
             "grpc_server_handling_seconds", "how long unary calls took", _CALL_S, ["method"]
@@ -324,6 +328,10 @@ class Metrics:
             for tally in (self._created, self._pushed, self._streamed, self._pulled, self._removed):
                 tally.remove(freed)
 
+    def schedules_surveyed(self, lateness_s: float) -> None:
+        """Record how late the latest schedule is. Only the leader does this."""
+        self._schedule_lateness.set(lateness_s)
+
     def called(self, method: str, code: str) -> None:
         """A call ended; ``code`` is the name of its gRPC status."""
         self._calls.add(1, method, code)
@@ -377,6 +385,7 @@ class Metrics:
         if not leads:
             # Only the leader counts; what this peer knew grows old.
             self._survey.clear()
+            self._schedule_lateness.set(0)
         self._term.set(status.term)
 
     def positions(self, status: ReplicaStatus) -> None:

@@ -152,6 +152,13 @@ def held_up(lanes: Iterable[HeldUp]) -> list[Trouble]:
     return found
 
 
+def late_schedule(namespace: str, name: str, lateness: timedelta, error: str) -> Trouble:
+    """Return the trouble for a schedule that is behind. ``error`` is empty if it only has a backlog."""
+    text = f"has a schedule, {name!r}, that is {format_duration(lateness)} late"
+    search = {"ns": _named([namespace]), "from": "-6h", "to": "+0s"}
+    return Trouble("late", namespace, text, 0, [namespace], error, search)
+
+
 def failing(groups: Iterable[ErrorGroup], tried: Mapping[str, int]) -> list[Trouble]:
     """Errors that many tasks have. ``tried``: attempts of the last ten minutes by namespace."""
     found = []

@@ -22,6 +22,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass
+from hashlib import blake2b
 from itertools import islice
 from zlib import crc32
 
@@ -81,14 +82,22 @@ class KvMachine(TableMachine):
         self._at.clock_us = max(self._at.clock_us, command.stamp_us)
         if not command.request_id:
             return self._operate(command).SerializeToString()
+        is_scoped = command.scope_request_id
         command.ClearField("stamp_us")
+        command.ClearField("scope_request_id")
         checksum = crc32(command.SerializeToString())
-        row = self.table.get(b"r" + command.request_id)
-        if row is None:
+        # A retry can differ from its original in scope_request_id, in either direction, so check both forms.
+        scoped_id = _scoped_request_id(command)
+        known = self._find_result(scoped_id)
+        if known is None:
+            known = self._find_result(command.request_id)
+            if is_scoped and known is not None and known.checksum != checksum:
+                known = None
+        if known is None:
             result = self._operate(command).SerializeToString()
-            self._remember(command.request_id, result + pb.WriteResult(checksum=checksum).SerializeToString())
+            row = result + pb.WriteResult(checksum=checksum).SerializeToString()
+            self._remember(scoped_id if is_scoped else command.request_id, row)
             return result
-        known = pb.WriteResult.FromString(row)
         if known.checksum not in (0, checksum):
             return pb.WriteResult(reused=True, index=self.applied).SerializeToString()
         known.ClearField("checksum")
@@ -311,6 +320,10 @@ class KvMachine(TableMachine):
 
     # -- what is remembered for a while
 
+    def _find_result(self, request_id: bytes) -> pb.WriteResult | None:
+        row = self.table.get(b"r" + request_id)
+        return None if row is None else pb.WriteResult.FromString(row)
+
     def _remember(self, request_id: bytes, result: bytes) -> None:
         at, table = self._at, self.table
         table.put(b"r" + request_id, result)
@@ -341,6 +354,17 @@ class KvMachine(TableMachine):
 
     def _change(self, version: int) -> pb.Change:
         return pb.Change.FromString(self.table.get(_numbered(b"c", version)) or b"")
+
+
+def _scoped_request_id(command: pb.Command) -> bytes:
+    """Return an ID that is equal for two commands only if they have the same request ID and the same keys."""
+    keys = {command.set.key, command.delete.key, command.lease.name, command.end_lease.name}
+    keys.update(condition.key for condition in command.batch.conditions)
+    keys.update(operation.set.key or operation.delete.key for operation in command.batch.operations)
+    parts = (command.request_id, *sorted(keys - {b""}))
+    encoded = b"".join([len(part).to_bytes(4, "big") + part for part in parts])
+    # No UTF-8 string starts with this byte, so no client can send the result as an unscoped ID.
+    return b"\xff" + blake2b(encoded, digest_size=16).digest()
 
 
 def _holds(wanted: pb.Set | pb.Delete | pb.Condition, found: pb.Item | None, result: pb.WriteResult) -> bool:

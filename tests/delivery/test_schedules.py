@@ -10,15 +10,18 @@ from pathlib import Path
 from typing import cast
 
 import pytest
+from structlog.testing import capture_logs
 
 from tests.delivery.world import World, run
 from z4sql.api._pb import z4_pb2 as api_pb
+from z4sql.api.errors import CallError
 from z4sql.api.leader import Forwarding
 from z4sql.api.methods import Context
 from z4sql.api.schedules import Schedules
+from z4sql.tasks import table
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.audit import audit
-from z4sql.tasks.model import Task
+from z4sql.tasks.model import NewTask, Task
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.schedules import ScheduleCommands, checked_plan, shown_times
 
@@ -213,6 +216,11 @@ class Calls:
         request = api_pb.SetScheduleRequest(schedule=schedule)
         await self.service.set(request.SerializeToString(), cast("Context", self))
 
+    async def get(self) -> api_pb.Schedule:
+        request = api_pb.ListSchedulesRequest(namespace="n", page_size=1)
+        page = await self.service.list(request.SerializeToString(), cast("Context", self))
+        return api_pb.ListSchedulesResponse.FromString(page).schedules[0]
+
     async def change(self, kind: str) -> None:
         request = api_pb.ChangeScheduleRequest(namespace="n", **{kind: {}})
         await self.service.change(request.SerializeToString(), cast("Context", self))
@@ -248,5 +256,152 @@ def test_a_pause_lasts_while_programs_say_their_schedule(tmp_path: Path) -> None
             schedule = world.reader.schedule("n", "n")
             assert schedule is not None and schedule.plan.paused and schedule.plan.payload == payload
             await calls.change("resume")
+
+    run(history())
+
+
+async def store_unchecked(world: World, namespace: str, name: str, plan: pb.Schedule, late_s: int) -> None:
+    """Store a schedule as an earlier release would have left it after an outage of ``late_s`` seconds."""
+    plan.anchor_us = next_us = world.clock_us() - late_s * 1_000_000
+    command = pb.SetSchedule(namespace=namespace, name=name, plan=plan.SerializeToString(), next_us=next_us)
+    version = world.cluster_version() if world.entries else 3
+    await world.carry_out(
+        pb.Command(version=version, stamp_us=world.stamp_us(), set_schedule=command).SerializeToString()
+    )
+
+
+@pytest.mark.parametrize(
+    ("count", "payload_bytes", "late_s"),
+    [(1, 1 << 20, 12), (100, 100, 86_400), pytest.param(100, 1 << 20, 86_400, marks=pytest.mark.long)],
+)
+def test_backlogs_delay_no_other_schedule(
+    tmp_path: Path, count: int, payload_bytes: int, late_s: int
+) -> None:
+    async def history() -> None:
+        world = World(tmp_path / "state", 1)
+        world.has_room = False
+        plan = pb.Schedule(every_ms=1_000, overlap="all", catch_up="all", payload=bytes(payload_bytes))
+        for number in range(count):
+            await store_unchecked(world, f"heavy{number % 50}", str(number), plan, late_s)
+        await set_schedule(world, "ticks", pb.Schedule(every_ms=1_000, overlap="all"))
+        world.has_room, world.log_delay_s = True, (0.1, 0.1)
+        await asyncio.sleep(3.5)
+        late_us = [task.created_at_us - task.deliver_at_us for task in made(world, "ticks")]
+        assert len(late_us) == 3 and max(late_us) < IN_TIME_US
+        assert max(len(entry.data) for entry in world.entries) < 2 << 20
+        if count == 1:
+            assert world.reader.count("heavy0") >= late_s + 3
+        else:
+            assert world.observed.schedule_lateness_s > 80_000
+
+    run(history())
+
+
+def test_many_schedules_of_one_namespace_do_not_delay_another_namespace(tmp_path: Path) -> None:
+    async def history() -> None:
+        world = World(tmp_path / "state", 1)
+        commands = ScheduleCommands(world.builder)
+        plan = checked_plan(pb.Schedule(every_ms=2_000, payload=bytes(4_000)), None, world.clock_us())
+        sets = [commands.set("a", str(number), plan) for number in range(500)]
+        await asyncio.gather(*map(world.carry_out, [*sets, commands.set("n", "ticks", plan)]))
+        world.log_delay_s = (0.1, 0.1)
+        await asyncio.sleep(2.5)
+        (task,) = made(world, "ticks")
+        assert task.created_at_us - task.deliver_at_us < IN_TIME_US and world.reader.count("a") < 500
+
+    run(history())
+
+
+@pytest.mark.parametrize(
+    "change", ["pause", *(pytest.param(change, marks=pytest.mark.long) for change in ("delete", "set"))]
+)
+@pytest.mark.parametrize(
+    ("plan", "field"),
+    [
+        (pb.Schedule(cron="*," * 200_000 + "* * * * *"), "cron"),
+        (pb.Schedule(cron="* * * * *", time_zone="Europe/Atlantis"), "time_zone"),
+        (pb.Schedule(every_ms=2_000, overlap="all", catch_up="all", payload=bytes(600 << 10)), ""),
+    ],
+    ids=["long cron", "unknown zone", "backlog"],
+)
+def test_failing_or_late_schedule_is_reported_and_can_be_changed(
+    tmp_path: Path, plan: pb.Schedule, field: str, change: str
+) -> None:
+    async def history() -> None:
+        world = World(tmp_path / "state", 1)
+        world.log_delay_s = (0.5, 0.5)
+        calls = Calls(world)
+        with capture_logs() as logs:
+            await store_unchecked(world, "n", "n", plan, 86_400)
+            await asyncio.sleep(5 if field else 1.5)
+        assert [(line["event"], line["schedule"]) for line in logs] == [
+            ("schedule_failed" if field else "schedule_late", "n")
+        ]
+        shown = await calls.get()
+        assert shown.error.partition(":")[0] == field and shown.lateness_ms > 86_000_000
+        assert world.observed.schedule_lateness_s > 86_000
+        async with asyncio.timeout(5):
+            await (calls.set() if change == "set" else calls.change(change))
+        await asyncio.sleep(5)
+        assert world.observed.schedule_lateness_s < 1
+        if change == "pause" and field:
+            with pytest.raises(CallError) as caught:
+                await calls.change("resume")
+            assert caught.value.field == field
+
+    run(history())
+
+
+@pytest.mark.parametrize("cluster_version", [3, 4])
+def test_backlog_is_kept_when_a_schedule_is_set_again(tmp_path: Path, cluster_version: int) -> None:
+    async def history() -> None:
+        world = World(tmp_path / "state", 1)
+        calls = Calls(world)
+        await world.carry_out(world.builder.raise_cluster_version(cluster_version))
+        plan = pb.Schedule(every_ms=1_000, overlap="all", catch_up="all")
+        await store_unchecked(world, "n", "n", plan, 2_000)
+        again = api_pb.Schedule(namespace="n", every_ms=1_000, overlap="all", catch_up="all")
+        again.payload = b"new" if cluster_version == 4 else b""
+        request = api_pb.SetScheduleRequest(schedule=again).SerializeToString()
+        await calls.service.set(request, cast("Context", calls))
+        assert (await calls.get()).lateness_ms > 0
+        await asyncio.sleep(3)
+        times = [task.deliver_at_us for task in made(world, "n")]
+        assert len(times) > 2_000 and {b - a for a, b in pairwise(times)} == {1_000_000}
+
+    run(history())
+
+
+def test_full_quota_is_an_outage_for_a_schedule(tmp_path: Path) -> None:
+    async def history() -> None:
+        world = World(tmp_path / "state", 1)
+        calls = Calls(world)
+        await calls.set()
+        await world.carry_out(world.builder.set_quota("n*", max_tasks=3))
+        await asyncio.sleep(20)
+        assert len(made(world, "n")) == 3 and "max_tasks" in (await calls.get()).error
+        for max_tasks in (10, 17):
+            await world.carry_out(world.builder.set_quota("n*", max_tasks=max_tasks))
+            await calls.set(b"%d" % max_tasks)
+            await asyncio.sleep(3)
+            times = [task.deliver_at_us for task in made(world, "n")]
+            assert len(times) == max_tasks and {b - a for a, b in pairwise(times)} == {1_000_000}
+        await calls.change("pause")
+        assert not (await calls.get()).error
+
+    run(history())
+
+
+def test_next_leader_finishes_measuring_a_quota(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(table, "MAX_MEASURED_TASKS", 2)
+
+    async def history() -> None:
+        world = World(tmp_path / "state", 1)
+        await world.create([NewTask("n", payload=bytes(8))] * 100)
+        assert await world.carry_out(world.builder.set_quota("*", max_bytes=1)) == b"\1"
+        world.depose()
+        await asyncio.sleep(30)
+        (quota,) = world.reader.quotas()
+        assert (quota.cursor, quota.used_tasks, quota.used_bytes) == (b"", 100, 1_000)
 
     run(history())

@@ -14,8 +14,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from raftcore.core.codec import encode_group
-from raftcore.core.errors import Busy, NotLeader, OutcomeUnknown, RaftError
+from raftcore.core.errors import Busy, NotLeader, OutcomeUnknown, PayloadTooLarge, RaftError
 from raftcore.core.types import Entry, EntryKind, Index, Term
+from raftcore.replica import ReplicaLimits
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.messages import task_bytes, task_message
 from z4sql.delivery.consumer import Claim, Closing, Consumer, Delivery
@@ -32,6 +33,7 @@ from z4sql.tasks.record import FLAG_BY_CLOCK, read_header
 
 EPOCH_US = 1_700_000_000_000_000
 LEASE_MS = 3_000
+MAX_COMMAND_BYTES = ReplicaLimits().command_bytes_max
 
 
 class _Selector(selectors.SelectSelector):
@@ -76,6 +78,7 @@ class Observed:
     def __init__(self) -> None:
         self.settlements: Counter[tuple[str, int]] = Counter()
         self.lateness_s: list[float] = []
+        self.schedule_lateness_s = 0.0
 
     def delivered(self, lateness_s: Sequence[float], again: int) -> None:
         assert min(lateness_s, default=0) >= 0, "early"
@@ -97,6 +100,9 @@ class Observed:
 
     def on_survey_complete(self) -> None:
         pass
+
+    def schedules_surveyed(self, lateness_s: float) -> None:
+        self.schedule_lateness_s = lateness_s
 
 
 class World:
@@ -177,6 +183,8 @@ class World:
     def propose(self, command: bytes, done: Callable[[bytes | RaftError], None]) -> None:
         if not self.leads:
             raise NotLeader
+        if len(command) > MAX_COMMAND_BYTES:
+            raise PayloadTooLarge
         if self.random.random() < self.busy_share:
             raise Busy
         self._pending.append((command, done))

@@ -173,6 +173,7 @@ WELL = {
     'z4_task_lateness_seconds_bucket{job="z4",le="0.1"}': "0+1000x60",
     'z4_task_lateness_seconds_bucket{job="z4",le="+Inf"}': "0+1000x60",
     'z4_oldest_due_age_seconds{job="z4",task_namespace="mail"}': "1x60",
+    'z4_schedule_lateness_seconds{job="z4"}': "0x60",
     'z4_tasks{job="z4",task_namespace="mail",state="dead"}': "100x60",
 }
 """A minute each."""
@@ -190,6 +191,7 @@ ILL = {
     "Z4WritesRefused": {"z4_raft_refused": "0+1x60"},
     "Z4TasksLate": {'z4_task_lateness_seconds_bucket{job="z4",le="0.1"}': "0+900x60"},
     "Z4TasksWait": {"z4_oldest_due": "0+60x60"},
+    "Z4SchedulesLate": {"z4_schedule_lateness": "0+60x60"},
     "Z4TasksDie": {"z4_tasks": "0+1x60"},
 }
 """What is otherwise, by the beginnings of the series' names, when each alert fires."""

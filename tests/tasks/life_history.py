@@ -238,6 +238,12 @@ class History:
             deliver_at_us if kind is ChangeKind.RESCHEDULE else None,
             (metadata, payload) if kind is ChangeKind.UPDATE else None,
         )
+        _, asked_before, _ = self.model.requests.get(request_id, (0, None, None))
+        is_retry_across_upgrade = asked_before == asked and self.model.is_remembered(request_id, now_us)
+        if request_id and self.log.cluster_version >= 4:
+            scoped_id = f"change in {task.namespace}|{request_id}"
+            if self.model.is_remembered(scoped_id, now_us) or not is_retry_across_upgrade:
+                request_id = scoped_id
         expected = self.model.once(request_id, asked, now_us, act)
         return Step(data, _change_meaning, expected)
 

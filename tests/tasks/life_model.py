@@ -233,6 +233,9 @@ class LifeModel:
                 expired += 1
         return forgotten, expired
 
+    def is_remembered(self, request_id: str, now_us: int) -> bool:
+        return request_id in self.requests and now_us < self.requests[request_id][0] + WINDOW_US
+
     def once(self, request_id: str, asked: object, now_us: int, act: Callable[[], object]) -> object:
         """What ``act`` answers, or what it answered under the same request id within the window."""
         if not request_id:

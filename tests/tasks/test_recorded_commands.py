@@ -129,6 +129,14 @@ def others(history: History, number: int) -> list[Entry]:
         build.set_namespace("g*", SettingsChange(attempts_max=1 + number)),
         build.delete_namespace("gone" if number % 2 else "unique"),
     ]
+    if log.cluster_version >= 4:
+        quotas = [
+            build.set_quota("u*", max_tasks=number % 3 - 1, max_bytes=number * 500),
+            build.set_quota("batch", max_tasks=number * 10),
+            build.set_quota("a*", max_bytes=1 << 40 if number % 4 else -1),
+            build.set_quota("s", max_tasks=number % 4),
+        ]
+        creates += [*quotas, ScheduleCommands(build).set("s", "s", plan, log.now_us + 1, keep_next=True)]
     settings = [build.set_clock(number * 1_000_000), *settings, build.set_clock(0)]
     settings += [build.create_shard(ShardId(2 + number % 3), MEMBERS)]
     # Each takes a microsecond.

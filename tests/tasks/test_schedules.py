@@ -293,3 +293,38 @@ def test_each_occurrence_has_one_task_whoever_makes_it(tmp_path: Path) -> None:
     assert TaskReader(machine.store).count("n") == 1
     assert audit(machine.store) == []
     machine.close()
+
+
+@pytest.mark.parametrize("zone", ["UTC", "Europe/Berlin", "Australia/Lord_Howe"])
+def test_last_occurrence_of_an_outage_equals_that_of_a_linear_search(zone: str) -> None:
+    chance = random.Random(zone)
+    for _ in range(30):
+        calendar = Calendar(pb.Schedule(cron=(cron := expression(chance)), time_zone=zone))
+        first_us = last_us = calendar.after(us("2026-03-26T00:00")) or 0
+        until_us = first_us + chance.randrange(12 * DAY_US)
+        while (next_us := calendar.after(last_us) or 0) <= until_us:
+            last_us = next_us
+        assert calendar.last(first_us, until_us) == last_us, cron
+
+
+def test_last_occurrence_of_a_long_outage_takes_few_evaluations(monkeypatch: pytest.MonkeyPatch) -> None:
+    calendar, evaluations = Calendar(pb.Schedule(cron="* * * 1 *")), []
+    after = calendar.after
+    monkeypatch.setattr(calendar, "after", lambda at_us: evaluations.append(at_us) or after(at_us))
+    assert calendar.last(us("2020-01-01T00:00"), us("2026-12-01T00:00")) == us("2026-01-31T23:59")
+    assert len(evaluations) < 60
+
+
+def test_deleting_a_namespace_deletes_its_schedules_in_bounded_steps(tmp_path: Path) -> None:
+    log, machine, replica = TaskLog(), opened(tmp_path / "state"), opened(tmp_path / "replica")
+    plan = checked_plan(pb.Schedule(every_ms=60_000), None, log.now_us)
+    sets = [ScheduleCommands(log.builder).set("n", str(number), plan) for number in range(1_500)]
+    for commands in (sets[::2], sets[1::2], [log.builder.delete_namespace("n")]):
+        (results,) = machine.apply([log.add(*commands)])
+    assert results == [b"\2"] and len(list(TaskReader(machine.store).schedules())) == 500
+    replica.apply(log.entries)
+    assert TaskReader(replica.store).state_hash() == TaskReader(machine.store).state_hash()
+    assert log.carry_out(machine, log.builder.delete_namespace("n")) == b"\1"
+    assert not list(TaskReader(machine.store).schedules()) and audit(machine.store) == []
+    machine.close()
+    replica.close()

@@ -85,6 +85,12 @@ def _set_limit(request: bytes, _: bytes | None) -> _Act:
     return _Act("set_limit", asked.namespace, 1, {"limit": limit})
 
 
+def _set_quota(request: bytes, _: bytes | None) -> _Act:
+    asked = pb.SetQuotaRequest.FromString(request)
+    limits = {name: getattr(asked, name) for name in ("max_tasks", "max_bytes") if asked.HasField(name)}
+    return _Act("set_quota", asked.namespace, 1, {"quota": limits})
+
+
 def _set_schedule(request: bytes, _: bytes | None) -> _Act:
     schedule = pb.SetScheduleRequest.FromString(request).schedule
     when = schedule.cron or f"every {schedule.every_ms} ms"
@@ -163,6 +169,7 @@ _TOLD: Final[Mapping[str, Told]] = {
     "/z4.KeyValue/WriteKeys": _wrote_keys,
     "/z4.KeyValue/EndLease": lambda _request, _answer: _Act("end_lease", None, 1, is_frequent=True),
     "/z4.Admin/SetLimit": _set_limit,
+    "/z4.Admin/SetQuota": _set_quota,
     "/z4.Admin/DeleteNamespace": _deleted_namespace,
     "/z4.Schedules/SetSchedule": _set_schedule,
     "/z4.Schedules/ChangeSchedule": _changed_schedule,

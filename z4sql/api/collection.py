@@ -27,6 +27,7 @@ from z4sql.api.errors import (
     invalid,
     no_leader,
     no_namespace,
+    quota_exceeded,
     reused,
     undecided,
     unique_key_held,
@@ -36,7 +37,7 @@ from z4sql.api.messages import instant_us, parse, task_message
 from z4sql.api.methods import Answer, CallHeaders, Context, Methods, opened, refuse_pattern
 from z4sql.api.request_memory import Holder, RequestMemory
 from z4sql.tasks.commands import CommandBuilder, LifeCommands
-from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded
 from z4sql.tasks.keys import SUFFIX_BYTES, format_id, unpack_place
 from z4sql.tasks.lifecycle import (
     ALLOWED_STATES,
@@ -626,7 +627,10 @@ class TaskChanges:
             except InvalidTask as problem:
                 raise invalid(problem.field, problem.problem) from None
 
-        changed = change_outcome(await self._forwarding.carry_out(make, time_left(context)))
+        try:
+            changed = change_outcome(await self._forwarding.carry_out(make, time_left(context)))
+        except QuotaExceeded as violation:
+            raise quota_exceeded(violation) from None
         if changed.problem is ChangeProblem.UNIQUE_KEY_HELD and changed.place is not None:
             rival = format_id(*unpack_place(changed.place[-SUFFIX_BYTES:]))
             raise unique_key_held(rival, StatusCode.FAILED_PRECONDITION)
@@ -702,12 +706,14 @@ class TaskChanges:
             raise invalid(problem.field, problem.problem) from None
         if self._open_reader().settings(request.namespace) is None:
             raise no_namespace(request.namespace)
-        count, is_gone = 0, False
+        count = 0
         try:
-            while not is_gone:
+            # The command deletes schedules first. Otherwise a backlog could add tasks faster than the purge.
+            while (result := await self._forwarding.carry_out(make, time_left(context))) != b"\1":
+                if result == b"\2":
+                    continue
                 async for changed in self._steps(lo, hi, RangeKind.PURGE, frozenset(State), context):
                     count += changed
-                is_gone = await self._forwarding.carry_out(make, time_left(context)) == b"\1"
         except CallError as error:
             raise _broken_off(error, count) if count else error from None
         finally:

@@ -18,18 +18,20 @@ from raftcore.host.host import Host
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.errors import (
     OUTCOME_UNKNOWN,
+    QUOTA_EXCEEDED,
     TOO_LARGE,
     CallError,
     from_raft,
     invalid,
     no_leader,
+    quota_exceeded,
     undecided,
     unique_key_held,
 )
 from z4sql.api.leader import Forwarding, LeaderAnswer
 from z4sql.api.messages import instant_us, parse, set_instant, varint
 from z4sql.tasks.commands import CommandBuilder, CreateCommand, KeyHeld, Refusal
-from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded
 from z4sql.tasks.keys import parse_id
 from z4sql.tasks.model import PAYLOAD_BYTES_MAX, NewTask, check_sizes
 
@@ -276,7 +278,8 @@ def _after_a_try(done: Done) -> Done:
     """Nobody may say any more that nothing was done."""
 
     def ended(made: Made | CallError) -> None:
-        nothing = isinstance(made, CallError) and made.code in _NOTHING_DONE
+        # A quota error is final: the request ID was looked up first, so the earlier try was not applied.
+        nothing = isinstance(made, CallError) and made.code in _NOTHING_DONE and made.reason != QUOTA_EXCEEDED
         done(undecided() if nothing else made)
 
     return ended
@@ -380,6 +383,8 @@ def refusal_error(problem: Refusal) -> CallError:
         )
     if isinstance(problem, KeyHeld):
         return unique_key_held(problem.task_id)
+    if isinstance(problem, QuotaExceeded):
+        return quota_exceeded(problem)
     made = f" made task {problem.task_id}" if problem.task_id else " was used for another batch"
     return CallError(
         StatusCode.ALREADY_EXISTS,

@@ -5,7 +5,8 @@ INVALID_ARGUMENT     the request is wrong; the field and the remedy are named
 NOT_FOUND            no such task or member
 ALREADY_EXISTS       the request id was used for another content, or another task has the unique key
 UNAVAILABLE          nothing was done (no leader, shutting down): retry
-RESOURCE_EXHAUSTED   a bounded queue is full; nothing was done: retry after the stated pause
+RESOURCE_EXHAUSTED   a bounded queue is full; nothing was done: retry after the stated pause.
+                     With the reason QUOTA_EXCEEDED, a retry fails until tasks are deleted
 DEADLINE_EXCEEDED    the outcome is unknown: retry with the same request id
 FAILED_PRECONDITION  the cluster is not in a state for it; nothing was done
 INTERNAL             a defect; the log has the details
@@ -32,11 +33,13 @@ from raftcore.core.errors import (
     RaftError,
     ReadFailed,
 )
+from z4sql.tasks.errors import QuotaExceeded
 
 DOMAIN = "z4"
 OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
 TOO_LARGE = "TOO_LARGE"
 MALFORMED = "MALFORMED"
+QUOTA_EXCEEDED = "QUOTA_EXCEEDED"
 NO_LEADER = "NO_LEADER"
 REMOVED = "REMOVED"
 SHARD_MISSING = "SHARD_MISSING"
@@ -171,6 +174,13 @@ def unique_key_held(task_id: str, code: StatusCode = StatusCode.ALREADY_EXISTS) 
     """Nothing was done, for another task has the key."""
     return CallError(
         code, f"unique_key: the task {task_id} has it", reason="UNIQUE_KEY_HELD", field="unique_key"
+    )
+
+
+def quota_exceeded(violation: QuotaExceeded) -> CallError:
+    """Return the error for a write that does not fit into a quota. It suggests no retry delay."""
+    return CallError(
+        StatusCode.RESOURCE_EXHAUSTED, str(violation), reason=QUOTA_EXCEEDED, field=violation.field
     )
 
 

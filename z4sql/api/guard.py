@@ -136,6 +136,7 @@ METHODS: Final[Mapping[str, Method]] = {
     "/z4.Collection/ChangeTasks": Method(UserRole.OPERATE, _namespace(pb.ChangeTasksRequest)),
     "/z4.Admin/UpdateNamespace": Method(UserRole.OPERATE, _namespace(pb.UpdateNamespaceRequest)),
     "/z4.Admin/ListLimits": Method(UserRole.READ, _namespace(pb.ListLimitsRequest)),
+    "/z4.Admin/ListQuotas": Method(UserRole.READ, _namespace(pb.ListQuotasRequest)),
     "/z4.Admin/DeleteNamespace": Method(UserRole.OPERATE, _namespace(pb.DeleteNamespaceRequest)),
     "/z4.Admin/SetLimit": Method(UserRole.OPERATE, _namespace(pb.SetLimitRequest)),
     "/z4.Schedules/SetSchedule": Method(

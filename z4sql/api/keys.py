@@ -38,6 +38,7 @@ from z4sql.api.key_stores import KeyStores
 from z4sql.api.leader import is_forwarded, time_left
 from z4sql.api.messages import parse
 from z4sql.api.methods import Context, Methods
+from z4sql.tasks.commands import CommandBuilder
 
 KEY_CHANGED: Final = "KEY_CHANGED"
 """The reason of an error: a key was not as it was expected."""
@@ -64,9 +65,11 @@ class KeyValue:
         self,
         stores: KeyStores,
         check_room: Callable[[ShardId], None],
+        builder: CommandBuilder,
     ) -> None:
         """``check_room`` raises `CallError` while a store can keep no more."""
         self._stores = stores
+        self._builder = builder
         self._check_room = check_room
 
     def register(self, methods: Methods) -> None:
@@ -222,6 +225,7 @@ class KeyValue:
         answer: Callable[[kv.WriteResult], Message],
     ) -> bytes:
         """Have the leader carry out ``command``: here, or there what ``data`` asks for."""
+        command.scope_request_id = self._builder.cluster_version() >= 4
 
         async def write(store: KvShard, left_s: float) -> Message:
             return answer(await store.write(command, left_s))

@@ -25,6 +25,7 @@ from z4sql.tasks.model import (
     REQUEST_ID_BYTES_MAX,
 )
 from z4sql.tasks.record import LAST_ERROR_BYTES_MAX, LEASE_OWNER_BYTES_MAX, RESULT_BYTES_MAX
+from z4sql.tasks.schedules import MAX_CRON_LENGTH
 
 MAX_BATCH_TASKS: Final = 1_000
 """Tasks in one `CreateTasksRequest`. A batch is one command, which every peer applies without yielding."""
@@ -101,6 +102,8 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     "DeleteNamespaceRequest": {"namespace": _NAMESPACE},
     "SetLimitRequest": {"namespace": _NAMESPACE, "limit_key": _NAME},
     "ListLimitsRequest": {"namespace": _NAMESPACE, "limit_key": _NAME, "page_token": _NAME},
+    "SetQuotaRequest": {"namespace": _NAMESPACE},
+    "ListQuotasRequest": {"namespace": _NAMESPACE, "page_token": _NAMESPACE},
     # Tasks
     "CreateTaskRequest": _per_item(
         request_id=_REQUEST_ID,
@@ -164,7 +167,7 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     "Schedule": {
         "namespace": _NAMESPACE,
         "name": _NAME,
-        "cron": Limit(1_024),
+        "cron": Limit(MAX_CRON_LENGTH),
         "time_zone": _TOKEN,
         "first_day": _TOKEN,
         "last_day": _TOKEN,
@@ -175,6 +178,7 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
         "group": _NAME,
         "limit_key": _NAME,
         "next_times": Limit(max_items=64),
+        "error": _TEXT,
     },
     "GetScheduleRequest": {"namespace": _NAMESPACE, "name": _NAME},
     "ListSchedulesRequest": {"namespace": _NAMESPACE, "page_token": _TEXT},

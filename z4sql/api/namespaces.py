@@ -1,12 +1,15 @@
-"""The Admin service's calls for namespaces: their settings, and the limits of keys in them."""
+"""The Admin service's calls for namespaces: their settings, their quotas, and the limits of keys in them."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
+from contextlib import suppress
+from itertools import islice
 from typing import Final
 
 from z4sql.api._pb import z4_pb2 as pb
-from z4sql.api.errors import invalid, no_namespace, reused
+from z4sql.api.errors import CallError, invalid, no_namespace, old_members, reused
 from z4sql.api.leader import Forwarding, time_left
 from z4sql.api.messages import instant_us, namespace_message, parse, set_instant
 from z4sql.api.methods import Context, Methods, may_tell, opened, refuse_pattern
@@ -16,10 +19,13 @@ from z4sql.tasks.errors import InvalidTask, RequestIdReused
 from z4sql.tasks.lanes import group_lane, limit_key_lane
 from z4sql.tasks.model import checked_name
 from z4sql.tasks.namespaces import NamespaceSettings, SettingsChange
+from z4sql.tasks.quotas import NO_LIMIT, Quota
 from z4sql.tasks.reader import TaskReader
 
 PAGE_SIZE: Final = 100
 PAGE_SIZE_MAX: Final = 1_000
+_MEASURING_S: Final = 1.0
+"""How long SetQuota measures existing tasks before it leaves the rest to the leader's background job."""
 _SETTINGS: Final = tuple(name for name in SettingsChange.__slots__ if name != "paused_until_us")
 """They have the same names in requests."""
 
@@ -45,6 +51,8 @@ class Namespaces:
         methods.unary("/z4.Admin/ListNamespaces", self.list)
         methods.unary("/z4.Admin/SetLimit", self.set_limit)
         methods.unary("/z4.Admin/ListLimits", self.list_limits)
+        methods.unary("/z4.Admin/SetQuota", self.set_quota)
+        methods.unary("/z4.Admin/ListQuotas", self.list_quotas)
 
     async def get(self, data: bytes, context: Context) -> bytes:
         name = parse(pb.GetNamespaceRequest, data).namespace
@@ -123,6 +131,46 @@ class Namespaces:
             next_page_token=found[limit - 1] if len(found) > limit else "",
         ).SerializeToString()
 
+    async def set_quota(self, data: bytes, context: Context) -> bytes:
+        """Create, change or delete a quota. The call is idempotent, so it needs no request ID."""
+        request = parse(pb.SetQuotaRequest, data)
+        name = request.namespace
+        limits = {one: getattr(request, one) for one in ("max_tasks", "max_bytes") if request.HasField(one)}
+        if not limits:
+            raise invalid("max_tasks", "is required unless max_bytes is set")
+        if self._builder.cluster_version() < 4:
+            raise old_members("quotas cannot be set")
+        passed = await self._forwarding.unary("/z4.Admin/SetQuota", data, context)
+        if passed is not None:
+            return passed.data
+        deadline_s = time.monotonic() + min(_MEASURING_S, time_left(context) / 2)
+        carry_out = self._forwarding.carry_out
+        result = await carry_out(lambda: self._builder.set_quota(name, **limits), time_left(context))
+        # The limits are in force now, so a failure to measure must not be reported as "nothing was done".
+        with suppress(CallError):
+            while result == b"\1" and time.monotonic() < deadline_s:
+                result = await carry_out(lambda: self._builder.set_quota(name), time_left(context))
+        for quota in opened(self._reader()).quotas_covering(name):
+            if quota.name == name.encode():
+                return _quota_message(quota).SerializeToString()
+        return pb.Quota(namespace=name).SerializeToString()
+
+    async def list_quotas(self, data: bytes, context: Context) -> bytes:
+        """Return the quotas that apply to one namespace, or a page of all that the caller may read."""
+        request = parse(pb.ListQuotasRequest, data)
+        if request.page_size > PAGE_SIZE_MAX:
+            raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
+        reader, limit = opened(self._reader()), request.page_size or PAGE_SIZE
+        if request.namespace:
+            covering = reader.quotas_covering(request.namespace)
+            return pb.ListQuotasResponse(quotas=map(_quota_message, covering)).SerializeToString()
+        visible = (one for one in reader.quotas(request.page_token) if may_tell(context, one.name.decode()))
+        page = list(islice(visible, limit + 1))
+        return pb.ListQuotasResponse(
+            quotas=map(_quota_message, page[:limit]),
+            next_page_token=page[limit - 1].name.decode() if len(page) > limit else "",
+        ).SerializeToString()
+
     def _limit(self, namespace: str, limit_key: str) -> pb.Limit:
         """How a limit key stands here now."""
         reader = opened(self._reader())
@@ -168,6 +216,17 @@ class Namespaces:
             if archive.after:
                 set_instant(message.archived_until, reader.clock().shown(position_us(archive.after)))
         return message
+
+
+def _quota_message(quota: Quota) -> pb.Quota:
+    return pb.Quota(
+        namespace=quota.name.decode(),
+        max_tasks=None if quota.max_tasks == NO_LIMIT else quota.max_tasks,
+        max_bytes=None if quota.max_bytes == NO_LIMIT else quota.max_bytes,
+        used_tasks=quota.used_tasks,
+        used_bytes=quota.used_bytes,
+        measuring=bool(quota.cursor),
+    )
 
 
 def _change(request: pb.UpdateNamespaceRequest) -> SettingsChange:

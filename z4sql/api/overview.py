@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 from random import random
 from typing import Any, Final, NamedTuple
 
@@ -32,8 +33,19 @@ from z4sql.api.methods import opened
 from z4sql.api.sql_queries import WITHOUT_ACCOUNTS, SqlQueries
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import State
+from z4sql.tasks.schedules import find_error
 from z4sql.times import format_instant
-from z4sql.trouble import TASKS_MIN, ErrorGroup, HeldUp, Trouble, Waiting, failing, held_up, late
+from z4sql.trouble import (
+    TASKS_MIN,
+    ErrorGroup,
+    HeldUp,
+    Trouble,
+    Waiting,
+    failing,
+    held_up,
+    late,
+    late_schedule,
+)
 
 _AGE_S: Final = 4.5
 """How old an answer may be: pages ask every 5 s."""
@@ -66,6 +78,8 @@ _LATE: Final = timedelta(microseconds=_LATE_US)
 """What is due for less is about to be delivered."""
 _OVERDUE_MAX: Final = 100_000
 """Overdue tasks that are counted, of all namespaces together."""
+_LATE_SCHEDULE_US: Final = 10_000_000
+"""A schedule is reported once it is this late, which is longer than an election takes."""
 
 _CHART: Final = (
     "SELECT namespace, UNIX_TIMESTAMP(deliver_at) DIV 600 AS slot, state, attempts > 0 AS tried,"
@@ -235,6 +249,7 @@ class Overview:
         overdue = {one.namespace: one for one in waiting}
         standing = [lane for lane in charts.held_up if lane.namespace not in overdue]
         troubles = late(waiting, now) + held_up(standing) + failing(charts.errors, charts.tried)
+        troubles += await asyncio.to_thread(_find_late_schedules, reader, grant, self._now_us())
         troubles = [*self._of_peers(), *sorted(troubles, key=lambda trouble: -trouble.tasks)]
         concerned = {name: trouble.kind for trouble in reversed(troubles) for name in trouble.namespaces}
         listed = sorted(spaces, key=lambda one: (one.name not in concerned, one.paused, -one.size))[:_LISTED]
@@ -448,6 +463,21 @@ def _waiting(
         credit = sum(0 if one["draining"] else one["credit"] for one in there or ())
         known = None if there is None else len(there)
         found.append(Waiting(name, max(1, tasks), since[name], known, credit, is_counted=tasks < most))
+    return found
+
+
+def _find_late_schedules(reader: TaskReader, grant: Grant, now_us: int) -> list[Trouble]:
+    """Return the latest schedules in the namespaces of ``grant``. This runs in a thread."""
+    found = []
+    try:
+        names = (one for one in reader.late_schedules(now_us - _LATE_SCHEDULE_US) if grant.allows(one[0]))
+        for namespace, name in islice(names, _LISTED):
+            if (schedule := reader.schedule(namespace, name)) is not None and schedule.is_due(now_us):
+                error = find_error(schedule, reader.quotas_covering(namespace), now_us)
+                lateness = timedelta(microseconds=schedule.lateness_us(now_us))
+                found.append(late_schedule(namespace, name, lateness, str(error or "")))
+    except StorageError:
+        return []  # A snapshot is replacing the state.
     return found
 
 

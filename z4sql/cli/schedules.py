@@ -173,6 +173,8 @@ def _row(schedule: Schedule) -> tuple[str, ...]:
     next_at = "paused" if schedule.paused else "over"
     if schedule.next_times:
         next_at = format_instant(schedule.next_times[0])
+    if schedule.error:
+        next_at += " (failing)"
     return schedule.namespace, schedule.name, _when(schedule), next_at, str(schedule.tasks)
 
 
@@ -193,11 +195,13 @@ def _json(schedule: Schedule) -> dict[str, object]:
         shown["every_seconds"] = schedule.every.total_seconds()
     if schedule.catch_up_within:
         shown["catch_up_within_seconds"] = schedule.catch_up_within.total_seconds()
+    if schedule.lateness:
+        shown["lateness_seconds"] = schedule.lateness.total_seconds()
     if schedule.jitter:
         shown["jitter_seconds"] = schedule.jitter.total_seconds()
     if schedule.last_at is not None:
         shown["last_at"] = format_instant(schedule.last_at)
-    for name in ("first_day", "last_day", "priority", "group", "limit_key"):
+    for name in ("first_day", "last_day", "priority", "group", "limit_key", "error"):
         if value := getattr(schedule, name):
             shown[name] = value.isoformat() if isinstance(value, date) else value
     return {
@@ -229,6 +233,8 @@ def _print(options: argparse.Namespace, schedule: Schedule) -> None:
         ("overlap", schedule.overlap),
         ("catch up", schedule.catch_up + within),
         ("paused", "yes" if schedule.paused else ""),
+        ("error", schedule.error),
+        ("late by", format_duration(schedule.lateness) if schedule.lateness else ""),
         ("last at", format_both(schedule.last_at, now)),
         *(
             ("next at" if not at else "", format_both(time, now))

@@ -53,6 +53,7 @@ def make_parser() -> argparse.ArgumentParser:
         namespaces,
         placement,
         produce,
+        quotas,
         schedules,
         shards,
         status,
@@ -74,6 +75,7 @@ def make_parser() -> argparse.ArgumentParser:
     for module in (
         tasks,
         namespaces,
+        quotas,
         schedules,
         produce,
         consume,

@@ -15,6 +15,7 @@ from z4sql.client.errors import (
     OutcomeUnknown,
     Overloaded,
     PreconditionFailed,
+    QuotaExceeded,
     Retry,
     Snooze,
     Unavailable,
@@ -25,6 +26,7 @@ from z4sql.client.errors import (
 )
 from z4sql.client.keys import KeptLease, Key, KeyChange, Mirror
 from z4sql.client.model import ConnectedConsumer, Limit, Namespace, NewTask, Task, TaskEvent
+from z4sql.client.quotas import Quota
 from z4sql.client.schedules import Schedule
 from z4sql.client.tracing import current_traceparent
 from z4sql.client.worker import Worker
@@ -55,6 +57,8 @@ __all__ = [
     "OutcomeUnknown",
     "Overloaded",
     "PreconditionFailed",
+    "Quota",
+    "QuotaExceeded",
     "Retry",
     "Schedule",
     "Snooze",

@@ -38,6 +38,7 @@ from z4sql.client.model import (
     milliseconds,
     set_instant,
 )
+from z4sql.client.quotas import AsyncQuotas
 from z4sql.client.schedules import AsyncSchedules, Schedule
 
 Created = list[str | Z4Error]
@@ -76,6 +77,8 @@ class AsyncClient:
         self._batcher = Batcher(self._create_batch)
         self.namespaces = AsyncNamespaces(self._connection, timeout_s)
         """Settings of namespaces."""
+        self.quotas = AsyncQuotas(self._connection, timeout_s)
+        """Quotas of namespaces and patterns."""
         self.schedules = AsyncSchedules(self._connection, timeout_s)
         """Schedules that are there; `schedule` makes them."""
         self.keys = AsyncKeys(self._connection, timeout_s)
@@ -462,7 +465,7 @@ def refusal_of(result: pb.CreateTaskResult) -> Z4Error:
     """Why a task of a batch was not created."""
     if result.task_id:
         return UniqueKeyHeld(result.message, result.task_id)
-    return error_of(result.status, result.message)
+    return error_of(result.status, result.message, result.reason)
 
 
 def _change(namespace: str, task_id: str, etag: str, request_id: str) -> pb.ChangeTaskRequest:

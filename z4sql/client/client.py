@@ -22,6 +22,7 @@ from z4sql.client.errors import Closed
 from z4sql.client.forks import has_channel, take_across
 from z4sql.client.keys import AsyncKeys, KeptLease, Mirror
 from z4sql.client.model import NewTask
+from z4sql.client.quotas import AsyncQuotas
 from z4sql.client.schedules import AsyncSchedules
 
 A = TypeVar("A")
@@ -199,6 +200,8 @@ class Client(_Blocking[AsyncClient]):
             raise
         self.namespaces = BlockingNamespaces(self._inner.namespaces, thread)
         """Settings of namespaces."""
+        self.quotas = BlockingQuotas(self._inner.quotas, thread)
+        """Quotas of namespaces and patterns."""
         self.schedules = BlockingSchedules(self._inner.schedules, thread)
         """Schedules that are there; `schedule` makes them."""
         self.keys = BlockingKeys(self._inner.keys, thread)
@@ -218,7 +221,12 @@ class Client(_Blocking[AsyncClient]):
         _of_the_parent.append(self._thread)
         self._inner.begin_anew()
         self._thread = _LoopThread()
-        parts: tuple[_Blocking[Any], ...] = (self.namespaces, self.schedules, *self.keys.stores())
+        parts: tuple[_Blocking[Any], ...] = (
+            self.namespaces,
+            self.quotas,
+            self.schedules,
+            *self.keys.stores(),
+        )
         for part in parts:
             part._thread = self._thread
 
@@ -286,6 +294,14 @@ class BlockingNamespaces(_Blocking[AsyncNamespaces]):
     pause = _waits(AsyncNamespaces.pause)
     resume = _waits(AsyncNamespaces.resume)
     list = _iterates(AsyncNamespaces.list)
+
+
+class BlockingQuotas(_Blocking[AsyncQuotas]):
+    """`AsyncQuotas` for blocking code."""
+
+    set = _waits(AsyncQuotas.set)
+    delete = _waits(AsyncQuotas.delete)
+    list = _iterates(AsyncQuotas.list)
 
 
 class BlockingSchedules(_Blocking[AsyncSchedules]):

@@ -19,6 +19,8 @@ from typing import Any, TypeVar
 
 import grpc
 from google.protobuf.message import Message
+from google.rpc.error_details_pb2 import ErrorInfo
+from google.rpc.status_pb2 import Status
 from grpc import StatusCode
 
 from z4sql.api._pb import z4_pb2 as pb
@@ -69,6 +71,7 @@ _WRITES = frozenset(
         "/z4.Admin/UpdateNamespace",
         *(f"/z4.KeyValue/{name}" for name in ("SetKey", "DeleteKey", "WriteKeys", "KeepLease", "EndLease")),
         "/z4.Admin/SetLimit",
+        "/z4.Admin/SetQuota",
         "/z4.Admin/DeleteNamespace",
         "/z4.Schedules/SetSchedule",
         "/z4.Schedules/ChangeSchedule",
@@ -95,6 +98,15 @@ def _said(error: grpc.aio.AioRpcError) -> str:
     """A peer's own words; empty for those of gRPC."""
     if any(key == _DETAILS_KEY for key, _ in error.trailing_metadata() or ()):
         return error.details() or ""
+    return ""
+
+
+def _read_reason(error: grpc.aio.AioRpcError) -> str:
+    """Return the reason in the details of a peer's error, or an empty string if there is none."""
+    info = ErrorInfo()
+    for key, value in error.trailing_metadata() or ():
+        if key == _DETAILS_KEY and any(detail.Unpack(info) for detail in Status.FromString(value).details):
+            return str(info.reason)
     return ""
 
 
@@ -267,7 +279,7 @@ class ClusterConnection:
             return error_of(
                 code.value[0], "the peer does not know this call: is every member of the cluster upgraded?"
             )
-        problem = error_of(code.value[0], error.details() or code.name)
+        problem = error_of(code.value[0], error.details() or code.name, _read_reason(error))
         if tried:
             unsaid = isinstance(problem, Unavailable | Overloaded) or not said
             return OutcomeUnknown(_UNKNOWN) if code in _TRY_AGAIN | _BUSY and unsaid else problem

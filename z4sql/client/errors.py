@@ -12,6 +12,7 @@
     ├── PreconditionFailed  the task's state or etag does not allow the change: read it again
     ├── Unavailable         nothing was done within the timeout: safe to retry
     ├── Overloaded          nothing was done, the cluster is busy: retry after a pause
+    ├── QuotaExceeded       nothing was done, and a retry fails until tasks are deleted or the quota is raised
     ├── Unfinished          the task that was waited for is not finished yet: wait again
     ├── NotDone             the task that was waited for ended otherwise than done: see `state`
     ├── Closed              the client was closed; what was under way then may have been done
@@ -88,6 +89,10 @@ class Overloaded(Z4Error):
     pass
 
 
+class QuotaExceeded(Z4Error):
+    """A write does not fit into a quota. The message names the quota, its limit and its usage."""
+
+
 class Unfinished(Z4Error):
     pass
 
@@ -161,8 +166,10 @@ _BY_CODE: dict[int, type[Z4Error]] = {
 }
 
 
-def error_of(code: int, message: str) -> Z4Error:
-    """The error for a gRPC status code."""
+def error_of(code: int, message: str, reason: str = "") -> Z4Error:
+    """Return the error for a gRPC status code and the reason that the peer reported."""
+    if reason == "QUOTA_EXCEEDED":
+        return QuotaExceeded(message)
     return _BY_CODE.get(code, Z4Error)(message)
 
 

@@ -42,6 +42,10 @@ class Schedule:
     """The next five; none while it is paused, and when it is over."""
     tasks: int
     """How many were made so far."""
+    error: str = ""
+    """The reason why the schedule cannot create tasks. It is empty if the schedule can."""
+    lateness: timedelta = timedelta(0)
+    """The age of the oldest occurrence that has no task yet."""
 
     @property
     def is_redacted(self) -> bool:
@@ -74,6 +78,8 @@ class Schedule:
             last_at=instant_of(message.last_at) if message.HasField("last_at") else None,
             next_times=tuple(map(instant_of, message.next_times)),
             tasks=message.tasks,
+            error=message.error,
+            lateness=timedelta(milliseconds=message.lateness_ms),
         )
 
 

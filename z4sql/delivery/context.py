@@ -54,6 +54,8 @@ class DeliveryObserver(Protocol):
 
     def on_survey_complete(self) -> None: ...
 
+    def schedules_surveyed(self, lateness_s: float) -> None: ...
+
 
 class DeliveryContext:
     """What the parts of delivery share during one leadership.

@@ -19,6 +19,7 @@ from z4sql.delivery.leases import LeaseTable
 from z4sql.delivery.levels import Level
 from z4sql.tasks.archives import archive_of, position_us
 from z4sql.tasks.clock_steps import ClusterMoment
+from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.due import Due, cursor_before
 from z4sql.tasks.keys import NAMESPACE, SUFFIX_BYTES, level_part, namespace_of_level, namespace_part
 from z4sql.tasks.lanes import EXPIRING, LEVELS, lanes_in
@@ -128,6 +129,7 @@ class Retention:
         surveying = now_s - self._surveyed_s >= _SURVEY_S
         if surveying:
             self._surveyed_s = now_s
+        await self._measure_quotas()
         key = NAMESPACE
         while True:
             begun_s = self._loop.time()
@@ -154,6 +156,17 @@ class Retention:
         if surveying:
             self._context.observer.on_survey_complete()
         self._leases.forget_lost(self._context.clock.stamp_us() - _LEASE_GRACE_US)
+
+    async def _measure_quotas(self) -> None:
+        """Continue measuring new quotas whose SetQuota call returned or failed before it finished."""
+        context, begun_s = self._context, self._loop.time()
+        names = [quota.name.decode() for quota in context.reader.quotas() if quota.cursor]
+        self._worked_s += self._loop.time() - begun_s
+        builder = CommandBuilder(context.clock.stamp_us, lambda: 0, context.clock.cluster_version)
+        for name in names:
+            for _ in range(_STEPS_PER_ROUND):
+                if await self._carry_out(builder.set_quota(name)) != b"\1":
+                    break
 
     async def _namespace(self, name: str, settings: NamespaceSettings) -> None:
         """A bounded piece of work for one namespace."""

@@ -1,37 +1,74 @@
-"""Makes the tasks of schedules when their time has come."""
+"""Creates the tasks of schedules when they are due.
+
+A schedule has at most one command in flight. Due schedules wait in a priority queue. A schedule that has just
+become due goes before one that is working off a backlog or being retried, and namespaces take turns. The
+time per loop iteration and the bytes in flight are bounded, so schedules cannot stall the peer or fill the
+queue of the Raft log.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import heapq
+import time
+from collections import Counter
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Final
 
 import structlog
 
-from raftcore.core.errors import NotAccepted, RaftError
+from raftcore.core.errors import NotAccepted, PayloadTooLarge, RaftError
 from z4sql.delivery.context import DeliveryContext
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.commands import CommandBuilder
-from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.schedules import SET_BACK_US, ScheduleCommands, owed, schedule_of, waiting_in
+from z4sql.tasks.schedules import (
+    ON_TIME_US,
+    SET_BACK_US,
+    Schedule,
+    ScheduleCommands,
+    owed,
+    schedule_names,
+    schedule_of,
+    waiting_in,
+)
 
 _POLL_S: Final = 0.5
-"""Schedules may be new or changed, and so may the clock."""
-_SCHEDULES_MAX: Final = 50
-"""Then others have their turn."""
-_PAUSE_S: Final = 0.05
-"""After the log took no more."""
-_RETRY_S: Final = 60.0
-"""After a schedule could not be read, such as one in a time zone that this machine does not know."""
+"""The interval at which the index is read from its start, because schedules and the clock can change."""
+_SLICE_S: Final = 0.004
+"""The time per loop iteration for reading the index, and again for building commands."""
+_MAX_IN_FLIGHT_BYTES: Final = 128 << 10
+"""No further command is proposed above this size. It corresponds to about 1,000 small tasks."""
+_BUSY_PAUSE_S: Final = 0.05
+_RETRY_S: Final = 2.0
+"""The delay before a failed schedule is tried again."""
 
 _log = structlog.get_logger()
 
 
-class Scheduler:
-    """Makes the tasks of schedules during one leadership.
+@dataclass(slots=True, order=True)
+class _DueSchedule:
+    """A schedule that is queued, in flight or waiting for a retry. Instances sort by priority.
 
-    It remembers nothing that the next one would need.
+    Attributes:
+        attempts: The number of attempts since the schedule became due, plus one if it was found late.
+        rank: The number of other due schedules that its namespace had at that time.
+        due_us: The time at which it became due.
+        key: The key of the schedule.
+        namespace: Its namespace.
+        logged: The last problem that was logged, so that retries do not repeat it.
     """
+
+    attempts: int
+    rank: int
+    due_us: int
+    key: bytes
+    namespace: str
+    logged: str = field(default="", compare=False)
+
+
+class Scheduler:
+    """Creates the tasks of schedules during one leadership. It holds no state that the next leader needs."""
 
     def __init__(self, context: DeliveryContext) -> None:
         clock = context.clock
@@ -40,11 +77,18 @@ class Scheduler:
         )
         self._context = context
         self._commands = ScheduleCommands(builder)
-        self._under_way: set[bytes] = set()
-        """Schedules whose tasks are on their way through the log."""
+        self._loop = asyncio.get_running_loop()
+        self._queue: list[_DueSchedule] = []
+        self._due_keys: set[bytes] = set()
+        self._due_counts: Counter[str] = Counter()
+        self._in_flight_bytes = 0
+        self._cursor: tuple[int, bytes] | None = None
+        """The last index entry that was read."""
+        self._rewind_at_s = 0.0
         self._steps: ClockSteps | None = None
-        self._early: list[bytes] = []
-        """Schedules that may wait for a time that a wrong clock told."""
+        self._reads_whole_index = False
+        """True after the clock was set back, when schedules may be waiting for times of the wrong clock."""
+        self._wake = asyncio.Event()
         self._running: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -56,69 +100,125 @@ class Scheduler:
 
     async def _run(self) -> None:
         while True:
+            self._wake.clear()
             try:
-                wait_s = self._look()
+                wait_s = self._run_once()
             except Exception as error:
                 self._context.failed(error)
                 return
-            await asyncio.sleep(wait_s)
-
-    def _look(self) -> float:
-        """Make what is due; how long to wait then."""
-        context = self._context
-        if context.draining or not context.has_room():
-            return _POLL_S
-        now_us = context.clock_us(context.clock.stamp_us())
-        self._look_at_clock(now_us)
-        begun = 0
-        for at_us, key in waiting_in(context.store):
-            if at_us > now_us:
-                return min((at_us - now_us) / 1e6, _POLL_S)
-            if key in self._under_way:
+            if not wait_s:
+                await asyncio.sleep(0)
                 continue
-            if begun == _SCHEDULES_MAX:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    await self._wake.wait()
+
+    def _run_once(self) -> float:
+        """Do a bounded amount of work, and return the number of seconds until more is needed."""
+        context = self._context
+        now_us = context.clock_us(context.clock.stamp_us())
+        if (steps := context.clock.steps()) is not self._steps:
+            self._steps, self._cursor = steps, None
+            self._reads_whole_index = steps.set_back_us > SET_BACK_US
+        wait_s = self._read_index(now_us)
+        if context.draining or not context.has_room():
+            return wait_s
+        return min(wait_s, self._propose_queued(now_us))
+
+    def _read_index(self, now_us: int) -> float:
+        """Queue the schedules that have become due, and return the seconds until the next one does."""
+        deadline_s = time.perf_counter() + _SLICE_S
+        if self._cursor is None:
+            oldest_us, _ = next(waiting_in(self._context.store), (now_us, b""))
+            self._context.observer.schedules_surveyed(max(now_us - oldest_us, 0) / 1e6)
+            self._rewind_at_s = self._loop.time() + _POLL_S
+        wait_s = _POLL_S
+        for at_us, key in waiting_in(self._context.store, self._cursor):
+            if at_us > now_us and not self._reads_whole_index:
+                wait_s = min((at_us - now_us) / 1e6, _POLL_S)
+                break
+            self._cursor = at_us, key
+            if key not in self._due_keys:
+                namespace, _ = schedule_names(key)
+                attempts = int(now_us - at_us >= ON_TIME_US)
+                self._enqueue(_DueSchedule(attempts, self._due_counts[namespace], at_us, key, namespace))
+                self._due_keys.add(key)
+                self._due_counts[namespace] += 1
+            if time.perf_counter() > deadline_s:
                 return 0
-            if not self._make(key):
-                return _PAUSE_S
-            begun += 1
+        if self._reads_whole_index or self._loop.time() >= self._rewind_at_s:
+            self._cursor, self._reads_whole_index = None, False
+        return wait_s
+
+    def _propose_queued(self, now_us: int) -> float:
+        """Propose commands for the first schedules in the queue, and return the seconds to wait."""
+        deadline_s = time.perf_counter() + _SLICE_S
+        while self._queue and self._in_flight_bytes < _MAX_IN_FLIGHT_BYTES:
+            due = heapq.heappop(self._queue)
+            try:
+                self._propose(due, now_us)
+            except Exception as error:
+                if isinstance(error, NotAccepted) and not isinstance(error, PayloadTooLarge):
+                    heapq.heappush(self._queue, due)
+                    return _BUSY_PAUSE_S
+                self._retry_later(due, error)
+            if time.perf_counter() > deadline_s:
+                return 0
         return _POLL_S
 
-    def _look_at_clock(self, now_us: int) -> None:
-        """Have schedules go by the clock again that was set back so far that it was wrong."""
-        context, steps = self._context, self._context.clock.steps()
-        if steps is not self._steps:
-            self._steps = steps
-            is_right = steps.set_back_us <= SET_BACK_US
-            self._early = (
-                [] if is_right else [key for at_us, key in waiting_in(context.store) if at_us > now_us]
+    def _propose(self, due: _DueSchedule, now_us: int) -> None:
+        """Propose the next command of a schedule, or stop tracking the schedule if it needs none."""
+        context = self._context
+        schedule = schedule_of(context.store, due.key)
+        if schedule is None or not self._needs_command(schedule, now_us):
+            self._forget(due)
+            return
+        command = self._commands.make_owed(schedule, context.reader.quotas_covering(schedule.namespace))
+        size_bytes, steps = len(command), context.clock.steps()
+
+        def on_applied(result: bytes | RaftError) -> None:
+            self._in_flight_bytes -= size_bytes
+            if isinstance(result, PayloadTooLarge):
+                self._retry_later(due, result)
+                return
+            advanced = schedule_of(context.store, due.key)
+            is_due = advanced is not None and advanced.is_due(self._commands.clock_us())
+            if is_due or context.clock.steps() is not steps:
+                due.attempts += 1
+                self._enqueue(due)
+            else:
+                self._forget(due)
+                self._wake.set()
+
+        context.propose(command, on_applied)
+        self._in_flight_bytes += size_bytes
+        if (late_us := schedule.lateness_us(now_us)) >= ON_TIME_US and not due.logged:
+            due.logged = "late"
+            _log.warning(
+                "schedule_late", namespace=due.namespace, schedule=schedule.name, late_s=late_us / 1e6
             )
-        looked_at, self._early = self._early[:_SCHEDULES_MAX], self._early[_SCHEDULES_MAX:]
-        for key in looked_at:
-            schedule = schedule_of(context.store, key)
-            if schedule is None or schedule.is_due(now_us):
-                continue
-            with suppress(InvalidTask):
-                if owed(schedule, now_us).next_us != schedule.next_us and not self._make(key):
-                    self._early.append(key)
 
-    def _make(self, key: bytes) -> bool:
-        """Begin to make what a schedule owes; whether the log took it."""
-        schedule = schedule_of(self._context.store, key)
-        if schedule is None:
+    def _needs_command(self, schedule: Schedule, now_us: int) -> bool:
+        """Return True if the schedule is due, or waits for a time that a wrong clock produced."""
+        if schedule.is_due(now_us):
             return True
+        was_clock_wrong = self._context.clock.steps().set_back_us > SET_BACK_US
+        return was_clock_wrong and owed(schedule, now_us).next_us != schedule.next_us
 
-        def done(_: bytes | RaftError) -> None:
-            self._under_way.discard(key)
+    def _retry_later(self, due: _DueSchedule, error: Exception) -> None:
+        if due.logged != (kind := type(error).__name__):
+            due.logged = kind
+            _, name = schedule_names(due.key)
+            _log.error("schedule_failed", namespace=due.namespace, schedule=name, reason=f"{kind}: {error}")
+        due.attempts += 1
+        self._loop.call_later(_RETRY_S, self._enqueue, due)
 
-        self._under_way.add(key)
-        try:
-            self._context.propose(self._commands.make_owed(schedule), done)
-        except NotAccepted:
-            self._under_way.discard(key)
-            return False
-        except Exception as error:
-            # It must hold up neither the others nor what is delivered.
-            reason = f"{type(error).__name__}: {error}"
-            _log.error("schedule_failed", namespace=schedule.namespace, schedule=schedule.name, reason=reason)
-            asyncio.get_running_loop().call_later(_RETRY_S, self._under_way.discard, key)
-        return True
+    def _forget(self, due: _DueSchedule) -> None:
+        self._due_keys.remove(due.key)
+        self._due_counts[due.namespace] -= 1
+        if not self._due_counts[due.namespace]:
+            del self._due_counts[due.namespace]
+
+    def _enqueue(self, due: _DueSchedule) -> None:
+        heapq.heappush(self._queue, due)
+        self._wake.set()

@@ -34,6 +34,7 @@ from z4sql.tasks.keys import (
     unpack_place,
 )
 from z4sql.tasks.lanes import EXPIRING, Lane
+from z4sql.tasks.quotas import quotas_in, task_size
 from z4sql.tasks.record import FINISHED, FLAG_BY_CLOCK, NONE, Extra, Record, State, due_value
 from z4sql.tasks.schedules import schedules_in, waiting_in
 from z4sql.tasks.table import decoded_counts, id_place_of, index_of
@@ -70,6 +71,7 @@ def _differences(store: Store, indexed: bool) -> Iterator[str]:
     yield from _of_schedules(store)
     yield from _of_lanes(store, in_lanes, indexed=indexed)
     yield from _of_counters(store, counts)
+    yield from _check_quotas(store, counts)
 
 
 def _of_task(store: Store, place: bytes, data: bytes, record: Record, *, indexed: bool) -> Iterator[str]:
@@ -247,6 +249,20 @@ def _of_counters(store: Store, counts: Counter[tuple[bytes, int]]) -> Iterator[s
             there = counts[name, state]
             if counted[state] != there:
                 yield f"{shown}: {there} tasks are {state.name.lower()}, counted as {counted[state]}"
+
+
+def _check_quotas(store: Store, counts: Counter[tuple[bytes, int]]) -> Iterator[str]:
+    """Yield a message for each quota whose usage differs from the tasks that it covers."""
+    for quota in quotas_in(store):
+        sizes = (
+            task_size(data) if quota.is_measured(key[1:]) else 0
+            for part in {part for part, _ in counts if quota.covers(part[1:])}
+            for key, data in store.scan(TASK + part, TASK + part + b"\xff" * (SUFFIX_BYTES + 1))
+            if _read(data) is not None
+        )
+        actual = sum(count for (part, _), count in counts.items() if quota.covers(part[1:])), sum(sizes)
+        if actual != (recorded := (quota.used_tasks, quota.used_bytes)):
+            yield f"quota {quota.name!r}: its tasks and bytes are {actual}, but it records {recorded}"
 
 
 def _read(data: bytes | None) -> Record | None:

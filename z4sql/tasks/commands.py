@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import struct
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from hashlib import blake2b
@@ -24,9 +24,9 @@ from raftcore.core.membership import encode_membership
 from raftcore.core.types import Membership, ShardId
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.due import Due
-from z4sql.tasks.errors import InvalidTask, RequestIdReused
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded, RequestIdReused
 from z4sql.tasks.events import clipped
-from z4sql.tasks.keys import format_id, format_ids, namespace_part, time_bytes, unpack_place
+from z4sql.tasks.keys import SUFFIX_BYTES, format_id, format_ids, namespace_part, time_bytes, unpack_place
 from z4sql.tasks.lifecycle import (
     RANGE_LIMIT_MAX,
     RETIRED_MAX,
@@ -61,6 +61,7 @@ from z4sql.tasks.namespaces import (
     decode_settings,
     encode_settings,
 )
+from z4sql.tasks.quotas import NO_LIMIT
 from z4sql.tasks.record import (
     ASKED_FROM,
     ETAG_BYTES,
@@ -81,6 +82,8 @@ _DELAY = struct.Struct(">Q")
 CREATED = struct.Struct("<BQq")
 """Result of a create: `CreateOutcome`, the first task's sequence, the time that delays were reckoned from."""
 _ITEM_BYTES = 17
+_OVER_QUOTA_ITEM = struct.Struct("<IIQ")
+"""Replaces the task key in an `ItemOutcome.OVER_QUOTA` item: an index, the added amount, and the usage."""
 
 
 class CreateOutcome(IntEnum):
@@ -92,6 +95,8 @@ class CreateOutcome(IntEnum):
     """The command's request id was used for another content; nothing was done."""
     STALE = 3
     """The schedule waits for another occurrence than this; nothing was done."""
+    OVER_QUOTA = 4
+    """The tasks of a schedule do not fit into a quota. Nothing was done, and the schedule is still due."""
 
 
 class ItemOutcome(IntEnum):
@@ -101,13 +106,40 @@ class ItemOutcome(IntEnum):
     CONFLICT = 2
     HELD = 3
     """Refused: another task has the unique key."""
+    OVER_QUOTA = 4
+    """The task does not fit into a quota. See `ExceededLimits`."""
+
+
+class ExceededLimits:
+    """Encodes quota errors in the result of a create, whose items have a fixed size.
+
+    An item holds the figures and an index into a JSON list of (quota, field, limit) that follows the items.
+    """
+
+    def __init__(self) -> None:
+        self._indexes: dict[tuple[str, str, int], int] = {}
+
+    def encode_item(self, violation: QuotaExceeded) -> bytes:
+        """Return the bytes that follow `ItemOutcome.OVER_QUOTA`."""
+        quota, limit_field, limit, used, added = violation.args
+        index = self._indexes.setdefault((quota, limit_field, limit), len(self._indexes))
+        return _OVER_QUOTA_ITEM.pack(index, added, used)
+
+    def encode_list(self) -> bytes:
+        """Return the bytes that follow the last item. They are empty if no task exceeded a quota."""
+        return json.dumps(list(self._indexes)).encode() if self._indexes else b""
+
+
+def item_outcomes(command: pb.CreateTasks, result: bytes) -> bytes:
+    """Return one `ItemOutcome` per task of a `CreateOutcome.MIXED` result, and nothing for other results."""
+    return result[CREATED.size :: _ITEM_BYTES][: len(command.records)]
 
 
 def created_count(command: pb.CreateTasks, result: bytes) -> int:
     """How many tasks a command created that was carried out."""
     if result[0] == CreateOutcome.DONE:
         return len(command.records)
-    return result[CREATED.size :: _ITEM_BYTES].count(ItemOutcome.CREATED)
+    return item_outcomes(command, result).count(ItemOutcome.CREATED)
 
 
 @dataclass(slots=True, frozen=True)
@@ -135,7 +167,7 @@ class KeyHeld:
     task_id: str
 
 
-Refusal = InvalidTask | Conflict | KeyHeld
+Refusal = InvalidTask | Conflict | KeyHeld | QuotaExceeded
 """Why a task was not created."""
 
 
@@ -211,6 +243,8 @@ class CreateCommand:
 
     def _read_items(self, result: bytes, ids: list[str], problems: dict[int, Refusal]) -> None:
         at = CREATED.size
+        trailer = result[at + _ITEM_BYTES * len(self._accepted) :]
+        limits = json.loads(trailer) if trailer else []
         for position in self._accepted:
             outcome, place = result[at], result[at + 1 : at + 17]
             task_id = format_id(*unpack_place(place))
@@ -218,6 +252,10 @@ class CreateCommand:
                 problems[position] = Conflict(task_id)
             elif outcome == ItemOutcome.HELD:
                 problems[position] = KeyHeld(task_id)
+            elif outcome == ItemOutcome.OVER_QUOTA:
+                index, added, used = _OVER_QUOTA_ITEM.unpack(place)
+                quota, limit_field, limit = limits[index]
+                problems[position] = QuotaExceeded(quota, limit_field, limit, used, added)
             else:
                 ids[position] = task_id
             at += _ITEM_BYTES
@@ -340,6 +378,7 @@ class CommandBuilder:
             command.clock_us = clock_us
         if request_id:
             whole.fingerprint = _batch_fingerprint(command, places, records, delays)
+            whole.request_scope = _request_scope(whole.version, prefixes.values())
         data = whole.SerializeToString()
         etags = [etag(record).hex() for record in records] if with_etags else ()
         return CreateCommand(data, tasks, accepted, invalid, prefixes, etags=etags, clock_us=clock_us)
@@ -354,6 +393,7 @@ class CommandBuilder:
         checked_request_id(request_id)
         new_namespace(namespace, may_be_pattern=True)
         check_change(change)
+        scope = _request_scope(self.cluster_version(), [namespace_part(namespace.encode())])
         command = pb.SetNamespace(namespace=namespace, **change.given())  # type: ignore[arg-type]  # by name
         asked = command.SerializeToString(deterministic=True) if request_id else b""
         return pb.Command(
@@ -361,6 +401,7 @@ class CommandBuilder:
             stamp_us=self.stamp_us(),
             request_id=request_id,
             fingerprint=digest(b"settings" + asked) if request_id else b"",
+            request_scope=scope if request_id else b"",
             set_namespace=command,
         ).SerializeToString()
 
@@ -404,6 +445,31 @@ class CommandBuilder:
         )
         return pb.Command(
             version=self.cluster_version(), stamp_us=self.stamp_us(), set_limit=limit
+        ).SerializeToString()
+
+    def set_quota(self, namespace: str, max_tasks: int | None = None, max_bytes: int | None = None) -> bytes:
+        """Return a command that changes a quota and measures the next batch of its older tasks.
+
+        The command requires cluster version 4. Its result is 1 if tasks remain to be measured, otherwise 0.
+
+        Args:
+            namespace: A namespace or a pattern.
+            max_tasks: The new limit. `NO_LIMIT` removes the limit, and None leaves it unchanged.
+            max_bytes: The same for the total size of the tasks.
+
+        Raises:
+            InvalidTask: If the name or a limit is invalid.
+        """
+        require(self.cluster_version() >= 4, "quotas require cluster version 4")
+        new_namespace(namespace, may_be_pattern=True)
+        for name, limit in (("max_tasks", max_tasks), ("max_bytes", max_bytes)):
+            if limit is not None and limit < NO_LIMIT:
+                raise InvalidTask(
+                    name, f"must be at least 0, or {NO_LIMIT} to remove the limit, but is {limit}"
+                )
+        quota = pb.SetQuota(namespace=namespace, max_tasks=max_tasks, max_bytes=max_bytes)
+        return pb.Command(
+            version=self.cluster_version(), stamp_us=self.stamp_us(), set_quota=quota
         ).SerializeToString()
 
     def raise_cluster_version(self, version: int) -> bytes:
@@ -490,6 +556,15 @@ def settings_outcome(result: bytes) -> NamespaceSettings:
 def digest(data: bytes) -> bytes:
     """The fingerprint of what was asked, to tell a retry from another request under the same id."""
     return blake2b(data, digest_size=FINGERPRINT_BYTES).digest()
+
+
+def _request_scope(cluster_version: int, parts: Iterable[bytes]) -> bytes:
+    """Return the scope of a request ID, given the length-prefixed namespaces that the request names.
+
+    Two requests share a scope only if they name the same set of namespaces. Both callers then have access to
+    all of them, so one tenant cannot block, probe or replay the request of another.
+    """
+    return digest(b"".join(sorted(parts))) if cluster_version >= 4 else b""
 
 
 def _delay(task: NewTask) -> bytes:
@@ -588,9 +663,11 @@ class LifeCommands:
         if change.kind is ChangeKind.UPDATE:
             _fill_update(command, change)
         asked = command.SerializeToString(deterministic=True) if request_id else b""
+        scope = _request_scope(self.cluster_version(), [change.id_place[:-SUFFIX_BYTES]])
         return self._command(
             request_id=request_id,
             fingerprint=digest(b"change" + asked) if request_id else b"",
+            request_scope=scope if request_id else b"",
             change_task=command,
         )
 
@@ -622,6 +699,7 @@ class LifeCommands:
         *,
         request_id: str = "",
         fingerprint: bytes = b"",
+        request_scope: bytes = b"",
         lease: pb.Lease | None = None,
         settle: pb.Settle | None = None,
         change_task: pb.ChangeTask | None = None,
@@ -634,6 +712,7 @@ class LifeCommands:
             stamp_us=self._stamp_us(),
             request_id=request_id,
             fingerprint=fingerprint,
+            request_scope=request_scope,
             lease=lease,
             settle=settle,
             change_task=change_task,

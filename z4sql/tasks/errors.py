@@ -5,6 +5,7 @@
     TaskError
     ├── InvalidTask      a field of a request is wrong; nothing was done
     ├── RequestIdReused  the request id was used for another request; nothing was done
+    ├── QuotaExceeded    the change does not fit into a quota; nothing was done
     └── NewerCommand   the log holds a command of a newer version: this replica must halt, not skip it
 """
 
@@ -26,6 +27,31 @@ class InvalidTask(TaskError):
 
 class RequestIdReused(TaskError):
     pass
+
+
+class QuotaExceeded(TaskError):
+    """A change does not fit into a quota.
+
+    Args:
+        quota: The namespace or pattern that has the quota.
+        field: The limit, ``max_tasks`` or ``max_bytes``.
+        limit: The value of that limit.
+        used: The usage before the change.
+        added: The amount that the change would add.
+    """
+
+    def __init__(self, quota: str, field: str, limit: int, used: int, added: int) -> None:
+        super().__init__(quota, field, limit, used, added)
+        self.field = field
+
+    def __str__(self) -> str:
+        quota, field, limit, used, added = self.args
+        unit = field.removeprefix("max_")
+        return (
+            f"quota exceeded for {quota!r}: {field} is {limit}, {used} {unit} are stored, and {added} would "
+            "be added. Purge finished tasks, shorten their retention, or ask an administrator to raise the "
+            "quota"
+        )
 
 
 class NewerCommand(TaskError):

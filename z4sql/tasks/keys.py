@@ -18,6 +18,7 @@ A key is a byte for its kind, a name with its length, then numbers, big-endian.
 ``s``  schedule:   namespace | name -> next time and plan (`z4sql.tasks.schedules`)
 ``o``  occurrence: next time | namespace | name -> empty (of schedules)
 ``h``  archive:    namespace -> up to where its finished tasks are archived (`z4sql.tasks.archives`)
+``q``  quota:      namespace or pattern, without its length -> limits and usage (`z4sql.tasks.quotas`)
 ``k``  kept:       as ``f`` -> record of a finish that was taken back before it was archived
 ``x``  expiry:     stamp | request key or unique key -> empty
 ``m``  meta:       name -> applied index, leader clock, members
@@ -60,6 +61,7 @@ UNIQUE = b"u"
 SCHEDULE = b"s"
 OCCURRENCE = b"o"
 ARCHIVE = b"h"
+QUOTA = b"q"
 KEPT = b"k"
 EXPIRY = b"x"
 META = b"m"

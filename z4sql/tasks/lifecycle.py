@@ -9,6 +9,7 @@ left alone.
 
 from __future__ import annotations
 
+import json
 import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -19,9 +20,10 @@ from typing import Final, NamedTuple, TypeVar, assert_never
 from raftcore.core.errors import require
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
-from z4sql.tasks.errors import NewerCommand
+from z4sql.tasks.errors import NewerCommand, QuotaExceeded
 from z4sql.tasks.events import EventKind, clipped
 from z4sql.tasks.keys import DUE, FINISH, SUFFIX_BYTES, index_key, time_bytes
+from z4sql.tasks.quotas import find_violation
 from z4sql.tasks.record import (
     FINISHED,
     FLAG_BY_CLOCK,
@@ -54,6 +56,8 @@ _UNANSWERED: Final = b"the lease ended without an answer"
 _SCHEDULED, _LEASED, _DONE = int(State.SCHEDULED), int(State.LEASED), int(State.DONE)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _NOTHING_ASKED: Final = pb.ChangeTask()
+OVER_QUOTA_RESULT: Final = b"\xff"
+"""The first byte of the result of a change that exceeded a quota. The figures follow as JSON."""
 _RETIRED = struct.Struct("<II")
 
 
@@ -241,6 +245,13 @@ def change_result(changed: Changed) -> bytes:
 
 
 def change_outcome(result: bytes) -> Changed:
+    """Decode the result of a change.
+
+    Raises:
+        QuotaExceeded: If an update did not fit into a quota.
+    """
+    if result.startswith(OVER_QUOTA_RESULT):
+        raise QuotaExceeded(*json.loads(result[1:]))
     if result[0]:
         return Changed(result[1:] or None, ChangeProblem(result[0]))
     return Changed(result[1:], None)
@@ -437,8 +448,20 @@ def change_task(table: TaskTable, command: pb.ChangeTask, now: ClusterMoment, *,
         return _refused(ChangeProblem.WRONG_STATE)
     if kind is ChangeKind.REDRIVE and (rival := _rival(table, place, record, now)) is not None:
         return change_result(Changed(rival, ChangeProblem.UNIQUE_KEY_HELD))
+    if kind is ChangeKind.UPDATE:
+        added_bytes = _added_bytes(record, command)
+        if violation := find_violation(table.quotas.covering(place[:-SUFFIX_BYTES]), 0, added_bytes):
+            return OVER_QUOTA_RESULT + json.dumps(violation.args).encode()
+        table.quotas.count(place, 0, added_bytes)
     changed = _change(table, place, record, kind, now, asked=command, by_clock=by_clock)
     return change_result(Changed(changed, None))
+
+
+def _added_bytes(record: Record, update: pb.ChangeTask) -> int:
+    """Return the number of bytes by which an update makes a task grow. It is negative if the task shrinks."""
+    metadata = update.metadata if update.HasField("metadata") else record.metadata
+    payload_bytes = len(update.payload) if update.HasField("payload") else record.payload_length
+    return len(metadata) + payload_bytes - record.size_bytes
 
 
 def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) -> bytes:

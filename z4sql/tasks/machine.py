@@ -31,8 +31,16 @@ from z4sql.tasks import requests
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.archives import ArchiveTable
 from z4sql.tasks.clock_steps import CLOCK_KEY, NEVER_SET, ClusterMoment, read_clock
-from z4sql.tasks.commands import CREATED, CreateOutcome, ItemOutcome, created_count, settings_result
-from z4sql.tasks.errors import InvalidTask, NewerCommand
+from z4sql.tasks.commands import (
+    CREATED,
+    CreateOutcome,
+    ExceededLimits,
+    ItemOutcome,
+    created_count,
+    item_outcomes,
+    settings_result,
+)
+from z4sql.tasks.errors import InvalidTask, NewerCommand, QuotaExceeded
 from z4sql.tasks.keys import (
     AT_TIME,
     DUE,
@@ -47,6 +55,7 @@ from z4sql.tasks.keys import (
 )
 from z4sql.tasks.lanes import LaneTable, limit_key_lane
 from z4sql.tasks.lifecycle import (
+    OVER_QUOTA_RESULT,
     Changed,
     ChangeProblem,
     change_result,
@@ -61,6 +70,7 @@ from z4sql.tasks.lifecycle import (
 )
 from z4sql.tasks.model import checked_namespace
 from z4sql.tasks.namespaces import NamespaceTable
+from z4sql.tasks.quotas import Quota, QuotaTable, find_violation, task_size
 from z4sql.tasks.reader import APPLIED_KEY, FORMAT_KEY, MEMBER_PREFIX, POSITION, SHARD_PREFIX
 from z4sql.tasks.record import (
     DUE_VALUE,
@@ -73,7 +83,7 @@ from z4sql.tasks.record import (
     State,
     due_value,
 )
-from z4sql.tasks.requests import RequestTable
+from z4sql.tasks.requests import KnownRequest, RequestTable
 from z4sql.tasks.schedules import ScheduleTable
 from z4sql.tasks.table import CounterTable, TaskTable, first_standing
 from z4sql.tasks.unique_keys import OnExisting, UniqueKeys
@@ -81,8 +91,9 @@ from z4sql.versions import NEWEST, OLDEST, OLDEST_REPLAYED, who_reads
 
 _SEQUENCE = struct.Struct(">Q")
 _TASKS_MAX = 1 << SEQUENCE_BITS
+_OVER_QUOTA = frozenset({ItemOutcome.OVER_QUOTA})
 _COMMANDS = int(EntryKind.COMMANDS)
-_LOOKING_UP = frozenset({"lease", "settle", "change_task", "change_tasks", "retire"})
+_LOOKING_UP = frozenset({"lease", "settle", "change_task", "change_tasks", "retire", "set_quota"})
 """Commands that look tasks up; and so do creates of tasks with unique keys."""
 _FORGOTTEN_AT_ONCE_MAX = 1_000
 """Unique keys that one deletion of a namespace forgets."""
@@ -135,6 +146,7 @@ class TaskMachine:
         self.schedules = ScheduleTable()
         self.archives = ArchiveTable()
         self.counters = CounterTable()
+        self.quotas = QuotaTable()
         self.applied_index = Index(0)
         self.applied_term = 0
         self.clock_us = 0
@@ -268,6 +280,7 @@ class TaskMachine:
         self.schedules.open(self.store)
         self.archives.open(self.store)
         self.counters.open(self.store)
+        self.quotas.open(self.store)
         self.lanes.open(
             self.store, self.namespaces.limited, self.counters.leased, indexed=self.with_due_index
         )
@@ -300,6 +313,7 @@ class _Slice:
         "_machine",
         "_made",
         "_namespaces",
+        "_quotas",
         "_requests",
         "_schedules",
         "_tasks",
@@ -313,12 +327,14 @@ class _Slice:
         self._schedules = machine.schedules
         self._counters = machine.counters
         self._lanes = machine.lanes
+        self._quotas = machine.quotas
         self._tasks = TaskTable(
             machine.store,
             machine.counters,
             machine.lanes,
             UniqueKeys(machine.requests),
             machine.archives,
+            quotas=machine.quotas,
             indexed=machine.with_due_index,
         )
         self._index = machine.applied_index
@@ -361,6 +377,8 @@ class _Slice:
             newest_us = max((command.stamp_us for command in commands), default=0)
             if self._pending and (
                 (looked_up and self._blind)
+                # Measuring reads many key ranges, and each read filters all unwritten tasks.
+                or "set_quota" in kinds
                 or self._tasks.unwritten_bytes > _UNWRITTEN_BYTES_MAX
                 or self._requests.due(max(self._clock_us, newest_us))
             ):
@@ -389,6 +407,7 @@ class _Slice:
         if machine.applied_index == 0 or self._cluster_version != machine.command_version:
             self._batch.put(FORMAT_KEY, b"%d" % self._cluster_version)
         self._counters.write(self._batch)
+        self._quotas.write(self._batch)
         self._lanes.write(self._batch)
         self._batch.put(APPLIED_KEY, POSITION.pack(self._index, self._term, self._clock_us))
         if machine.observer is None:
@@ -439,9 +458,9 @@ class _Slice:
             case "set_limit":
                 return self._set_limit(command.set_limit)
             case "refresh_lanes":
-                for lane in command.refresh_lanes.lanes:
-                    self._lanes.refresh(lane)
-                return b""
+                return self._refresh_lanes(command.refresh_lanes)
+            case "set_quota":
+                return self._set_quota(command.set_quota, first)
             case "set_schedule":
                 name = namespace_part(command.set_schedule.namespace.encode())
                 self._namespaces.know(self._batch, {name}, clock_us)
@@ -466,6 +485,44 @@ class _Slice:
             case _:
                 raise NewerCommand("command of an unknown kind")
 
+    def _refresh_lanes(self, command: pb.RefreshLanes) -> bytes:
+        for lane in command.lanes:
+            self._lanes.refresh(lane)
+        return b""
+
+    def _set_quota(self, command: pb.SetQuota, first: int) -> bytes:
+        """Change a quota and measure a batch of its tasks. Return 1 if tasks remain to be measured."""
+        name = command.namespace.encode()
+        quota = self._quotas.by_name.get(name)
+        if quota is None:
+            quota = Quota(name, first_sequence=first + self._made)
+            quota.used_tasks = self._counters.total(quota)
+        if command.HasField("max_tasks"):
+            quota.max_tasks = command.max_tasks
+        if command.HasField("max_bytes"):
+            quota.max_bytes = command.max_bytes
+        self._quotas.put(quota)
+        if name not in self._quotas.by_name:
+            return b"\0"
+        if quota.cursor:
+            self._tasks.measure(quota)
+        return b"\1" if quota.cursor else b"\0"
+
+    def _find_request(self, command: pb.Command) -> KnownRequest | None:
+        """Return the earlier request that has the request ID of ``command`` in the same scope."""
+        find, request_id = self._requests.find, command.request_id
+        known = find(requests.command_key(request_id, command.request_scope), self._clock_us)
+        if known is not None or not command.request_scope:
+            return known
+        # The original may have been applied at cluster version 3, when IDs had no scope. The fingerprint
+        # covers the namespaces, so a request of another tenant never matches.
+        known = find(requests.command_key(request_id), self._clock_us)
+        return known if known is not None and known.fingerprint == command.fingerprint else None
+
+    def _remember_request(self, command: pb.Command, result: bytes) -> None:
+        key = requests.command_key(command.request_id, command.request_scope)
+        self._requests.remember(self._batch, key, self._clock_us, command.fingerprint, result)
+
     def _create_shard(self, wanted: pb.CreateShard) -> None:
         if any(created.shard == wanted.shard for created in self._created_shards):
             return
@@ -478,13 +535,12 @@ class _Slice:
         """Set a namespace, unless the command's request id says that it was done."""
         if not command.request_id:
             return self._set_namespace(command, now)
-        table, key = self._requests, requests.command_key(command.request_id)
-        known = table.find(key, self._clock_us)
+        known = self._find_request(command)
         if known is not None:
             same = known.fingerprint == command.fingerprint
             return known.result if same else settings_result(None)
         result = self._set_namespace(command, now)
-        table.remember(self._batch, key, self._clock_us, command.fingerprint, result)
+        self._remember_request(command, result)
         return result
 
     def _set_namespace(self, command: pb.Command, now: ClusterMoment) -> bytes:
@@ -497,9 +553,10 @@ class _Slice:
             return settings_result(problem)
 
     def _delete_namespace(self, part: bytes) -> bytes:
-        """1 when it is gone; 0 when it has tasks, or too many unique keys to forget them at once."""
-        # First, so that they make no more tasks.
-        self._schedules.clear(part)
+        """Delete a namespace. Return 1 when done, 2 if schedules remain, and 0 if tasks or unique keys do."""
+        # Schedules are deleted first, so that they create no more tasks.
+        if not self._schedules.clear(part, is_bounded=self._cluster_version >= 4):
+            return b"\2"
         if any(self._counters.counts(part).values()):
             return b"\0"
         if not self._requests.clear(self._batch, UNIQUE + part, _FORGOTTEN_AT_ONCE_MAX):
@@ -528,14 +585,15 @@ class _Slice:
             return self._create_occurrence(command, first)
         if not command.request_id:
             return self._create(command, first)
-        table, key = self._requests, requests.command_key(command.request_id)
-        known = table.find(key, self._clock_us)
+        known = self._find_request(command)
         if known is not None:
             if known.fingerprint != command.fingerprint:
                 return CREATED.pack(CreateOutcome.CONFLICT, 0, _reckoned_from(command))
             return known.result
         result = self._create(command, first)
-        table.remember(self._batch, key, self._clock_us, command.fingerprint, result)
+        # A batch that a quota rejected entirely changed nothing, so it may be sent again later.
+        if result[0] == CreateOutcome.DONE or set(item_outcomes(command.create_tasks, result)) != _OVER_QUOTA:
+            self._remember_request(command, result)
         return result
 
     def _create_occurrence(self, command: pb.Command, first: int) -> bytes:
@@ -543,6 +601,10 @@ class _Slice:
         occurrence = command.create_tasks.occurrence
         if not self._schedules.waits_for(occurrence):
             return CREATED.pack(CreateOutcome.STALE, 0, _reckoned_from(command))
+        records = command.create_tasks.records
+        quotas = self._quotas.covering(namespace_part(occurrence.namespace.encode()))
+        if quotas and find_violation(quotas, len(records), sum(map(task_size, records))):
+            return CREATED.pack(CreateOutcome.OVER_QUOTA, 0, _reckoned_from(command))
         result = self._create(command, first)
         self._schedules.go_on(occurrence, created_count(command.create_tasks, result))
         return result
@@ -552,13 +614,13 @@ class _Slice:
         by_clock = command.version >= 3
         if not command.request_id:
             return change_task(self._tasks, command.change_task, now, by_clock=by_clock)
-        table, key = self._requests, requests.command_key(command.request_id)
-        known = table.find(key, self._clock_us)
+        known = self._find_request(command)
         if known is not None:
             same = known.fingerprint == command.fingerprint
             return known.result if same else change_result(Changed(None, ChangeProblem.CONFLICT))
         result = change_task(self._tasks, command.change_task, now, by_clock=by_clock)
-        table.remember(self._batch, key, self._clock_us, command.fingerprint, result)
+        if not result.startswith(OVER_QUOTA_RESULT):
+            self._remember_request(command, result)
         return result
 
     def _take_sequences(self, count: int) -> int:
@@ -575,6 +637,12 @@ class _Slice:
         first += self._take_sequences(count)
         if create.requests or create.unique_tasks:
             return self._create_each_once(command, first)
+        names = [place[:-8] for place in places]
+        # Hashing each of them costs more than comparing them with the first.
+        one = count > 0 and names.count(names[0]) == count
+        counts = {names[0]: count} if one else Counter(names)
+        if self._quotas.by_name and any(map(self._quotas.covering, counts)):
+            return self._create_each_once(command, first)
         put, pack = self._batch.put, _SEQUENCE.pack
         keys = [place + pack(sequence) for sequence, place in enumerate(places, first)]
         if create.orders:
@@ -589,10 +657,7 @@ class _Slice:
             self._tasks.know(keys, records)
         else:
             self._blind = True
-        names = [place[:-8] for place in places]
-        # Hashing each of them costs more than comparing them with the first.
-        one = count > 0 and names.count(names[0]) == count
-        self._count({names[0]: count} if one else Counter(names), command.stamp_us)
+        self._count(counts, command.stamp_us)
         return CREATED.pack(CreateOutcome.DONE, first, _reckoned_from(command))
 
     def _put_plain(self, create: pb.CreateTasks, keys: Sequence[bytes], records: Sequence[bytes]) -> None:
@@ -613,10 +678,11 @@ class _Slice:
                 put(index + key[:-8] + key[-16:], value)
 
     def _create_each_once(self, command: pb.Command, first: int) -> bytes:
-        """As `_create`, for tasks of which some carry a request id of their own, or a unique key."""
+        """As `_create`, for tasks of which some have their own request ID, a unique key or a quota."""
         create, table, batch = command.create_tasks, self._requests, self._batch
         parts = [CREATED.pack(CreateOutcome.MIXED, first, _reckoned_from(command))]
         created: Counter[bytes] = Counter()
+        has_quotas, exceeded = bool(self._quotas.by_name), ExceededLimits()
         for position, (place, record) in enumerate(zip(create.places, create.records, strict=True)):
             suffix = _SEQUENCE.pack(first + position)
             made = place[-8:] + suffix
@@ -629,14 +695,21 @@ class _Slice:
                     same = known.fingerprint == request.fingerprint
                     outcome = ItemOutcome.KNOWN if same else ItemOutcome.CONFLICT
                     made, key = known.result, b""
-            if outcome is ItemOutcome.CREATED and position in create.unique_tasks:
-                outcome, made = self._take_unique_key(create, position, made)
+            try:
+                if outcome is ItemOutcome.CREATED and position in create.unique_tasks:
+                    outcome, made = self._take_unique_key(create, position, made)
+                elif outcome is ItemOutcome.CREATED and has_quotas:
+                    self._check_quotas(place[:-8], 1, task_size(record))
+            except QuotaExceeded as violation:
+                outcome, made, key = ItemOutcome.OVER_QUOTA, exceeded.encode_item(violation), b""
             if key and outcome is not ItemOutcome.HELD:
                 table.remember(batch, key, self._clock_us, create.requests[position].fingerprint, made)
             parts += (bytes((outcome,)), made)
             if outcome is not ItemOutcome.CREATED:
                 continue
             created[place[:-8]] += 1
+            if has_quotas:
+                self._quotas.count(place + suffix, 1, task_size(record))
             self._created.append(place + suffix)
             order = create.orders[position] if create.orders else b""
             self._tasks.put_new([place + suffix], [record], [order])
@@ -646,7 +719,12 @@ class _Slice:
                 self._tasks.know([place + suffix], [record])
         self._blind = self._blind or not self._looked_up
         self._count(created, command.stamp_us)
-        return b"".join(parts)
+        return b"".join(parts) + exceeded.encode_list()
+
+    def _check_quotas(self, part: bytes, tasks: int, size_bytes: int) -> None:
+        """Raise `QuotaExceeded` if a namespace cannot grow by ``tasks`` tasks and ``size_bytes`` bytes."""
+        if violation := find_violation(self._quotas.covering(part), tasks, size_bytes):
+            raise violation
 
     def _take_unique_key(
         self, create: pb.CreateTasks, position: int, made: bytes
@@ -654,6 +732,9 @@ class _Slice:
         """What comes of a task that wants a unique key, and the place in the id of the one that has it then.
 
         ``made``: its own.
+
+        Raises:
+            QuotaExceeded: If the new or the replacing task does not fit into a quota.
         """
         place, data, asked = create.places[position], create.records[position], create.unique_tasks[position]
         part, name, now_us = place[:-8], Record(data).extras[Extra.UNIQUE_KEY], self._clock_us
@@ -669,6 +750,8 @@ class _Slice:
                 case OnExisting.REFUSE:
                     return ItemOutcome.HELD, found
                 case OnExisting.REPLACE if holder.waits:
+                    assert holder.record is not None
+                    self._check_quotas(part, 0, task_size(data) - task_size(holder.record))
                     deliver_at_us, _ = unpack_place(made)
                     payload = create.payloads.get(position)
                     replace_waiting(
@@ -683,6 +766,7 @@ class _Slice:
                     pass
                 case _:
                     assert_never(on_existing)
+        self._check_quotas(part, 1, task_size(data))
         unique_keys.take(part, name, made, until_us)
         return ItemOutcome.CREATED, made
 

@@ -40,8 +40,16 @@ from z4sql.tasks.keys import (
 from z4sql.tasks.lanes import Lane, lanes_in, limit_key_lane
 from z4sql.tasks.model import MemberAddresses, Task, checked_namespace, encoded, id_place
 from z4sql.tasks.namespaces import NamespaceSettings, decode_settings
+from z4sql.tasks.quotas import Quota, quotas_covering, quotas_in
 from z4sql.tasks.record import Record, State, order_of, payload_within, read_header
-from z4sql.tasks.schedules import Schedule, schedule_key, schedule_of, schedules_in
+from z4sql.tasks.schedules import (
+    Schedule,
+    schedule_key,
+    schedule_names,
+    schedule_of,
+    schedules_in,
+    waiting_in,
+)
 from z4sql.tasks.table import decoded_counts, id_place_of
 
 APPLIED_KEY = META + b"applied"
@@ -293,6 +301,23 @@ class TaskReader:
         """Those of a namespace, or of all, behind the one with the key ``after``. :raises InvalidTask:"""
         part = namespace_part(checked_namespace(namespace)) if namespace else b""
         return schedules_in(self._store, part, after)
+
+    def late_schedules(self, until_us: int) -> Iterator[tuple[str, str]]:
+        """Yield the namespace and name of each schedule that was due by ``until_us``, the oldest first."""
+        for _, key in takewhile(lambda entry: entry[0] <= until_us, waiting_in(self._store)):
+            yield schedule_names(key)
+
+    def quotas(self, after: str = "") -> Iterator[Quota]:
+        """Yield the quotas whose names sort after ``after``, in order."""
+        return quotas_in(self._store, after.encode())
+
+    def quotas_covering(self, namespace: str) -> list[Quota]:
+        """Return the quotas that apply to a namespace or to all of a pattern, the most general one first.
+
+        Raises:
+            InvalidTask: If the name is invalid.
+        """
+        return quotas_covering(self._store, checked_namespace(namespace))
 
     def state_hash(self, *, with_due_index: bool = True) -> str:
         """A hash of every key and value: equal on all replicas at the same applied index.

@@ -251,6 +251,11 @@ class Record(Header):
         return b"" if order == b"\0" else order
 
     @property
+    def size_bytes(self) -> int:
+        """The size of the metadata and the payload, which is what quotas count."""
+        return len(self.metadata) + self.payload_length
+
+    @property
     def apart(self) -> bool:
         """Whether the payload lies under its own key."""
         return bool(self.flags & FLAG_PAYLOAD_APART)

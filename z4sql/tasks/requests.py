@@ -29,9 +29,13 @@ class KnownRequest(NamedTuple):
     result: bytes
 
 
-def command_key(request_id: str) -> bytes:
-    """Key of a whole command's request id; no namespace is empty, so no task's key begins so."""
-    return REQUEST + b"\0" + request_id.encode()
+def command_key(request_id: str, scope: bytes = b"") -> bytes:
+    """Return the key for the request ID of a whole command.
+
+    No namespace is empty, so the key cannot collide with a `task_key`. A scope is marked with a byte that
+    does not occur in UTF-8, so a scoped key cannot collide with an unscoped one from cluster version 3.
+    """
+    return REQUEST + b"\0" + (scope and b"\xff" + scope) + request_id.encode()
 
 
 def task_key(namespace_part: bytes, request_id: str) -> bytes:

@@ -12,9 +12,12 @@ from __future__ import annotations
 import random
 import struct
 from collections.abc import Iterator, Sequence
+from copy import copy
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from difflib import get_close_matches
+from functools import cache
+from heapq import merge
 from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo, available_timezones
 
@@ -24,11 +27,15 @@ from raftcore.core.errors import require
 from raftcore.storage.kv import Batch, Store
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import CommandBuilder
-from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded
 from z4sql.tasks.keys import BIAS, OCCURRENCE, SCHEDULE, TIME_BYTES, namespace_part, time_bytes
 from z4sql.tasks.model import NewTask, checked_name, new_namespace
+from z4sql.tasks.quotas import Quota, find_violation
+from z4sql.tasks.record import metadata_json
 
 NAME_BYTES_MAX: Final = 200
+MAX_CRON_LENGTH: Final = 1_024
+"""The limit in characters. An expression that lists every value of every field needs about 400."""
 EVERY_MS_MIN: Final = 1_000
 EVERY_MS_MAX: Final = 366 * 86_400_000
 JITTER_MS_MAX: Final = 86_400_000
@@ -42,12 +49,16 @@ SET_BACK_US: Final = 3 * 3_600_000_000
 """A clock that is set back by no more repeats nothing. By more: it was wrong. Debian manual, cron(8)."""
 MADE_AT_ONCE_MAX: Final = 100
 """Tasks that one command makes for a schedule."""
+MAX_BACKLOG_COMMAND_BYTES: Final = 512 << 10
+"""The payload and metadata bytes in one command for a schedule. A command always has room for one task."""
+_MAX_CLEARED_SCHEDULES: Final = 1_000
+_MAX_CLEARED_BYTES: Final = 16 << 20
+"""The limits for one step of deleting a namespace. They must be the same on all replicas."""
 _STATE: Final = struct.Struct("<qqQ")
 """Next time, last time, how many tasks were made."""
 _NEVER: Final = 0
 _YEAR_MAX: Final = 9_900
 """No times are reckoned behind it: a last day there, 9999-12-31 say, bounds nothing."""
-_HOUR_US: Final = 3_600_000_000
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 _FIELDS: Final = "minute, hour, day of the month, month, day of the week"
@@ -84,6 +95,10 @@ class Schedule:
     def is_due(self, now_us: int) -> bool:
         return self.next_us is not None and self.next_us <= now_us
 
+    def lateness_us(self, now_us: int) -> int:
+        """Return the age of the oldest occurrence that has no task yet, or 0 if the schedule is not due."""
+        return 0 if self.next_us is None else max(now_us - self.next_us, 0)
+
 
 def schedules_in(store: Store, part: bytes = b"", after: bytes = b"") -> Iterator[Schedule]:
     """The schedules of a namespace, as it stands in keys, or of all; those behind the key ``after``."""
@@ -102,17 +117,23 @@ def schedule_key(namespace: str, name: str) -> bytes:
     return SCHEDULE + namespace_part(namespace.encode()) + name.encode()
 
 
-def waiting_in(store: Store) -> Iterator[tuple[int, bytes]]:
-    """The next time of every schedule that has one, and its key, by time."""
-    for key in store.keys(OCCURRENCE, OCCURRENCE + b"\xff" * (TIME_BYTES + 1)):
+def schedule_names(key: bytes) -> tuple[str, str]:
+    """Return the namespace and the name in the key of a schedule."""
+    at = 2 + key[1]
+    return key[2:at].decode(), key[at:].decode()
+
+
+def waiting_in(store: Store, after: tuple[int, bytes] | None = None) -> Iterator[tuple[int, bytes]]:
+    """Yield the next time and the key of every active schedule in order, starting after ``after``."""
+    lo = OCCURRENCE if after is None else OCCURRENCE + time_bytes(after[0]) + after[1][1:] + b"\0"
+    for key in store.keys(lo, OCCURRENCE + b"\xff" * (TIME_BYTES + 1)):
         yield int.from_bytes(key[1 : 1 + TIME_BYTES], "big") - BIAS, SCHEDULE + key[1 + TIME_BYTES :]
 
 
 def _decoded(key: bytes, value: bytes) -> Schedule:
     next_us, last_us, count = _STATE.unpack_from(value)
-    at = 2 + key[1]
     plan = pb.Schedule.FromString(value[_STATE.size :])
-    return Schedule(key[2:at].decode(), key[at:].decode(), plan, next_us or None, last_us or None, count)
+    return Schedule(*schedule_names(key), plan, next_us or None, last_us or None, count)
 
 
 class ScheduleTable:
@@ -140,8 +161,10 @@ class ScheduleTable:
         if not command.HasField("plan"):
             self._put(key, former, None)
             return
-        _, last_us, count = _STATE.unpack_from(former) if former is not None else (0, 0, 0)
-        self._put(key, former, _STATE.pack(command.next_us, last_us, count) + command.plan)
+        next_us, last_us, count = _STATE.unpack_from(former) if former is not None else (0, 0, 0)
+        if former is None or not command.keep_next:
+            next_us = command.next_us
+        self._put(key, former, _STATE.pack(next_us, last_us, count) + command.plan)
 
     def waits_for(self, occurrence: pb.Occurrence) -> bool:
         """Whether that is the next one of its schedule."""
@@ -158,13 +181,22 @@ class ScheduleTable:
         state = _STATE.pack(occurrence.next_us, occurrence.last_us or last_us, count + created)
         self._put(key, former, state + former[_STATE.size :])
 
-    def clear(self, part: bytes) -> None:
-        """Delete all of a namespace, as it stands in keys."""
+    def clear(self, part: bytes, *, is_bounded: bool) -> bool:
+        """Delete the schedules of a length-prefixed namespace, and return True if none remain.
+
+        If ``is_bounded`` is set, stop after `_MAX_CLEARED_SCHEDULES` schedules or `_MAX_CLEARED_BYTES`.
+        """
         prefix = SCHEDULE + part
-        keys = {*self._store.keys(prefix, prefix + b"\xff")}
-        keys |= {key for key in self._unwritten if key.startswith(prefix)}
-        for key in sorted(keys):
-            self._put(key, self._read(key), None)
+        unwritten = {key: value for key, value in self._unwritten.items() if key.startswith(prefix)}
+        stored = (row for row in self._store.scan(prefix, prefix + b"\xff") if row[0] not in unwritten)
+        changed = sorted((key, value) for key, value in unwritten.items() if value is not None)
+        size_bytes = 0
+        for count, (key, value) in enumerate(merge(changed, stored)):
+            if is_bounded and (count == _MAX_CLEARED_SCHEDULES or size_bytes >= _MAX_CLEARED_BYTES):
+                return False
+            self._put(key, value, None)
+            size_bytes += len(value)
+        return True
 
     def _read(self, key: bytes) -> bytes | None:
         return self._unwritten[key] if key in self._unwritten else self._store.get(key)
@@ -191,9 +223,10 @@ class Calendar:
 
     def __init__(self, plan: pb.Schedule) -> None:
         """:raises InvalidTask: naming what of the plan cannot be."""
+        if len(plan.cron) > MAX_CRON_LENGTH:
+            raise InvalidTask("cron", f"has {len(plan.cron)} characters; the limit is {MAX_CRON_LENGTH}")
         self._every_us = plan.every_ms * 1_000
         self._anchor_us = plan.anchor_us
-        self._cron = _NAMED.get(plan.cron.strip().lower(), plan.cron)
         self._zone = _zone(plan.time_zone)
         first, last = _day("first_day", plan.first_day), _day("last_day", plan.last_day)
         if first is not None and last is not None and last < first:
@@ -204,8 +237,7 @@ class Calendar:
         if last is not None and last.year > _YEAR_MAX:
             last = None
         self._end_us = None if last is None else self._start_us(last + timedelta(days=1))
-        if plan.cron:
-            self._check_cron()
+        self._cron = _parse_cron(plan.cron, self._zone) if plan.cron else None
 
     def after(self, at_us: int) -> int | None:
         """The first time later than ``at_us``; None when there is none."""
@@ -220,14 +252,16 @@ class Calendar:
             until_us = min(until_us, self._end_us - 1)
         if self._every_us:
             return max(from_us, self._next_interval(until_us) - self._every_us)
-        # Looks back further and further: whoever comes every minute is found in the last hour.
-        back_us, begin_us, found = _HOUR_US, until_us, None
-        while begin_us > from_us and (found is None or found > until_us):
-            begin_us = max(from_us, until_us - back_us)
-            found, back_us = self.after(begin_us), 2 * back_us
+        # Bisect, because a long outage can contain millions of occurrences. None lies after until_us.
         last_us = from_us
-        while found is not None and found <= until_us:
-            last_us, found = found, self.after(found)
+        while (found := self.after(last_us)) is not None and found <= until_us:
+            last_us = found
+            middle_us = (last_us + until_us) // 2
+            found = self.after(middle_us)
+            if found is not None and found <= until_us:
+                last_us = found
+            else:
+                until_us = middle_us
         return last_us
 
     def _next_interval(self, at_us: int) -> int:
@@ -237,7 +271,12 @@ class Calendar:
 
     def _next_cron(self, at_us: int) -> int | None:
         at = _EPOCH + timedelta(microseconds=at_us)
-        for found in CronSim(self._cron, at.astimezone(self._zone)):
+        assert self._cron is not None
+        # Copying the parsed expression is much cheaper than parsing it for every occurrence.
+        times = copy(self._cron)
+        local = at.astimezone(self._zone).replace(microsecond=0)
+        times.dt = local.replace(tzinfo=None) if times.fixup_tz else local
+        for found in times:
             # Where an hour comes twice, the first of both may be over.
             if (found_us := (found - _EPOCH) // _MICROSECOND) > at_us:
                 return found_us
@@ -246,17 +285,26 @@ class Calendar:
     def _start_us(self, day: date) -> int:
         return (datetime(day.year, day.month, day.day, tzinfo=self._zone) - _EPOCH) // _MICROSECOND
 
-    def _check_cron(self) -> None:
-        if len(self._cron.split()) != 5:
-            raise InvalidTask("cron", f"must have five fields ({_FIELDS}), as in 0 9 * * MON")
-        try:
-            CronSim(self._cron, _EPOCH)
-        except CronSimError as problem:
-            raise InvalidTask("cron", f"{problem}; the fields are {_FIELDS}, as in 0 9 * * MON") from None
+
+def _parse_cron(expression: str, zone: tzinfo) -> CronSim:
+    """Parse a cron expression, or raise `InvalidTask` if it is invalid."""
+    expression = _NAMED.get(expression.strip().lower(), expression)
+    if len(expression.split()) != 5:
+        raise InvalidTask("cron", f"must have five fields ({_FIELDS}), as in 0 9 * * MON")
+    try:
+        return CronSim(expression, _EPOCH.astimezone(zone))
+    except CronSimError as problem:
+        raise InvalidTask("cron", f"{problem}; the fields are {_FIELDS}, as in 0 9 * * MON") from None
 
 
 _OF_ONE_MACHINE: Final = frozenset({"localtime", "Factory"})
 """Files beside those of time zones, which say something else on the next leader."""
+
+
+@cache
+def _list_zones() -> list[str]:
+    """Return the sorted names of all time zones. The result is cached because this opens every zone file."""
+    return sorted(available_timezones() - _OF_ONE_MACHINE)
 
 
 def _zone(name: str) -> tzinfo:
@@ -267,10 +315,8 @@ def _zone(name: str) -> tzinfo:
             raise ValueError(name)
         return ZoneInfo(name)
     except (KeyError, ValueError, OSError):
-        known = available_timezones() - _OF_ONE_MACHINE
-        near = get_close_matches(name, known, n=1) or [
-            one for one in sorted(known) if one.endswith(f"/{name}")
-        ]
+        known = _list_zones()
+        near = get_close_matches(name, known, n=1) or [one for one in known if one.endswith(f"/{name}")]
         hint = f"did you mean {near[0]}?" if near else "give one as Europe/Berlin"
         raise InvalidTask("time_zone", f"{name!r} is no time zone; {hint}") from None
 
@@ -283,6 +329,11 @@ def _day(field: str, text: str) -> date | None:
 
 
 _TIMES: Final = ("cron", "every_ms", "time_zone", "first_day", "last_day")
+
+
+def has_same_times(plan: pb.Schedule, other: pb.Schedule) -> bool:
+    """Return True if two plans specify their occurrences in the same way."""
+    return all(getattr(plan, name) == getattr(other, name) for name in _TIMES)
 
 
 def checked_plan(given: pb.Schedule, former: pb.Schedule | None, now_us: int) -> pb.Schedule:
@@ -322,9 +373,7 @@ def checked_plan(given: pb.Schedule, former: pb.Schedule | None, now_us: int) ->
     plan.anchor_us = former.anchor_us if former is not None and same_interval else now_us
     plan.paused = former is not None and former.paused
     plan.created_at_us = now_us if former is None else former.created_at_us
-    is_said_again = former is not None and all(
-        getattr(plan, name) == getattr(former, name) for name in _TIMES
-    )
+    is_said_again = former is not None and has_same_times(plan, former)
     if Calendar(plan).after(now_us) is None and not is_said_again:
         raise InvalidTask(
             "last_day" if plan.last_day else "cron", "the schedule has no time that is yet to come"
@@ -339,8 +388,11 @@ class Owed(NamedTuple):
     next_us: int | None
 
 
-def owed(schedule: Schedule, now_us: int) -> Owed:
-    """What a schedule owes by now. One that is not due waits for its next time by the present clock."""
+def owed(schedule: Schedule, now_us: int, max_tasks: int = MADE_AT_ONCE_MAX) -> Owed:
+    """Return the first ``max_tasks`` occurrences that need a task, and the time that follows them.
+
+    If the schedule is not due, return no occurrences and its next time according to the current clock.
+    """
     due_us, plan = schedule.next_us, schedule.plan
     if due_us is None:
         return Owed((), None)
@@ -352,7 +404,7 @@ def owed(schedule: Schedule, now_us: int) -> Owed:
     since_us = now_us - (max(within_us, ON_TIME_US) if plan.catch_up == "all" else ON_TIME_US)
     next_us = due_us if due_us > since_us else calendar.after(since_us)
     times: list[int] = []
-    while next_us is not None and next_us <= now_us and len(times) < MADE_AT_ONCE_MAX:
+    while next_us is not None and next_us <= now_us and len(times) < max_tasks:
         times.append(next_us)
         next_us = calendar.after(next_us)
     if not times and plan.catch_up == "last":
@@ -370,17 +422,31 @@ class ScheduleCommands:
         """What the cluster's clock shows."""
         return self._builder.stamp_us() + self._builder.offset_us()
 
-    def set(self, namespace: str, name: str, plan: pb.Schedule | None, now_us: int | None = None) -> bytes:
-        """A schedule is this from now on; None: is deleted. ``plan`` by `checked_plan`.
+    def set(
+        self,
+        namespace: str,
+        name: str,
+        plan: pb.Schedule | None,
+        now_us: int | None = None,
+        *,
+        keep_next: bool = False,
+    ) -> bytes:
+        """Return a command that creates, changes or deletes a schedule.
 
-        ``now_us``: what the clock showed when nothing was owed.
+        Args:
+            namespace: The namespace of the schedule.
+            name: Its name.
+            plan: The result of `checked_plan`, or None to delete the schedule.
+            now_us: The schedule continues with its first occurrence after this time (default: now).
+            keep_next: Keep the stored next time instead. This requires cluster version 4.
 
-        :raises InvalidTask: also when its tasks could not be made.
+        Raises:
+            InvalidTask: If a name is invalid, or if the plan would create invalid tasks.
         """
         new_namespace(namespace)
         if len(checked_name("name", name)) > NAME_BYTES_MAX:
             raise InvalidTask("name", f"must not have more than {NAME_BYTES_MAX} bytes")
-        command = pb.SetSchedule(namespace=namespace, name=name)
+        command = pb.SetSchedule(namespace=namespace, name=name, keep_next=keep_next)
         if plan is not None:
             for problem in self._builder.create_tasks([_task(namespace, name, plan, None)]).invalid.values():
                 raise problem
@@ -389,13 +455,42 @@ class ScheduleCommands:
                     Calendar(plan).after(self.clock_us() if now_us is None else now_us) or _NEVER
                 )
             command.plan = plan.SerializeToString()
+        return self._encode(command)
+
+    def pause(self, schedule: Schedule) -> bytes:
+        """Return a command that pauses a schedule. It does not validate the plan, which may be broken."""
+        plan = pb.Schedule()
+        plan.CopyFrom(schedule.plan)
+        plan.paused = True
+        return self._encode(
+            pb.SetSchedule(namespace=schedule.namespace, name=schedule.name, plan=plan.SerializeToString())
+        )
+
+    def _encode(self, command: pb.SetSchedule) -> bytes:
         return pb.Command(
             version=self._builder.cluster_version(), stamp_us=self._builder.stamp_us(), set_schedule=command
         ).SerializeToString()
 
-    def make_owed(self, schedule: Schedule) -> bytes:
-        """Make the tasks that a schedule owes, and go on to its next time, unless that was done before."""
-        times, next_us = owed(schedule, self.clock_us())
+    def make_owed(self, schedule: Schedule, quotas: Sequence[Quota] = ()) -> bytes:
+        """Return a command that creates the next due tasks of a schedule and advances its next time.
+
+        The command has no effect if another command has advanced the schedule first.
+
+        Args:
+            schedule: The schedule as it is stored.
+            quotas: The quotas of its namespace. The command contains only tasks that fit into them.
+
+        Raises:
+            InvalidTask: If the stored plan is invalid on this peer.
+            QuotaExceeded: If a task is due and does not fit into a quota.
+        """
+        size_bytes = _task_size(schedule)
+        max_tasks = max(1, min(MADE_AT_ONCE_MAX, MAX_BACKLOG_COMMAND_BYTES // size_bytes))
+        while max_tasks > 1 and find_violation(quotas, max_tasks, max_tasks * size_bytes):
+            max_tasks //= 2
+        times, next_us = owed(schedule, self.clock_us(), max_tasks)
+        if times and (violation := find_violation(quotas, 1, size_bytes)):
+            raise violation
         occurrence = pb.Occurrence(
             namespace=schedule.namespace,
             name=schedule.name,
@@ -407,9 +502,31 @@ class ScheduleCommands:
         if times and (schedule.last_us or 0) > times[0] and tasks[0].unique_key:
             # The one before may wait for a time that a wrong clock showed.
             tasks[0].on_existing = "replace"
-        data = self._builder.create_tasks(tasks, occurrence=occurrence).data
-        assert data is not None
-        return data
+        command = self._builder.create_tasks(tasks, occurrence=occurrence)
+        for problem in command.invalid.values():
+            raise problem
+        assert command.data is not None
+        return command.data
+
+
+def find_error(
+    schedule: Schedule, quotas: Sequence[Quota], now_us: int
+) -> InvalidTask | QuotaExceeded | None:
+    """Return the reason why a schedule cannot create tasks, or None if it can.
+
+    The result depends only on the replicated state, so every peer can report it.
+    """
+    try:
+        Calendar(schedule.plan)
+    except InvalidTask as problem:
+        return problem
+    return find_violation(quotas, 1, _task_size(schedule)) if schedule.is_due(now_us) else None
+
+
+def _task_size(schedule: Schedule) -> int:
+    """Return the size of the payload and the metadata of each task that a schedule creates."""
+    task = _task(schedule.namespace, schedule.name, schedule.plan, None)
+    return len(task.payload) + len(metadata_json(task.metadata))
 
 
 def task_of(schedule: Schedule) -> NewTask:
@@ -439,14 +556,15 @@ def _task(namespace: str, name: str, plan: pb.Schedule, at_us: int | None) -> Ne
 
 def next_times(schedule: Schedule, count: int) -> list[int]:
     """The next times of a schedule, at most so many; one where this machine does not know its time zone."""
-    times: list[int] = []
-    next_us = schedule.next_us
-    while next_us is not None and len(times) < count:
+    if schedule.next_us is None:
+        return []
+    times = [schedule.next_us]
+    try:
+        calendar = Calendar(schedule.plan)
+    except InvalidTask:
+        return times
+    while len(times) < count and (next_us := calendar.after(times[-1])) is not None:
         times.append(next_us)
-        try:
-            next_us = Calendar(schedule.plan).after(next_us)
-        except InvalidTask:
-            break
     return times
 
 

@@ -32,6 +32,7 @@ from z4sql.tasks.keys import (
     unpack_place,
 )
 from z4sql.tasks.lanes import LaneTable
+from z4sql.tasks.quotas import Quota, QuotaTable, task_size
 from z4sql.tasks.record import (
     DUE_VALUE,
     FINISHED,
@@ -48,6 +49,8 @@ from z4sql.tasks.unique_keys import UniqueKeys
 
 _VALUE: Final = struct.Struct(f"<{len(State)}Q")
 _END: Final = bytes([COUNTER[0] + 1])
+MAX_MEASURED_TASKS: Final = 2_000
+"""The number of tasks that one command measures for a new quota. It must be the same on all replicas."""
 
 
 class CounterTable:
@@ -102,6 +105,10 @@ class CounterTable:
         counts = self._counts.get(name)
         return decoded_counts(None if counts is None else _VALUE.pack(*counts))
 
+    def total(self, quota: Quota) -> int:
+        """Return the number of tasks in all namespaces that a quota covers."""
+        return sum(sum(counts) for name, counts in self._counts.items() if quota.covers(name[1:]))
+
     def _of(self, name: bytes) -> list[int]:
         self._changed.add(name)
         counts = self._counts.get(name)
@@ -136,8 +143,10 @@ class TaskTable:
         unique_keys: UniqueKeys,
         archives: ArchiveTable,
         *,
+        quotas: QuotaTable,
         indexed: bool,
     ) -> None:
+        self.quotas = quotas
         self.lanes = lanes
         self.unique_keys = unique_keys
         self.archives = archives
@@ -205,6 +214,18 @@ class TaskTable:
         finally:
             scan.close()
 
+    def measure(self, quota: Quota) -> None:
+        """Add the sizes of the next `MAX_MEASURED_TASKS` tasks to a new quota, and advance its cursor."""
+        remaining = MAX_MEASURED_TASKS
+        for lo, hi in quota.unmeasured_ranges():
+            found = self.walk(lo, hi, remaining)
+            quota.used_bytes += sum(task_size(data) for place, data in found if not quota.is_measured(place))
+            remaining -= len(found)
+            if not remaining:
+                quota.cursor = found[-1][0] + b"\0"
+                return
+        quota.cursor = b""
+
     def put_new(self, places: Sequence[bytes], records: Sequence[bytes], orders: Sequence[Order]) -> None:
         """Tasks that are created; they remain to be counted, and known to whoever looks them up."""
         put = self._batch.put
@@ -265,6 +286,9 @@ class TaskTable:
         if target == place:
             self.put(place, record)
             return place
+        # The task may cross the cursor of a quota that is being measured.
+        self.quotas.count(place, 0, -record.size_bytes)
+        self.quotas.count(target, 0, record.size_bytes)
         self._batch.delete(TASK + place)
         self._records[place] = None
         if self._indexed and _stands_itself(record, record.was_state):
@@ -297,6 +321,7 @@ class TaskTable:
         self.put_new([target], [data], [record.order])
         self.know([target], [data])
         self._counters.created(target[:-SUFFIX_BYTES], 1)
+        self.quotas.count(target, 1, record.size_bytes)
 
     def put_payload(self, place: bytes, record: Record, payload: bytes) -> None:
         """Another payload, in the record or apart; `put` the record afterwards."""
@@ -330,6 +355,8 @@ class TaskTable:
         if self._indexed and _stands_itself(record, record.was_state):
             delete(_standing(place, record))
         self._counters.forgotten(place[:-SUFFIX_BYTES], record.was_state)
+        if self.quotas.by_name:
+            self.quotas.count(place, -1, -record.size_bytes)
 
 
 def first_standing(place: bytes, record: bytes) -> bytes:

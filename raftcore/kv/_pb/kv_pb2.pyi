@@ -37,9 +37,10 @@ class Answer(_message.Message):
     def __init__(self, result: _Optional[_Union[WriteResult, _Mapping]] = ..., items: _Optional[_Union[Items, _Mapping]] = ..., info: _Optional[_Union[Info, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., changes: _Optional[_Union[Changes, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ...) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("stamp_us", "request_id", "set", "delete", "sweep", "batch", "lease", "end_lease")
+    __slots__ = ("stamp_us", "request_id", "scope_request_id", "set", "delete", "sweep", "batch", "lease", "end_lease")
     STAMP_US_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     SET_FIELD_NUMBER: _ClassVar[int]
     DELETE_FIELD_NUMBER: _ClassVar[int]
     SWEEP_FIELD_NUMBER: _ClassVar[int]
@@ -48,13 +49,14 @@ class Command(_message.Message):
     END_LEASE_FIELD_NUMBER: _ClassVar[int]
     stamp_us: int
     request_id: bytes
+    scope_request_id: bool
     set: Set
     delete: Delete
     sweep: Sweep
     batch: Batch
     lease: Lease
     end_lease: EndLease
-    def __init__(self, stamp_us: _Optional[int] = ..., request_id: _Optional[bytes] = ..., set: _Optional[_Union[Set, _Mapping]] = ..., delete: _Optional[_Union[Delete, _Mapping]] = ..., sweep: _Optional[_Union[Sweep, _Mapping]] = ..., batch: _Optional[_Union[Batch, _Mapping]] = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., end_lease: _Optional[_Union[EndLease, _Mapping]] = ...) -> None: ...
+    def __init__(self, stamp_us: _Optional[int] = ..., request_id: _Optional[bytes] = ..., scope_request_id: _Optional[bool] = ..., set: _Optional[_Union[Set, _Mapping]] = ..., delete: _Optional[_Union[Delete, _Mapping]] = ..., sweep: _Optional[_Union[Sweep, _Mapping]] = ..., batch: _Optional[_Union[Batch, _Mapping]] = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., end_lease: _Optional[_Union[EndLease, _Mapping]] = ...) -> None: ...
 
 class Set(_message.Message):
     __slots__ = ("key", "value", "ttl_ms", "expected_value", "expected_version", "lease")

@@ -374,6 +374,36 @@ def test_a_repeated_request_changes_nothing_until_it_is_forgotten(driver: Driver
     assert driver.do(Set(b"k", b"v"), request_id=b"mine").version > first.version
 
 
+@pytest.mark.parametrize(("first_is_scoped", "retry_is_scoped"), [(False, True), (True, False), (True, True)])
+@pytest.mark.parametrize(
+    "build",
+    [
+        lambda key: Set(key, b"v"),
+        Delete,
+        EndLease,
+        lambda key: Batch(Set(b"shared", b"v"), Delete(key)),
+        lambda key: Batch(Set(b"shared", b"v"), conditions=[pb.Condition(key=key, expected_version=0)]),
+    ],
+)
+def test_scoped_request_id_is_applied_once_and_does_not_affect_other_keys(
+    build, first_is_scoped: bool, retry_is_scoped: bool, tmp_path: Path
+) -> None:
+    """During an upgrade, a write and its retry can pass through peers that disagree about scoping."""
+    driver = Driver(MemoryTable(tmp_path / "state"), BOUNDS)
+
+    def send(key: bytes, *, is_scoped: bool) -> WriteResult:
+        command = Command(0, b"nightly", build(key))
+        command.scope_request_id = is_scoped
+        return driver.entry(command)[0]
+
+    first = send(b"a", is_scoped=first_is_scoped)
+    other = send(b"b", is_scoped=True)
+    assert not other.reused and other.index > first.index
+    assert send(b"a", is_scoped=retry_is_scoped) == first
+    assert send(b"b", is_scoped=True) == other
+    driver.machine.close()
+
+
 def test_a_version_is_never_seen_twice_even_within_one_entry(driver: Driver) -> None:
     one, two, late = driver.entry(
         Command(0, b"", Set(b"k", b"1")),

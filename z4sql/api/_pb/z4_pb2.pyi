@@ -834,6 +834,50 @@ class Limit(_message.Message):
     group_tasks: int
     def __init__(self, namespace: _Optional[str] = ..., limit_key: _Optional[str] = ..., running_max: _Optional[int] = ..., starts_per_second: _Optional[float] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., is_own: _Optional[bool] = ..., group_tasks: _Optional[int] = ...) -> None: ...
 
+class Quota(_message.Message):
+    __slots__ = ("namespace", "max_tasks", "max_bytes", "used_tasks", "used_bytes", "measuring")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    MAX_TASKS_FIELD_NUMBER: _ClassVar[int]
+    MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
+    USED_TASKS_FIELD_NUMBER: _ClassVar[int]
+    USED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MEASURING_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    max_tasks: int
+    max_bytes: int
+    used_tasks: int
+    used_bytes: int
+    measuring: bool
+    def __init__(self, namespace: _Optional[str] = ..., max_tasks: _Optional[int] = ..., max_bytes: _Optional[int] = ..., used_tasks: _Optional[int] = ..., used_bytes: _Optional[int] = ..., measuring: _Optional[bool] = ...) -> None: ...
+
+class SetQuotaRequest(_message.Message):
+    __slots__ = ("namespace", "max_tasks", "max_bytes")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    MAX_TASKS_FIELD_NUMBER: _ClassVar[int]
+    MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    max_tasks: int
+    max_bytes: int
+    def __init__(self, namespace: _Optional[str] = ..., max_tasks: _Optional[int] = ..., max_bytes: _Optional[int] = ...) -> None: ...
+
+class ListQuotasRequest(_message.Message):
+    __slots__ = ("namespace", "page_size", "page_token")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    page_size: int
+    page_token: str
+    def __init__(self, namespace: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+
+class ListQuotasResponse(_message.Message):
+    __slots__ = ("quotas", "next_page_token")
+    QUOTAS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    quotas: _containers.RepeatedCompositeFieldContainer[Quota]
+    next_page_token: str
+    def __init__(self, quotas: _Optional[_Iterable[_Union[Quota, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+
 class ListLimitsRequest(_message.Message):
     __slots__ = ("namespace", "limit_key", "page_size", "page_token")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
@@ -855,7 +899,7 @@ class ListLimitsResponse(_message.Message):
     def __init__(self, limits: _Optional[_Iterable[_Union[Limit, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class Schedule(_message.Message):
-    __slots__ = ("namespace", "name", "cron", "time_zone", "every_ms", "first_day", "last_day", "jitter_ms", "overlap", "catch_up", "catch_up_within_ms", "metadata", "payload", "priority", "group", "limit_key", "paused", "created_at", "last_at", "next_times", "tasks")
+    __slots__ = ("namespace", "name", "cron", "time_zone", "every_ms", "first_day", "last_day", "jitter_ms", "overlap", "catch_up", "catch_up_within_ms", "metadata", "payload", "priority", "group", "limit_key", "paused", "created_at", "last_at", "next_times", "tasks", "error", "lateness_ms")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -884,6 +928,8 @@ class Schedule(_message.Message):
     LAST_AT_FIELD_NUMBER: _ClassVar[int]
     NEXT_TIMES_FIELD_NUMBER: _ClassVar[int]
     TASKS_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    LATENESS_MS_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     cron: str
@@ -905,7 +951,9 @@ class Schedule(_message.Message):
     last_at: _timestamp_pb2.Timestamp
     next_times: _containers.RepeatedCompositeFieldContainer[_timestamp_pb2.Timestamp]
     tasks: int
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., cron: _Optional[str] = ..., time_zone: _Optional[str] = ..., every_ms: _Optional[int] = ..., first_day: _Optional[str] = ..., last_day: _Optional[str] = ..., jitter_ms: _Optional[int] = ..., overlap: _Optional[str] = ..., catch_up: _Optional[str] = ..., catch_up_within_ms: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., paused: _Optional[bool] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., next_times: _Optional[_Iterable[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]]] = ..., tasks: _Optional[int] = ...) -> None: ...
+    error: str
+    lateness_ms: int
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., cron: _Optional[str] = ..., time_zone: _Optional[str] = ..., every_ms: _Optional[int] = ..., first_day: _Optional[str] = ..., last_day: _Optional[str] = ..., jitter_ms: _Optional[int] = ..., overlap: _Optional[str] = ..., catch_up: _Optional[str] = ..., catch_up_within_ms: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., paused: _Optional[bool] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., next_times: _Optional[_Iterable[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]]] = ..., tasks: _Optional[int] = ..., error: _Optional[str] = ..., lateness_ms: _Optional[int] = ...) -> None: ...
 
 class SetScheduleRequest(_message.Message):
     __slots__ = ("schedule",)

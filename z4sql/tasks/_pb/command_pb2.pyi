@@ -8,11 +8,12 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Command(_message.Message):
-    __slots__ = ("version", "stamp_us", "request_id", "fingerprint", "create_tasks", "register_member", "set_namespace", "lease", "settle", "change_task", "change_tasks", "retire", "raise_cluster_version", "set_clock", "create_shard", "set_limit", "refresh_lanes", "set_schedule", "delete_namespace", "set_archive")
+    __slots__ = ("version", "stamp_us", "request_id", "fingerprint", "request_scope", "create_tasks", "register_member", "set_namespace", "lease", "settle", "change_task", "change_tasks", "retire", "raise_cluster_version", "set_clock", "create_shard", "set_limit", "refresh_lanes", "set_schedule", "delete_namespace", "set_archive", "set_quota")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     STAMP_US_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_SCOPE_FIELD_NUMBER: _ClassVar[int]
     CREATE_TASKS_FIELD_NUMBER: _ClassVar[int]
     REGISTER_MEMBER_FIELD_NUMBER: _ClassVar[int]
     SET_NAMESPACE_FIELD_NUMBER: _ClassVar[int]
@@ -29,10 +30,12 @@ class Command(_message.Message):
     SET_SCHEDULE_FIELD_NUMBER: _ClassVar[int]
     DELETE_NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     SET_ARCHIVE_FIELD_NUMBER: _ClassVar[int]
+    SET_QUOTA_FIELD_NUMBER: _ClassVar[int]
     version: int
     stamp_us: int
     request_id: str
     fingerprint: bytes
+    request_scope: bytes
     create_tasks: CreateTasks
     register_member: RegisterMember
     set_namespace: SetNamespace
@@ -49,7 +52,8 @@ class Command(_message.Message):
     set_schedule: SetSchedule
     delete_namespace: DeleteNamespace
     set_archive: SetArchive
-    def __init__(self, version: _Optional[int] = ..., stamp_us: _Optional[int] = ..., request_id: _Optional[str] = ..., fingerprint: _Optional[bytes] = ..., create_tasks: _Optional[_Union[CreateTasks, _Mapping]] = ..., register_member: _Optional[_Union[RegisterMember, _Mapping]] = ..., set_namespace: _Optional[_Union[SetNamespace, _Mapping]] = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., settle: _Optional[_Union[Settle, _Mapping]] = ..., change_task: _Optional[_Union[ChangeTask, _Mapping]] = ..., change_tasks: _Optional[_Union[ChangeTasks, _Mapping]] = ..., retire: _Optional[_Union[Retire, _Mapping]] = ..., raise_cluster_version: _Optional[_Union[RaiseClusterVersion, _Mapping]] = ..., set_clock: _Optional[_Union[SetClock, _Mapping]] = ..., create_shard: _Optional[_Union[CreateShard, _Mapping]] = ..., set_limit: _Optional[_Union[SetLimit, _Mapping]] = ..., refresh_lanes: _Optional[_Union[RefreshLanes, _Mapping]] = ..., set_schedule: _Optional[_Union[SetSchedule, _Mapping]] = ..., delete_namespace: _Optional[_Union[DeleteNamespace, _Mapping]] = ..., set_archive: _Optional[_Union[SetArchive, _Mapping]] = ...) -> None: ...
+    set_quota: SetQuota
+    def __init__(self, version: _Optional[int] = ..., stamp_us: _Optional[int] = ..., request_id: _Optional[str] = ..., fingerprint: _Optional[bytes] = ..., request_scope: _Optional[bytes] = ..., create_tasks: _Optional[_Union[CreateTasks, _Mapping]] = ..., register_member: _Optional[_Union[RegisterMember, _Mapping]] = ..., set_namespace: _Optional[_Union[SetNamespace, _Mapping]] = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., settle: _Optional[_Union[Settle, _Mapping]] = ..., change_task: _Optional[_Union[ChangeTask, _Mapping]] = ..., change_tasks: _Optional[_Union[ChangeTasks, _Mapping]] = ..., retire: _Optional[_Union[Retire, _Mapping]] = ..., raise_cluster_version: _Optional[_Union[RaiseClusterVersion, _Mapping]] = ..., set_clock: _Optional[_Union[SetClock, _Mapping]] = ..., create_shard: _Optional[_Union[CreateShard, _Mapping]] = ..., set_limit: _Optional[_Union[SetLimit, _Mapping]] = ..., refresh_lanes: _Optional[_Union[RefreshLanes, _Mapping]] = ..., set_schedule: _Optional[_Union[SetSchedule, _Mapping]] = ..., delete_namespace: _Optional[_Union[DeleteNamespace, _Mapping]] = ..., set_archive: _Optional[_Union[SetArchive, _Mapping]] = ..., set_quota: _Optional[_Union[SetQuota, _Mapping]] = ...) -> None: ...
 
 class RaiseClusterVersion(_message.Message):
     __slots__ = ()
@@ -273,16 +277,28 @@ class Occurrence(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., due_us: _Optional[int] = ..., next_us: _Optional[int] = ..., last_us: _Optional[int] = ...) -> None: ...
 
 class SetSchedule(_message.Message):
-    __slots__ = ("namespace", "name", "plan", "next_us")
+    __slots__ = ("namespace", "name", "plan", "next_us", "keep_next")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     PLAN_FIELD_NUMBER: _ClassVar[int]
     NEXT_US_FIELD_NUMBER: _ClassVar[int]
+    KEEP_NEXT_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     plan: bytes
     next_us: int
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., plan: _Optional[bytes] = ..., next_us: _Optional[int] = ...) -> None: ...
+    keep_next: bool
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., plan: _Optional[bytes] = ..., next_us: _Optional[int] = ..., keep_next: _Optional[bool] = ...) -> None: ...
+
+class SetQuota(_message.Message):
+    __slots__ = ("namespace", "max_tasks", "max_bytes")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    MAX_TASKS_FIELD_NUMBER: _ClassVar[int]
+    MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    max_tasks: int
+    max_bytes: int
+    def __init__(self, namespace: _Optional[str] = ..., max_tasks: _Optional[int] = ..., max_bytes: _Optional[int] = ...) -> None: ...
 
 class Schedule(_message.Message):
     __slots__ = ("cron", "time_zone", "every_ms", "first_day", "last_day", "jitter_ms", "overlap", "catch_up", "catch_up_within_ms", "metadata", "payload", "priority", "group", "limit_key", "paused", "anchor_us", "created_at_us")

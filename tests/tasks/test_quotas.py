@@ -1,0 +1,194 @@
+"""Quotas in the task machine: exact usage, enforcement on every path, and equal replicas."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.tasks.task_log import TaskLog, opened
+from z4sql.tasks import table
+from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.audit import audit
+from z4sql.tasks.commands import LifeCommands
+from z4sql.tasks.errors import QuotaExceeded
+from z4sql.tasks.lifecycle import ChangeKind, RangeChange, RangeKind, TaskChange, change_outcome
+from z4sql.tasks.machine import TaskMachine
+from z4sql.tasks.model import NewTask, Task, id_place, range_places
+from z4sql.tasks.namespaces import SettingsChange
+from z4sql.tasks.quotas import NO_LIMIT
+from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.record import metadata_json
+from z4sql.tasks.schedules import ScheduleCommands, checked_plan
+
+NAMESPACES = ("a", "a.x", "a.long", "aé", "b", "a" * 255)
+QUOTAS = ("*", "a*", "a.*", "a", "a.x", "b")
+EMPTY_TASK_BYTES = len("{}")
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> Iterator[TaskMachine]:
+    made = opened(tmp_path / "state")
+    yield made
+    made.close()
+
+
+def list_tasks(machine: TaskMachine) -> list[Task]:
+    reader = TaskReader(machine.store)
+    return [task for name in NAMESPACES for task in reader.page(name, 0, 1 << 62, limit=9_999).tasks]
+
+
+def compute_usage(tasks: list[Task], name: str) -> tuple[int, int]:
+    """Return the number and size of the tasks under a quota, without using the code under test."""
+    covered = [
+        task
+        for task in tasks
+        if task.namespace == name or (name.endswith("*") and task.namespace.startswith(name[:-1]))
+    ]
+    return len(covered), sum(len(task.payload) + len(metadata_json(task.metadata)) for task in covered)
+
+
+def build_random_task(chance: random.Random) -> NewTask:
+    unique_key = chance.choice(("", "", "k1", "k2"))
+    return NewTask(
+        chance.choice(NAMESPACES),
+        {"m": "é" * chance.randrange(20)},
+        bytes(chance.choice((0, 300, 5_000))),
+        tts_ms=chance.randrange(9_000),
+        request_id=chance.choice(("", "", f"r{chance.randrange(30)}")),
+        priority=chance.choice((0, 0, 3)),
+        unique_key=unique_key,
+        on_existing=chance.choice(("skip", "replace", "replace", "refuse")) if unique_key else "",
+    )
+
+
+def build_random_command(chance: random.Random, log: TaskLog, tasks: list[Task]) -> bytes:
+    """Return any command that a tenant can cause."""
+    life, namespace = (
+        LifeCommands(log.builder.stamp_us, log.builder.cluster_version),
+        chance.choice(NAMESPACES),
+    )
+    kind = chance.choices(("create", "change", "retire", "purge", "delete", "set"), (20, 20, 3, 1, 1, 1))[0]
+    if kind == "change" and tasks:
+        task = chance.choice(tasks)
+        change = TaskChange(
+            id_place(task.namespace, task.id),
+            chance.choice((*ChangeKind, ChangeKind.UPDATE, ChangeKind.RESCHEDULE)),
+            deliver_at_us=log.now_us + chance.randrange(-9_000_000, 9_000_000),
+            metadata=chance.choice((None, {"n": "x" * 200})),
+            payload=bytes(chance.choice((0, 900, 6_000))),
+        )
+        return life.change_task(change)
+    if kind == "retire":
+        return life.retire([task.place for task in tasks], ())
+    if kind == "purge":
+        return life.change_tasks(RangeChange(*range_places(namespace, 0, 1 << 62), RangeKind.PURGE))
+    if kind == "delete":
+        return log.builder.delete_namespace(namespace)
+    if kind == "set":
+        return log.builder.set_namespace(chance.choice(QUOTAS), SettingsChange(attempts_max=3))
+    return (
+        log.builder.create_tasks([build_random_task(chance) for _ in range(chance.randint(1, 4))]).data or b""
+    )
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
+def test_usage_is_exact_and_never_grows_above_a_limit(
+    machine: TaskMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """Tasks exist before the upgrade, and they change while quotas measure them a few at a time."""
+    monkeypatch.setattr(table, "MAX_MEASURED_TASKS", 3)
+    chance, log, reader = random.Random(seed), TaskLog(cluster_version=3), TaskReader(machine.store)
+    results, tasks, measured = [], list_tasks(machine), 0
+    for step in range(300):
+        log.now_us += 1_000
+        log.cluster_version = 3 if step < 20 else 4
+        before = {quota.name: quota for quota in reader.quotas()}
+        commands = [build_random_command(chance, log, tasks) for _ in range(chance.randint(1, 3))]
+        commands += [log.builder.set_quota(name.decode()) for name in before if chance.random() < 0.5]
+        if step >= 20 and chance.random() < 0.15:
+            limits = chance.choice(((-1, -1), (-1, -1), (15, -1), (-1, 30_000), (40, 60_000)))
+            commands.append(log.builder.set_quota(chance.choice(QUOTAS), *limits))
+        chance.shuffle(commands)
+        results += machine.apply([log.add(*commands)])
+        tasks = list_tasks(machine)
+        for quota in reader.quotas():
+            used_tasks, used_bytes = compute_usage(tasks, quota.name.decode())
+            assert quota.used_tasks == used_tasks
+            assert quota.used_bytes <= used_bytes if quota.cursor else quota.used_bytes == used_bytes
+            former = before.get(quota.name)
+            if former is None or (former.max_tasks, former.max_bytes) != (quota.max_tasks, quota.max_bytes):
+                continue
+            assert quota.max_tasks == NO_LIMIT or used_tasks <= max(quota.max_tasks, former.used_tasks)
+            if not former.cursor and quota.max_bytes != NO_LIMIT:
+                measured += 1
+                assert used_bytes <= max(quota.max_bytes, former.used_bytes)
+    assert measured and audit(machine.store) == []
+
+    replica, replayed = opened(tmp_path / "replica", with_due_index=False), []
+    while replica.applied_index < len(log.entries):
+        at = replica.applied_index
+        replayed += replica.apply(log.entries[at : at + chance.randint(1, 40)])
+        if chance.random() < 0.3:
+            replica.checkpoint(tmp_path / "snapshot")
+            replica.install(tmp_path / "snapshot")
+    assert replayed == results
+    assert TaskReader(replica.store).state_hash() == reader.state_hash(with_due_index=False)
+    replica.close()
+
+
+def test_batch_reports_the_figures_for_each_task_that_does_not_fit(machine: TaskMachine) -> None:
+    log = TaskLog()
+    log.carry_out(machine, log.builder.set_quota("a*", max_tasks=2, max_bytes=100))
+    log.carry_out(machine, log.builder.set_quota("a.x", max_tasks=1_000))
+    tasks = [NewTask("a"), NewTask("a", payload=bytes(97)), NewTask("a.x"), NewTask("a.x"), NewTask("b")]
+    created = log.create(machine, tasks)
+    assert [bool(task_id) for task_id in created.ids] == [True, False, True, False, True]
+    assert {at: problem.args for at, problem in created.problems.items()} == {  # type: ignore[union-attr]
+        1: ("a*", "max_bytes", 100, EMPTY_TASK_BYTES, 97 + EMPTY_TASK_BYTES),
+        3: ("a*", "max_tasks", 2, 2, 1),
+    }
+
+
+def test_retries_succeed_at_the_quota_and_rejections_are_not_remembered(machine: TaskMachine) -> None:
+    log = TaskLog()
+    life = LifeCommands(log.builder.stamp_us, log.builder.cluster_version)
+    applied = [
+        ([NewTask("a", request_id="1")], ""),
+        ([NewTask("a")], "2"),
+        ([NewTask("a", unique_key="k")], ""),
+    ]
+    ids = [log.create(machine, *request).ids for request in applied]
+    log.carry_out(machine, log.builder.set_quota("a", max_tasks=0, max_bytes=0))
+    assert [log.create(machine, *request).ids for request in applied] == ids
+    assert log.create(machine, [NewTask("a", unique_key="k", on_existing="replace")]).ids == ids[2]
+
+    rejected = [
+        ([NewTask("a", request_id="3")], ""),
+        ([NewTask("a")], "4"),
+        ([NewTask("a", unique_key="l")], ""),
+    ]
+    update = life.change_task(TaskChange(id_place("a", ids[0][0]), ChangeKind.UPDATE, payload=b"x"), "5")
+    for request in rejected:
+        assert isinstance(log.create(machine, *request).problems[0], QuotaExceeded)
+    with pytest.raises(QuotaExceeded):
+        change_outcome(log.carry_out(machine, update))
+    log.carry_out(machine, log.builder.set_quota("a", NO_LIMIT, NO_LIMIT))
+    assert not any(log.create(machine, *request).problems for request in rejected)
+    assert change_outcome(log.carry_out(machine, update)).problem is None
+    assert TaskReader(machine.store).count("a") == 6
+
+
+def test_occurrence_stays_due_when_the_quota_fills_after_its_command_was_built(machine: TaskMachine) -> None:
+    log, reader = TaskLog(), TaskReader(machine.store)
+    commands = ScheduleCommands(log.builder)
+    plan = checked_plan(pb.Schedule(every_ms=1_000, overlap="all"), None, log.now_us)
+    log.carry_out(machine, commands.set("a", "s", plan))
+    log.now_us += 3_000_000
+    (schedule,) = reader.schedules()
+    command = commands.make_owed(schedule)
+    log.carry_out(machine, log.builder.set_quota("a", max_tasks=2))
+    log.carry_out(machine, command)
+    assert [*reader.schedules()] == [schedule] and not reader.count("a")

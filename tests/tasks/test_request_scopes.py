@@ -1,0 +1,60 @@
+"""Request IDs of whole commands are scoped by namespace from cluster version 4 on."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.tasks.task_log import TaskLog, opened
+from z4sql.tasks.commands import LifeCommands
+from z4sql.tasks.lifecycle import ChangeKind, TaskChange
+from z4sql.tasks.machine import TaskMachine
+from z4sql.tasks.model import NewTask, id_place
+from z4sql.tasks.namespaces import SettingsChange
+from z4sql.tasks.reader import TaskReader
+
+KINDS = ("batch", "mixed batch", "change", "settings")
+
+
+def send(log: TaskLog, machine: TaskMachine, kind: str, namespace: str, content: int) -> tuple[bytes, bool]:
+    """Apply a request with the ID "nightly". Return its result, and whether it changed the namespace."""
+    reader = TaskReader(machine.store)
+
+    def read() -> object:
+        return reader.page(namespace, 0, 1 << 62, limit=9).tasks, reader.settings(namespace)
+
+    if kind == "settings":
+        command = log.builder.set_namespace(namespace, SettingsChange(attempts_max=content), "nightly")
+    elif kind == "change":
+        place = id_place(namespace, reader.page(namespace, 0, 1 << 62, limit=1).tasks[0].id)
+        life = LifeCommands(log.builder.stamp_us, log.builder.cluster_version)
+        command = life.change_task(TaskChange(place, ChangeKind.UPDATE, payload=bytes(content)), "nightly")
+    else:
+        names = [namespace] if kind == "batch" else ["shared", namespace]
+        tasks = [NewTask(name, payload=bytes(content)) for name in names]
+        command = log.builder.create_tasks(tasks, "nightly").data or b""
+    before = read()
+    result = log.carry_out(machine, command)
+    log.now_us += 1
+    return result, read() != before
+
+
+@pytest.mark.parametrize("first_version", [3, 4])
+@pytest.mark.parametrize("kind", KINDS)
+def test_request_id_is_applied_once_and_does_not_affect_other_namespaces(
+    tmp_path: Path, kind: str, first_version: int
+) -> None:
+    log, machine = TaskLog(first_version), opened(tmp_path / "state")
+    log.create(machine, [NewTask(name) for name in ("a", *KINDS)])
+    result, changed = send(log, machine, kind, "a", 1)
+    assert changed
+    log.cluster_version = 4
+    for other in KINDS:
+        others_result, changed = send(log, machine, other, other, 1)
+        assert changed, f"a {kind} of another tenant blocked a {other}"
+        assert send(log, machine, other, other, 1) == (others_result, False)
+        conflict, changed = send(log, machine, other, other, 2)
+        assert conflict != others_result and not changed
+    assert send(log, machine, kind, "a", 1) == (result, False)
+    machine.close()

@@ -1,0 +1,115 @@
+"""Quotas on the number and size of stored tasks."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from types import EllipsisType
+from typing import Final
+
+from z4sql.api._pb import z4_pb2 as pb
+from z4sql.client.connection import ClusterConnection
+from z4sql.client.errors import InvalidTask
+from z4sql.client.model import message_of
+
+_NO_LIMIT: Final = -1
+
+
+@dataclass(slots=True, frozen=True)
+class Quota:
+    """The limits and the usage of a namespace, or of all namespaces that match a pattern together.
+
+    Attributes:
+        namespace: The namespace or pattern.
+        max_tasks: The maximum number of stored tasks in any state, or None if there is no limit.
+        max_bytes: The maximum total size of their payloads and metadata, or None if there is no limit.
+        used_tasks: The number of stored tasks.
+        used_bytes: Their total size.
+        measuring: True while tasks that are older than the quota are being measured. Until then,
+            ``used_bytes`` is a lower bound.
+    """
+
+    namespace: str
+    max_tasks: int | None
+    max_bytes: int | None
+    used_tasks: int
+    used_bytes: int
+    measuring: bool
+
+    @classmethod
+    def from_message(cls, message: pb.Quota) -> Quota:
+        """Convert a protobuf message."""
+        return cls(
+            namespace=message.namespace,
+            max_tasks=message.max_tasks if message.HasField("max_tasks") else None,
+            max_bytes=message.max_bytes if message.HasField("max_bytes") else None,
+            used_tasks=message.used_tasks,
+            used_bytes=message.used_bytes,
+            measuring=message.measuring,
+        )
+
+
+class AsyncQuotas:
+    """The quota operations of a client. Changes require the admin role."""
+
+    def __init__(self, connection: ClusterConnection, timeout_s: float) -> None:
+        self._connection = connection
+        self._timeout_s = timeout_s
+
+    async def set(
+        self,
+        namespace: str,
+        *,
+        max_tasks: int | EllipsisType | None = ...,
+        max_bytes: int | EllipsisType | None = ...,
+    ) -> Quota:
+        """Create or change a quota. An omitted limit stays unchanged, and None removes it.
+
+        Args:
+            namespace: A namespace, or a pattern such as ``team_a.*``. It does not need to exist.
+            max_tasks: The maximum number of stored tasks, in any state.
+            max_bytes: The maximum total size of their payloads and metadata.
+
+        Returns:
+            The quota with its current usage, which may already exceed the new limits.
+
+        Raises:
+            AccessDenied: If the caller is not an administrator.
+            InvalidTask: If the name is invalid, a limit is negative, or both limits are omitted.
+            PreconditionFailed: If the cluster still has members that run 0.2.0.
+        """
+        limits = {}
+        for name, limit in (("max_tasks", max_tasks), ("max_bytes", max_bytes)):
+            if isinstance(limit, int) and limit < 0:
+                raise InvalidTask(f"{name}: must be at least 0, or None to remove the limit, but is {limit}")
+            if limit is not ...:
+                limits[name] = _NO_LIMIT if limit is None else limit
+        request = message_of(pb.SetQuotaRequest, None, namespace=namespace, **limits)
+        return Quota.from_message(
+            await self._connection.call("/z4.Admin/SetQuota", request, pb.Quota, self._timeout_s)
+        )
+
+    async def delete(self, namespace: str) -> None:
+        """Delete the quota of a namespace or pattern, if it has one. This raises the same errors as `set`."""
+        await self.set(namespace, max_tasks=None, max_bytes=None)
+
+    async def list(self, namespace: str = "") -> AsyncIterator[Quota]:
+        """Yield quotas with their usage.
+
+        Args:
+            namespace: If given, yield the quotas that apply to it, including those of patterns. By default,
+                yield all quotas whose names the caller may read.
+
+        Raises:
+            AccessDenied: If the caller lacks the read role for ``namespace``.
+        """
+        request = message_of(pb.ListQuotasRequest, namespace=namespace)
+        while True:
+            page = await self._connection.call(
+                "/z4.Admin/ListQuotas", request, pb.ListQuotasResponse, self._timeout_s
+            )
+            for message in page.quotas:
+                yield Quota.from_message(message)
+            if not page.next_page_token:
+                return
+            request.page_token = page.next_page_token

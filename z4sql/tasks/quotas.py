@@ -1,0 +1,185 @@
+"""Quotas: limits on the number and size of the tasks that a namespace or a pattern may store.
+
+Every stored task counts, in any state, until it is deleted. Its size is the length of its payload plus the
+length of its metadata as JSON. The quota of a pattern limits the sum over all matching namespaces, and a task
+must fit into every quota that covers it. Quotas are stored apart from namespace settings, so changing or
+deleting a namespace does not affect them.
+
+Usage is updated in the same batch as the tasks. A new quota takes its task count from the namespace counters.
+It *measures* the size of older tasks in bounded steps, one log command each. Until the last step,
+``used_bytes`` covers only the tasks that were measured or created since, so it is a lower bound.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from raftcore.storage.kv import Batch, Store
+from z4sql.tasks.errors import QuotaExceeded
+from z4sql.tasks.keys import QUOTA, SUFFIX_BYTES
+from z4sql.tasks.model import NAMESPACE_BYTES_MAX
+from z4sql.tasks.record import ASKED_FROM
+
+NO_LIMIT: Final = -1
+_ANY: Final = b"*"
+_END: Final = bytes([QUOTA[0] + 1])
+_VALUE: Final = struct.Struct("<qqQQQ")
+_LENGTHS: Final = struct.Struct("<II")
+"""The metadata length and the payload length in the header of a record."""
+_MAX_CACHED_NAMESPACES: Final = 65_536
+
+
+@dataclass(slots=True)
+class Quota:
+    """The limits and the current usage of a namespace or a pattern.
+
+    Attributes:
+        name: The namespace or pattern in UTF-8, without a length prefix.
+        max_tasks: The maximum number of tasks, or `NO_LIMIT`.
+        max_bytes: The maximum total size of the tasks, or `NO_LIMIT`.
+        used_tasks: The number of stored tasks.
+        used_bytes: Their total size.
+        first_sequence: The sequence number of the first task that was created after the quota.
+        cursor: The task key at which measuring continues, or empty once all older tasks are measured.
+    """
+
+    name: bytes
+    max_tasks: int = NO_LIMIT
+    max_bytes: int = NO_LIMIT
+    used_tasks: int = 0
+    used_bytes: int = 0
+    first_sequence: int = 0
+    cursor: bytes = b"\0"
+
+    def covers(self, namespace: bytes) -> bool:
+        """Return True if the quota applies to ``namespace``, which has no length prefix."""
+        return namespace.startswith(self.name[:-1]) if self.name.endswith(_ANY) else namespace == self.name
+
+    def is_measured(self, place: bytes) -> bool:
+        """Return True if ``used_bytes`` includes the task with this key."""
+        return (
+            not self.cursor or place < self.cursor or int.from_bytes(place[-8:], "big") >= self.first_sequence
+        )
+
+    def unmeasured_ranges(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the ranges of task keys that remain to be measured, in key order."""
+        # Keys start with the length of the namespace, so a pattern has one range for each length.
+        prefix = self.name.removesuffix(_ANY)
+        longest = NAMESPACE_BYTES_MAX if self.name.endswith(_ANY) else len(prefix)
+        for length in range(max(len(prefix), self.cursor[0]), longest + 1):
+            start = bytes((length,)) + prefix
+            yield max(start, self.cursor), start + b"\xff" * (SUFFIX_BYTES + 1)
+
+
+def task_size(record: bytes) -> int:
+    """Return the number of bytes that a task counts toward a quota."""
+    metadata_bytes, payload_bytes = _LENGTHS.unpack_from(record, ASKED_FROM)
+    return int(metadata_bytes + payload_bytes)
+
+
+def find_violation(quotas: Sequence[Quota], tasks: int, size_bytes: int) -> QuotaExceeded | None:
+    """Return the error for adding ``tasks`` tasks and ``size_bytes`` bytes, or None if they fit.
+
+    A change that adds nothing always fits, even if the usage is already above the limit.
+    """
+    for quota in quotas:
+        for field, limit, used, added in (
+            ("max_tasks", quota.max_tasks, quota.used_tasks, tasks),
+            ("max_bytes", quota.max_bytes, quota.used_bytes, size_bytes),
+        ):
+            if added > 0 and limit != NO_LIMIT and used + added > limit:
+                return QuotaExceeded(quota.name.decode(), field, limit, used, added)
+    return None
+
+
+def quotas_in(store: Store, after: bytes = b"") -> Iterator[Quota]:
+    """Yield the quotas whose names sort after ``after``, in order."""
+    for key, value in store.scan(QUOTA + after + b"\0", _END):
+        yield _decode(key[1:], value)
+
+
+def quotas_covering(store: Store, namespace: bytes) -> list[Quota]:
+    """Return the quotas that apply to a namespace or to all of a pattern, the most general one first."""
+    names = _covering_names(namespace)
+    values = store.get_many([QUOTA + name for name in names])
+    return [_decode(name, value) for name, value in zip(names, values, strict=True) if value is not None]
+
+
+def _covering_names(namespace: bytes) -> list[bytes]:
+    patterns = [namespace[:end] + _ANY for end in range(len(namespace.removesuffix(_ANY)) + 1)]
+    return patterns if namespace.endswith(_ANY) else [*patterns, namespace]
+
+
+def _decode(name: bytes, value: bytes) -> Quota:
+    max_tasks, max_bytes, used_tasks, used_bytes, first_sequence = _VALUE.unpack_from(value)
+    return Quota(name, max_tasks, max_bytes, used_tasks, used_bytes, first_sequence, value[_VALUE.size :])
+
+
+class QuotaTable:
+    """The quotas of a task machine, including changes that are not written yet.
+
+    Attributes:
+        by_name: All quotas. Hot paths test it for emptiness before they do any other work.
+    """
+
+    def __init__(self) -> None:
+        self.by_name: dict[bytes, Quota] = {}
+        self._covering: dict[bytes, Sequence[Quota]] = {}
+        self._pattern_lengths: list[int] = []
+        self._changed: set[bytes] = set()
+
+    def open(self, store: Store) -> None:
+        """Load the quotas from ``store``."""
+        self.by_name = {quota.name: quota for quota in quotas_in(store)}
+        self._changed.clear()
+        self._reindex()
+
+    def covering(self, part: bytes) -> Sequence[Quota]:
+        """Return the quotas that apply to a namespace, which is given with its length prefix."""
+        if not self.by_name:
+            return ()
+        found = self._covering.get(part)
+        if found is None:
+            if len(self._covering) >= _MAX_CACHED_NAMESPACES:
+                self._covering.clear()
+            patterns = (part[1:length] + _ANY for length in self._pattern_lengths if length <= len(part))
+            names = dict.fromkeys((*patterns, part[1:]))
+            found = self._covering[part] = [self.by_name[name] for name in names if name in self.by_name]
+        return found
+
+    def count(self, place: bytes, tasks: int, size_bytes: int) -> None:
+        """Add to the usage of every quota that covers the task with this key. Negative values subtract."""
+        for quota in self.covering(place[:-SUFFIX_BYTES]):
+            quota.used_tasks += tasks
+            if quota.is_measured(place):
+                quota.used_bytes += size_bytes
+            self._changed.add(quota.name)
+
+    def put(self, quota: Quota) -> None:
+        """Store a new or changed quota. A quota without limits is deleted."""
+        count = len(self.by_name)
+        self._changed.add(quota.name)
+        if quota.max_tasks == quota.max_bytes == NO_LIMIT:
+            self.by_name.pop(quota.name, None)
+        else:
+            self.by_name[quota.name] = quota
+        if len(self.by_name) != count:
+            self._reindex()
+
+    def write(self, batch: Batch) -> None:
+        """Put all changes into ``batch``. If the batch is not written, call `open` again."""
+        for name in self._changed:
+            quota = self.by_name.get(name)
+            if quota is None:
+                batch.delete(QUOTA + name)
+            else:
+                usage = (quota.used_tasks, quota.used_bytes, quota.first_sequence)
+                batch.put(QUOTA + name, _VALUE.pack(quota.max_tasks, quota.max_bytes, *usage) + quota.cursor)
+        self._changed.clear()
+
+    def _reindex(self) -> None:
+        self._covering.clear()
+        self._pattern_lengths = sorted({len(name) for name in self.by_name if name.endswith(_ANY)})

@@ -75,6 +75,21 @@ async def test_concurrent_guesses_are_checked_no_faster_than_sequential_ones(
         assert checked_s[failures] - checked_s[failures - 1] >= 0.01 * 2 ** min(failures - 1, 4)
 
 
+async def test_waiting_attempts_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(throttle, "MAX_WAIT_S", 7_200)
+    logins = LoginThrottle(first_delay_s=3_600)
+    logins.record_failure("ann", "10.0.0.1", is_known=True)
+    for _ in range(2):
+        waiting = [
+            asyncio.create_task(logins.wait("ann", "10.0.0.1")) for _ in range(throttle.MAX_WAITING + 5)
+        ]
+        await asyncio.sleep(0)
+        for task in waiting:
+            task.cancel()
+        outcomes = await asyncio.gather(*waiting, return_exceptions=True)
+        assert sum(isinstance(outcome, Throttled) for outcome in outcomes) == 5
+
+
 async def test_console_rejects_the_right_password_while_throttled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -7,7 +7,7 @@ nothing from disconnecting early, and concurrent attempts are checked no faster 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from ipaddress import IPv6Network
 from time import monotonic
 from typing import Final, NamedTuple
@@ -15,6 +15,8 @@ from typing import Final, NamedTuple
 FIRST_DELAY_S: Final = 0.25
 MAX_WAIT_S: Final = 8.0
 """Longest time that an attempt waits. It is shorter than the login timeout of the SQL port."""
+MAX_WAITING: Final = 512
+"""Attempts that can wait for one name and address. They all wake in the same loop iteration."""
 _MAX_DOUBLINGS: Final = 4
 _EXPIRY_S: Final = 300.0
 """Time without a failure after which the delay starts again from `FIRST_DELAY_S`."""
@@ -23,7 +25,7 @@ _MAX_NAME_CHARS: Final = 128
 
 
 class Throttled(Exception):
-    """The attempt was not checked because it would have had to wait for more than `MAX_WAIT_S`."""
+    """The attempt was not checked because it exceeded `MAX_WAIT_S` or `MAX_WAITING`."""
 
 
 class _Failures(NamedTuple):
@@ -44,6 +46,7 @@ class LoginThrottle:
         # Separate tables keep a flood of invented names from evicting the failures of a real user.
         self._known: OrderedDict[tuple[str, str], _Failures] = OrderedDict()
         self._unknown: OrderedDict[tuple[str, str], _Failures] = OrderedDict()
+        self._waiting: Counter[tuple[str, str]] = Counter()
 
     async def wait(self, name: str, host: str) -> None:
         """Wait until a password for `name` from `host` may be checked.
@@ -51,16 +54,22 @@ class LoginThrottle:
         The caller must check the password and call `record_failure` without yielding to the event loop.
 
         Raises:
-            Throttled: If other attempts keep failing for longer than `MAX_WAIT_S`.
+            Throttled: If other attempts keep failing for longer than `MAX_WAIT_S`, or too many are waiting.
         """
         key, deadline_s = _key(name, host), monotonic() + MAX_WAIT_S
         while (failures := self._get(key)) is not None:
             allowed_s = failures.last_s + self._first_delay_s * 2 ** min(failures.total - 1, _MAX_DOUBLINGS)
             if allowed_s <= monotonic():
                 return
-            if allowed_s > deadline_s:
+            if allowed_s > deadline_s or self._waiting[key] >= MAX_WAITING:
                 raise Throttled
-            await asyncio.sleep(allowed_s - monotonic())
+            self._waiting[key] += 1
+            try:
+                await asyncio.sleep(allowed_s - monotonic())
+            finally:
+                self._waiting[key] -= 1
+                if not self._waiting[key]:
+                    del self._waiting[key]
 
     def record_failure(self, name: str, host: str, *, is_known: bool) -> None:
         """Delay further attempts for `name` from `host`. `is_known` is True if the user exists."""

@@ -9,7 +9,7 @@ from typing import Final
 
 from fuzz.choices import Choices
 from fuzz.live import BOUND
-from z4sql.sql.functions.registry import every_function
+from z4sql.sql.values.signatures import SIGNATURES
 
 _LEAVES: Final = (
     "1", "NULL", "'a'", "deliver_at", "id", "metadata", "namespace", "attempts", "state", "payload",
@@ -69,7 +69,7 @@ _FRAMES: Final = (
     " RANGE BETWEEN INTERVAL 1 DAY PRECEDING AND CURRENT ROW", " ROWS BETWEEN -1 PRECEDING AND CURRENT ROW",
     " RANGE BETWEEN 1 PRECEDING AND UNBOUNDED FOLLOWING", " GROUPS CURRENT ROW",
 )  # fmt: skip
-_FUNCTIONS: Final = tuple(sorted(every_function()))
+_FUNCTIONS: Final = tuple(sorted(SIGNATURES))
 _LOOSE: Final = 4
 """What a function without a greatest number of arguments is given at most."""
 _DEPTH_MAX: Final = 6
@@ -164,7 +164,7 @@ class Grammar:
 
     def _call(self, depth: int) -> str:
         name = self._choices.one_of(_FUNCTIONS)
-        least, most = every_function()[name].least, every_function()[name].most
+        least, most = SIGNATURES[name].least, SIGNATURES[name].most
         count = least + self._choices.below(min(most, least + _LOOSE) - least + 1)
         if self._choices.below(40) == 1:
             count += self._choices.below(3) - 1

@@ -14,7 +14,7 @@ import pytest
 
 from tests.sql.feeding_peer import sql_process
 from tests.sql.reference.compared_answers import Ours, Theirs
-from z4sql.sql.functions.registry import Function, every_function
+from z4sql.sql.values.signatures import SIGNATURES, Signature
 from z4sql.tasks.model import NewTask
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memory is measured through /proc")
@@ -184,7 +184,7 @@ async def test_expression_stays_within_memory_limit(
     assert not exceeded
 
 
-def hostile_calls(function: Function) -> Iterator[str]:
+def hostile_calls(function: Signature) -> Iterator[str]:
     """Yield calls with long strings, and with a large number in each position, that differ for each row."""
     for count in {max(function.least, 1), min(function.most, max(function.least, 3))}:
         yield f"{function.name}({', '.join(['s'] * count)})"
@@ -200,7 +200,7 @@ async def test_every_function_stays_within_memory_limit(tmp_path: Path, step: in
         "(SELECT CONCAT('\"', REPEAT('a', 200000), '\"') AS s, 200000 + (RAND() > 2) AS n) long_,"
         f" (SELECT id FROM {TASKS}) ids"
     )
-    functions = [one for _, one in sorted(every_function().items()) if one.kind == "row" and one.most]
+    functions = [one for _, one in sorted(SIGNATURES.items()) if one.kind == "row" and one.most]
     exceeded = {}
     async with serve(tmp_path, SMALL_LIMIT_MB) as (server, _):
         for function in functions[::step]:

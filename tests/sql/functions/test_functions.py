@@ -16,7 +16,9 @@ import pytest
 
 from tests.sql.reference.compared_answers import Ours, same
 from z4sql.sql.errors import SqlError
+from z4sql.sql.functions.registry import every_function
 from z4sql.sql.types import Kind
+from z4sql.sql.values.signatures import SIGNATURES
 
 ROWS: list[dict[str, Any]] = []
 LINES = (Path(__file__).resolve().parents[2] / "corpus" / "functions.jsonl").read_text().splitlines()
@@ -90,3 +92,7 @@ def test_rows_stand_in_the_order_of_the_random_numbers_that_they_show(ours: Ours
     shown = [float(row[1] or b"") for row in found if isinstance(row, tuple)]
     assert len(set(shown)) == 50
     assert shown == sorted(shown, reverse=True)
+
+
+def test_every_signature_has_a_registered_function() -> None:
+    assert every_function().keys() == SIGNATURES.keys()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sql.reference.compared_answers import Ours, Theirs, rows_of_corpus
-from z4sql.sql.functions.registry import every_function
+from z4sql.sql.values.signatures import SIGNATURES
 
 ROWS = rows_of_corpus(5)
 COUNTED = (1582, 1064, 1305)
@@ -19,7 +19,7 @@ DIFFERENT = frozenset({"MD5(1)", "SHA(1)", "SHA1(1)"})
     "name",
     sorted(
         name
-        for name, row in every_function().items()
+        for name, row in SIGNATURES.items()
         if row.kind != "absent" and name not in NOT_ASKED and not name.startswith("Z4_")
     ),
 )

@@ -26,7 +26,6 @@ from z4sql.sql.errors import mysql_error, unsupported
 from z4sql.sql.functions.dates import interval
 from z4sql.sql.functions.python_code import in_python
 from z4sql.sql.functions.registry import Arguments, Gives, Reader, declare, function
-from z4sql.sql.functions.registry import Kind as FunctionKind
 from z4sql.sql.functions.strings import concatenate
 from z4sql.sql.lowering.expressions import Lowering, lowers
 from z4sql.sql.lowering.operators import group_key, order_text
@@ -45,6 +44,7 @@ from z4sql.sql.lowering.typed import (
     to_local,
 )
 from z4sql.sql.types import Kind, SqlType
+from z4sql.sql.values.signatures import SIGNATURES
 
 COUNT_ROWS: Final = "count(*){}"
 COUNT_VALUES: Final = "count({}{}){}"
@@ -60,7 +60,7 @@ def argument(lowering: Lowering, node: exp.Expression) -> Typed:
         return lowering.expression(node)
 
 
-@function("COUNT", "1-", INT, kind="aggregate", is_counted=False)
+@function("COUNT", INT)
 def _count(lowering: Lowering, arguments: Arguments) -> Node:
     (counted,), over = arguments, lowering.taken_over()
     if isinstance(counted, exp.Distinct):
@@ -90,7 +90,7 @@ def _type_of_sum(types: Types, arguments: Arguments, digits: int = 0) -> SqlType
     return decimal(type_.scale + digits)
 
 
-@function("SUM", "1", _type_of_sum, kind="aggregate", is_counted=False)
+@function("SUM", _type_of_sum)
 def _sum(lowering: Lowering, arguments: Arguments) -> Node:
     over, (word, node) = lowering.taken_over(), _value(arguments)
     value = argument(lowering, node)
@@ -103,7 +103,7 @@ def _summed(word: str, value: Typed, over: Operand) -> Node:
     return clause(SUM_OF_WHOLE if value.kind in _WHOLE else SUM, word, value, over)
 
 
-@function("AVG", "1", partial(_type_of_sum, digits=DIVISION_DIGITS), kind="aggregate", is_counted=False)
+@function("AVG", partial(_type_of_sum, digits=DIVISION_DIGITS))
 def _avg(lowering: Lowering, arguments: Arguments) -> Typed:
     over, (word, node) = lowering.taken_over(), _value(arguments)
     value, type_ = number(argument(lowering, node)), lowering.gives
@@ -139,15 +139,15 @@ def _extreme(lowering: Lowering, arguments: Arguments, word: str) -> Node | Type
     return clause("arg_{}({}, {}){}", word, value, key, over)
 
 
-declare("MAX", "1", _type_of_extreme, kind="aggregate", is_counted=False, lower=partial(_extreme, word="max"))
-declare("MIN", "1", _type_of_extreme, kind="aggregate", is_counted=False, lower=partial(_extreme, word="min"))
+declare("MAX", _type_of_extreme, lower=partial(_extreme, word="max"))
+declare("MIN", _type_of_extreme, lower=partial(_extreme, word="min"))
 
 
 def _first_type(types: Types, arguments: Arguments) -> SqlType:
     return types.of(arguments[0])
 
 
-@function("ANY_VALUE", "1", _first_type, kind="aggregate")
+@function("ANY_VALUE", _first_type)
 def _any_value(lowering: Lowering, arguments: Arguments) -> Node | Typed:
     value = argument(lowering, arguments[0])
     if value.stored is not None:
@@ -160,14 +160,13 @@ def at_instant(lowering: Lowering, value: Typed, utc: Node) -> Typed:
     return Typed(to_local(utc, lowering.context.time_zone), value.type, stored=utc)
 
 
-def _over_rows(
-    names: str, takes: str, gives: Gives, pattern: str, *readers: Reader, kind: FunctionKind
-) -> None:
+def _over_rows(names: str, gives: Gives, pattern: str, *readers: Reader) -> None:
     """Register functions that the engine has, with places for the arguments and for the window."""
+    is_aggregate = SIGNATURES[names.split(maxsplit=1)[0]].kind == "aggregate"
 
-    @function(names, takes, gives, kind=kind, is_counted=False)
+    @function(names, gives)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
-        over, read = lowering.taken_over(), argument if kind == "aggregate" else Lowering.expression
+        over, read = lowering.taken_over(), argument if is_aggregate else Lowering.expression
         values = [reader(read(lowering, each)) for reader, each in zip(readers, arguments, strict=True)]
         return clause(pattern, *values, over)
 
@@ -180,13 +179,13 @@ def _as_it_is(value: Typed) -> Typed:
     return value
 
 
-_over_rows("STD STDDEV STDDEV_POP", "1", DOUBLE, "stddev_pop({}){}", _double, kind="aggregate")
-_over_rows("STDDEV_SAMP", "1", DOUBLE, "stddev_samp({}){}", _double, kind="aggregate")
-_over_rows("VARIANCE VAR_POP", "1", DOUBLE, "var_pop({}){}", _double, kind="aggregate")
-_over_rows("VAR_SAMP", "1", DOUBLE, "var_samp({}){}", _double, kind="aggregate")
+_over_rows("STD STDDEV STDDEV_POP", DOUBLE, "stddev_pop({}){}", _double)
+_over_rows("STDDEV_SAMP", DOUBLE, "stddev_samp({}){}", _double)
+_over_rows("VARIANCE VAR_POP", DOUBLE, "var_pop({}){}", _double)
+_over_rows("VAR_SAMP", DOUBLE, "var_samp({}){}", _double)
 for _name, _empty in (("or", 0), ("xor", 0), ("and", 2**64 - 1)):
     _pattern = f"coalesce(bit_{_name}({{}}){{}}, {_empty}::ubigint)"
-    _over_rows(f"BIT_{_name.upper()}", "1", UINT, _pattern, bits_of, kind="aggregate")
+    _over_rows(f"BIT_{_name.upper()}", UINT, _pattern, bits_of)
 
 
 def _concatenated(node: exp.Expression) -> tuple[bool, Arguments]:
@@ -291,10 +290,10 @@ def order_key(lowering: Lowering, ordered: exp.Expression) -> Node:
     return clause("{}{}", order_text(lowering.expression(ordered.this)), direction(ordered))
 
 
-declare("GROUP_CONCAT", "1-", kind="aggregate", is_counted=False)
+declare("GROUP_CONCAT")
 
 
-@function("GROUPING", "1-", INT, kind="aggregate", is_counted=False)
+@function("GROUPING", INT)
 def _grouping(lowering: Lowering, arguments: Arguments) -> Node:
     """Which of the keys a row of WITH ROLLUP is the total of. MySQL manual: GROUPING()."""
     if not lowering.scopes[-1].grouped:
@@ -316,9 +315,9 @@ def _grouping(lowering: Lowering, arguments: Arguments) -> Node:
 
 for _name in ("ROW_NUMBER", "RANK", "DENSE_RANK", "PERCENT_RANK", "CUME_DIST"):
     _type = DOUBLE if _name in ("PERCENT_RANK", "CUME_DIST") else INT
-    _over_rows(_name, "0", _type, f"{_name.lower()}(){{}}", kind="window")
-_over_rows("FIRST_VALUE", "1", _first_type, "first_value({}){}", _as_it_is, kind="window")
-_over_rows("LAST_VALUE", "1", _first_type, "last_value({}){}", _as_it_is, kind="window")
+    _over_rows(_name, _type, f"{_name.lower()}(){{}}")
+_over_rows("FIRST_VALUE", _first_type, "first_value({}){}", _as_it_is)
+_over_rows("LAST_VALUE", _first_type, "last_value({}){}", _as_it_is)
 
 
 def _rows_counted(lowering: Lowering, node: exp.Expression, name: str, least: int) -> Node:
@@ -329,13 +328,13 @@ def _rows_counted(lowering: Lowering, node: exp.Expression, name: str, least: in
     return integer(lowering.expression(node))
 
 
-@function("NTILE", "1", INT, kind="window", is_counted=False)
+@function("NTILE", INT)
 def _ntile(lowering: Lowering, arguments: Arguments) -> Node:
     over = lowering.taken_over()
     return clause("ntile({}){}", _rows_counted(lowering, arguments[0], "ntile", 1), over)
 
 
-@function("NTH_VALUE", "2", _first_type, kind="window", is_counted=False)
+@function("NTH_VALUE", _first_type)
 def _nth_value(lowering: Lowering, arguments: Arguments) -> Node:
     over = lowering.taken_over()
     value, row = lowering.expression(arguments[0]), _rows_counted(lowering, arguments[1], "nth_value", 1)
@@ -345,12 +344,9 @@ def _nth_value(lowering: Lowering, arguments: Arguments) -> Node:
 def _neighbour(name: str) -> None:
     @function(
         name,
-        "1-3",
         lambda types, arguments: (
             unify(types.each(arguments[::2])) if arguments[2:] else types.of(arguments[0])
         ),
-        kind="window",
-        is_counted=False,
     )
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         over = lowering.taken_over()

@@ -45,7 +45,7 @@ def _chosen(lowering: Lowering, values: Sequence[Typed], built: Callable[[Sequen
     return Typed(built([convert(value, type_) for value in values]), type_, text=text)
 
 
-@function("IF", "3", lambda types, arguments: _type_of_choice(types, arguments[1:]), is_counted=False)
+@function("IF", lambda types, arguments: _type_of_choice(types, arguments[1:]))
 def _if(lowering: Lowering, arguments: Arguments) -> Typed:
     condition, values = lowering.expression(arguments[0]), _operands(lowering, arguments[1:])
     return _chosen(lowering, values, lambda results: _cases([_chooses(condition)], results))
@@ -60,11 +60,7 @@ def _results(node: exp.Expression) -> list[exp.Expression]:
     return [*(branch.args["true"] for branch in node.args["ifs"]), node.args.get("default") or exp.Null()]
 
 
-@lowers(
-    exp.Case,
-    reads="this ifs default",
-    gives=lambda types, node: _type_of_choice(types, _results(node)),
-)
+@lowers(exp.Case, reads="this ifs default", gives=lambda types, node: _type_of_choice(types, _results(node)))
 def _case(lowering: Lowering, node: exp.Expression) -> Typed:
     tested = [lowering.expression(branch.this) for branch in node.args["ifs"]]
     values = _operands(lowering, _results(node))
@@ -85,18 +81,18 @@ def _cases(conditions: Sequence[Node], results: Sequence[Node]) -> Node:
     return clause("(case {} else {} end)", joined(" ", branches), results[-1])
 
 
-@function("ISNULL", "1", BOOL)
+@function("ISNULL", BOOL)
 def _is_null(lowering: Lowering, arguments: Arguments) -> Node:
     return is_null(lowering.expression(arguments[0]))
 
 
-@function("IFNULL", "2", _type_of_choice)
-@function("COALESCE", "1-", _type_of_choice, is_counted=False)
+@function("IFNULL", _type_of_choice)
+@function("COALESCE", _type_of_choice)
 def _coalesce(lowering: Lowering, arguments: Arguments) -> Node:
     return call("coalesce", *(convert(value, lowering.gives) for value in _operands(lowering, arguments)))
 
 
-@function("NULLIF", "2", lambda types, arguments: types.of(arguments[0]))
+@function("NULLIF", lambda types, arguments: types.of(arguments[0]))
 def _nullif(lowering: Lowering, arguments: Arguments) -> Node:
     value, other = map(lowering.expression, arguments)
     return sql("(case when {} then null else {} end)", compare(lowering, "=", value, other), value)
@@ -145,5 +141,5 @@ def _dated(lowering: Lowering, values: list[Typed]) -> list[Typed]:
     return texts
 
 
-declare("GREATEST", "2-", _type_of_choice, lower=partial(_extreme, word="greatest"))
-declare("LEAST", "2-", _type_of_choice, lower=partial(_extreme, word="least"))
+declare("GREATEST", _type_of_choice, lower=partial(_extreme, word="greatest"))
+declare("LEAST", _type_of_choice, lower=partial(_extreme, word="least"))

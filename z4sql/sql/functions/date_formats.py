@@ -84,7 +84,7 @@ def formatted(moment: Operand, pattern: str | Typed) -> Node:
     return parts[0] if len(parts) == 1 else sql("({})", joined(" || ", parts))
 
 
-@function("DATE_FORMAT", "2", TEXT)
+@function("DATE_FORMAT", TEXT)
 def _date_format(lowering: Lowering, arguments: Arguments) -> Node:
     value, pattern = lowering.expression(arguments[0]), written_format(lowering, arguments[1])
     given = Constant(pattern) if isinstance(pattern, str) else pattern
@@ -170,7 +170,7 @@ def time_of_day(value: Typed) -> Typed:
     return Typed(call("my_time_of_day", as_text(value)), time_type(6))
 
 
-@function("TIME_FORMAT", "2", TEXT)
+@function("TIME_FORMAT", TEXT)
 def _time_format(lowering: Lowering, arguments: Arguments) -> Node:
     value, pattern = (lowering.expression(argument) for argument in arguments)
     return call("my_time_format", time_of_day(value), as_text(pattern))
@@ -189,7 +189,7 @@ def time_format(microseconds: int, pattern: str) -> str | None:
     return None if text is None else "-" * (microseconds < 0) + text
 
 
-@function("GET_FORMAT", "2", TEXT)
+@function("GET_FORMAT", TEXT)
 def _get_format(lowering: Lowering, arguments: Arguments) -> Node:
     formats, place = PLACES[arguments[0].name], as_text(lowering.expression(arguments[1]))
     known = formats.get((constant_text(place) or "").upper())
@@ -240,12 +240,7 @@ _DAY_PARTS: Final = re.compile("%[aBbcDdejMmUuVvWwXxYy]")
 _MONTHS, _DAYS = tuple(calendar.month_name)[1:], tuple(calendar.day_name)
 _DIGITS: Final = {"Y": 4, "X": 4, "x": 4, "j": 3, "f": 6, "w": 1}
 """Of numbers that may have more or fewer than two."""
-_NAMES: Final = {
-    "M": _MONTHS,
-    "b": tuple(calendar.month_abbr)[1:],
-    "W": _DAYS,
-    "a": tuple(calendar.day_abbr),
-}
+_NAMES: Final = {"M": _MONTHS, "b": tuple(calendar.month_abbr)[1:], "W": _DAYS, "a": tuple(calendar.day_abbr)}
 _SKIPPED: Final = {".": r"[^\w\s]*", "@": r"[^\W\d_]*", "#": "[0-9]*"}
 
 _T = TypeVar("_T")
@@ -262,7 +257,7 @@ def _type_of_parsed(types: Types, arguments: Arguments) -> SqlType:
     return datetime_type(fsp) if _DAY_PARTS.search(known.value) else time_type(fsp)
 
 
-@function("STR_TO_DATE", "2", _type_of_parsed)
+@function("STR_TO_DATE", _type_of_parsed)
 def _str_to_date(lowering: Lowering, arguments: Arguments) -> Node:
     text, pattern = (as_text(lowering.expression(each)) for each in arguments)
     if lowering.gives.kind is Kind.TIME:

@@ -110,9 +110,8 @@ def _digits(name: str, arguments: Arguments) -> int:
 
 def _clock(names: str, name: str, *, is_utc: bool, gives: Callable[[int], SqlType]) -> None:
     """What a clock shows when the statement begins; more digits than are asked for are cut off."""
-    takes = "0" if gives(0) is DATE else "0-1"
 
-    @function(names, takes, lambda _, arguments: gives(_digits(name, arguments)), is_counted=False)
+    @function(names, lambda _, arguments: gives(_digits(name, arguments)))
     def handler(lowering: Lowering, _arguments: Arguments) -> Node:
         type_ = lowering.gives
         shown_us = lowering.context.now_us if is_utc else lowering.now_local_us
@@ -134,7 +133,7 @@ _clock("UTC_DATE", "UTC_DATE", is_utc=True, gives=lambda _: DATE)
 # --- dates, times, and their parts
 
 
-@function("TIMESTAMP", "1-2", _datetime_type, is_counted=False)
+@function("TIMESTAMP", _datetime_type)
 def _timestamp(lowering: Lowering, arguments: Arguments) -> Node:
     value = moment(lowering, arguments[0])
     if len(arguments) == 1:
@@ -143,21 +142,13 @@ def _timestamp(lowering: Lowering, arguments: Arguments) -> Node:
     return sql("my_bounded({} + to_microseconds({}))", value, added)
 
 
-formula("TIME", "1", _time_type, "{}", clock_time, is_counted=False)
+formula("TIME", _time_type, "{}", clock_time)
 
 
-def _of_day(
-    names: str,
-    pattern: str,
-    gives: SqlType = INT,
-    *,
-    zeros: str = "",
-    takes: str = "1",
-    is_counted: bool = True,
-) -> None:
+def _of_day(names: str, pattern: str, gives: SqlType = INT, *, zeros: str = "") -> None:
     """Functions of dates, of which the time does not matter. ``zeros``: what `with_zeros` is given."""
 
-    @function(names, takes, gives, is_counted=is_counted)
+    @function(names, gives)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         if zeros:
             value = lowering.expression(arguments[0])
@@ -165,8 +156,8 @@ def _of_day(
         return sql(pattern, *(moment(lowering, each, day=True) for each in arguments))
 
 
-_of_day("DATE", "{}::date", DATE, is_counted=False)
-_of_day("DATEDIFF", "date_diff('day', {1}::date, {0}::date)", takes="2")
+_of_day("DATE", "{}::date", DATE)
+_of_day("DATEDIFF", "date_diff('day', {1}::date, {0}::date)")
 _of_day("TO_DAYS", f"(date_diff('day', date '1970-01-01', {{}}::date)+{_DAYS_TO_EPOCH})")
 _of_day("DAYOFYEAR", "dayofyear({})::bigint")
 _of_day("DAYOFWEEK", "(dayofweek({})+1)::bigint")
@@ -187,14 +178,14 @@ _DATE_PARTS: Final = {
 """By the units of EXTRACT; the second is for dates with zeros."""
 
 for _unit in ("YEAR", "MONTH", "DAY", "QUARTER"):
-    _of_day(_unit, _DATE_PARTS[_unit][0], zeros=_DATE_PARTS[_unit][1], is_counted=False)
+    _of_day(_unit, _DATE_PARTS[_unit][0], zeros=_DATE_PARTS[_unit][1])
 _of_day("DAYOFMONTH", _DATE_PARTS["DAY"][0], zeros=_DATE_PARTS["DAY"][1])
 
-formula("HOUR", "1", INT, "(abs({})//3600000000)", clock_time, is_counted=False)
-formula("MINUTE", "1", INT, "(abs({})//60000000%60)", clock_time, is_counted=False)
-formula("SECOND", "1", INT, "(abs({})//1000000%60)", clock_time, is_counted=False)
-formula("MICROSECOND", "1", INT, "(abs({})%1000000)", clock_time, is_counted=False)
-formula("TIME_TO_SEC", "1", INT, "({}//1000000)", clock_time)
+formula("HOUR", INT, "(abs({})//3600000000)", clock_time)
+formula("MINUTE", INT, "(abs({})//60000000%60)", clock_time)
+formula("SECOND", INT, "(abs({})//1000000%60)", clock_time)
+formula("MICROSECOND", INT, "(abs({})%1000000)", clock_time)
+formula("TIME_TO_SEC", INT, "({}//1000000)", clock_time)
 
 
 def _week_mode(lowering: Lowering, arguments: Arguments) -> Operand:
@@ -207,10 +198,10 @@ def _week_mode(lowering: Lowering, arguments: Arguments) -> Operand:
     return sql("(case when {0} > 0 then {0} & 7 else 0 end)::int", integer(lowering.expression(node)))
 
 
-def _weeks(name: str, known: Mapping[int, str], in_python_: str, *, is_counted: bool) -> None:
+def _weeks(name: str, known: Mapping[int, str], in_python_: str) -> None:
     """``known``: what the engine has itself, by mode."""
 
-    @function(name, "1-2", INT, is_counted=is_counted)
+    @function(name, INT)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         day, mode = moment(lowering, arguments[0], day=True), _week_mode(lowering, arguments[1:])
         if isinstance(mode, int) and mode in known:
@@ -218,8 +209,8 @@ def _weeks(name: str, known: Mapping[int, str], in_python_: str, *, is_counted: 
         return call(in_python_, day, mode)
 
 
-_weeks("WEEK", {0: "my_week_sunday", 3: "weekofyear"}, "my_week", is_counted=False)
-_weeks("YEARWEEK", {0: "my_year_week"}, "my_year_week_in", is_counted=True)
+_weeks("WEEK", {0: "my_week_sunday", 3: "weekofyear"}, "my_week")
+_weeks("YEARWEEK", {0: "my_year_week"}, "my_year_week_in")
 
 
 @lowers(exp.Extract, reads="this expression", gives=INT)
@@ -255,7 +246,7 @@ def _extract(lowering: Lowering, node: exp.Expression) -> Node:
     return once([value], digits)
 
 
-@function("SEC_TO_TIME", "1", lambda types, arguments: time(fsp(types.number(arguments[0]))))
+@function("SEC_TO_TIME", lambda types, arguments: time(fsp(types.number(arguments[0]))))
 def _sec_to_time(lowering: Lowering, arguments: Arguments) -> Node:
     value = number_of_seconds(lowering.expression(arguments[0]))
     # An average is cut where it is shown, not rounded.
@@ -263,21 +254,18 @@ def _sec_to_time(lowering: Lowering, arguments: Arguments) -> Node:
     return sql(pattern, value.unrounded or value)
 
 
-formula("MAKEDATE", "2", DATE, "my_makedate({}, {})", integer, integer)
-formula(
-    "PERIOD_DIFF", "2", INT, "my_period('period_diff', {}) - my_period('period_diff', {})", integer, integer
-)
-formula("PERIOD_ADD", "2", INT, "my_of_months(my_period('period_add', {}) + {})", integer, integer)
+formula("MAKEDATE", DATE, "my_makedate({}, {})", integer, integer)
+formula("PERIOD_DIFF", INT, "my_period('period_diff', {}) - my_period('period_diff', {})", integer, integer)
+formula("PERIOD_ADD", INT, "my_of_months(my_period('period_add', {}) + {})", integer, integer)
 formula(
     "FROM_DAYS",
-    "1",
     DATE,
     f"my_bounded(date '1970-01-01' + to_days((my_within({{}}, 3652424) - {_DAYS_TO_EPOCH})::int))::date",
     integer,
 )
 
 
-@function("TO_SECONDS", "1", INT)
+@function("TO_SECONDS", INT)
 def _to_seconds(lowering: Lowering, arguments: Arguments) -> Node:
     value = moment(lowering, arguments[0])
     return sql("(epoch_us({}) // 1000000 + {})", value, _DAYS_TO_EPOCH * 86_400)
@@ -285,7 +273,6 @@ def _to_seconds(lowering: Lowering, arguments: Arguments) -> Node:
 
 formula(
     "MAKETIME",
-    "3",
     lambda types, arguments: time(fsp(types.number(arguments[2]))),
     "(case when {1} between 0 and 59 and {2} >= 0 and {2} < 60 and {0} is not null then my_clamped_time("
     "(case when {0} < 0 then -1 else 1 end)"
@@ -304,7 +291,7 @@ _TIMED: Final = INSTANTS | {Kind.DATE}
 _TEMPORAL: Final = _TIMED | {Kind.TIME}
 
 
-@function("TIMESTAMPDIFF", "3", INT, is_counted=False)
+@function("TIMESTAMPDIFF", INT)
 def _timestamp_diff(lowering: Lowering, arguments: Arguments) -> Node:
     unit, earlier, later = arguments[0].name, *(moment(lowering, each) for each in arguments[1:])
     if unit in UNIT_MONTHS:
@@ -388,9 +375,7 @@ def _shifted(arguments: Arguments) -> tuple[exp.Expression, exp.Expression, exp.
 
 
 def _shifts(name: str, sign: int) -> None:
-    @function(
-        name, "2", lambda types, arguments: type_of_moved(types, *_shifted(arguments)), is_counted=False
-    )
+    @function(name, lambda types, arguments: type_of_moved(types, *_shifted(arguments)))
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         return shift(lowering, *_shifted(arguments), sign)
 
@@ -400,10 +385,7 @@ _shifts("DATE_SUB SUBDATE", -1)
 
 
 @function(
-    "TIMESTAMPADD",
-    "3",
-    lambda types, arguments: type_of_moved(types, arguments[2], arguments[1], arguments[0]),
-    is_counted=False,
+    "TIMESTAMPADD", lambda types, arguments: type_of_moved(types, arguments[2], arguments[1], arguments[0])
 )
 def _timestamp_add(lowering: Lowering, arguments: Arguments) -> Node:
     unit, amount, value = arguments
@@ -419,7 +401,7 @@ def _type_of_clock_sum(types: Types, arguments: Arguments) -> SqlType:
 def _clock_sum(name: str, sign: int) -> None:
     """ADDTIME and SUBTIME."""
 
-    @function(name, "2", _type_of_clock_sum)
+    @function(name, _type_of_clock_sum)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         base, added = lowering.expression(arguments[0]), clock_time(lowering.expression(arguments[1]))
         change = _signed(added.node, sign)
@@ -434,7 +416,7 @@ _clock_sum("ADDTIME", 1)
 _clock_sum("SUBTIME", -1)
 
 
-@function("TIMEDIFF", "2", _time_type)
+@function("TIMEDIFF", _time_type)
 def _timediff(lowering: Lowering, arguments: Arguments) -> Node:
     """NULL between a time and a date or datetime."""
     sides = [lowering.expression(argument) for argument in arguments]
@@ -456,7 +438,7 @@ def _type_of_unix_timestamp(types: Types, arguments: Arguments) -> SqlType:
     return decimal(digits, _UNIX_TIME_DIGITS + digits) if digits else INT
 
 
-@function("UNIX_TIMESTAMP", "0-1", _type_of_unix_timestamp)
+@function("UNIX_TIMESTAMP", _type_of_unix_timestamp)
 def _unix_timestamp(lowering: Lowering, arguments: Arguments) -> Node | Typed:
     if not arguments:
         return constant(lowering.context.now_us // 1_000_000)
@@ -478,7 +460,7 @@ def _type_of_unix_time(types: Types, arguments: Arguments) -> SqlType:
     return TEXT if len(arguments) > 1 else datetime(fsp(types.number(arguments[0])))
 
 
-@function("FROM_UNIXTIME", "1-2", _type_of_unix_time)
+@function("FROM_UNIXTIME", _type_of_unix_time)
 def _from_unixtime(lowering: Lowering, arguments: Arguments) -> Node:
     value = number_of_seconds(lowering.expression(arguments[0]))
     inside = sql(f"case when {{0}} between 0 and {_UNIX_TIME_MAX} then {{0}} end", value)
@@ -489,7 +471,7 @@ def _from_unixtime(lowering: Lowering, arguments: Arguments) -> Node:
     return local if len(arguments) == 1 else formatted(local, written_format(lowering, arguments[1]))
 
 
-@function("CONVERT_TZ", "3", lambda types, arguments: _datetime_type(types, arguments[:1]))
+@function("CONVERT_TZ", lambda types, arguments: _datetime_type(types, arguments[:1]))
 def _convert_tz(lowering: Lowering, arguments: Arguments) -> Node:
     value = moment(lowering, arguments[0])
     names = [lowering.expression(each) for each in arguments[1:]]

@@ -85,12 +85,12 @@ def _type_at_paths(types: Types, arguments: Arguments) -> SqlType:
     return _type_of_extract(types.of(arguments[0]), names_of(known_legs(arguments[1:])))
 
 
-@function("JSON_EXTRACT", "2-", _type_at_paths)
+@function("JSON_EXTRACT", _type_at_paths)
 def _json_extract(lowering: Lowering, arguments: Arguments) -> Typed:
     return extract(_document(lowering, arguments[0], 1, "json_extract"), paths(lowering, arguments[1:]))
 
 
-@function("JSON_KEYS", "1-2", JSON)
+@function("JSON_KEYS", JSON)
 def _json_keys(lowering: Lowering, arguments: Arguments) -> Node:
     return sql("my_keys({})::json", _inside(lowering, arguments, 1, "json_keys"))
 
@@ -105,7 +105,7 @@ def _inside(
     )
 
 
-@function("JSON_TYPE", "1", TEXT_BIN)
+@function("JSON_TYPE", TEXT_BIN)
 def _json_type(lowering: Lowering, arguments: Arguments) -> Node:
     value = _document(lowering, arguments[0], 1, "json_type")
     if value.type.string:
@@ -127,7 +127,7 @@ def _enclosed(parts: Sequence[Operand], marks: str = "[]") -> Node:
     return sql("{} || {} || {}", constant(marks[0]), joined(" || ', ' || ", parts), constant(marks[1]))
 
 
-@function("JSON_OBJECT", "0-", JSON)
+@function("JSON_OBJECT", JSON)
 def _object(lowering: Lowering, arguments: Arguments) -> Node:
     if len(arguments) % 2:
         raise mysql_error(1582, "JSON_OBJECT")
@@ -141,16 +141,16 @@ def _object(lowering: Lowering, arguments: Arguments) -> Node:
     return sql("{}::json", _enclosed([known[name] for name in by_name(known)], "{}"))
 
 
-@function("JSON_ARRAY", "0-", JSON)
+@function("JSON_ARRAY", JSON)
 def _array(lowering: Lowering, members: Arguments) -> Node:
     return sql("{}::json", _enclosed([member_text(lowering, each) for each in members]))
 
 
-def _edits(name: str, takes: str, mode: str) -> None:
+def _edits(name: str, mode: str) -> None:
     """A document with values put at paths, which come in turn; of a removal, paths alone."""
     step = 1 if mode == "remove" else 2
 
-    @function(name, takes, JSON)
+    @function(name, JSON)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         document_, *edits = arguments
         if len(edits) % step:
@@ -164,12 +164,12 @@ def _edits(name: str, takes: str, mode: str) -> None:
         return sql("my_json_edit({}, {}, {})::json", constant(mode), text, _enclosed(changes))
 
 
-_edits("JSON_SET", "3-", "set")
-_edits("JSON_INSERT", "3-", "insert")
-_edits("JSON_REPLACE", "3-", "replace")
-_edits("JSON_REMOVE", "2-", "remove")
-_edits("JSON_ARRAY_APPEND", "3-", "append")
-_edits("JSON_ARRAY_INSERT", "3-", "put")
+_edits("JSON_SET", "set")
+_edits("JSON_INSERT", "insert")
+_edits("JSON_REPLACE", "replace")
+_edits("JSON_REMOVE", "remove")
+_edits("JSON_ARRAY_APPEND", "append")
+_edits("JSON_ARRAY_INSERT", "put")
 
 
 def _only_text(value: Typed, function_: str) -> Typed:
@@ -181,7 +181,7 @@ def _only_text(value: Typed, function_: str) -> Typed:
     return as_text(value)
 
 
-@function("JSON_UNQUOTE", "1", TEXT_BIN)
+@function("JSON_UNQUOTE", TEXT_BIN)
 def _json_unquote(lowering: Lowering, arguments: Arguments) -> Node:
     value = lowering.expression(arguments[0])
     if value.kind is Kind.JSON:
@@ -189,18 +189,18 @@ def _json_unquote(lowering: Lowering, arguments: Arguments) -> Node:
     return call("my_json_unquote", _only_text(value, "json_unquote"))
 
 
-@function("JSON_QUOTE", "1", TEXT_BIN)
+@function("JSON_QUOTE", TEXT_BIN)
 def _json_quote(lowering: Lowering, arguments: Arguments) -> Node:
     text = _only_text(lowering.expression(arguments[0]), "json_quote")
     return sql("to_json({})::varchar", text)
 
 
-@function("JSON_LENGTH", "1-2", INT)
+@function("JSON_LENGTH", INT)
 def _json_length(lowering: Lowering, arguments: Arguments) -> Node:
     return call("my_json_length", _inside(lowering, arguments, 1, "json_length", one_place=False))
 
 
-@function("JSON_CONTAINS", "2-3", BOOL)
+@function("JSON_CONTAINS", BOOL)
 def _json_contains(lowering: Lowering, arguments: Arguments) -> Node:
     value = _inside(lowering, arguments, 2, "json_contains")
     candidate = _document(lowering, arguments[1], 2, "json_contains")
@@ -216,7 +216,7 @@ def _one_or_all(lowering: Lowering, node: exp.Expression, function_: str) -> Typ
     return as_text(lowering.expression(node))
 
 
-@function("JSON_CONTAINS_PATH", "3-", BOOL)
+@function("JSON_CONTAINS_PATH", BOOL)
 def _json_contains_path(lowering: Lowering, arguments: Arguments) -> Node:
     value = _document(lowering, arguments[0], 1, "json_contains_path")
     mode = _one_or_all(lowering, arguments[1], "json_contains_path")
@@ -229,7 +229,7 @@ def _json_contains_path(lowering: Lowering, arguments: Arguments) -> Node:
     return call("my_json_exists", _text_of(value), mode, found.listed)
 
 
-@function("JSON_SEARCH", "3-", JSON)
+@function("JSON_SEARCH", JSON)
 def _json_search(lowering: Lowering, arguments: Arguments) -> Node:
     value = _document(lowering, arguments[0], 1, "json_search")
     mode = _one_or_all(lowering, arguments[1], "json_search")
@@ -243,7 +243,7 @@ def _json_search(lowering: Lowering, arguments: Arguments) -> Node:
     return sql("{}::json", found)
 
 
-@function("JSON_VALID", "1", BOOL)
+@function("JSON_VALID", BOOL)
 def _json_valid(lowering: Lowering, arguments: Arguments) -> Node:
     value = lowering.expression(arguments[0])
     if value.kind is Kind.STRING:
@@ -253,7 +253,7 @@ def _json_valid(lowering: Lowering, arguments: Arguments) -> Node:
 
 
 def _of_document(name: str, pattern: str, gives: SqlType) -> None:
-    @function(name, "1", gives)
+    @function(name, gives)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         return sql(pattern, _text_of(_document(lowering, arguments[0], 1, name.lower())))
 
@@ -266,7 +266,7 @@ _of_document("JSON_STORAGE_FREE", "(case when {} is not null then 0 end)::bigint
 
 
 def _merges(names: str, name: str) -> None:
-    @function(names, "2-", JSON)
+    @function(names, JSON)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         merged, *others = (
             _text_of(_document(lowering, one, at, name)) for at, one in enumerate(arguments, 1)
@@ -280,7 +280,7 @@ _merges("JSON_MERGE_PATCH", "json_merge_patch")
 _merges("JSON_MERGE_PRESERVE JSON_MERGE", "json_merge_preserve")
 
 
-@function("JSON_OVERLAPS", "2", BOOL)
+@function("JSON_OVERLAPS", BOOL)
 def _json_overlaps(lowering: Lowering, arguments: Arguments) -> Node:
     one, other = (
         _text_of(_document(lowering, argument, at, "json_overlaps"))
@@ -304,7 +304,7 @@ def _member_of(lowering: Lowering, node: exp.Expression) -> Node:
     return call("my_json_member_of", known, cells)
 
 
-@function("JSON_ARRAYAGG", "1", JSON, kind="aggregate", is_counted=False)
+@function("JSON_ARRAYAGG", JSON)
 def _json_array_aggregate(lowering: Lowering, arguments: Arguments) -> Node:
     over = lowering.taken_over()
     with lowering.within_aggregate():
@@ -312,7 +312,7 @@ def _json_array_aggregate(lowering: Lowering, arguments: Arguments) -> Node:
     return sql("{}::json", _enclosed([clause("string_agg({}, ', '){}", text, over)]))
 
 
-@function("JSON_OBJECTAGG", "2", JSON, kind="aggregate", is_counted=False)
+@function("JSON_OBJECTAGG", JSON)
 def _object_aggregate(lowering: Lowering, arguments: Arguments) -> Node:
     name, cell = arguments
     over = lowering.taken_over()

@@ -20,15 +20,7 @@ from z4sql.sql.functions.registry import Arguments, declare, formula, function, 
 from z4sql.sql.lowering.expressions import Lowering
 from z4sql.sql.lowering.operators import remainder, remainder_type
 from z4sql.sql.lowering.tree import Node, call, clause, constant, joined, sql
-from z4sql.sql.lowering.typed import (
-    Typed,
-    as_text,
-    bits_of,
-    engine_type,
-    integer,
-    number,
-    unrounded,
-)
+from z4sql.sql.lowering.typed import Typed, as_text, bits_of, engine_type, integer, number, unrounded
 from z4sql.sql.planner.fold import Folder, Null, Number, number_of
 from z4sql.sql.types import TEXT_WIDTH, Kind, SqlType, double_text
 
@@ -108,14 +100,8 @@ def _cut(value: Typed, digits: int) -> Node:
     return sql("({0}::decimal(38,{1}) - {0}::decimal(38,{1}) % {2})", value, scale, unit)
 
 
-declare("ROUND", "1-2", _type_to_places, lower=partial(_to_places, cut=_rounded, macro="my_round"))
-declare(
-    "TRUNCATE",
-    "2",
-    _type_to_places,
-    is_counted=False,
-    lower=partial(_to_places, cut=_cut, macro="my_truncated"),
-)
+declare("ROUND", _type_to_places, lower=partial(_to_places, cut=_rounded, macro="my_round"))
+declare("TRUNCATE", _type_to_places, lower=partial(_to_places, cut=_cut, macro="my_truncated"))
 
 
 def _whole_type(types: Types, arguments: Arguments) -> SqlType:
@@ -127,7 +113,7 @@ def _whole_type(types: Types, arguments: Arguments) -> SqlType:
 
 
 def _to_whole(names: str, name: str) -> None:
-    @function(names, "1", _whole_type)
+    @function(names, _whole_type)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         value = unrounded(_measured(lowering.expression(arguments[0])))
         if value.kind is not Kind.DECIMAL:
@@ -139,7 +125,7 @@ _to_whole("CEIL CEILING", "ceil")
 _to_whole("FLOOR", "floor")
 
 
-@over_values("ABS", "1", lambda types, arguments: types.number(arguments[0]), number)
+@over_values("ABS", lambda types, arguments: types.number(arguments[0]), number)
 def _abs(value: Typed) -> Typed:
     return Typed(call("abs", value), value.type, None if value.exact is None else call("abs", value.exact))
 
@@ -148,47 +134,45 @@ def _double(value: Typed) -> Node:
     return number(value).double
 
 
-formula("SIGN", "1", INT, "sign({})::bigint", number)
-formula("SIN", "1", DOUBLE, "sin({})", _double)
-formula("COS", "1", DOUBLE, "cos({})", _double)
-formula("TAN", "1", DOUBLE, "tan({})", _double)
-formula("RADIANS", "1", DOUBLE, "radians({})", _double)
-formula("ACOS", "1", DOUBLE, "(case when abs({0})<=1 then acos({0}) end)", _double)
-formula("ASIN", "1", DOUBLE, "(case when abs({0})<=1 then asin({0}) end)", _double)
-formula("SQRT", "1", DOUBLE, "(case when {0}>=0 then sqrt({0}) end)", _double)
-formula("LN", "1", DOUBLE, "my_ln({})", _double)
-formula("LOG2", "1", DOUBLE, "my_logarithm({0}, log2({0}))", _double)
-formula("LOG10", "1", DOUBLE, "my_logarithm({0}, log10({0}))", _double)
-formula("BIT_COUNT", "1", INT, "bit_count({}::hugeint)::bigint", bits_of)
-formula("FORMAT_BYTES", "1", TEXT, "my_format_bytes({})", _double)
-formula("FORMAT_PICO_TIME", "1", TEXT, "my_format_pico_time({})", _double)
+formula("SIGN", INT, "sign({})::bigint", number)
+formula("SIN", DOUBLE, "sin({})", _double)
+formula("COS", DOUBLE, "cos({})", _double)
+formula("TAN", DOUBLE, "tan({})", _double)
+formula("RADIANS", DOUBLE, "radians({})", _double)
+formula("ACOS", DOUBLE, "(case when abs({0})<=1 then acos({0}) end)", _double)
+formula("ASIN", DOUBLE, "(case when abs({0})<=1 then asin({0}) end)", _double)
+formula("SQRT", DOUBLE, "(case when {0}>=0 then sqrt({0}) end)", _double)
+formula("LN", DOUBLE, "my_ln({})", _double)
+formula("LOG2", DOUBLE, "my_logarithm({0}, log2({0}))", _double)
+formula("LOG10", DOUBLE, "my_logarithm({0}, log10({0}))", _double)
+formula("BIT_COUNT", INT, "bit_count({}::hugeint)::bigint", bits_of)
+formula("FORMAT_BYTES", TEXT, "my_format_bytes({})", _double)
+formula("FORMAT_PICO_TIME", TEXT, "my_format_pico_time({})", _double)
 
 
-@function(
-    "MOD", "2", lambda types, arguments: remainder_type(*map(types.number, arguments)), is_counted=False
-)
+@function("MOD", lambda types, arguments: remainder_type(*map(types.number, arguments)))
 def _mod(lowering: Lowering, arguments: Arguments) -> Node:
     value, by = (number(lowering.expression(each)) for each in arguments)
     return remainder(lowering, value, by)
 
 
-formula("POW POWER", "2", DOUBLE, "my_finite(pow({}, {}))", _double, _double)
-formula("EXP", "1", DOUBLE, "my_finite(exp({}))", _double)
-formula("COT", "1", DOUBLE, "my_finite(cot({}))", _double)
-formula("DEGREES", "1", DOUBLE, "my_finite(degrees({}))", _double)
+formula("POW POWER", DOUBLE, "my_finite(pow({}, {}))", _double, _double)
+formula("EXP", DOUBLE, "my_finite(exp({}))", _double)
+formula("COT", DOUBLE, "my_finite(cot({}))", _double)
+formula("DEGREES", DOUBLE, "my_finite(degrees({}))", _double)
 
 
-@over_values("ATAN ATAN2", "1-2", DOUBLE, _double, _double)
+@over_values("ATAN ATAN2", DOUBLE, _double, _double)
 def _arc_tangent(*sides: Node) -> Node:
     return call("atan" if len(sides) == 1 else "atan2", *sides)
 
 
-@over_values("LOG", "1-2", DOUBLE, _double, _double, is_counted=False)
+@over_values("LOG", DOUBLE, _double, _double)
 def _log(*values: Node) -> Node:
     return call("my_ln" if len(values) == 1 else "my_log", *values)
 
 
-@over_values("PI", "0", DOUBLE)
+@over_values("PI", DOUBLE)
 def _pi() -> Typed:
     return Typed(sql("round(pi(), 6)"), DOUBLE, exact=sql("pi()"))
 
@@ -198,12 +182,12 @@ def _digits(value: Typed) -> Typed:
     return as_text(number(value) if value.kind is Kind.BINARY and value.exact else value)
 
 
-formula("BIN", "1", TEXT, "my_conv({}, 10, 2)", _digits)
-formula("OCT", "1", TEXT, "my_conv({}, 10, 8)", _digits)
-formula("CONV", "3", TEXT, "my_conv({}, {}, {})", _digits, integer, integer)
+formula("BIN", TEXT, "my_conv({}, 10, 2)", _digits)
+formula("OCT", TEXT, "my_conv({}, 10, 8)", _digits)
+formula("CONV", TEXT, "my_conv({}, {}, {})", _digits, integer, integer)
 
 
-@function("RAND", "0-1", DOUBLE, is_steady=False)
+@function("RAND", DOUBLE, is_steady=False)
 def _random(lowering: Lowering, arguments: Arguments) -> Node:
     """RAND(N) of a constant goes on from row to row; of what a row has, it begins anew with each."""
     if not arguments:
@@ -275,7 +259,7 @@ def _written(value: Decimal, locale: str) -> str:
     return f"{value:,f}".translate({ord(","): marks[:-1], ord("."): marks[-1]})
 
 
-@function("FORMAT", "2-3", TEXT, is_counted=False)
+@function("FORMAT", TEXT)
 def _format(lowering: Lowering, arguments: Arguments) -> Node:
     value, decimals, *locales = (lowering.expression(each) for each in arguments)
     value, places = number(value), integer(decimals)

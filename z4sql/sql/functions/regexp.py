@@ -226,7 +226,7 @@ def _mode(lowering: Lowering, letter: str, nodes: Sequence[exp.Expression], at: 
     return constant(letter) if given is None else sql("{} || {}", constant(letter), given)
 
 
-@function("REGEXP_LIKE", "2-3", BOOL)
+@function("REGEXP_LIKE", BOOL)
 def _regexp_like(lowering: Lowering, arguments: Arguments) -> Node:
     text, pattern, letter = _operands(lowering, arguments, "regexp_like")
     known = constant_text(pattern) if isinstance(pattern, Typed) else None
@@ -243,11 +243,11 @@ def _regexp_like(lowering: Lowering, arguments: Arguments) -> Node:
     return call("my_regexp_like", text, pattern, _mode(lowering, letter, arguments, 2))
 
 
-def _search(name: str, takes: str, gives: Gives, texts: int, defaults: Sequence[int]) -> None:
+def _search(name: str, gives: Gives, texts: int, defaults: Sequence[int]) -> None:
     """Register what takes so many ``texts``, then numbers that have ``defaults``, and a match_type."""
     numbers_end = texts + len(defaults)
 
-    @function(name, takes, gives)
+    @function(name, gives)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         text, pattern, letter = _operands(lowering, arguments, name.lower())
         new = [as_text(lowering.expression(node)) for node in arguments[2:texts]]
@@ -257,6 +257,6 @@ def _search(name: str, takes: str, gives: Gives, texts: int, defaults: Sequence[
         return call("my_octets", found) if lowering.gives.kind is Kind.BINARY else found
 
 
-_search("REGEXP_INSTR", "2-6", INT, 2, (1, 1, 0))
-_search("REGEXP_SUBSTR", "2-5", same_type, 2, (1, 1))
-_search("REGEXP_REPLACE", "3-6", same_type, 3, (1, 0))
+_search("REGEXP_INSTR", INT, 2, (1, 1, 0))
+_search("REGEXP_SUBSTR", same_type, 2, (1, 1))
+_search("REGEXP_REPLACE", same_type, 3, (1, 0))

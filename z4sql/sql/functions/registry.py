@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Literal, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 
 from sqlglot import exp
 
@@ -20,11 +20,7 @@ from z4sql.sql.lowering.expressions import Lowering, lowers
 from z4sql.sql.lowering.tree import Node, Operand, constant, sql
 from z4sql.sql.lowering.typed import Typed
 from z4sql.sql.types import SqlType
-
-Kind = Literal["row", "aggregate", "window", "absent"]
-"""``absent``: MySQL has it, and it is not built here."""
-ARGUMENTS_MAX: Final = 4096
-"""Of functions that take any number."""
+from z4sql.sql.values.signatures import SIGNATURES, Signature
 
 Arguments: TypeAlias = Sequence[exp.Expression]
 Gives: TypeAlias = "SqlType | Callable[[Types, Arguments], SqlType]"
@@ -37,14 +33,9 @@ W = TypeVar("W", bound=Callable[..., "Node | Typed"])
 
 @dataclass(slots=True, frozen=True)
 class Function:
-    """``least`` to ``most`` arguments. ``lower`` is None of what is absent, or has a syntax of its own."""
+    """The implementation of a function. ``lower`` is None if it is absent or has a special syntax."""
 
-    name: str
-    least: int
-    most: int
-    kind: Kind = "row"
-    is_counted: bool = True
-    """Whether a wrong number of arguments is error 1582; of others the text is wrong (1064)."""
+    signature: Signature
     gives: Gives = NULL
     lower: FunctionHandler | None = None
     is_steady: bool = True
@@ -56,30 +47,20 @@ class Function:
 _functions: dict[str, Function] = {}
 
 
-def function(
-    names: str,
-    takes: str,
-    gives: Gives,
-    *,
-    kind: Kind = "row",
-    is_counted: bool = True,
-    is_steady: bool = True,
-) -> Callable[[F], F]:
+def function(names: str, gives: Gives, *, is_steady: bool = True) -> Callable[[F], F]:
     """Register what writes the calls of functions for the engine.
 
-    ``names``: with spaces between them. ``takes``: how many arguments, as ``2``, ``1-3`` or ``1-``.
+    ``names`` are separated by spaces. Each must be listed in ``values/signatures.txt``.
     """
 
     def register(handler: F) -> F:
-        declare(names, takes, gives, kind=kind, is_counted=is_counted, is_steady=is_steady, lower=handler)
+        declare(names, gives, is_steady=is_steady, lower=handler)
         return handler
 
     return register
 
 
-def over_values(
-    names: str, takes: str, gives: Gives, *readers: Reader, is_counted: bool = True
-) -> Callable[[W], W]:
+def over_values(names: str, gives: Gives, *readers: Reader) -> Callable[[W], W]:
     """As `function`, of what needs the values of the arguments alone. ``readers``: as what each is read."""
 
     def register(write: W) -> W:
@@ -87,43 +68,32 @@ def over_values(
             values = map(lowering.expression, arguments)
             return write(*(reader(value) for reader, value in zip(readers, values, strict=False)))
 
-        declare(names, takes, gives, is_counted=is_counted, lower=handler)
+        declare(names, gives, lower=handler)
         return write
 
     return register
 
 
-def formula(
-    names: str, takes: str, gives: Gives, pattern: str, *readers: Reader, is_counted: bool = True
-) -> None:
+def formula(names: str, gives: Gives, pattern: str, *readers: Reader) -> None:
     """As `over_values`, of one expression as `tree.sql` reads it. Arguments that are left out are NULL."""
 
-    @over_values(names, takes, gives, *readers, is_counted=is_counted)
+    @over_values(names, gives, *readers)
     def written(*operands: Operand) -> Node:
         return sql(pattern, *operands, *[constant(None)] * (len(readers) - len(operands)))
 
 
 def declare(
-    names: str,
-    takes: str,
-    gives: Gives = NULL,
-    *,
-    kind: Kind = "row",
-    is_counted: bool = True,
-    is_steady: bool = True,
-    lower: FunctionHandler | None = None,
+    names: str, gives: Gives = NULL, *, is_steady: bool = True, lower: FunctionHandler | None = None
 ) -> None:
     """Register functions; without ``gives`` and ``lower`` those whose syntax the parser has a node for."""
-    least, dash, most = takes.partition("-")
-    last = int(most or ARGUMENTS_MAX) if dash else int(least)
     for name in names.split():
-        _functions[name] = Function(name, int(least), last, kind, is_counted, gives, lower, is_steady)
+        _functions[name] = Function(SIGNATURES[name], gives, lower, is_steady)
 
 
 def absent(names: str, instead: str = "") -> None:
     """Register functions that MySQL has and that are not built here; ``instead``: what does the same."""
     for name in names.split():
-        _functions[name] = Function(name, 0, ARGUMENTS_MAX, "absent", instead=instead)
+        _functions[name] = Function(SIGNATURES[name], instead=instead)
 
 
 def named(name: str) -> Function | None:
@@ -149,7 +119,7 @@ def _called(lowering: Lowering, node: exp.Expression) -> Node | Typed:
     if found is None:
         raise UnknownFunction(f"FUNCTION {lowering.context.database or 'z4'}.{node.name} does not exist")
     if found.lower is None:
-        refused = unsupported(f"{found.name}()")
+        refused = unsupported(f"{found.signature.name}()")
         raise Unsupported(f"{refused}: {found.instead}") if found.instead else refused
     lowering.steady = lowering.steady and found.is_steady
     return found.lower(lowering, node.expressions)

@@ -52,13 +52,13 @@ def _session_variable(lowering: Lowering, node: exp.Expression) -> Node:
     return constant(_variable(lowering.context, node))
 
 
-def _of_session(names: str, value: Callable[[StatementContext], object], *, is_counted: bool = True) -> None:
+def _of_session(names: str, value: Callable[[StatementContext], object]) -> None:
     """Register functions without arguments, which tell something of the session."""
 
     def gives(types: Types, _: Arguments) -> SqlType:
         return replace(type_of_value(value(types.context)), coercibility=3)
 
-    @function(names, "0", gives, is_counted=is_counted)
+    @function(names, gives)
     def handler(lowering: Lowering, _arguments: Arguments) -> Node:
         return constant(value(lowering.context))
 
@@ -67,27 +67,25 @@ def _version(context: StatementContext) -> object:
     return VARIABLES["version"].default if context.variable is None else context.variable("version")
 
 
-_of_session("DATABASE SCHEMA", lambda context: context.database, is_counted=False)
+_of_session("DATABASE SCHEMA", lambda context: context.database)
 # The account that let the user in, which is one of any host.
-_of_session("CURRENT_USER", lambda context: f"{context.user}@%", is_counted=False)
-_of_session(
-    "USER SESSION_USER SYSTEM_USER", lambda context: f"{context.user}@{context.host}", is_counted=False
-)
-_of_session("CURRENT_ROLE", lambda _: "NONE", is_counted=False)
+_of_session("CURRENT_USER", lambda context: f"{context.user}@%")
+_of_session("USER SESSION_USER SYSTEM_USER", lambda context: f"{context.user}@{context.host}")
+_of_session("CURRENT_ROLE", lambda _: "NONE")
 _of_session("CONNECTION_ID", lambda context: context.connection_id)
 _of_session("Z4_APPLIED_INDEX", lambda context: context.position()[0])
 _of_session("Z4_LAG_MS", lambda context: context.position()[1])
 _of_session("FOUND_ROWS", lambda context: context.found_rows)
-_of_session("ROW_COUNT", lambda context: context.row_count, is_counted=False)
+_of_session("ROW_COUNT", lambda context: context.row_count)
 _of_session("VERSION", _version)
 
 
-@function("LAST_INSERT_ID", "0-1", UINT)
+@function("LAST_INSERT_ID", UINT)
 def _last_insert_id(_lowering: Lowering, _arguments: Arguments) -> Node:
     return sql("0::ubigint")
 
 
-@function("SLEEP", "1", INT, is_steady=False)
+@function("SLEEP", INT, is_steady=False)
 def _sleep(lowering: Lowering, arguments: Arguments) -> Node:
     return call("my_sleep", number(lowering.expression(arguments[0])).double)
 
@@ -104,7 +102,7 @@ def sleep(seconds: float | None) -> int:
     return 0
 
 
-@function("BENCHMARK", "2", INT)
+@function("BENCHMARK", INT)
 def _benchmark(lowering: Lowering, arguments: Arguments) -> Node:
     """Nothing is worked out for its own sake."""
     return sql("(case when {} >= 0 then 0 end)::bigint", integer(lowering.expression(arguments[0])))
@@ -115,17 +113,17 @@ def _collation(value: Typed) -> str:
     return known.get(value.kind, Collation.BINARY).value
 
 
-@function("CHARSET", "1", TEXT)
+@function("CHARSET", TEXT)
 def _charset(lowering: Lowering, arguments: Arguments) -> Node:
     return constant(_collation(lowering.expression(arguments[0])).partition("_")[0])
 
 
-@function("COLLATION", "1", TEXT, is_counted=False)
+@function("COLLATION", TEXT)
 def _collation_of(lowering: Lowering, arguments: Arguments) -> Node:
     return constant(_collation(lowering.expression(arguments[0])))
 
 
-@function("COERCIBILITY", "1", INT)
+@function("COERCIBILITY", INT)
 def _coercibility(lowering: Lowering, arguments: Arguments) -> Node:
     """MySQL manual: Collation Coercibility in Expressions."""
     type_ = lowering.expression(arguments[0]).type
@@ -133,7 +131,7 @@ def _coercibility(lowering: Lowering, arguments: Arguments) -> Node:
     return constant(kinds.get(type_.kind, 5))
 
 
-@function("NAME_CONST", "2", lambda types, arguments: types.of(arguments[1]))
+@function("NAME_CONST", lambda types, arguments: types.of(arguments[1]))
 def _name_const(lowering: Lowering, arguments: Arguments) -> Typed:
     return lowering.expression(arguments[1])
 

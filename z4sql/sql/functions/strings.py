@@ -31,16 +31,7 @@ from z4sql.sql.functions.registry import Arguments, absent, formula, function, o
 from z4sql.sql.lowering.expressions import Lowering
 from z4sql.sql.lowering.operators import compare, key
 from z4sql.sql.lowering.tree import Constant, Node, call, clause, constant, joined, sql
-from z4sql.sql.lowering.typed import (
-    Typed,
-    as_bytes,
-    as_text,
-    bits_of,
-    constant_text,
-    integer,
-    number,
-    once,
-)
+from z4sql.sql.lowering.typed import Typed, as_bytes, as_text, bits_of, constant_text, integer, number, once
 from z4sql.sql.types import Collation, Kind, SqlType
 
 _POSITION_MAX = 2**31 - 1
@@ -90,23 +81,22 @@ def _text_or_bytes(value: Typed) -> Typed:
     return value if value.kind is Kind.BINARY else as_text(value)
 
 
-formula("OCTET_LENGTH LENGTH", "1", INT, "octet_length({})::bigint", as_bytes)
-formula("BIT_LENGTH", "1", INT, "(octet_length({})::bigint*8)", as_bytes)
-formula("ASCII", "1", INT, "my_first_byte({})::bigint", as_bytes, is_counted=False)
-formula("CRC32", "1", INT, "my_crc32({})", as_bytes)
-formula("MD5", "1", TEXT, "md5({})", as_bytes)
-formula("SHA SHA1", "1", TEXT, "sha1({})", as_bytes)
-formula("SHA2", "2", TEXT, "my_sha2({}, {})", as_bytes, integer)
-formula("TO_BASE64", "1", TEXT, "my_base64({})", as_bytes)
-formula("FROM_BASE64", "1", BINARY, "my_from_base64({})", as_text)
-formula("UNHEX", "1", BINARY, "my_unhex({})", as_text)
-formula("COMPRESS", "1", BINARY, "my_compress({})", as_bytes)
-formula("UNCOMPRESS", "1", BINARY, "my_uncompress({})", as_bytes)
-formula("UNCOMPRESSED_LENGTH", "1", INT, "my_uncompressed_length({})", as_bytes)
+formula("OCTET_LENGTH LENGTH", INT, "octet_length({})::bigint", as_bytes)
+formula("BIT_LENGTH", INT, "(octet_length({})::bigint*8)", as_bytes)
+formula("ASCII", INT, "my_first_byte({})::bigint", as_bytes)
+formula("CRC32", INT, "my_crc32({})", as_bytes)
+formula("MD5", TEXT, "md5({})", as_bytes)
+formula("SHA SHA1", TEXT, "sha1({})", as_bytes)
+formula("SHA2", TEXT, "my_sha2({}, {})", as_bytes, integer)
+formula("TO_BASE64", TEXT, "my_base64({})", as_bytes)
+formula("FROM_BASE64", BINARY, "my_from_base64({})", as_text)
+formula("UNHEX", BINARY, "my_unhex({})", as_text)
+formula("COMPRESS", BINARY, "my_compress({})", as_bytes)
+formula("UNCOMPRESS", BINARY, "my_uncompress({})", as_bytes)
+formula("UNCOMPRESSED_LENGTH", INT, "my_uncompressed_length({})", as_bytes)
 # Of sys, for lists such as `sql_mode`. MySQL manual: sys Schema Stored Functions.
 formula(
     "LIST_ADD",
-    "2",
     TEXT,
     "(case when coalesce({0}, '')='' then {1} else trim(trim({0}, ' '), ',') || ',' || {1} end)",
     as_text,
@@ -114,29 +104,20 @@ formula(
 )
 formula(
     "LIST_DROP",
-    "2",
     TEXT,
     "trim(replace(replace(',' || {0}, ',' || {1}, ''), ', ' || {1}, ''), ',')",
     as_text,
     as_text,
 )
-formula("SPACE", "1", TEXT, "repeat(' ', my_repetitions('space', ' ', {}))", integer)
+formula("SPACE", TEXT, "repeat(' ', my_repetitions('space', ' ', {}))", integer)
 
 
-@over_values("CHAR_LENGTH CHARACTER_LENGTH", "1", INT, _text_or_bytes)
+@over_values("CHAR_LENGTH CHARACTER_LENGTH", INT, _text_or_bytes)
 def _length(value: Typed) -> Node:
     return sql("{}::bigint", call("octet_length" if value.kind is Kind.BINARY else "length", value))
 
 
-def _of_texts(
-    name: str,
-    takes: str,
-    pattern: str,
-    *,
-    numbers: Sequence[int] = (),
-    like_first: bool = False,
-    is_counted: bool = False,
-) -> None:
+def _of_texts(name: str, pattern: str, *, numbers: Sequence[int] = (), like_first: bool = False) -> None:
     """Register a function that is one expression over texts, and ``numbers`` at these places among them."""
 
     def texts(arguments: Arguments) -> Arguments:
@@ -145,7 +126,7 @@ def _of_texts(
     def gives(types: Types, arguments: Arguments) -> SqlType:
         return _type_of_texts(types, texts(arguments), like_first=like_first)
 
-    @function(name, takes, gives, is_counted=is_counted)
+    @function(name, gives)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         found = _texts(lowering, texts(arguments))
         left = iter(found.texts)
@@ -158,21 +139,20 @@ def _of_texts(
 
 _of_texts(
     "INSERT",
-    "4",
     "(case when {3} is null then null when {1} not between 1 and length({0}) then {0}"
     " else left({0}, {1} - 1) || {3} || case when {2} < 0 then ''"
     " else substr({0}, {1} + my_not_negative({2})) end end)",
     numbers=(1, 2),
     like_first=True,
 )
-_of_texts("REVERSE", "1", "my_reverse({})")
-_of_texts("REPEAT", "2", "repeat({0}, my_repetitions('repeat', {0}, {1}))", numbers=(1,))
-_of_texts("REPLACE", "3", "my_replaced({}, {}, {})", like_first=True)
-_of_texts("SUBSTRING_INDEX", "3", "my_substring_index({}, {}, {})", numbers=(2,), is_counted=True)
+_of_texts("REVERSE", "my_reverse({})")
+_of_texts("REPEAT", "repeat({0}, my_repetitions('repeat', {0}, {1}))", numbers=(1,))
+_of_texts("REPLACE", "my_replaced({}, {}, {})", like_first=True)
+_of_texts("SUBSTRING_INDEX", "my_substring_index({}, {}, {})", numbers=(2,))
 
 
-def _joined(name: str, takes: str, made: Callable[[Sequence[Typed]], Node]) -> None:
-    @function(name, takes, _type_of_texts)
+def _joined(name: str, made: Callable[[Sequence[Typed]], Node]) -> None:
+    @function(name, _type_of_texts)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         found = _texts(lowering, arguments)
         return found.gives(made(found.texts))
@@ -186,26 +166,26 @@ def concatenate(texts: Sequence[Typed]) -> Node:
     return joined(" || ", [concatenate(texts[:middle]), concatenate(texts[middle:])])
 
 
-_joined("CONCAT", "1-", concatenate)
-_joined("CONCAT_WS", "2-", lambda texts: call("concat_ws", *texts))
+_joined("CONCAT", concatenate)
+_joined("CONCAT_WS", lambda texts: call("concat_ws", *texts))
 
 
 def _mapped(names: str, macro: str) -> None:
-    @over_values(names, "1", same_type, _text_or_bytes)
+    @over_values(names, same_type, _text_or_bytes)
     def handler(value: Typed) -> Node:
         return value.node if value.kind is Kind.BINARY else call(macro, value)
 
 
 _mapped("UPPER UCASE", "my_upper")
 _mapped("LOWER LCASE", "lower")
-formula("SOUNDEX", "1", _printed_type, "my_soundex({})", as_text)
+formula("SOUNDEX", _printed_type, "my_soundex({})", as_text)
 
 
-_of_texts("LEFT", "2", "left({}, my_not_negative({}))", numbers=(1,))
-_of_texts("RIGHT", "2", "right({}, my_not_negative({}))", numbers=(1,))
+_of_texts("LEFT", "left({}, my_not_negative({}))", numbers=(1,))
+_of_texts("RIGHT", "right({}, my_not_negative({}))", numbers=(1,))
 
 
-@function("SUBSTRING SUBSTR MID", "2-3", same_type, is_counted=False)
+@function("SUBSTRING SUBSTR MID", same_type)
 def _substring(lowering: Lowering, arguments: Arguments) -> Node:
     found = _texts(lowering, arguments[:1])
     (value,), (first, *count) = found.texts, (integer(lowering.expression(each)) for each in arguments[1:])
@@ -224,7 +204,7 @@ def _padded(name: str) -> None:
     def gives(types: Types, arguments: Arguments) -> SqlType:
         return _type_of_texts(types, arguments[::2], like_first=True)
 
-    @function(name.upper(), "3", gives)
+    @function(name.upper(), gives)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         found = _texts(lowering, arguments[::2])
         (value, fill), length = found.texts, integer(lowering.expression(arguments[1]))
@@ -241,8 +221,8 @@ _padded("lpad")
 _padded("rpad")
 
 
-def _trims(name: str, position: str, *, is_counted: bool = True) -> None:
-    @function(name, "1", _type_of_texts, is_counted=is_counted)
+def _trims(name: str, position: str) -> None:
+    @function(name, _type_of_texts)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         """Only ``TRIM(removed FROM text)`` has a second argument."""
         found = _texts(lowering, arguments)
@@ -252,17 +232,17 @@ def _trims(name: str, position: str, *, is_counted: bool = True) -> None:
         return found.gives(call(name.lower(), text, pieces[0] if pieces else constant(" ")))
 
 
-_trims("TRIM", "BOTH", is_counted=False)
+_trims("TRIM", "BOTH")
 _trims("LTRIM", "LEADING")
 _trims("RTRIM", "TRAILING")
 
 
-@function("INSTR", "2", INT)
+@function("INSTR", INT)
 def _instr(lowering: Lowering, arguments: Arguments) -> Node:
     return _located(lowering, arguments[::-1])
 
 
-@function("LOCATE", "2-3", INT)
+@function("LOCATE", INT)
 def _located(lowering: Lowering, arguments: Arguments) -> Node:
     found = _texts(lowering, arguments[:2])
     wanted, inside = found.texts
@@ -277,14 +257,14 @@ def _located(lowering: Lowering, arguments: Arguments) -> Node:
     return sql("my_located({}, {}, {})::bigint", at, begin, size)
 
 
-@function("ELT", "2-", lambda types, arguments: _type_of_texts(types, arguments[1:]))
+@function("ELT", lambda types, arguments: _type_of_texts(types, arguments[1:]))
 def _elt(lowering: Lowering, arguments: Arguments) -> Node:
     at, found = integer(lowering.expression(arguments[0])), _texts(lowering, arguments[1:])
     branches = [clause("when {} then {}", position, text) for position, text in enumerate(found.texts, 1)]
     return found.gives(clause("(case {} {} end)", at, joined(" ", branches)))
 
 
-@function("MAKE_SET", "2-", lambda types, arguments: _type_of_texts(types, arguments[1:]))
+@function("MAKE_SET", lambda types, arguments: _type_of_texts(types, arguments[1:]))
 def _make_set(lowering: Lowering, arguments: Arguments) -> Node:
     bits, found = bits_of(lowering.expression(arguments[0])), _texts(lowering, arguments[1:])
 
@@ -299,7 +279,7 @@ def _make_set(lowering: Lowering, arguments: Arguments) -> Node:
     return found.gives(once([Typed(bits, UINT)], chosen))
 
 
-@function("EXPORT_SET", "3-5", lambda types, arguments: _type_of_texts(types, arguments[1:4]))
+@function("EXPORT_SET", lambda types, arguments: _type_of_texts(types, arguments[1:4]))
 def _export_set(lowering: Lowering, arguments: Arguments) -> Node:
     bits, found = bits_of(lowering.expression(arguments[0])), _texts(lowering, arguments[1:4])
     on, off, *given = found.texts
@@ -317,7 +297,7 @@ def exported(bits: int, on: str, off: str, separator: str, count: int) -> str | 
     return separator.join(parts) if fits_packet("export_set", size) else None
 
 
-@function("FIELD", "2-", INT)
+@function("FIELD", INT)
 def _field(lowering: Lowering, arguments: Arguments) -> Node:
     members = [lowering.expression(argument) for argument in arguments]
     if any(member.kind in NUMBERS for member in members):
@@ -338,7 +318,7 @@ def _field(lowering: Lowering, arguments: Arguments) -> Node:
     return once(members[:1], position)
 
 
-@function("FIND_IN_SET", "2", INT)
+@function("FIND_IN_SET", INT)
 def _find_in_set(lowering: Lowering, arguments: Arguments) -> Node:
     found = _texts(lowering, arguments)
     # Members are compared without padding.
@@ -352,13 +332,13 @@ def _find_in_set(lowering: Lowering, arguments: Arguments) -> Node:
     )
 
 
-@function("CHAR", "1-", BINARY, is_counted=False)
+@function("CHAR", BINARY)
 def _char(lowering: Lowering, arguments: Arguments) -> Node:
     codes = [sql("coalesce(my_char({}), ''::blob)", integer(lowering.expression(each))) for each in arguments]
     return joined(" || ", codes)
 
 
-@function("HEX", "1", TEXT)
+@function("HEX", TEXT)
 def _hex(lowering: Lowering, arguments: Arguments) -> Node:
     value = lowering.expression(arguments[0])
     if value.kind in NUMBERS:
@@ -366,12 +346,12 @@ def _hex(lowering: Lowering, arguments: Arguments) -> Node:
     return call("hex", as_bytes(value))
 
 
-@over_values("ORD", "1", INT, _text_or_bytes)
+@over_values("ORD", INT, _text_or_bytes)
 def _ord(value: Typed) -> Node:
     return call("my_first_byte" if value.kind is Kind.BINARY else "my_ord", value)
 
 
-@function("STRCMP", "2", INT)
+@function("STRCMP", INT)
 def _strcmp(lowering: Lowering, arguments: Arguments) -> Node:
     found = _texts(lowering, arguments)
     one, other = (Typed(found.gives(text.node), found.type) for text in found.texts)
@@ -383,7 +363,7 @@ _ESCAPED = {92: "chr(92)", 39: "chr(39)", 0: "'0'", 26: "'Z'"}
 """Behind a backslash, by the code of what QUOTE escapes."""
 
 
-@over_values("QUOTE", "1", _printed_type, as_text)
+@over_values("QUOTE", _printed_type, as_text)
 def _quote(text: Typed) -> Node:
     escaped = text.node
     for code, letter in _ESCAPED.items():
@@ -567,9 +547,9 @@ def crc32(data: bytes) -> int:
 
 # --- addresses and UUIDs
 
-formula("INET_ATON", "1", INT, "my_inet_aton({})", as_text)
-formula("INET_NTOA", "1", TEXT, "my_inet_ntoa({})", integer)
-formula("UUID_TO_BIN", "1-2", BINARY, "my_uuid_to_bin({}, coalesce({}, 0))", as_text, integer)
+formula("INET_ATON", INT, "my_inet_aton({})", as_text)
+formula("INET_NTOA", TEXT, "my_inet_ntoa({})", integer)
+formula("UUID_TO_BIN", BINARY, "my_uuid_to_bin({}, coalesce({}, 0))", as_text, integer)
 absent(
     "INET6_ATON INET6_NTOA IS_IPV4 IS_IPV6 IS_IPV4_COMPAT IS_IPV4_MAPPED",
     "REGEXP and LIKE tell addresses apart that are kept as text",
@@ -577,7 +557,7 @@ absent(
 absent("BIN_TO_UUID IS_UUID", "keep UUIDs as text, which HEX() gives of bytes, and REGEXP checks")
 
 
-@function("UUID", "0", TEXT, is_steady=False)
+@function("UUID", TEXT, is_steady=False)
 def _uuid(_lowering: Lowering, _arguments: object) -> Node:
     return sql("uuid()::varchar")
 

@@ -524,7 +524,7 @@ def _between(lowering: Lowering, node: exp.Expression) -> Node:
     return sql("({} and {})", low, high)
 
 
-@function("ROW", "2-", NULL, is_counted=False)
+@function("ROW", NULL)
 @lowers(exp.Tuple, reads="expressions", gives=NULL)
 def _row(_lowering: Lowering, _node: object) -> Node:
     """:raises SqlError: a row where only one value may stand (1241)"""

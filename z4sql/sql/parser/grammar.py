@@ -20,10 +20,10 @@ from sqlglot.tokenizer_core import TokenType as T
 
 from z4sql.sql.errors import BadTemporal, ReadOnly, SqlError, UnknownFunction, mysql_error, unsupported
 from z4sql.sql.functions.date_reading import read_time
-from z4sql.sql.functions.registry import Function, named
 from z4sql.sql.parser.nodes import HEADERS, PLACE
 from z4sql.sql.parser.tokens import CONCAT, NO_MODES, Statement, read_statement, syntax_problem
 from z4sql.sql.temporal import try_temporal
+from z4sql.sql.values.signatures import SIGNATURES, Signature
 
 NESTING_MAX: Final = 100
 """Of parentheses, functions, CASE and subqueries in each other, and of prefix operators in a row."""
@@ -130,8 +130,8 @@ _COMMENTED: Final = re.compile(r"/\*!(?:\d{5,6})?|\*/")
 
 
 def _call_of(name: str, arguments: list[_Node]) -> _Node:
-    """The call of a function, whatever it is; `registry` tells what its arguments are."""
-    function = named(name)
+    """The call of a function, whatever it is; `SIGNATURES` tells whether it is an aggregate."""
+    function = SIGNATURES.get(name.upper())
     node = exp.AnonymousAggFunc if function is not None and function.kind == "aggregate" else exp.Anonymous
     return node(this=name, expressions=arguments)
 
@@ -952,7 +952,7 @@ class MySQL(mysql.MySQL):
                 raise mysql_error(1630, token.text)
             self._deeper()
             self._advance(2)
-            function, rule = named(name), self._CALLS.get(name)
+            function, rule = SIGNATURES.get(name), self._CALLS.get(name)
             this = rule(self) if rule else _call_of(token.text, self._arguments(token, function))
             self._expect(T.R_PAREN)
             self._depth -= 1
@@ -965,7 +965,7 @@ class MySQL(mysql.MySQL):
                 self._refuse(UnknownFunction(f"FUNCTION {database}.{self._curr.text} does not exist"))
             return self._call()
 
-        def _arguments(self, token: Token, function: Function | None) -> list[_Node]:
+        def _arguments(self, token: Token, function: Signature | None) -> list[_Node]:
             """As many as ``function`` takes, which no one knows where it is None.
 
             :raises SqlError: too few or too many of them (1582, and 1064 where MySQL's grammar counts them)

@@ -19,9 +19,10 @@ from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import ResourceLimits
 from z4sql.sql.errors import SqlError
-from z4sql.sql.executor import QuerySettings
-from z4sql.sql.result import Ok, Parameter, Result
+from z4sql.sql.executor.executor import QuerySettings
+from z4sql.sql.executor.result import Ok, Result
 from z4sql.sql.scan.column_cache import SegmentCache
+from z4sql.sql.statements.prepared import Parameter
 from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.tasks.model import NewTask

@@ -17,7 +17,7 @@ with atheris.instrument_imports(include=["z4sql.sql.wire"]):
     from tests.sql.wire.peer import serving
     from tests.sql.wire.raw import DEPRECATE_EOF, PLAIN, QUERY_ATTRIBUTES, Raw, login, native_answer
     from z4sql.sql.errors import SqlError
-    from z4sql.sql.result import Prepared
+    from z4sql.sql.statements.prepared import Prepared
     from z4sql.sql.wire.commands import read_query
     from z4sql.sql.wire.login import OFFERED, is_ssl_request, read_change_user, read_login
     from z4sql.sql.wire.packets import Capabilities, Commands, PacketReader

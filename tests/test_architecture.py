@@ -22,6 +22,12 @@ MODULES = [
 PURE = ("raftcore/core", "raftcore/replica")
 IMPURE = {"asyncio", "time", "random", "os", "threading", "socket", "grpc", "rocksdict", "datetime", "uuid"}
 
+
+def sql_modules(names: str) -> tuple[str, ...]:
+    """Return the import prefixes for the space-separated names of modules or packages in `z4sql.sql`."""
+    return tuple(f"z4sql.sql.{name}." for name in names.split())
+
+
 MAY_IMPORT: dict[str, tuple[str, ...]] = {
     # folder or module -> prefixes of our own that it may import; the longest match decides
     "raftcore/core": ("raftcore.core",),
@@ -58,34 +64,53 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "z4sql.tasks",
         "z4sql.versions",
     ),
-    "z4sql/sql": (
+    "z4sql/sql/errors.py": (),
+    "z4sql/sql/memory.py": sql_modules("errors"),
+    "z4sql/sql/values": sql_modules("values errors memory"),
+    "z4sql/sql/context.py": (*sql_modules("values"), "z4sql.access.users"),
+    "z4sql/sql/parser": sql_modules("parser errors values"),
+    "z4sql/sql/catalog": (*sql_modules("catalog errors values"), "z4sql.tasks.record"),
+    "z4sql/sql/binder": sql_modules("binder errors context values parser catalog"),
+    "z4sql/sql/planner": (*sql_modules("planner errors context values parser catalog binder"), "z4sql.tasks"),
+    "z4sql/sql/lowering/functions": (
+        *sql_modules("lowering.functions lowering.expressions lowering.typed lowering.tree"),
+        *sql_modules("errors memory context values parser catalog binder planner"),
+    ),
+    "z4sql/sql/lowering": sql_modules("lowering errors memory context values parser catalog binder planner"),
+    "z4sql/sql/engine": sql_modules("engine errors memory lowering"),
+    "z4sql/sql/scan": (
+        *sql_modules("scan errors context values catalog planner.requests"),
         "raftcore.core",
         "raftcore.sockets",
         "raftcore.storage.kv",
-        "z4sql.tasks",
         "z4sql.changefeed",
-        "z4sql.sql",
-        "z4sql.access",
-        "z4sql.allocator",
-        "z4sql.lean_imports",
-        "z4sql.telemetry",
+        "z4sql.tasks",
         "z4sql.versions",
     ),
-    "z4sql/sql/parser": (
-        "z4sql.sql.errors",
-        "z4sql.sql.functions",
-        "z4sql.sql.parser",
-        "z4sql.sql.temporal",
-        "z4sql.sql.types",
+    "z4sql/sql/executor": (
+        *sql_modules("executor errors memory context values parser catalog"),
+        *sql_modules("binder planner lowering engine scan"),
+        "raftcore.core",
+        "raftcore.storage.kv",
+        "z4sql.tasks",
     ),
-    "z4sql/sql/statements": ("z4sql.access.users", "z4sql.sql"),
-    "z4sql/sql/binder": ("z4sql.sql",),
-    "z4sql/sql/functions": ("z4sql.sql",),
-    "z4sql/sql/lowering": ("z4sql.sql",),
-    "z4sql/sql/engine": ("z4sql.sql",),
-    "z4sql/sql/planner": ("z4sql.sql", "z4sql.tasks"),
-    "z4sql/sql/wire": ("raftcore.sockets", "z4sql.access", "z4sql.sql"),
-    "z4sql/sql/catalog": ("z4sql.sql", "z4sql.tasks.record"),
+    "z4sql/sql/statements": (
+        *sql_modules("statements errors context values parser catalog lowering scan executor"),
+        "z4sql.access.users",
+    ),
+    "z4sql/sql/wire": (
+        *sql_modules("wire errors context values catalog executor.result statements"),
+        "raftcore.sockets",
+        "z4sql.access",
+    ),
+    "z4sql/sql/process.py": (
+        *sql_modules("memory catalog engine scan executor statements wire"),
+        "z4sql.access",
+        "z4sql.allocator",
+        "z4sql.telemetry",
+    ),
+    "z4sql/sql/__main__.py": (*sql_modules("process"), "z4sql.access.tls", "z4sql.lean_imports"),
+    "z4sql/sql/supervisor.py": (),
     "z4sql/delivery": (
         "raftcore.core",
         "raftcore.storage.kv",
@@ -247,6 +272,21 @@ def import_graph() -> dict[str, set[str]]:
         - {module}
         for module, path in paths.items()
     }
+
+
+def test_sql_rules_allow_only_lower_layers() -> None:
+    order = (
+        "errors memory values context parser catalog binder planner lowering engine scan executor statements"
+        " wire process __main__ supervisor"
+    )
+    rank = {name: position for position, name in enumerate(order.split())}
+    for place, allowed in MAY_IMPORT.items():
+        if place.startswith("z4sql/sql"):
+            own = rank[place.split("/")[2].removesuffix(".py")]
+            assert not {"z4sql.", "z4sql.sql", "z4sql.sql."} & set(allowed), place
+            assert all(rank[one.split(".")[2]] <= own for one in allowed if one.startswith("z4sql.sql.")), (
+                place
+            )
 
 
 def test_circles_are_found() -> None:

@@ -1,7 +1,7 @@
 """The change feed: a peer's applied entries, or a checkpoint to start from, for the copies that follow it.
 
-The SQL process keeps such a copy (`z4sql.sql.follower`). It connects over a unix socket, says how far it has
-applied, and is sent what follows, or a checkpoint when the log does not reach back that far. A subscriber
+The SQL process keeps such a copy (`z4sql.sql.scan.follower`). It connects over a unix socket, says how far it
+has applied, and is sent what follows, or a checkpoint when the log does not reach back that far. A subscriber
 that falls behind is served from the log again, so it costs the peer a bounded buffer at most.
 """
 

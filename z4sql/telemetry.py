@@ -350,7 +350,7 @@ class Metrics:
         self._credits.set(credits)
 
     def queried(self, counts: Mapping[str, Any]) -> None:
-        """What SQL clients did since the last time, as `z4sql.sql.result.Meter.take` gives it."""
+        """Record a report of SQL activity from `z4sql.sql.statements.metering.Meter.take`."""
         self._sql_connections.set(counts["connections"])
         for verb, outcome, count in counts.get("statements", ()):
             self._sql_statements.add(count, verb, outcome)

@@ -19,7 +19,7 @@ from raftcore.storage.kv import Store
 from tests.cluster.idle_process import within
 from z4sql.changefeed import ChangeFeed
 from z4sql.peer import PeerState, _FeedSource
-from z4sql.sql.follower import FollowerCopy
+from z4sql.sql.scan.follower import FollowerCopy
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader

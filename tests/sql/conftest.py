@@ -12,7 +12,7 @@ from tests.sql.reference.compared_answers import Ours, Theirs
 from tests.sql.reference.reference_server import ReferenceServer, initialized_data, server_program
 from tests.sql.service import service_over
 from tests.tasks.stores import open_machine
-from z4sql.sql.executor import QueryService
+from z4sql.sql.executor.executor import QueryService
 
 
 @pytest.fixture

@@ -12,8 +12,9 @@ from raftcore.core.types import Entry, EntryKind, Index, Term
 from tests.sql.front_driver import FixedConnections
 from tests.sql.service import service_over
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.result import ResultSet, render_text
+from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.statements.server import Front
+from z4sql.sql.values.text_encoding import render_text
 from z4sql.tasks.commands import CommandBuilder, LifeCommands
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.lifecycle import SettleKind, Settlement, lease_outcome

@@ -33,13 +33,13 @@ from pymysql.converters import encoders
 from raftcore.storage.kv import Batch, Store
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.engine.engine import Engine
-from z4sql.sql.executor import QueryService
+from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.scan import record_columns
 from z4sql.sql.scan.column_cache import CopyView, SegmentCache
 from z4sql.sql.scan.record_columns import FewRows, Rows
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.sql.statements.server import Front
-from z4sql.sql.types import Collation, ColumnDefinition, Kind, SqlType, TableDefinition
+from z4sql.sql.values.types import Collation, ColumnDefinition, Kind, SqlType, TableDefinition
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.server import WireServer
 from z4sql.sql.wire.stream import WireSettings

@@ -16,14 +16,16 @@ from z4sql.sql.catalog.z4_tables import TABLES
 from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import CopyUnavailable, SqlError, mysql_error
-from z4sql.sql.executor import QueryService, SystemRows
-from z4sql.sql.result import BriefResult, Ok, Parameter, Result, ResultSet
+from z4sql.sql.executor.executor import QueryService, SystemRows
+from z4sql.sql.executor.result import BriefResult, Ok, Result, ResultSet
+from z4sql.sql.executor.statement_cache import KnownText
 from z4sql.sql.scan.column_cache import CopyView, Dependencies
-from z4sql.sql.statement_cache import KnownText
+from z4sql.sql.statements.prepared import Parameter
+from z4sql.sql.statements.process_list import ConnectionInfo
 from z4sql.sql.statements.server import Front
 from z4sql.sql.statements.session import Session
-from z4sql.sql.types import Kind, ResultColumn, SqlType
-from z4sql.sql.wire.connections import ConnectionInfo, ConnectionRegistry
+from z4sql.sql.values.types import Kind, ResultColumn, SqlType
+from z4sql.sql.wire.connections import ConnectionRegistry
 
 NOW_US = 1_700_000_000_000_000
 COLUMN = ResultColumn("n", SqlType(Kind.INT))

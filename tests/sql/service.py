@@ -13,7 +13,7 @@ from tests.sql.planner_tables import NOW_US
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
-from z4sql.sql.executor import QueryService, QuerySettings
+from z4sql.sql.executor.executor import QueryService, QuerySettings
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.scan.column_cache import CopyView, SegmentCache
 from z4sql.tasks.machine import TaskMachine

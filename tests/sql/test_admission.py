@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from z4sql.sql.admission import Admission
 from z4sql.sql.errors import SqlError, TimedOut
+from z4sql.sql.executor.admission import Admission
 
 pytestmark = pytest.mark.fast
 

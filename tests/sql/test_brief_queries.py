@@ -13,7 +13,7 @@ from tests.sql.service import DirectCopy, answer, service_over
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.errors import LimitExceeded
-from z4sql.sql.executor import QueryService
+from z4sql.sql.executor.executor import QueryService
 from z4sql.tasks.model import NewTask
 
 pytestmark = pytest.mark.fast

@@ -18,10 +18,10 @@ from tests.tasks.task_log import START_US, opened
 from z4sql.access.users import Grant, User, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.engine.engine import Engine
-from z4sql.sql.executor import QueryService
+from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.scan.column_cache import SegmentCache
 from z4sql.sql.statements.server import Front
-from z4sql.sql.temporal import naive_text
+from z4sql.sql.values.temporal import naive_text
 from z4sql.sql.wire.commands import Commands
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.packets import Capabilities, Frames

@@ -20,7 +20,7 @@ from tests.sql.feeding_peer import FeedingPeer
 from tests.tasks.task_log import opened
 from z4sql.changefeed import FRAME_BYTES_MAX, HEAD, READ, ChangeFeed, FrameType, Hello, frame, read_frame
 from z4sql.sql.errors import CopyUnavailable
-from z4sql.sql.follower import FollowerCopy
+from z4sql.sql.scan.follower import FollowerCopy
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader
 

@@ -14,13 +14,14 @@ import pytest
 from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from z4sql.changefeed import ChangeFeed
-from z4sql.sql import follower
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import CopyUnavailable, SqlError
-from z4sql.sql.follower import FollowerCopy
-from z4sql.sql.scan.column_cache import CachedSource, CopyView
+from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest, TimeRange
+from z4sql.sql.scan import follower
+from z4sql.sql.scan.cached_scan import CachedSource
+from z4sql.sql.scan.column_cache import CopyView
+from z4sql.sql.scan.follower import FollowerCopy
 from z4sql.sql.scan.record_columns import Extractor
-from z4sql.sql.scan.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest, TimeRange
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.machine import TaskMachine

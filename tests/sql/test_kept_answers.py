@@ -24,12 +24,13 @@ from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import SqlError
-from z4sql.sql.executor import QueryService
-from z4sql.sql.result import CachedResult, ResultCache, ResultSet
+from z4sql.sql.executor.executor import QueryService
+from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.scan.column_cache import Dependencies, SegmentCache
+from z4sql.sql.statements.result_cache import CachedResult, ResultCache
 from z4sql.sql.statements.server import Front
 from z4sql.sql.statements.session import Session
-from z4sql.sql.temporal import naive_text
+from z4sql.sql.values.temporal import naive_text
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.server import WireServer
 from z4sql.tasks.machine import TaskMachine

@@ -9,7 +9,8 @@ import pyarrow as pa
 import pytest
 
 from z4sql.sql.errors import ReadOnly, SqlError, TimedOut
-from z4sql.sql.result import Meter, Ok, Result, ResultSet
+from z4sql.sql.executor.result import Ok, Result, ResultSet
+from z4sql.sql.statements.metering import Meter
 
 pytestmark = pytest.mark.fast
 

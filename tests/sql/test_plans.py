@@ -16,15 +16,15 @@ from z4sql.sql.binder.bind import bind
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError
+from z4sql.sql.executor.compiled_query import CompiledQuery, TrackedContext
 from z4sql.sql.lowering.rewriting import cheaper, with_member_columns
 from z4sql.sql.lowering.statement import lower
 from z4sql.sql.lowering.tree import Column, Constant, Node, call, clause, listed
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.plan import Planner
+from z4sql.sql.planner.requests import MINUTE, QUARTER_HOUR, ROWS
 from z4sql.sql.scan.column_cache import SegmentCache
 from z4sql.sql.scan.record_columns import NeedleMember
-from z4sql.sql.scan.requests import MINUTE, QUARTER_HOUR, ROWS
-from z4sql.sql.statement_cache import CompiledQuery, TrackedContext
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 from z4sql.versions import NEWEST

@@ -19,10 +19,10 @@ from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import SqlError
-from z4sql.sql.executor import QueryService
-from z4sql.sql.result import ResultSet
+from z4sql.sql.executor.executor import QueryService
+from z4sql.sql.executor.result import ResultSet
+from z4sql.sql.executor.statement_cache import KnownText
 from z4sql.sql.scan.column_cache import SegmentCache
-from z4sql.sql.statement_cache import KnownText
 from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.tasks.machine import TaskMachine

@@ -16,9 +16,9 @@ from tests.sql.service import DirectCopy, answer, service_over
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.context import Consistency, ResourceLimits, StatementContext
 from z4sql.sql.errors import LimitExceeded, SqlError, TimedOut, Unbounded
-from z4sql.sql.executor import QueryService, QuerySettings
+from z4sql.sql.executor.executor import QueryService, QuerySettings
+from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.parser.grammar import parse
-from z4sql.sql.result import ResultSet
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 

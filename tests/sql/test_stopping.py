@@ -17,11 +17,11 @@ import pytest
 from tests.sql.planner_tables import NOW_US
 from tests.sql.service import DirectCopy, answer, service_over
 from tests.tasks.stores import open_machine
-from z4sql.sql import statement_cache
 from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.engine.engine import RunningQuery
 from z4sql.sql.errors import SqlError, TimedOut
-from z4sql.sql.executor import QueryService, QuerySettings
+from z4sql.sql.executor import compiled_query
+from z4sql.sql.executor.executor import QueryService, QuerySettings
 from z4sql.sql.supervisor import GIVING_BACK
 
 P = ParamSpec("P")
@@ -65,7 +65,7 @@ def stage(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
         monkeypatch.setattr(RunningQuery, "batches", held.before(RunningQuery.batches))
     else:
         monkeypatch.setattr(
-            statement_cache, request.param, held.before(getattr(statement_cache, request.param))
+            compiled_query, request.param, held.before(getattr(compiled_query, request.param))
         )
     yield held
     held.let_go.set()

@@ -20,10 +20,10 @@ from tests.sql.service import service_over
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.errors import SqlError
-from z4sql.sql.result import Ok, Result
+from z4sql.sql.executor.result import Ok, Result
 from z4sql.sql.statements.server import Front
 from z4sql.sql.statements.session import Session
-from z4sql.sql.types import ResultColumn
+from z4sql.sql.values.types import ResultColumn
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 

@@ -33,7 +33,7 @@ WITHOUT_ACCOUNTS: Final = "root"
 class SqlQueries:
     """``json_socket``: where the SQL process answers; None when this peer has none.
 
-    See `z4sql.sql.json_queries` for what is said there.
+    See `z4sql.sql.wire.json_queries` for what is said there.
     """
 
     def __init__(self, json_socket: Path | None, guard: Guard | None, bodies: Bodies) -> None:

@@ -9,7 +9,7 @@ from enum import Enum
 from typing import Protocol
 
 from z4sql.access.users import EVERYTHING, Grant
-from z4sql.sql.types import Collation, TableDefinition
+from z4sql.sql.values.types import Collation, TableDefinition
 
 
 class Consistency(Enum):

@@ -33,13 +33,13 @@ from z4sql.access.users import AccessBook, without_accounts
 from z4sql.allocator import keep_freed_memory
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.engine.engine import Engine
-from z4sql.sql.engine.memory import process_memory
-from z4sql.sql.executor import QueryService, QuerySettings
-from z4sql.sql.follower import FollowerCopy
-from z4sql.sql.json_queries import JsonQueries
-from z4sql.sql.result import Meter
+from z4sql.sql.executor.executor import QueryService, QuerySettings
+from z4sql.sql.memory import process_memory
+from z4sql.sql.scan.follower import FollowerCopy
+from z4sql.sql.statements.metering import Meter
 from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
+from z4sql.sql.wire.json_queries import JsonQueries
 from z4sql.sql.wire.server import WireServer
 from z4sql.sql.wire.stream import WireSettings
 from z4sql.telemetry import configure_logging
@@ -204,7 +204,7 @@ def _lower_priority() -> None:
 
 
 def _limit_memory(query_limit_mb: int) -> None:
-    """Have the kernel reject allocations that neither DuckDB nor `z4sql.sql.engine.memory` accounted for.
+    """Have the kernel reject allocations that neither DuckDB nor `z4sql.sql.memory` accounted for.
 
     The query that requested the memory fails with error 1104. Call this after the threads have started.
     """

@@ -40,7 +40,7 @@ class SqlSupervisor:
     ) -> None:
         """``security``: the process's flags for users and TLS.
 
-        ``on_counts``: what clients did since the last time; see `z4sql.sql.result.Meter.take`.
+        ``on_counts``: what clients did since the last time; see `z4sql.sql.statements.metering.Meter.take`.
         """
         self._on_counts = on_counts
         self.json_socket = socket_path.with_name("queries")

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import pytest
 
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.catalog.rows import arrow_type, static_rows
-from z4sql.sql.types import Collation, TableDefinition
-from z4sql.sql.wire.connections import ConnectionInfo
+from z4sql.sql.statements.process_list import ConnectionInfo
+from z4sql.sql.statements.system_rows import arrow_type, static_rows
+from z4sql.sql.values.types import Collation, TableDefinition
 
 pytestmark = pytest.mark.fast
 

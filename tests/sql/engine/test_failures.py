@@ -11,8 +11,8 @@ import pytest
 from raftcore.storage.kv import Store
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import LimitExceeded, SqlError
-from z4sql.sql.executor import ScannedRelation
-from z4sql.sql.scan.requests import ScanRequest
+from z4sql.sql.executor.query_run import ScannedRelation
+from z4sql.sql.planner.requests import ScanRequest
 from z4sql.sql.scan.store_scan import TaskSource
 
 pytestmark = pytest.mark.fast

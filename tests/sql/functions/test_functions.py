@@ -16,9 +16,9 @@ import pytest
 
 from tests.sql.reference.compared_answers import Ours, same
 from z4sql.sql.errors import SqlError
-from z4sql.sql.functions.registry import every_function
-from z4sql.sql.types import Kind
+from z4sql.sql.lowering.functions.registry import every_function
 from z4sql.sql.values.signatures import SIGNATURES
+from z4sql.sql.values.types import Kind
 
 ROWS: list[dict[str, Any]] = []
 LINES = (Path(__file__).resolve().parents[2] / "corpus" / "functions.jsonl").read_text().splitlines()

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.sql.reference.compared_answers import Ours, rows_of_corpus
-from z4sql.sql.functions.json_documents import read_json
+from z4sql.sql.lowering.functions.json_documents import read_json
 
 pytestmark = pytest.mark.fast
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from z4sql.sql.functions.json_documents import JsonValue, json_key
+from z4sql.sql.lowering.functions.json_documents import JsonValue, json_key
 
 pytestmark = pytest.mark.fast
 

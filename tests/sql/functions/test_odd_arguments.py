@@ -7,7 +7,7 @@ import pytest
 from tests.sql.front_driver import FrontDriver
 from tests.sql.service import answer
 from z4sql.sql.errors import SqlError
-from z4sql.sql.executor import QueryService
+from z4sql.sql.executor.executor import QueryService
 
 PATTERNS = {
     "(": 3691,

@@ -10,7 +10,7 @@ import pytest
 from tests.sql.service import answer, service_over
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.errors import SqlError
-from z4sql.sql.executor import QueryService
+from z4sql.sql.executor.executor import QueryService
 from z4sql.tasks.model import NewTask
 
 FIRST_US = 1_690_000_000_000_000

@@ -10,7 +10,7 @@ from tests.sql.planner_tables import NOW_US
 from tests.sql.service import answer
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError
-from z4sql.sql.executor import QueryService
+from z4sql.sql.executor.executor import QueryService
 
 pytestmark = pytest.mark.fast
 

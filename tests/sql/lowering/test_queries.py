@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.sql.reference.compared_answers import Answer, Ours, Theirs, rows_of_corpus, same
-from z4sql.sql.types import Kind
+from z4sql.sql.values.types import Kind
 
 LINES = (Path(__file__).resolve().parents[2] / "corpus" / "queries.jsonl").read_text().splitlines()
 ROWS = rows_of_corpus(150)

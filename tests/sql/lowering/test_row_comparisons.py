@@ -13,7 +13,7 @@ from tests.sql.reference.compared_answers import Ours, Theirs, rows_of_corpus
 from tests.sql.service import answer, service_over
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.errors import SqlError, Unbounded
-from z4sql.sql.executor import QueryService
+from z4sql.sql.executor.executor import QueryService
 from z4sql.tasks.model import NewTask
 
 ROWS = rows_of_corpus(50)

@@ -21,12 +21,12 @@ from tests.samples import examples
 from tests.sql.planner_tables import us
 from tests.sql.service import answer, service_over
 from tests.tasks.stores import add_tasks, open_machine
-from z4sql.sql import statement_cache
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import Unbounded
-from z4sql.sql.executor import QueryService
+from z4sql.sql.executor import compiled_query
+from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.planner.plan import Plan, Planner
-from z4sql.sql.scan.requests import INSTANT_MAX, INSTANT_MIN, TimeRange
+from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, TimeRange
 from z4sql.tasks.model import NewTask
 
 NAMES = ("a", "b", "ab")
@@ -78,12 +78,12 @@ class World:
     def rows(
         self, sql: str, *, planned: bool, context: StatementContext | None = None
     ) -> list[tuple[object, ...]]:
-        before: Any = statement_cache.Planner
-        statement_cache.Planner = Planner if planned else Unplanned  # type: ignore[misc]
+        before: Any = compiled_query.Planner
+        compiled_query.Planner = Planner if planned else Unplanned  # type: ignore[misc]
         try:
             return self.runner.run(answer(self.service if planned else self.unplanned, sql, context))
         finally:
-            statement_cache.Planner = before  # type: ignore[misc]
+            compiled_query.Planner = before  # type: ignore[misc]
 
     def close(self) -> None:
         self.service.close()

@@ -11,10 +11,10 @@ from sqlglot import exp
 from tests.sql.planner_tables import NOW_US
 from tests.sql.service import answer
 from z4sql.sql.context import StatementContext
-from z4sql.sql.executor import QueryService
+from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.fold import Folder, Moment, Null, Number, Text
-from z4sql.sql.temporal import EPOCH
+from z4sql.sql.values.temporal import EPOCH
 
 pytestmark = pytest.mark.fast
 

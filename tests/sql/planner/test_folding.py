@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from tests.sql.planner_tables import ranges, us
 from z4sql.sql.errors import BadTemporal, Unbounded
-from z4sql.sql.temporal import try_temporal
+from z4sql.sql.values.temporal import try_temporal
 
 pytestmark = pytest.mark.fast
 

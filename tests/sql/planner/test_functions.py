@@ -22,11 +22,11 @@ from tests.sql.planner_tables import NOW_US, Tables, planned
 from z4sql.sql.binder.bind import bind
 from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
-from z4sql.sql.engine.warnings import Warnings, collecting
 from z4sql.sql.errors import SqlError, Unbounded
 from z4sql.sql.lowering.statement import lower
 from z4sql.sql.parser.grammar import parse
-from z4sql.sql.temporal import transitions
+from z4sql.sql.values.temporal import transitions
+from z4sql.sql.values.warnings import Warnings, collecting
 
 SESSION_ZONES = (
     UTC,

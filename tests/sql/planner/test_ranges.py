@@ -9,7 +9,7 @@ import pytest
 
 from tests.sql.planner_tables import NOW_US, every_range, only, ranges, us
 from z4sql.sql.errors import BadTemporal, Unbounded
-from z4sql.sql.scan.requests import INSTANT_MAX, INSTANT_MIN
+from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN
 
 pytestmark = pytest.mark.fast
 

@@ -17,12 +17,12 @@ from tests.sql.reference.reference_server import ReferenceServer
 from z4sql.sql.binder.bind import bind
 from z4sql.sql.context import Catalog, StatementContext
 from z4sql.sql.engine.engine import Engine
-from z4sql.sql.engine.warnings import Warnings, collecting
 from z4sql.sql.errors import SqlError
 from z4sql.sql.lowering.statement import Lowered, lower
 from z4sql.sql.parser.grammar import parse
-from z4sql.sql.result import render_text
-from z4sql.sql.types import Kind, ResultColumn, SqlType, TableDefinition
+from z4sql.sql.values.text_encoding import render_text
+from z4sql.sql.values.types import Kind, ResultColumn, SqlType, TableDefinition
+from z4sql.sql.values.warnings import Warnings, collecting
 from z4sql.tasks.record import metadata_json
 
 CORPUS = Path(__file__).resolve().parents[2] / "corpus" / "gen_tasks.py"

@@ -25,8 +25,8 @@ from tests.sql.planner.test_answers import HOUR, World
 from tests.sql.reference.compared_answers import CorpusCatalog, Ours, rows_of_corpus
 from tests.sql.reference.reference_server import ReferenceServer
 from z4sql.sql.context import StatementContext
-from z4sql.sql.temporal import EPOCH, naive_text, to_utc_us, transitions
-from z4sql.sql.types import TableDefinition
+from z4sql.sql.values.temporal import EPOCH, naive_text, to_utc_us, transitions
+from z4sql.sql.values.types import TableDefinition
 
 ZONES = ("Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "Asia/Kolkata", "America/Sao_Paulo")
 SECOND_US = 1_000_000

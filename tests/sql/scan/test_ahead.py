@@ -17,10 +17,10 @@ from hypothesis import strategies as st
 from tests.sql.service import DirectCopy, service_over
 from tests.tasks.stores import add_tasks
 from z4sql.sql.engine.engine import Engine
+from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest, TimeRange, member_column
 from z4sql.sql.scan.builder import BuilderSettings, SegmentBuilder
-from z4sql.sql.scan.column_cache import CachedSource, CopyView, SegmentCache, SegmentSettings
-from z4sql.sql.scan.record_columns import member_column
-from z4sql.sql.scan.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest, TimeRange
+from z4sql.sql.scan.cached_scan import CachedSource
+from z4sql.sql.scan.column_cache import CopyView, SegmentCache, SegmentSettings
 from z4sql.sql.scan.store_scan import rows_with
 from z4sql.tasks.keys import time_bytes
 from z4sql.tasks.machine import TaskMachine

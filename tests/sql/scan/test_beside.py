@@ -10,9 +10,9 @@ import pytest
 
 from tests.tasks.stores import add_tasks
 from z4sql.sql.engine.engine import Engine
-from z4sql.sql.scan.column_cache import CachedSource, SegmentCache, SegmentSettings
-from z4sql.sql.scan.record_columns import member_column
-from z4sql.sql.scan.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest, TimeRange
+from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest, TimeRange, member_column
+from z4sql.sql.scan.cached_scan import CachedSource
+from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
 

@@ -27,13 +27,22 @@ from tests.sql.service import DirectCopy, answer, service_over
 from tests.tasks.life_history import NAMESPACES, SECOND_US, History
 from tests.tasks.stores import add_tasks
 from tests.tasks.task_log import START_US, TaskLog, opened
-from z4sql.sql.admission import QueryLimits
 from z4sql.sql.context import ResourceLimits
 from z4sql.sql.engine.engine import Engine
+from z4sql.sql.planner.requests import (
+    INSTANT_MAX,
+    INSTANT_MIN,
+    ROWS,
+    ScanRequest,
+    TimeRange,
+    is_member,
+    member_column,
+)
 from z4sql.sql.scan.builder import BuilderSettings, SegmentBuilder
-from z4sql.sql.scan.column_cache import CachedSource, SegmentCache, SegmentSettings, is_narrow, picks
-from z4sql.sql.scan.record_columns import KEY_COLUMNS, is_member, leg_of, member_column
-from z4sql.sql.scan.requests import INSTANT_MAX, INSTANT_MIN, ROWS, ScanRequest, TimeRange
+from z4sql.sql.scan.cached_scan import CachedSource, picks
+from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings, is_narrow
+from z4sql.sql.scan.limits import QueryLimits
+from z4sql.sql.scan.record_columns import KEY_COLUMNS, leg_of
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.tasks.clock_steps import CLOCK_KEY, ClockSteps
 from z4sql.tasks.machine import TaskMachine

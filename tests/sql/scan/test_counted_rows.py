@@ -15,7 +15,7 @@ from tests.sql.planner_tables import NOW_US
 from tests.sql.service import answer, service_over
 from tests.tasks.stores import add_tasks
 from z4sql.sql.context import StatementContext
-from z4sql.sql.executor import QueryService
+from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask

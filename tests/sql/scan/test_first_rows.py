@@ -14,7 +14,7 @@ from tests.sql.service import answer, service_over
 from tests.tasks.life_history import History
 from tests.tasks.stores import add_tasks
 from tests.tasks.task_log import opened
-from z4sql.sql.executor import QueryService
+from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask

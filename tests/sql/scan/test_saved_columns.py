@@ -21,10 +21,10 @@ from tests.tasks.life_history import SECOND_US, History
 from tests.tasks.stores import add_tasks
 from tests.tasks.task_log import START_US, opened
 from z4sql.sql.engine.engine import Engine
+from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest, TimeRange, member_column
 from z4sql.sql.scan.builder import BuilderSettings, SegmentBuilder
-from z4sql.sql.scan.column_cache import CachedSource, SegmentCache, SegmentSettings
-from z4sql.sql.scan.record_columns import member_column
-from z4sql.sql.scan.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest, TimeRange
+from z4sql.sql.scan.cached_scan import CachedSource
+from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.machine import TaskMachine

@@ -14,7 +14,7 @@ from tests.sql.service import answer, service_over
 from tests.tasks.life_history import SECOND_US, History
 from tests.tasks.task_log import START_US, opened
 from z4sql.sql.context import StatementContext
-from z4sql.sql.executor import QueryService
+from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.scan.column_cache import SegmentCache
 from z4sql.tasks.machine import TaskMachine

@@ -15,12 +15,12 @@ from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from raftcore.storage.kv import Batch
 from tests.tasks.stores import CREATED_US, add_tasks, open_machine
-from z4sql.sql.admission import QueryLimits
 from z4sql.sql.catalog.z4_tables import LANES, SCHEDULES
 from z4sql.sql.context import ResourceLimits
 from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, TimedOut
+from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest, TimeRange
+from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import TYPES
-from z4sql.sql.scan.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest, TimeRange
 from z4sql.sql.scan.store_scan import EventSource, TaskSource, lanes_table, schedules_table
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import CLOCK_KEY, ClockSteps

@@ -14,7 +14,7 @@ from tests.sql.service import service_over
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.errors import SqlError
-from z4sql.sql.result import Ok
+from z4sql.sql.executor.result import Ok
 from z4sql.sql.statements.server import Front
 from z4sql.sql.statements.session import Session
 from z4sql.tasks.machine import TaskMachine

@@ -7,8 +7,8 @@ from sqlglot import exp
 
 from tests.sql.front_driver import COLUMN, FrontDriver
 from z4sql.sql.errors import SqlError
+from z4sql.sql.statements.prepared import TEXTS_MAX
 from z4sql.sql.statements.session import STATEMENTS_MAX
-from z4sql.sql.wire.prepared import TEXTS_MAX
 
 pytestmark = pytest.mark.fast
 

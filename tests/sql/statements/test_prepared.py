@@ -11,8 +11,7 @@ from sqlglot import exp
 
 from tests.sql.front_driver import FrontDriver
 from z4sql.sql.errors import SqlError, Unsupported
-from z4sql.sql.result import Parameter
-from z4sql.sql.statements.prepared import literal
+from z4sql.sql.statements.prepared import Parameter, literal
 
 pytestmark = pytest.mark.fast
 

@@ -7,10 +7,10 @@ import pytest
 from tests.sql.front_driver import FrontDriver, rows_of
 from z4sql.sql.catalog.z4_tables import TABLES, VIEWS
 from z4sql.sql.errors import SqlError
-from z4sql.sql.result import ResultSet
+from z4sql.sql.executor.result import ResultSet
+from z4sql.sql.statements.session import SSL_CIPHER, SSL_VERSION
 from z4sql.sql.statements.show import _classic
-from z4sql.sql.types import Kind
-from z4sql.sql.wire.connection import SSL_CIPHER, SSL_VERSION
+from z4sql.sql.values.types import Kind
 
 pytestmark = pytest.mark.fast
 

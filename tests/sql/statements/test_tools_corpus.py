@@ -20,7 +20,8 @@ from tests.sql.tool_answers import (
     statements,
 )
 from z4sql.sql.errors import SqlError
-from z4sql.sql.result import Ok, Prepared
+from z4sql.sql.executor.result import Ok
+from z4sql.sql.statements.prepared import Prepared
 from z4sql.sql.statements.server import Front
 from z4sql.tasks.machine import TaskMachine
 

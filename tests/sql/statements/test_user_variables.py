@@ -13,9 +13,9 @@ from tests.sql.service import service_over
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.errors import SqlError
-from z4sql.sql.lowering.user_variables import BYTES_MAX
-from z4sql.sql.result import ResultSet
+from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.statements.server import Front
+from z4sql.sql.statements.user_variables import BYTES_MAX
 from z4sql.tasks.model import NewTask
 
 DAY = us("2022-04-16")

@@ -21,8 +21,10 @@ import pyarrow.compute as pc
 
 from z4sql.access.users import User, UserRole, password_hashes
 from z4sql.sql.errors import SqlError, SyntaxProblem, TimedOut, UnknownDatabase, UnknownTable
-from z4sql.sql.result import BriefResult, Ok, Parameter, Prepared, Result, ResultSet, SessionView
-from z4sql.sql.types import Kind, ResultColumn, SqlType
+from z4sql.sql.executor.result import BriefResult, Ok, Result, ResultSet
+from z4sql.sql.statements.prepared import Parameter, Prepared
+from z4sql.sql.statements.session import SessionView
+from z4sql.sql.values.types import Kind, ResultColumn, SqlType
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.login import Users
 from z4sql.sql.wire.server import WireServer

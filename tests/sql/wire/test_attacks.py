@@ -17,7 +17,7 @@ from tests.sql.wire.raw import Raw, error_code, login, raw
 from tests.tasks.stores import open_machine
 from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.errors import SqlError
-from z4sql.sql.executor import QueryService
+from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.wire.packets import ColumnType, PacketReader
 from z4sql.sql.wire.prepared import ParameterType, read_parameters
 

@@ -24,7 +24,7 @@ from tests.sql.wire.raw import (
     raw,
 )
 from z4sql.sql.errors import SqlError
-from z4sql.sql.wire.prepared import TEXTS_MAX
+from z4sql.sql.statements.prepared import TEXTS_MAX
 from z4sql.sql.wire.server import WireServer
 from z4sql.sql.wire.stream import WireSettings
 

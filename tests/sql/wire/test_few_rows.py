@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from z4sql.sql.result import few_texts, render_text
-from z4sql.sql.types import Kind, SqlType
+from z4sql.sql.values.text_encoding import few_texts, render_text
+from z4sql.sql.values.types import Kind, SqlType
 
 pytestmark = pytest.mark.fast
 

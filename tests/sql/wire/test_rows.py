@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from tests.samples import examples
 from tests.sql.wire.peer import EVERY_KIND, batch_of
-from z4sql.sql.result import render_text
-from z4sql.sql.types import Collation, Kind, ResultColumn, SqlType
+from z4sql.sql.values.text_encoding import render_text
+from z4sql.sql.values.types import Collation, Kind, ResultColumn, SqlType
 from z4sql.sql.wire import resultset as binary_rows
 from z4sql.sql.wire import resultset as text_rows
 from z4sql.sql.wire.packets import ColumnType, Frames, frame

@@ -1,1 +1,7 @@
-"""From a syntax tree to what its names mean, for the planner, the lowering and the headers of results."""
+"""Resolves the names in a syntax tree and infers the types of its expressions.
+
+`bind.bind` returns a `BoundQuery`, in which every name refers to a `BoundColumn` or an item of a select
+list. `expression_types.Types` computes types from the rules that operators and functions register.
+
+This package may import `errors`, `context`, `values`, `parser` and `catalog`.
+"""

@@ -33,7 +33,7 @@ from z4sql.sql.parser.nodes import (
     has_aggregate,
     is_within,
 )
-from z4sql.sql.types import TableDefinition
+from z4sql.sql.values.types import TableDefinition
 
 _MEANING: Final = "meaning"
 """Key in the ``meta`` of a node: the column, the item, the query block or the table that it stands for."""

@@ -32,7 +32,7 @@ from z4sql.sql.catalog.z4_tables import DATABASE
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import mysql_error, unsupported
 from z4sql.sql.parser.nodes import bare, called, is_within
-from z4sql.sql.types import Collation, Kind, ResultColumn, SqlType
+from z4sql.sql.values.types import Collation, Kind, ResultColumn, SqlType
 
 INT_MAX: Final = 2**63 - 1
 UINT_MAX: Final = 2**64 - 1

@@ -10,7 +10,7 @@ from typing import Final
 
 from z4sql.sql.catalog.definitions import tables_in
 from z4sql.sql.catalog.z4_tables import DATABASE, TABLE_ALIASES, TABLES
-from z4sql.sql.types import TableDefinition
+from z4sql.sql.values.types import TableDefinition
 
 _VIEWS: Final = ("information_schema", "sys")
 _WITHOUT_VIEWS: Final = """

@@ -9,7 +9,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from z4sql.sql.types import Collation, ColumnDefinition, Kind, SqlType, TableDefinition
+from z4sql.sql.values.types import Collation, ColumnDefinition, Kind, SqlType, TableDefinition
 
 _COLUMN: Final = re.compile(r"(\S+) (.+?)(?: COLLATE (\w+))?( NOT NULL)?(?: COMMENT (.+))?")
 _WRITTEN = re.compile(r"(?P<name>\w+)(?:\((?P<inner>.*)\))?(?P<unsigned> unsigned)?")

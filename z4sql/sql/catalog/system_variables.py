@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from z4sql.sql.errors import SqlError, mysql_error
-from z4sql.sql.types import Kind, SqlType
+from z4sql.sql.values.types import Kind, SqlType
 
 Value = str | int | float | None
 

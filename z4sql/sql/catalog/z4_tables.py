@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from z4sql.sql.catalog.definitions import tables_in
-from z4sql.sql.types import ColumnDefinition, Kind
+from z4sql.sql.values.types import ColumnDefinition, Kind
 from z4sql.tasks.record import STATE_NAMES, State
 
 DATABASE = "z4"

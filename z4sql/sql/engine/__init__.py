@@ -1,0 +1,7 @@
+"""Runs lowered SQL in an embedded DuckDB that has no access to files or the network.
+
+`engine.Engine` owns the database and installs the lowering's macros and Python functions. A `RunningQuery`
+yields Arrow batches and converts DuckDB's errors into MySQL's.
+
+This package may import `errors`, `memory` and `lowering`.
+"""

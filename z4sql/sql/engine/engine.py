@@ -16,10 +16,10 @@ import pyarrow as pa
 import structlog
 from duckdb.func import FunctionNullHandling, PythonUDFType
 
-from z4sql.sql.engine.memory import out_of_memory, process_memory, require_running, reserve, start_budget
 from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, Unsupported, mysql_error, refusal
-from z4sql.sql.functions.python_code import PythonCode, python_code
+from z4sql.sql.lowering.functions.python_code import PythonCode, python_code
 from z4sql.sql.lowering.tree import MACROS
+from z4sql.sql.memory import out_of_memory, process_memory, require_running, reserve, start_budget
 
 BATCH_ROWS = 8_192
 _SHORT_BYTES: Final = 128

@@ -1,1 +1,8 @@
-"""Translates MySQL's queries for DuckDB, by the types of their expressions: nothing is guessed."""
+"""Translates a bound MySQL query into SQL for DuckDB that behaves as MySQL does.
+
+`statement.lower` returns a `Lowered` query. `expressions.Lowering` walks expressions and produces `Typed`
+values, which combine a `tree.Node` with its MySQL type. Operators and functions are in `functions`. An
+unknown construct is an error, and is never passed to the engine unchanged.
+
+This package may import `planner`, the layers below it, and `errors`, `memory` and `context`.
+"""

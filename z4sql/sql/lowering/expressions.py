@@ -24,8 +24,8 @@ from z4sql.sql.errors import SqlError, unsupported
 from z4sql.sql.lowering.long_values import LongValues, Sized, compares_huge_values
 from z4sql.sql.lowering.tree import Column, Node, Operand, Value, call, clause
 from z4sql.sql.lowering.typed import Typed, to_local, with_arguments_once
-from z4sql.sql.temporal import fixed_offset_us, from_utc_us, naive_text
-from z4sql.sql.types import Kind, SqlType, TableDefinition
+from z4sql.sql.values.temporal import fixed_offset_us, from_utc_us, naive_text
+from z4sql.sql.values.types import Kind, SqlType, TableDefinition
 
 
 @dataclass(slots=True, frozen=True)

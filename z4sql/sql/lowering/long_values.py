@@ -2,7 +2,7 @@
 
 The lowering estimates the length of every string, assuming that table columns are short. Most queries stay
 below `_LONG_BYTES` and get no checks. Any other function call first passes the actual lengths of its
-arguments to `z4sql.sql.engine.memory.reserve`, which fails the query if the result would not fit.
+arguments to `z4sql.sql.memory.reserve`, which fails the query if the result would not fit.
 
 A new function needs an entry here only if its result can be much longer than its arguments together.
 """
@@ -20,7 +20,7 @@ from z4sql.sql.errors import LimitExceeded
 from z4sql.sql.lowering.tree import Constant, Node, call, joined, sql
 from z4sql.sql.lowering.typed import Typed
 from z4sql.sql.parser.nodes import COMPARISONS
-from z4sql.sql.types import Kind
+from z4sql.sql.values.types import Kind
 
 _STRINGS: Final = frozenset({Kind.STRING, Kind.BINARY, Kind.JSON})
 _SHORT_BYTES: Final = 64

@@ -28,9 +28,6 @@ from z4sql.sql.binder.bind import (
 )
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, mysql_error, refused, unsupported
-from z4sql.sql.functions.aggregates import direction, order_key, window_specification
-from z4sql.sql.functions.json_functions import json_table
-from z4sql.sql.functions.python_code import load_domains
 from z4sql.sql.lowering.expressions import (
     ONLY_FULL_GROUP_BY,
     Cte,
@@ -42,8 +39,11 @@ from z4sql.sql.lowering.expressions import (
     lowers,
     not_in_group,
 )
+from z4sql.sql.lowering.functions.aggregates import direction, order_key, window_specification
+from z4sql.sql.lowering.functions.json_functions import json_table
+from z4sql.sql.lowering.functions.operators import group_key, order_text
+from z4sql.sql.lowering.functions.python_code import load_domains
 from z4sql.sql.lowering.long_values import ACCUMULATED_BYTES, guard_result
-from z4sql.sql.lowering.operators import group_key, order_text
 from z4sql.sql.lowering.tree import (
     SIZE_MAX,
     Column,
@@ -60,7 +60,7 @@ from z4sql.sql.lowering.tree import (
 from z4sql.sql.lowering.typed import Typed, convert, truth, without_truth
 from z4sql.sql.lowering.user_variables import Running, assigned, may_assign, with_running
 from z4sql.sql.parser.nodes import aggregates, bare, has_aggregate, is_within, to_ask
-from z4sql.sql.types import Kind, ResultColumn, SqlType
+from z4sql.sql.values.types import Kind, ResultColumn, SqlType
 
 
 @dataclass(slots=True)

@@ -27,8 +27,8 @@ from z4sql.sql.binder.expression_types import (
 )
 from z4sql.sql.errors import unsupported
 from z4sql.sql.lowering.tree import Column, Constant, Node, Value, call, clause, constant, joined, listed, sql
-from z4sql.sql.temporal import EPOCH, MICROSECOND, fixed_offset_us, transitions, try_temporal
-from z4sql.sql.types import Kind, SqlType
+from z4sql.sql.values.temporal import EPOCH, MICROSECOND, fixed_offset_us, transitions, try_temporal
+from z4sql.sql.values.types import Kind, SqlType
 
 
 @dataclass(slots=True, eq=False)

@@ -6,26 +6,21 @@ totals (``@n := @n + 1``) follow the rows of the result; all else is refused wit
 
 from __future__ import annotations
 
-from collections import UserDict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from decimal import Decimal
 from typing import Final
 
-import pyarrow as pa
 from sqlglot import exp
 
 from z4sql.sql.binder.expression_types import IMPLICIT, INT, Types, type_of_value
-from z4sql.sql.engine.warnings import RaisedCondition
 from z4sql.sql.errors import SqlError, mysql_error
-from z4sql.sql.functions.session import constant
 from z4sql.sql.lowering.expressions import Lowering, lowers
-from z4sql.sql.lowering.operators import combined
+from z4sql.sql.lowering.functions.operators import combined
+from z4sql.sql.lowering.functions.session import constant
 from z4sql.sql.lowering.tree import Node, clause, listed, named
 from z4sql.sql.lowering.typed import Typed, engine_type, number, without_truth
 from z4sql.sql.parser.nodes import bare
-from z4sql.sql.result import ResultSet, render_text
-from z4sql.sql.types import Kind, ResultColumn, Scalar, SqlType
+from z4sql.sql.values.types import Kind, SqlType
 
 FIXED: Final = "fixed"
 """Marks a variable that was set before the statement began."""
@@ -183,58 +178,7 @@ def _refused(where: str) -> SqlError:
     return mysql_error(1235, where, _REMEDY)
 
 
-# What a session keeps, and how queries set it otherwise than by `:=`.
-
-BYTES_MAX: Final = 16 << 20
-"""Of the names and values of one session. MySQL has no such limit; here one process serves everybody."""
-_NUMBER_BYTES: Final = 32
-_VARIABLE_BYTES: Final = 100
-
-
-class UserVariables(UserDict[str, Scalar]):
-    """The user variables of one session, by name in lower case."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._bytes = 0
-
-    def __setitem__(self, name: str, value: Scalar) -> None:
-        """:raises SqlError: there would be too much of them (3170); what was set stays"""
-        added = _size(name, value) - (_size(name, self.data[name]) if name in self.data else 0)
-        if added > 0 and self._bytes + added > BYTES_MAX:
-            raise mysql_error(3170, BYTES_MAX, name)
-        self._bytes += added
-        self.data[name] = value
-
-    def __delitem__(self, name: str) -> None:
-        self._bytes -= _size(name, self.data[name])
-        del self.data[name]
-
-
-def _size(name: str, value: Scalar) -> int:
-    # A text takes up to four bytes a character, as the interpreter keeps it.
-    held = _NUMBER_BYTES if not isinstance(value, str) else len(value) if value.isascii() else 4 * len(value)
-    return _VARIABLE_BYTES + len(name) + held
-
-
 _INITIAL: Final = frozenset({"expressions", "limit"})
-_TEMPORAL: Final = frozenset({Kind.DATE, Kind.DATETIME, Kind.TIMESTAMP, Kind.TIME})
-
-
-def cell_value(column: pa.Array, shown: ResultColumn) -> Scalar:
-    """The last cell of a column as a variable keeps it: a number, or text."""
-    cell = column[-1].as_py()
-    if cell is not None and shown.type.kind in _TEMPORAL:
-        return bytes(render_text(column.slice(len(column) - 1), shown.type)[0].as_py()).decode()
-    if isinstance(cell, str) and shown.type.kind is Kind.DECIMAL:
-        return Decimal(cell)
-    match cell:
-        case bool():
-            return int(cell)
-        case None | int() | float() | Decimal() | str():
-            return cell
-        case _:
-            return bytes(cell).decode(errors="replace")
 
 
 def split_initial(query: exp.Expression) -> tuple[exp.Expression, list[str]]:
@@ -270,25 +214,3 @@ def _is_initial(table: exp.Expression) -> bool:
     items = [item.unalias() for item in select.expressions]
     set_to = [item.expression for item in items if isinstance(item, exp.PropertyEQ)]
     return bool(set_to) and all(value.find(exp.PropertyEQ, exp.Query) is None for value in set_to)
-
-
-_NO_ROW: Final = RaisedCondition(1329, "No data - zero rows fetched, selected, or processed")
-
-
-async def assign_row(variables: UserVariables, names: tuple[str, ...], result: ResultSet) -> None:
-    """Take the row of ``result``; without one, the variables stay and there is a warning.
-
-    :raises SqlError: another number of columns (1222), or more rows (1172)
-    """
-    if len(result.columns) != len(names):
-        raise mysql_error(1222)
-    row: pa.RecordBatch | None = None
-    async for batch in result.batches:
-        if batch.num_rows > 1 or (row is not None and batch.num_rows):
-            raise mysql_error(1172)
-        row = batch if batch.num_rows else row
-    if row is None:
-        result.warnings.precede([_NO_ROW])
-        return
-    for name, column, shown in zip(names, row.columns, result.columns, strict=True):
-        variables[name] = cell_value(column, shown)

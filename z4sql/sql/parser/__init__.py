@@ -1,6 +1,7 @@
-"""From the text of a statement to its tokens, and to the syntax tree of a query.
+"""Turns the text of a statement into tokens, and the tokens of a query into a syntax tree.
 
-`tokens` splits a text as MySQL does, whatever the statement; `grammar` reads queries from these tokens. What
-comes in is a text and the modes of `sql_mode`. What goes out are sqlglot's nodes, of which no table or column
-is resolved yet.
+`tokens.read_statement` splits any statement as MySQL does and returns a `Statement`. `grammar.parse_query`
+builds a tree of sqlglot nodes in which no name is resolved yet. `nodes` has helpers for reading such trees.
+
+This package may import `errors` and `values`.
 """

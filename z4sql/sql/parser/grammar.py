@@ -19,11 +19,11 @@ from sqlglot.tokenizer_core import Token
 from sqlglot.tokenizer_core import TokenType as T
 
 from z4sql.sql.errors import BadTemporal, ReadOnly, SqlError, UnknownFunction, mysql_error, unsupported
-from z4sql.sql.functions.date_reading import read_time
 from z4sql.sql.parser.nodes import HEADERS, PLACE
 from z4sql.sql.parser.tokens import CONCAT, NO_MODES, Statement, read_statement, syntax_problem
-from z4sql.sql.temporal import try_temporal
+from z4sql.sql.values.date_parsing import read_time
 from z4sql.sql.values.signatures import SIGNATURES, Signature
+from z4sql.sql.values.temporal import try_temporal
 
 NESTING_MAX: Final = 100
 """Of parentheses, functions, CASE and subqueries in each other, and of prefix operators in a row."""

@@ -24,8 +24,8 @@ from sqlglot import exp
 from z4sql.sql.binder.bind import BoundColumn, TableReference, column_of, origins, standing_alone
 from z4sql.sql.parser.nodes import all_of, bare, call_of, called, is_closed
 from z4sql.sql.planner.fold import EVER_SHOWN, Constant, Folder, Moment, Number, Text, computed, written
-from z4sql.sql.scan.requests import TimeRange
-from z4sql.sql.temporal import fixed_offset_us, from_utc_us, transitions, zone_of
+from z4sql.sql.planner.requests import TimeRange
+from z4sql.sql.values.temporal import fixed_offset_us, from_utc_us, transitions, zone_of
 
 PERIOD: Final = "period"
 """The relation whose rows are periods: their first and last instant, as the session's clock shows them."""

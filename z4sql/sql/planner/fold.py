@@ -19,10 +19,10 @@ from sqlglot import exp
 
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import BadTemporal
-from z4sql.sql.functions.date_reading import amount_of, datetime_of_number
 from z4sql.sql.parser.grammar import constant_bytes
 from z4sql.sql.parser.nodes import is_closed
-from z4sql.sql.temporal import (
+from z4sql.sql.values.date_parsing import amount_of, datetime_of_number
+from z4sql.sql.values.temporal import (
     DAY_US,
     EPOCH,
     MICROSECOND,

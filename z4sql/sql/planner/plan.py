@@ -28,16 +28,22 @@ from z4sql.sql.binder.bind import (
 from z4sql.sql.binder.expression_types import Types
 from z4sql.sql.catalog.z4_tables import DATABASE, VIEWS
 from z4sql.sql.context import StatementContext
-from z4sql.sql.functions.json_documents import path_legs
 from z4sql.sql.parser.nodes import bare, called, conjuncts
 from z4sql.sql.planner.enclosure import Values
 from z4sql.sql.planner.fold import NO_ENGINE, Evaluator, Folder
 from z4sql.sql.planner.predicates import DELIVER_AT, ID, NAMESPACE, TRUE, Bounds, Predicates, settled
 from z4sql.sql.planner.refusal import UnboundedReference, days_meant, unbounded
-from z4sql.sql.scan.record_columns import member_column
-from z4sql.sql.scan.requests import INSTANT_MAX, INSTANT_MIN, OrderedBy, ScanRequest, TimeRange
-from z4sql.sql.temporal import from_utc_us, naive_text
-from z4sql.sql.types import Collation, Kind, SqlType, TableDefinition
+from z4sql.sql.planner.requests import (
+    INSTANT_MAX,
+    INSTANT_MIN,
+    OrderedBy,
+    ScanRequest,
+    TimeRange,
+    member_column,
+)
+from z4sql.sql.values.json_paths import path_legs
+from z4sql.sql.values.temporal import from_utc_us, naive_text
+from z4sql.sql.values.types import Collation, Kind, SqlType, TableDefinition
 
 _BATCH_ROWS: Final = 16_384
 _BRANCH_SHOWN_MAX: Final = 80

@@ -35,8 +35,8 @@ from z4sql.sql.planner.fold import (
     number_of,
     written,
 )
-from z4sql.sql.scan.requests import INSTANT_MAX, INSTANT_MIN, TimeRange
-from z4sql.sql.temporal import DAY_US
+from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, TimeRange
+from z4sql.sql.values.temporal import DAY_US
 from z4sql.tasks.model import NAMESPACE_BYTES_MAX
 
 Interval = tuple[int, int]

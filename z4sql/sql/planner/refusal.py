@@ -16,7 +16,7 @@ from z4sql.sql.parser.nodes import PLACE
 from z4sql.sql.planner.enclosure import FIRST, PERIOD
 from z4sql.sql.planner.fold import Folder
 from z4sql.sql.planner.predicates import DELIVER_AT, NAMESPACE
-from z4sql.sql.temporal import DAY_US, naive_text
+from z4sql.sql.values.temporal import DAY_US, naive_text
 
 _EXAMPLES: Final = {
     NAMESPACE: "{}namespace = 'my_namespace'",

@@ -10,19 +10,20 @@ from __future__ import annotations
 import shutil
 import threading
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager, closing
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
 from typing import Final
 
 import structlog
 
 from raftcore.storage.kv import Store
-from z4sql.sql.admission import QueryActivity, QueryLimits
 from z4sql.sql.errors import CopyUnavailable, Interrupted
-from z4sql.sql.scan.column_cache import CachedSource, CopyView, SegmentCache, is_narrow
+from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, TimeRange
+from z4sql.sql.scan.cached_scan import CachedSource
+from z4sql.sql.scan.column_cache import CopyView, SegmentCache, is_narrow
+from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import Extractor
-from z4sql.sql.scan.requests import INSTANT_MAX, INSTANT_MIN, TimeRange
 from z4sql.tasks.keys import namespace_part
 from z4sql.tasks.reader import TaskReader
 
@@ -250,3 +251,26 @@ def _settled(namespace: str, unsettled: list[tuple[int, int]]) -> tuple[TimeRang
             ranges.append(TimeRange(namespace, at_us, from_us))
         at_us = max(at_us, to_us)
     return tuple(ranges[-_RANGES_MAX:])
+
+
+class QueryActivity:
+    """Tells for how long no query has run."""
+
+    def __init__(self) -> None:
+        self._running: set[object] = set()
+        self._ended_s = 0.0
+
+    @contextmanager
+    def query(self) -> Iterator[None]:
+        """A query runs inside."""
+        one = object()
+        self._running.add(one)
+        try:
+            yield
+        finally:
+            self._ended_s = time.monotonic()
+            self._running.discard(one)
+
+    @property
+    def idle_s(self) -> float:
+        return 0.0 if self._running else time.monotonic() - self._ended_s

@@ -15,7 +15,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from z4sql.sql.scan.requests import UNITS_US
+from z4sql.sql.planner.requests import UNITS_US
 
 Tally = dict[tuple[object, ...], int]
 """How many rows have the same values: an instant, if time tells them apart, and those of stored columns."""

@@ -17,8 +17,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
+from z4sql.sql.planner.requests import OrderedBy
 from z4sql.sql.scan.record_columns import trimmed
-from z4sql.sql.scan.requests import OrderedBy
 
 _NO_ROWS: Final = np.empty(0, np.int64)
 

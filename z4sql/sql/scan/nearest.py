@@ -16,11 +16,11 @@ import numpy as np
 import pyarrow as pa
 
 from raftcore.storage.kv import Item, StoreCursor
-from z4sql.sql.admission import QueryLimits
 from z4sql.sql.catalog.z4_tables import VIEW_ROWS_MAX, View
 from z4sql.sql.context import StatementContext
+from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest
 from z4sql.sql.scan.column_cache import CopyView
-from z4sql.sql.scan.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest
+from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.state_index import NEVER, Gap, distances_of, headers_of
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.tasks.clock_steps import ClockSteps, read_clock

@@ -18,7 +18,14 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from raftcore.core.errors import require
-from z4sql.sql.scan.requests import MINUTE, QUARTER_HOUR, ROWS
+from z4sql.sql.planner.requests import (
+    MEMBER_PREFIX,
+    MINUTE,
+    QUARTER_HOUR,
+    ROWS,
+    TRIMMED_PREFIX,
+    member_column,
+)
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.keys import BIAS, ID_CHARACTERS, SUFFIX_BYTES, format_id, format_ids, unpack_place
 from z4sql.tasks.record import (
@@ -446,10 +453,6 @@ def struct_of(columns: tuple[str, ...]) -> pa.StructType:
 # that `json_extract_string` gives. The engine itself extracts it, once.
 
 DELIVER_AT: Final = "deliver_at"
-MEMBER_PREFIX: Final = "metadata/"
-"""A column of this name and a JSON pointer's leg is that member, NULL where there is none."""
-TRIMMED_PREFIX: Final = "trimmed metadata/"
-"""The same without the spaces at its end, as text is compared."""
 MEMBER_TYPE: Final = pa.dictionary(pa.int32(), pa.string())
 
 
@@ -457,14 +460,6 @@ class Extractor(Protocol):
     """Extracts members as the engine does; ``legs`` are legs of JSON pointers."""
 
     def members(self, metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]: ...
-
-
-def member_column(leg: str) -> str:
-    return MEMBER_PREFIX + leg
-
-
-def is_member(column: str) -> bool:
-    return column.startswith((MEMBER_PREFIX, TRIMMED_PREFIX))
 
 
 def stored_column(column: str) -> str:

@@ -17,9 +17,10 @@ import pyarrow as pa
 
 from raftcore.core.errors import Corrupt, DataLost, RaftError, require
 from raftcore.storage.kv import Keys, Scan, Store, StoreCursor
-from z4sql.sql.admission import QueryLimits
 from z4sql.sql.catalog.z4_tables import LANES_MAX
 from z4sql.sql.errors import mysql_error
+from z4sql.sql.planner.requests import OrderedBy, ScanRequest, TimeRange
+from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import (
     FEW_ROWS_MAX,
     KEY_COLUMNS,
@@ -29,8 +30,7 @@ from z4sql.sql.scan.record_columns import (
     Rows,
     joined_places,
 )
-from z4sql.sql.scan.requests import OrderedBy, ScanRequest, TimeRange
-from z4sql.sql.types import ColumnDefinition, Kind, TableDefinition, arrow_type
+from z4sql.sql.values.types import ColumnDefinition, Kind, TableDefinition, arrow_type
 from z4sql.tasks.archives import archives_in, position_us
 from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.errors import InvalidTask

@@ -1,5 +1,9 @@
-"""What a client's statement does: text and session come in, rows or an OK go out.
+"""Runs the statements of a session: queries, SET, SHOW, USE, KILL and prepared statements.
 
-Read `server` first, which takes every statement; then `session` and `variables`, and the module of each kind
-of statement: `set`, `show`, `explain`, `prepared`.
+`server.Front` receives every statement and passes queries to the executor, unless `result_cache` has the
+result. `session.Session` holds a connection's settings and variables. `system_rows` computes the rows of
+the system tables, and `metering` counts statements for the peer's metrics.
+
+This package may import `executor`, the layers below it except `binder`, `planner` and `engine`, and
+`z4sql.access.users`.
 """

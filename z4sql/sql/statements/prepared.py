@@ -16,9 +16,25 @@ from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.parser.grammar import parse_query
 from z4sql.sql.parser.nodes import column_header
 from z4sql.sql.parser.tokens import TEXT_BYTES_MAX, Cursor, Statement
-from z4sql.sql.result import Parameter, Prepared
-from z4sql.sql.temporal import MICROSECOND
-from z4sql.sql.types import ResultColumn, time_text
+from z4sql.sql.values.temporal import MICROSECOND
+from z4sql.sql.values.types import ResultColumn, time_text
+
+Parameter = None | int | float | Decimal | str | bytes | datetime | date | timedelta
+"""A bound value of a prepared statement."""
+
+
+@dataclass(slots=True)
+class Prepared:
+    """A prepared statement: its text, how many parameters, and its columns (empty when it gives none)."""
+
+    sql: str
+    parameter_count: int
+    columns: tuple[ResultColumn, ...]
+
+
+TEXTS_MAX: Final = 8 << 20
+"""Of the texts of all statements of a session."""
+
 
 _TEXT_MAX: Final = 4 << 10
 _ESCAPED = str.maketrans({"\\": "\\\\", "'": "\\'", "\0": "\\0", "\n": "\\n", "\r": "\\r", "\x1a": "\\Z"})
@@ -214,3 +230,15 @@ def read_deallocate(source: Statement) -> str:
 def _value(cursor: Cursor, variables: Mapping[str, Parameter]) -> Parameter:
     """Of the variable whose name stands behind an ``@``; NULL when it was never set."""
     return variables.get((cursor.string() if cursor.is_string else cursor.name()).lower())
+
+
+def require_room(texts_bytes: Sequence[int], text_bytes: int, statements_max: int) -> None:
+    """For one more statement of that size beside those that a session has.
+
+    :raises SqlError: too many (1461), or too long (3170)
+    """
+    if len(texts_bytes) >= statements_max:
+        raise mysql_error(1461, statements_max)
+    if text_bytes + sum(texts_bytes) > TEXTS_MAX:
+        message = f"Prepared statements of a session may have {TEXTS_MAX} bytes of text: close some"
+        raise SqlError(message, code=3170)

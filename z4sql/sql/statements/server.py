@@ -16,32 +16,27 @@ from sqlglot.tokenizer_core import TokenType as T
 
 from z4sql.access.users import EVERYTHING, Grant, User, UserRole, without_accounts
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.catalog.rows import ServerState, static_rows
 from z4sql.sql.catalog.system_variables import Value
 from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.errors import SqlError, SyntaxProblem, UnknownDatabase, UnknownTable, mysql_error
-from z4sql.sql.executor import QueryService, unhurried
-from z4sql.sql.lowering.user_variables import assign_row, assigned_columns, cell_value, split_initial
-from z4sql.sql.parser.grammar import INTO, parse_query, too_deep
-from z4sql.sql.parser.tokens import Cursor, Statement, Verb, read_statement, verb_of
-from z4sql.sql.result import (
+from z4sql.sql.executor.executor import QueryService, unhurried
+from z4sql.sql.executor.result import (
     ENCODINGS,
     BriefResult,
-    Meter,
     Ok,
-    Parameter,
     Passing,
-    Prepared,
     Result,
-    ResultCache,
     ResultSet,
-    SessionView,
     encode_for_client,
-    result_set,
-    table_columns,
-    text_columns,
 )
+from z4sql.sql.lowering.user_variables import assigned_columns, split_initial
+from z4sql.sql.parser.grammar import INTO, parse_query, too_deep
+from z4sql.sql.parser.tokens import Cursor, Statement, Verb, read_statement, verb_of
+from z4sql.sql.statements.fixed_results import result_set, table_columns, text_columns
+from z4sql.sql.statements.metering import Meter
 from z4sql.sql.statements.prepared import (
+    Parameter,
+    Prepared,
     PreparedStatement,
     as_prepared,
     bound_to_nothing,
@@ -50,11 +45,20 @@ from z4sql.sql.statements.prepared import (
     read_execute,
     read_prepare,
 )
-from z4sql.sql.statements.session import NO_DIAGNOSTICS, Diagnostics, Session, asks_for_diagnostics
+from z4sql.sql.statements.process_list import ProcessList
+from z4sql.sql.statements.result_cache import ResultCache
+from z4sql.sql.statements.session import (
+    NO_DIAGNOSTICS,
+    Diagnostics,
+    Session,
+    SessionView,
+    asks_for_diagnostics,
+)
 from z4sql.sql.statements.set import only_for, set_statement
 from z4sql.sql.statements.show import PlanFormat, Show, condition_of, read_explain, rewritten, shown_plan
-from z4sql.sql.types import ResultColumn, Scalar
-from z4sql.sql.wire.connections import ConnectionRegistry
+from z4sql.sql.statements.system_rows import ServerState, static_rows
+from z4sql.sql.statements.user_variables import assign_row, cell_value
+from z4sql.sql.values.types import ResultColumn, Scalar
 
 _TIME_HINT = re.compile(r"MAX_EXECUTION_TIME\s*\(\s*(\d{1,10})\s*\)", re.IGNORECASE)
 _REFUSED_AT_PREPARE = frozenset(
@@ -75,7 +79,7 @@ class Front:
         self,
         runner: QueryService,
         catalog: Z4Catalog,
-        connections: ConnectionRegistry,
+        connections: ProcessList,
         now_us: Callable[[], int],
         *,
         limits: ResourceLimits | None = None,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Protocol
 
 from z4sql.access.users import EVERYTHING, Grant
 from z4sql.sql.catalog.system_variables import (
@@ -16,14 +16,39 @@ from z4sql.sql.catalog.system_variables import (
     variable_in,
 )
 from z4sql.sql.context import Consistency, ResourceLimits, StatementContext
-from z4sql.sql.engine.warnings import RaisedCondition, Warnings
 from z4sql.sql.errors import SqlError, mysql_error
-from z4sql.sql.lowering.user_variables import UserVariables
 from z4sql.sql.parser.tokens import MODES, Statement
-from z4sql.sql.statements.prepared import PreparedStatement
+from z4sql.sql.statements.prepared import PreparedStatement, require_room
+from z4sql.sql.statements.user_variables import UserVariables
 from z4sql.sql.statements.variables import time_zone
-from z4sql.sql.types import Collation, collation_called
-from z4sql.sql.wire.prepared import require_room
+from z4sql.sql.values.types import Collation, collation_called
+from z4sql.sql.values.warnings import RaisedCondition, Warnings
+
+
+class SessionView(Protocol):
+    """What the wire needs to know of a session; the front end owns the rest."""
+
+    connection_id: int
+    user: str
+    host: str
+    database: str | None
+    attributes: dict[str, str]
+
+    @property
+    def autocommit(self) -> bool: ...
+
+    @property
+    def wait_timeout_s(self) -> float: ...
+
+    @property
+    def max_allowed_packet(self) -> int: ...
+
+
+OWN_ATTRIBUTES: Final = "_z4_"
+"""Prefix of session attributes that the server sets; a client cannot."""
+SSL_CIPHER: Final = OWN_ATTRIBUTES + "ssl_cipher"
+SSL_VERSION: Final = OWN_ATTRIBUTES + "ssl_version"
+
 
 _SHOWN = frozenset({"WARNINGS", "ERRORS", "COUNT"})
 _COUNTED = frozenset({"ERROR_COUNT", "WARNING_COUNT"})

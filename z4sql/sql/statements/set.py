@@ -15,12 +15,12 @@ from sqlglot.tokenizer_core import TokenType as T
 
 from z4sql.sql.catalog.charsets import default_collation
 from z4sql.sql.catalog.system_variables import system_variable, unknown_variable
-from z4sql.sql.engine.warnings import RaisedCondition
 from z4sql.sql.errors import ReadOnly, SyntaxProblem, access_denied, mysql_error
 from z4sql.sql.parser.tokens import Cursor, Statement, read_statement, syntax_problem
 from z4sql.sql.statements.session import Session
 from z4sql.sql.statements.variables import brought_in, checked, known_character_set, known_collation
-from z4sql.sql.types import Scalar
+from z4sql.sql.values.types import Scalar
+from z4sql.sql.values.warnings import RaisedCondition
 
 _SESSION_SCOPES: Final = frozenset({"SESSION", "LOCAL"})
 _GLOBAL_SCOPES: Final = frozenset({"GLOBAL", "PERSIST", "PERSIST_ONLY"})

@@ -19,7 +19,6 @@ from sqlglot import exp
 from z4sql.access.users import User, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.z4_tables import DATABASE, KEYS, VIEW_DEFINER, VIEWS
-from z4sql.sql.engine.warnings import RaisedCondition
 from z4sql.sql.errors import (
     NoDatabase,
     SqlError,
@@ -29,10 +28,20 @@ from z4sql.sql.errors import (
     access_denied,
     mysql_error,
 )
+from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.parser.tokens import QUERY_WORDS, Cursor, Statement, read_statement, refuse
-from z4sql.sql.result import INT, LONG_TEXT, TEXT, UINT, ResultSet, definition, result_set, text_columns
+from z4sql.sql.statements.fixed_results import (
+    INT,
+    LONG_TEXT,
+    TEXT,
+    UINT,
+    definition,
+    result_set,
+    text_columns,
+)
 from z4sql.sql.statements.session import Session
-from z4sql.sql.types import Collation, ColumnDefinition, Kind, ResultColumn, SqlType, TableDefinition
+from z4sql.sql.values.types import Collation, ColumnDefinition, Kind, ResultColumn, SqlType, TableDefinition
+from z4sql.sql.values.warnings import RaisedCondition
 
 
 @dataclass(slots=True, frozen=True)

@@ -10,10 +10,10 @@ from decimal import Decimal
 
 from z4sql.sql.catalog.charsets import character_set, collation
 from z4sql.sql.catalog.system_variables import RANGES, WORDS, Value, Variable
-from z4sql.sql.engine.warnings import RaisedCondition
 from z4sql.sql.errors import SqlError, mysql_error
-from z4sql.sql.temporal import zone_of
-from z4sql.sql.types import Scalar
+from z4sql.sql.values.temporal import zone_of
+from z4sql.sql.values.types import Scalar
+from z4sql.sql.values.warnings import RaisedCondition
 
 _ANY = (0, 2**64 - 1)
 _TIMESTAMP_MAX = 2**31 - 1

@@ -1,6 +1,6 @@
 """The names and argument counts of MySQL's functions, which are listed in ``signatures.txt``.
 
-The parser needs them to read a call. The implementations are in `z4sql.sql.functions`.
+The parser needs them to read a call. The implementations are in `z4sql.sql.lowering.functions`.
 """
 
 from __future__ import annotations

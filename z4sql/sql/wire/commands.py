@@ -9,8 +9,10 @@ import struct
 from typing import Final
 
 from z4sql.sql.errors import SqlError, mysql_error
-from z4sql.sql.result import FrontEnd, Ok, SessionView
+from z4sql.sql.executor.result import Ok
+from z4sql.sql.statements.session import SessionView
 from z4sql.sql.wire.connections import ConnectionRegistry
+from z4sql.sql.wire.front_end import FrontEnd
 from z4sql.sql.wire.packets import Capabilities, MalformedPacket, PacketReader, decode_text
 from z4sql.sql.wire.packets import Commands as Command
 from z4sql.sql.wire.prepared import RowCursor, Statements, read_execution, read_parameters, read_types

@@ -16,9 +16,11 @@ import structlog
 from z4sql.access.shares import is_within_share
 from z4sql.access.users import User
 from z4sql.sql.errors import Interrupted, SqlError, mysql_error
-from z4sql.sql.result import FrontEnd, SessionView
+from z4sql.sql.statements.process_list import ConnectionInfo
+from z4sql.sql.statements.session import OWN_ATTRIBUTES, SSL_CIPHER, SSL_VERSION, SessionView
 from z4sql.sql.wire.commands import Commands
-from z4sql.sql.wire.connections import ConnectionInfo, ConnectionRegistry
+from z4sql.sql.wire.connections import ConnectionRegistry
+from z4sql.sql.wire.front_end import FrontEnd
 from z4sql.sql.wire.login import (
     Accounts,
     Credentials,
@@ -34,11 +36,6 @@ from z4sql.sql.wire.packets import Commands as Command
 from z4sql.sql.wire.stream import ClientLost, PacketStream, WireSettings
 
 log = structlog.get_logger(__name__)
-
-OWN_ATTRIBUTES: Final = "_z4_"
-"""Prefix of session attributes that the server sets; a client cannot."""
-SSL_CIPHER: Final = OWN_ATTRIBUTES + "ssl_cipher"
-SSL_VERSION: Final = OWN_ATTRIBUTES + "ssl_version"
 
 _IDLE: Final = "Sleep"
 _DISCARDED_BYTES_MAX: Final = 16 << 20

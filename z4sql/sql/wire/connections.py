@@ -4,30 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from typing import Protocol
 
 from z4sql.sql.errors import mysql_error
+from z4sql.sql.statements.process_list import ConnectionInfo
 
 _ID_MAX = 0xFFFFFFFF
-
-
-@dataclass(slots=True, frozen=True)
-class ConnectionInfo:
-    """One line of SHOW PROCESSLIST. ``info``: the text of the statement that runs, None when idle."""
-
-    connection_id: int
-    user: str
-    host: str
-    database: str | None
-    command: str
-    time_s: float
-    info: str | None
-    attributes: dict[str, str]
-
-    @property
-    def state(self) -> str:
-        return "" if self.info is None else "executing"
 
 
 class Listed(Protocol):

@@ -12,8 +12,9 @@ from typing import Final
 import pyarrow as pa
 
 from z4sql.sql.errors import SqlError, mysql_error
-from z4sql.sql.result import Parameter, Prepared, ResultSet
-from z4sql.sql.types import SqlType
+from z4sql.sql.executor.result import ResultSet
+from z4sql.sql.statements.prepared import Parameter, Prepared, require_room
+from z4sql.sql.values.types import SqlType
 from z4sql.sql.wire.packets import (
     BadCharacters,
     Capabilities,
@@ -187,8 +188,6 @@ def _time(data: bytes) -> timedelta:
     return -value if negative else value
 
 
-TEXTS_MAX: Final = 8 << 20
-"""Of the texts of all statements of a session."""
 _PLACEHOLDERS_MAX: Final = 65_535
 _PARAMETER_COUNT_AVAILABLE: Final = 0x08
 _CURSOR_FLAGS: Final = 0x07
@@ -288,18 +287,6 @@ class Execution:
 
     parameters: list[Parameter]
     with_cursor: bool
-
-
-def require_room(texts_bytes: Sequence[int], text_bytes: int, statements_max: int) -> None:
-    """For one more statement of that size beside those that a session has.
-
-    :raises SqlError: too many (1461), or too long (3170)
-    """
-    if len(texts_bytes) >= statements_max:
-        raise mysql_error(1461, statements_max)
-    if text_bytes + sum(texts_bytes) > TEXTS_MAX:
-        message = f"Prepared statements of a session may have {TEXTS_MAX} bytes of text: close some"
-        raise SqlError(message, code=3170)
 
 
 class Statements:

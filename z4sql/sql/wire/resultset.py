@@ -18,19 +18,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from z4sql.sql.errors import SqlError
-from z4sql.sql.result import (
-    BriefResult,
-    Ok,
-    Packets,
-    Result,
-    ResultSet,
-    SessionView,
-    few_texts,
-    render_text,
-    size_bytes,
-    value_texts,
-)
-from z4sql.sql.types import Collation, Kind, ResultColumn, SqlType
+from z4sql.sql.executor.result import BriefResult, Ok, Packets, Result, ResultSet, size_bytes
+from z4sql.sql.statements.session import SessionView
+from z4sql.sql.values.text_encoding import few_texts, render_text, value_texts
+from z4sql.sql.values.types import Collation, Kind, ResultColumn, SqlType
 from z4sql.sql.wire.packets import (
     PAYLOAD_MAX,
     Capabilities,

@@ -1,0 +1,113 @@
+"""Evaluates constant expressions in the engine on behalf of the planner."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+import pyarrow as pa
+from sqlglot import exp
+
+from z4sql.sql.binder.bind import bind
+from z4sql.sql.context import StatementContext
+from z4sql.sql.engine.engine import Engine, RunningQuery
+from z4sql.sql.errors import NoDatabase, SqlError, UnknownColumn, UnknownDatabase, UnknownTable, Unsupported
+from z4sql.sql.lowering.statement import Lowered, lower
+from z4sql.sql.memory import stopping
+from z4sql.sql.planner.enclosure import FIRST, LAST, PERIOD
+from z4sql.sql.planner.fold import Constant, Period, constant_of
+from z4sql.sql.scan.limits import QueryLimits
+from z4sql.sql.values.types import ColumnDefinition, Kind, SqlType, TableDefinition
+from z4sql.sql.values.warnings import Warnings, collecting
+
+_CLOCK: Final = SqlType(Kind.DATETIME, scale=6)
+_PERIODS: Final = TableDefinition(
+    "z4",
+    PERIOD,
+    tuple(ColumnDefinition(name, _CLOCK, "datetime(6)", nullable=False) for name in (FIRST, LAST)),
+)
+_OF_ROWS: Final = (NoDatabase, UnknownColumn, UnknownDatabase, UnknownTable, Unsupported)
+"""Errors that say that an expression by itself is no constant; the query may be good."""
+_WITHOUT_VALUE: Final = frozenset({Kind.TIME, Kind.JSON})
+"""Kinds that compare with a column by rules of their own."""
+
+
+class _OnlyPeriods:
+    """A catalog without any table of the server."""
+
+    def databases(self) -> list[str]:
+        return [_PERIODS.database]
+
+    def table(self, database: str, name: str) -> TableDefinition | None:
+        return _PERIODS if name == PERIOD else None
+
+    def tables(self, database: str) -> list[TableDefinition]:
+        return [_PERIODS]
+
+
+class Evaluation:
+    """Evaluates the constants of one query, in one thread; ``limits`` are the query's.
+
+    `stop` may be called from any thread.
+    """
+
+    def __init__(self, engine: Engine, limits: QueryLimits) -> None:
+        self._engine = engine
+        self._limits = limits
+        self._running: RunningQuery | None = None
+
+    def values(self, query: exp.Expression, context: StatementContext) -> list[Constant | None] | None:
+        """The first column of a query that reads no table; None where it does, or is another each time.
+
+        :raises SqlError: what the query itself would end with
+        """
+        try:
+            lowered = lower(bind(query.copy(), _OnlyPeriods(), context.database), context)
+        except _OF_ROWS:
+            return None
+        if not lowered.steady or lowered.sources or lowered.columns[0].type.kind in _WITHOUT_VALUE:
+            return None
+        found = [value for batch in self._batches(lowered, {}) for value in batch.column(0).to_pylist()]
+        return [constant_of(value) for value in found]
+
+    def during(
+        self, condition: exp.Expression, context: StatementContext
+    ) -> Callable[[Sequence[Period]], list[bool]] | None:
+        """Tells of periods whether ``condition``, which is about their ends, is not FALSE.
+
+        None where the engine has no answer.
+        """
+        not_false = exp.Not(this=exp.Is(this=exp.Paren(this=condition), expression=exp.false()))
+        select = exp.select(not_false).from_(exp.to_table(PERIOD))
+        try:
+            lowered = lower(bind(select, _OnlyPeriods(), context.database), context)
+        except _OF_ROWS:
+            return None
+        return (lambda periods: self._told(lowered, periods)) if lowered.steady else None
+
+    def stop(self, reason: SqlError) -> None:
+        """End what is being worked out."""
+        self._limits.stop(reason)
+        if self._running is not None:
+            self._running.cancel()
+
+    def _told(self, lowered: Lowered, periods: Sequence[Period]) -> list[bool]:
+        ends = {FIRST: [first for first, _ in periods], LAST: [end - 1 for _, end in periods]}
+        table = pa.table({name: pa.array(times, pa.timestamp("us")) for name, times in ends.items()})
+        (source,) = lowered.sources or ("",)
+        found = [
+            value
+            for batch in self._batches(lowered, {source: table})
+            for value in batch.column(0).to_pylist()
+        ]
+        return [bool(value) for value in found]
+
+    def _batches(self, lowered: Lowered, sources: Mapping[str, object]) -> list[pa.RecordBatch]:
+        running = self._running = self._engine.run(lowered.sql, sources)
+        try:
+            with collecting(Warnings()), stopping(lambda: self._limits.stopped):
+                return list(running.batches())
+        except SqlError as error:
+            raise self._limits.stopped or error from error
+        finally:
+            running.close()

@@ -1,0 +1,488 @@
+"""Aggregates and window functions. MySQL manual: Aggregate Functions; Window Functions."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from sqlglot import exp
+
+from z4sql.sql.binder.bind import unknown_column, window_name
+from z4sql.sql.binder.expression_types import (
+    DOUBLE,
+    INSTANTS,
+    INT,
+    NUMBERS,
+    UINT,
+    Types,
+    common_type,
+    decimal,
+    unify,
+)
+from z4sql.sql.errors import mysql_error, unsupported
+from z4sql.sql.lowering.expressions import Lowering, lowers
+from z4sql.sql.lowering.functions.dates import interval
+from z4sql.sql.lowering.functions.operators import group_key, order_text
+from z4sql.sql.lowering.functions.python_code import in_python
+from z4sql.sql.lowering.functions.registry import Arguments, Gives, Reader, declare, function
+from z4sql.sql.lowering.functions.strings import concatenate
+from z4sql.sql.lowering.tree import Constant, Node, Operand, call, clause, joined, listed, sql
+from z4sql.sql.lowering.typed import (
+    DIVISION_DIGITS,
+    Typed,
+    as_text,
+    bits_of,
+    convert,
+    divided,
+    integer,
+    number,
+    once,
+    quotient,
+    to_local,
+)
+from z4sql.sql.memory import reserve
+from z4sql.sql.values.signatures import SIGNATURES
+from z4sql.sql.values.types import Kind, SqlType
+
+COUNT_ROWS: Final = "count(*){}"
+COUNT_VALUES: Final = "count({}{}){}"
+SUM: Final = "sum({}{}){}"
+SUM_OF_WHOLE: Final = "sum({}({})){}"
+"""Of numbers without a fraction."""
+AVERAGE: Final = "avg({}{}){}"
+_WHOLE: Final = frozenset({Kind.BOOL, Kind.INT, Kind.UINT})
+
+
+def argument(lowering: Lowering, node: exp.Expression) -> Typed:
+    with lowering.within_aggregate():
+        return lowering.expression(node)
+
+
+@function("COUNT", INT)
+def _count(lowering: Lowering, arguments: Arguments) -> Node:
+    (counted,), over = arguments, lowering.taken_over()
+    if isinstance(counted, exp.Distinct):
+        values = [argument(lowering, each) for each in counted.expressions]
+        keys = listed(map(group_key, values))
+        if len(values) == 1:
+            return clause("count(distinct {})", keys)
+        present = joined(" and ", [sql("{} is not null", value) for value in values])
+        return clause("count(distinct ({})) filter (where {})", keys, present)
+    if isinstance(counted, (exp.Star, exp.Literal)):
+        return clause(COUNT_ROWS, over)
+    return clause(COUNT_VALUES, "", argument(lowering, counted), over)
+
+
+def _value(arguments: Arguments) -> tuple[str, exp.Expression]:
+    """("distinct " or nothing, what is behind it)"""
+    (value,) = arguments
+    return ("distinct ", value.expressions[0]) if isinstance(value, exp.Distinct) else ("", value)
+
+
+def _type_of_sum(types: Types, arguments: Arguments, digits: int = 0) -> SqlType:
+    """``digits``: how many more the result has than what is added up."""
+    _, node = _value(arguments)
+    type_ = types.number(node)
+    if type_.kind is Kind.DOUBLE or types.of(node).kind is Kind.NULL:
+        return DOUBLE
+    return decimal(type_.scale + digits)
+
+
+@function("SUM", _type_of_sum)
+def _sum(lowering: Lowering, arguments: Arguments) -> Node:
+    over, (word, node) = lowering.taken_over(), _value(arguments)
+    value = argument(lowering, node)
+    if value.kind is Kind.NULL:
+        return clause("sum(null::double){}", over)
+    return _summed(word, number(value), over)
+
+
+def _summed(word: str, value: Typed, over: Operand) -> Node:
+    return clause(SUM_OF_WHOLE if value.kind in _WHOLE else SUM, word, value, over)
+
+
+@function("AVG", partial(_type_of_sum, digits=DIVISION_DIGITS))
+def _avg(lowering: Lowering, arguments: Arguments) -> Typed:
+    over, (word, node) = lowering.taken_over(), _value(arguments)
+    value, type_ = number(argument(lowering, node)), lowering.gives
+    # Among doubles it is one that was never rounded.
+    mean = clause(AVERAGE, word, value.double, over)
+    if type_.kind is Kind.DOUBLE:
+        return Typed(mean, type_)
+    # MySQL divides the exact sum.
+    count = Typed(clause(COUNT_VALUES, word, value, over), INT)
+    total = Typed(_summed(word, value, over), decimal(value.type.scale))
+    average = Typed(quotient(total, count).node, type_, mean)
+    average.unrounded = None if over else divided(total, count)
+    return average
+
+
+def _type_of_extreme(types: Types, arguments: Arguments) -> SqlType:
+    type_ = types.of(_value(arguments)[1])
+    return INT if type_.kind is Kind.BOOL else type_
+
+
+def _extreme(lowering: Lowering, arguments: Arguments, word: str) -> Node | Typed:
+    over = lowering.taken_over()
+    value = argument(lowering, _value(arguments)[1])
+    if value.kind is Kind.NULL:
+        return sql("null::varchar")
+    if value.kind is Kind.BOOL:
+        return clause("{}({}::bigint){}", word, value, over)
+    if value.stored is not None:
+        return at_instant(lowering, value, clause("{}({}){}", word, value.stored, over))
+    key = order_text(value) if value.kind in (Kind.STRING, Kind.JSON) else value.node
+    if key == value.node:
+        return clause("{}({}){}", word, value, over)
+    return clause("arg_{}({}, {}){}", word, value, key, over)
+
+
+declare("MAX", _type_of_extreme, lower=partial(_extreme, word="max"))
+declare("MIN", _type_of_extreme, lower=partial(_extreme, word="min"))
+
+
+def _first_type(types: Types, arguments: Arguments) -> SqlType:
+    return types.of(arguments[0])
+
+
+@function("ANY_VALUE", _first_type)
+def _any_value(lowering: Lowering, arguments: Arguments) -> Node | Typed:
+    value = argument(lowering, arguments[0])
+    if value.stored is not None:
+        return at_instant(lowering, value, call("any_value", value.stored))
+    return call("any_value", value)
+
+
+def at_instant(lowering: Lowering, value: Typed, utc: Node) -> Typed:
+    """One of the instants of ``value``, a TIMESTAMP column."""
+    return Typed(to_local(utc, lowering.context.time_zone), value.type, stored=utc)
+
+
+def _over_rows(names: str, gives: Gives, pattern: str, *readers: Reader) -> None:
+    """Register functions that the engine has, with places for the arguments and for the window."""
+    is_aggregate = SIGNATURES[names.split(maxsplit=1)[0]].kind == "aggregate"
+
+    @function(names, gives)
+    def handler(lowering: Lowering, arguments: Arguments) -> Node:
+        over, read = lowering.taken_over(), argument if is_aggregate else Lowering.expression
+        values = [reader(read(lowering, each)) for reader, each in zip(readers, arguments, strict=True)]
+        return clause(pattern, *values, over)
+
+
+def _double(value: Typed) -> Node:
+    return number(value).double
+
+
+def _as_it_is(value: Typed) -> Typed:
+    return value
+
+
+_over_rows("STD STDDEV STDDEV_POP", DOUBLE, "stddev_pop({}){}", _double)
+_over_rows("STDDEV_SAMP", DOUBLE, "stddev_samp({}){}", _double)
+_over_rows("VARIANCE VAR_POP", DOUBLE, "var_pop({}){}", _double)
+_over_rows("VAR_SAMP", DOUBLE, "var_samp({}){}", _double)
+for _name, _empty in (("or", 0), ("xor", 0), ("and", 2**64 - 1)):
+    _pattern = f"coalesce(bit_{_name}({{}}){{}}, {_empty}::ubigint)"
+    _over_rows(f"BIT_{_name.upper()}", UINT, _pattern, bits_of)
+
+
+def _concatenated(node: exp.Expression) -> tuple[bool, Arguments]:
+    """Whether each text counts once, and what the texts are made of."""
+    value = node.this.this if isinstance(node.this, exp.Order) else node.this
+    is_distinct = isinstance(value, exp.Distinct)
+    nodes: Arguments = value.expressions if is_distinct else [value]
+    # So the parser has several arguments.
+    has_several = len(nodes) == 1 and isinstance(nodes[0], exp.Concat)
+    return is_distinct, nodes[0].expressions if has_several else nodes
+
+
+@lowers(
+    exp.GroupConcat,
+    reads="this separator",
+    gives=lambda types, node: common_type(types.each(_concatenated(node)[1])),
+)
+def _group_concat(lowering: Lowering, node: exp.Expression) -> Node:
+    orders = node.this.expressions if isinstance(node.this, exp.Order) else []
+    is_distinct, nodes = _concatenated(node)
+    parts = [argument(lowering, part) for part in nodes]
+    texts = [as_text(part) for part in parts]
+    whole = texts[0].node
+    if len(texts) > 1:
+        row = Typed(concatenate(texts), texts[0].type)
+        whole = once(parts, lambda _: lowering.long_values.guard_call(node, row, lowering.operands).node)
+    keys = [_ordered_by(lowering, each, parts) for each in orders]
+    separator = node.args.get("separator")
+    between = Constant(",") if separator is None else as_text(lowering.expression(separator)).node
+    if is_distinct:
+        concatenated = _distinct_texts(
+            parts, whole, keys, [bool(each.args.get("desc")) for each in orders], between
+        )
+    else:
+        directed = listed(clause("{}{}", *each) for each in zip(keys, map(direction, orders), strict=True))
+        order = clause(" order by {}", directed) if orders else ""
+        concatenated = clause("string_agg({}, {}{})", whole, between, order)
+    return call("my_cut", concatenated, between)
+
+
+def _ordered_by(lowering: Lowering, ordered: exp.Expression, parts: Sequence[Typed]) -> Node:
+    """A number alone is the position of an argument. :raises SqlError: of none (1054)"""
+    node = ordered.this
+    if isinstance(node, exp.Literal) and node.is_int:
+        if not 0 < int(str(node.this)) <= len(parts):
+            raise unknown_column(str(node.this), "", "order clause")
+        return _sorted_by(parts[int(str(node.this)) - 1])
+    return _sorted_by(argument(lowering, node))
+
+
+def _sorted_by(value: Typed) -> Node:
+    """Of JSON documents, the shorter ones come first here."""
+    if value.kind is not Kind.JSON:
+        return order_text(value)
+    return sql("lpad(octet_length(encode({0}::varchar))::varchar, 9, '0') || {0}::varchar", value)
+
+
+def _distinct_texts(
+    parts: Sequence[Typed], whole: Node, keys: Sequence[Node], descending: Sequence[bool], separator: Node
+) -> Node:
+    """Each text once, as it is written first, in the order of ``keys``; without any, in their own order."""
+    same = joined(" || chr(0) || ", [sql("{}::varchar", group_key(part)) for part in parts])
+    text = clause("[{}, {}]", same, whole)
+    present = sql("{} is not null", whole)
+    if len(set(descending)) > 1:
+        order = listed(
+            clause("{}{}", key, " desc nulls last" if down else " asc nulls first")
+            for key, down in zip(keys, descending, strict=True)
+        )
+        rows = clause("list({} order by {}) filter (where {})", text, order, present)
+        return call("my_joined_once", rows, separator)
+    # NULL is the last in a row, and the first in MySQL.
+    ordered = [sql("({} is not null, {})", key, key) for key in keys or map(_sorted_by, parts)]
+    row = clause("row({}, {})", listed(ordered), text)
+    towards = "desc" if True in descending else "asc"
+    # Sorted outside: the engine takes no ORDER BY there whose expression may warn.
+    rows = clause("list(distinct {}) filter (where {})", row, present)
+    sorted_rows = sql("list_sort({}, {})", rows, Constant(towards))
+    return call(
+        "my_joined_once",
+        sql("list_transform({}, lambda row_: row_[{}])", sorted_rows, len(ordered) + 1),
+        separator,
+    )
+
+
+@in_python("my_joined_once")
+def joined_once(texts: list[list[str | None]], separator: str) -> str:
+    """The second of each pair; of those whose first is the same, only that of the first pair."""
+    first: dict[str | None, str] = {}
+    for key, text in texts:
+        first.setdefault(key, text or "")
+    reserve(3 * sum(len(text) + len(separator) for text in first.values()))
+    return separator.join(first.values())
+
+
+def direction(ordered: exp.Expression) -> str:
+    """NULL comes first in ascending order, last in descending. MySQL manual: Working with NULL Values."""
+    return " desc nulls last" if ordered.args.get("desc") else " asc nulls first"
+
+
+def order_key(lowering: Lowering, ordered: exp.Expression) -> Node:
+    return clause("{}{}", order_text(lowering.expression(ordered.this)), direction(ordered))
+
+
+declare("GROUP_CONCAT")
+
+
+@function("GROUPING", INT)
+def _grouping(lowering: Lowering, arguments: Arguments) -> Node:
+    """Which of the keys a row of WITH ROLLUP is the total of. MySQL manual: GROUPING()."""
+    if not lowering.scopes[-1].grouped:
+        raise mysql_error(1111)
+    keys = []
+    for at, each in enumerate(arguments, start=1):
+        shown = lowering.expression(each).node
+        grouped = next((one for one in lowering.scopes[-1].grouped if one.shown.node == shown), None)
+        if grouped is None:
+            raise mysql_error(3602, at)
+        keys.append(grouped.rolled_up)
+    if any(key is None for key in keys):
+        return Constant(0)
+    return call("grouping", *(key for key in keys if key is not None))
+
+
+# --- windows
+
+
+for _name in ("ROW_NUMBER", "RANK", "DENSE_RANK", "PERCENT_RANK", "CUME_DIST"):
+    _type = DOUBLE if _name in ("PERCENT_RANK", "CUME_DIST") else INT
+    _over_rows(_name, _type, f"{_name.lower()}(){{}}")
+_over_rows("FIRST_VALUE", _first_type, "first_value({}){}", _as_it_is)
+_over_rows("LAST_VALUE", _first_type, "last_value({}){}", _as_it_is)
+
+
+def _rows_counted(lowering: Lowering, node: exp.Expression, name: str, least: int) -> Node:
+    """How many rows: a whole constant. :raises SqlError: it is none, or too small (1210)"""
+    is_variable = isinstance(node, (exp.Parameter, exp.SessionParameter))
+    if not is_variable and not (isinstance(node, exp.Literal) and node.is_int and int(node.this) >= least):
+        raise mysql_error(1210, name)
+    return integer(lowering.expression(node))
+
+
+@function("NTILE", INT)
+def _ntile(lowering: Lowering, arguments: Arguments) -> Node:
+    over = lowering.taken_over()
+    return clause("ntile({}){}", _rows_counted(lowering, arguments[0], "ntile", 1), over)
+
+
+@function("NTH_VALUE", _first_type)
+def _nth_value(lowering: Lowering, arguments: Arguments) -> Node:
+    over = lowering.taken_over()
+    value, row = lowering.expression(arguments[0]), _rows_counted(lowering, arguments[1], "nth_value", 1)
+    return clause("nth_value({}, {}){}", value, row, over)
+
+
+def _neighbour(name: str) -> None:
+    @function(
+        name,
+        lambda types, arguments: (
+            unify(types.each(arguments[::2])) if arguments[2:] else types.of(arguments[0])
+        ),
+    )
+    def handler(lowering: Lowering, arguments: Arguments) -> Node:
+        over = lowering.taken_over()
+        value = lowering.expression(arguments[0])
+        counts = [_rows_counted(lowering, each, name.lower(), 0) for each in arguments[1:2]]
+        given: list[Operand] = [value, *counts]
+        if len(arguments) > 2:
+            default, type_ = lowering.expression(arguments[2]), lowering.gives
+            given = [convert(value, type_), *counts, convert(default, type_)]
+        return clause("{}({}){}", name.lower(), listed(given), over)
+
+
+_neighbour("LAG")
+_neighbour("LEAD")
+
+
+@lowers(
+    exp.Window,
+    reads="this partition_by order spec alias over first",
+    gives=lambda types, node: types.of(node.this),
+)
+def _window(lowering: Lowering, node: exp.Expression) -> Typed:
+    called = node.this
+    name = called.name if isinstance(called.this, str) else called.sql_name()
+    if any(isinstance(each, exp.Distinct) for each in called.expressions):
+        raise unsupported("<window function>(DISTINCT ..)")
+    lowering.over = clause(" over ({})", window_specification(lowering, node))
+    value = lowering.expression(called)
+    if lowering.taken_over():
+        raise unsupported(f"{name.lower()} as window function")
+    return value.like(clause("({})", value))
+
+
+@dataclass(slots=True, frozen=True)
+class _Window:
+    partition: Sequence[exp.Expression] = ()
+    order: exp.Expression | None = None
+    frame: exp.Expression | None = None
+
+
+def window_specification(lowering: Lowering, node: exp.Expression) -> Node:
+    """What stands between the parentheses of OVER.
+
+    :raises SqlError: no such window (3579), one behind itself (3580), one that adds too much (3581-3583), or
+        numbers as keys (3592).
+    """
+    window = _resolved(node, lowering.scopes[-1].block.windows if lowering.scopes else {}, ())
+    parts: list[Operand] = []
+    ordered = [] if window.order is None else window.order.expressions
+    keys = (*window.partition, *(each.this for each in ordered))
+    if any(isinstance(each, exp.Literal) and each.is_int for each in keys):
+        # GROUP BY takes numbers for places of the select list.
+        raise mysql_error(3592, window_name(node))
+    if window.partition:
+        parted = [group_key(lowering.expression(each)) for each in window.partition]
+        parts.append(clause("partition by {}", listed(parted)))
+    if ordered:
+        parts.append(clause("order by {}", listed([order_key(lowering, each) for each in ordered])))
+    if window.frame is not None:
+        values = [lowering.expression(each.this) for each in ordered]
+        parts.append(frame_text(lowering, window_name(node), window.frame, values))
+    return joined(" ", parts)
+
+
+def _resolved(
+    node: exp.Expression, defined: Mapping[str, exp.Expression], behind: tuple[str, ...]
+) -> _Window:
+    own = _Window(node.args.get("partition_by") or (), node.args.get("order"), node.args.get("spec"))
+    alias = node.args.get("alias")
+    if alias is None:
+        return own
+    base = defined.get(alias.name.lower())
+    if base is None:
+        raise mysql_error(3579, alias.name)
+    if alias.name.lower() in behind:
+        raise mysql_error(3580)
+    inherited = _resolved(base, defined, (*behind, alias.name.lower()))
+    if own == _Window():
+        return inherited
+    name = window_name(node)
+    if own.partition:
+        raise mysql_error(3581)
+    if inherited.frame is not None:
+        raise mysql_error(3582, base.name)
+    if own.order is not None and inherited.order is not None:
+        raise mysql_error(3583, name, base.name)
+    return _Window(inherited.partition, own.order or inherited.order, own.frame)
+
+
+# Which rows around its own a window function sees. MySQL manual: Window Function Frame Specification.
+
+_DATES: Final = INSTANTS | {Kind.DATE}
+_PLACES: Final = {"PRECEDING": 0, "CURRENT ROW": 1, "FOLLOWING": 2}
+
+
+def frame_text(lowering: Lowering, name: str, frame: exp.Expression, keys: Sequence[Typed]) -> Node:
+    """The frame of the window ``name``, whose rows are in the order of ``keys``.
+
+    :raises SqlError: bounds that are none (3584-3586), or none for that order (3587-3589, 3596).
+    """
+    kind = str(frame.args["kind"])
+    bounds = [(frame.args.get(end), frame.args.get(f"{end}_side", "CURRENT ROW")) for end in ("start", "end")]
+    _check_bounds(name, kind, bounds, {key.kind for key in keys} if len(keys) == 1 else {Kind.NULL})
+    start, end = (_bound(lowering, name, kind, *bound) for bound in bounds)
+    return clause("{} between {} and {}", kind, start, end)
+
+
+def _check_bounds(name: str, kind: str, bounds: Sequence[tuple[object, str]], keys: set[Kind]) -> None:
+    """``keys``: of what kind the only key of the order is; NULL where there is none, or several."""
+    (start, before), (end, behind) = bounds
+    offsets = [isinstance(each, exp.Interval) for each in (start, end) if isinstance(each, exp.Expression)]
+    in_range = kind == "RANGE" and bool(offsets)
+    problems = {
+        3584: start == "UNBOUNDED" and before == "FOLLOWING",
+        3585: end == "UNBOUNDED" and behind == "PRECEDING",
+        3586: _PLACES[before] > _PLACES[behind],
+        3587: in_range and not keys <= NUMBERS | _DATES | {Kind.TIME},
+        3589: in_range and keys <= NUMBERS and any(offsets),
+        3588: in_range and not keys <= NUMBERS and not all(offsets),
+        3596: kind == "ROWS" and any(offsets),
+    }
+    for code, is_wrong in problems.items():
+        if is_wrong:
+            raise mysql_error(code, name)
+
+
+def _bound(lowering: Lowering, name: str, kind: str, value: object, side: str) -> Operand:
+    if not isinstance(value, exp.Expression):
+        return "CURRENT ROW" if side == "CURRENT ROW" else f"UNBOUNDED {side}"
+    if isinstance(value, exp.Interval):
+        amount = value.this
+        if isinstance(amount, exp.Neg) or str(amount.this).lstrip().startswith("-"):
+            raise mysql_error(3586, name)
+        return clause("{} {}", interval(lowering, amount, value.args["unit"].name), side)
+    text = str(value.this) if isinstance(value, exp.Literal) and not value.is_string else ""
+    whole = text.isdecimal()
+    if not whole and (kind == "ROWS" or not text):
+        raise mysql_error(3586, name)
+    return f"{text} {side}"

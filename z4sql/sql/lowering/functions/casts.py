@@ -1,0 +1,279 @@
+"""CAST and CONVERT. MySQL manual: Cast Functions and Operators."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from decimal import Decimal
+
+from sqlglot import exp
+
+from z4sql.sql.binder.expression_types import (
+    BINARY,
+    DATE,
+    DOUBLE,
+    EXPLICIT,
+    IMPLICIT,
+    INSTANTS,
+    INT,
+    JSON,
+    TEXT,
+    UINT,
+    Types,
+    collated,
+    datetime,
+    decimal,
+    time,
+)
+from z4sql.sql.catalog.charsets import character_set, collation
+from z4sql.sql.errors import SyntaxProblem, mysql_error, unsupported
+from z4sql.sql.lowering.expressions import Lowering, lowers
+from z4sql.sql.lowering.functions.json_documents import as_json, member
+from z4sql.sql.lowering.tree import Node, call, constant, sql
+from z4sql.sql.lowering.typed import (
+    Typed,
+    as_bytes,
+    as_text,
+    clock_time,
+    engine_type,
+    instant,
+    integer,
+    number,
+    unrounded,
+)
+from z4sql.sql.memory import PACKET_BYTES
+from z4sql.sql.values.temporal import EPOCH, parse_temporal
+from z4sql.sql.values.types import Collation, Kind, SqlType, collation_called
+
+_SIZE_MAX = 2**32 - 1
+_FLOAT_BITS, _DOUBLE_BITS = 24, 53
+_DIGITS_MAX, _SCALE_MAX = 65, 30
+_ENGINE_DIGITS_MAX = 38
+_DECIMAL_DIGITS = 10
+"""Of a DECIMAL that names no number of them."""
+
+
+def sizes_of(target: exp.Expression) -> list[int]:
+    """The numbers in parentheses. :raises SqlError: no numbers (1064), or larger than any length (1439)"""
+    sizes = []
+    for size in target.expressions or []:
+        if not isinstance(size, exp.DataTypeParam):
+            continue
+        written = size.this
+        if not isinstance(written, exp.Literal) or written.is_string or not written.name.isdecimal():
+            raise SyntaxProblem("The size of a type is a number, as a constant")
+        if len(written.name) > 10 or int(written.name) > _SIZE_MAX:
+            raise mysql_error(1439, _SIZE_MAX)
+        sizes.append(int(written.name))
+    return sizes
+
+
+def _digits_of_second(kind: str, sizes: list[int]) -> int:
+    """Behind the seconds. :raises SqlError: more than 6 (1426)"""
+    digits = sizes[0] if sizes else 0
+    if digits > 6:
+        raise mysql_error(1426, digits, kind, 6)
+    return digits
+
+
+_NOT_LATIN1 = r"[^\x00-\xFF€‚ƒ„…†‡ˆ‰Š‹ŒŽ‘’“”•–—˜™š›œžŸ]"
+_REPLACED = {"ascii": r"[^\x00-\x7F]", "latin1": _NOT_LATIN1, "utf8mb3": r"[\x{10000}-\x{10FFFF}]"}
+"""What a character set has no code for, by its name."""
+
+
+def _charset(target: exp.Expression) -> str:
+    """That of a text. :raises SqlError: there is no such character set (1115)"""
+    name = target.args["kind"].name if target.this is exp.DType.CHARACTER_SET else "utf8mb4"
+    known = character_set(name.lower())
+    if known is None:
+        raise mysql_error(1115, name)
+    return known
+
+
+def _in_charset(value: Typed, name: str) -> Node:
+    """``value`` as text of a character set; what that lacks becomes a question mark."""
+    if name == "binary":
+        return as_bytes(value)
+    if value.kind is Kind.BINARY and name == "latin1":
+        return call("my_latin1", value)
+    text, lacking = as_text(value).node, _REPLACED.get(name)
+    return sql("regexp_replace({}, {}, '?', 'g')", text, constant(lacking)) if lacking else text
+
+
+def _to_unsigned(value: Typed) -> Node:
+    if value.kind is Kind.DECIMAL:
+        return call("my_unsigned_decimal", value)
+    if value.kind is Kind.UINT or (value.kind is Kind.BINARY and value.exact):
+        return number(value).node
+    if value.kind is Kind.JSON:
+        return sql("my_wrap_unsigned(my_json_signed({})::hugeint)", value)
+    if value.kind in (Kind.STRING, Kind.BINARY):
+        return call("my_unsigned", as_text(value))
+    return sql("my_wrap_unsigned({}::hugeint)", integer(value))
+
+
+def _precision(sizes: list[int], target: exp.Expression) -> tuple[int, int]:
+    """Digits, and those of them behind the point. :raises SqlError: more than there may be (1425 to 1427)"""
+    precision, scale = [*sizes, 0, 0][:2]
+    name = target.parent.this.sql("mysql") if target.parent is not None else ""
+    precision = precision or max(_DECIMAL_DIGITS, scale)
+    if scale > _SCALE_MAX:
+        raise mysql_error(1425, scale, name, _SCALE_MAX)
+    if precision > _DIGITS_MAX:
+        raise mysql_error(1426, precision, name, _DIGITS_MAX)
+    if scale > precision:
+        raise mysql_error(1427)
+    return precision, scale
+
+
+def _to_decimal(value: Typed, sizes: list[int], target: exp.Expression) -> Node:
+    precision, scale = _precision(sizes, target)
+    # More digits than the engine has are refused where a value has them, not before.
+    digits = min(precision, _ENGINE_DIGITS_MAX)
+    engine_type = f"decimal({digits},{scale})"
+    most = Decimal(10) ** (digits - scale) - Decimal(1).scaleb(-scale)
+    shown = constant((target.parent or target).sql("mysql"))
+    if value.kind not in (Kind.STRING, Kind.JSON, Kind.BINARY) or value.exact:
+        converted = unrounded(number(value)).node
+        if digits == precision:
+            converted = call("my_fitting", value, converted, constant(most), shown)
+        return sql("{}::{}", converted, engine_type)
+    text = call("my_json_decimal", value) if value.kind is Kind.JSON else as_text(value).node
+    if digits < precision:
+        return sql("my_number_prefix({})::{}", text, engine_type)
+    bound = (
+        "case when my_leading_number({0}) >= 1 then {2} + my_out_of_range({3}, {0})"
+        " when my_leading_number({0}) <= -1 then my_out_of_range({3}, {0}) - {2} else 0 end"
+    )
+    parsed = f"coalesce(try_cast(my_number_prefix({{0}}) as {{1}}), ({bound})::{{1}})"
+    pattern = f"(case when {{0}} is not null then {parsed} end)"
+    return sql(pattern, text, engine_type, constant(most), shown)
+
+
+def _to_datetime(lowering: Lowering, value: Typed, fsp: int) -> Node:
+    moment = instant(value, lowering.day_of(value))
+    if fsp >= moment.type.scale:
+        return moment.node
+    unit = 10 ** (6 - fsp)
+    pattern = "my_bounded(make_timestamp((epoch_us({}) + {}) // {} * {}))"
+    return sql(pattern, moment, unit // 2, unit, unit)
+
+
+def _to_time(value: Typed, fsp: int) -> Node:
+    clock = clock_time(value)
+    if fsp >= clock.type.scale:
+        return clock.node
+    # A half is rounded away from midnight.
+    unit = 10 ** (6 - fsp)
+    return sql("(({0} + sign({0}) * {1}) // {2} * {2})::bigint", clock, unit // 2, unit)
+
+
+_TYPES = {
+    **dict.fromkeys(["BIGINT", "INT", "MEDIUMINT", "SMALLINT", "TINYINT", "BOOLEAN", "YEAR"], INT),
+    **dict.fromkeys(["UBIGINT", "UINT", "UMEDIUMINT", "USMALLINT", "UTINYINT"], UINT),
+    **dict.fromkeys(["CHAR", "NCHAR", "VARCHAR", "ENUM", "TEXT", "TINYTEXT", "MEDIUMTEXT", "LONGTEXT"], TEXT),
+    **dict.fromkeys(["BINARY", "VARBINARY", "BLOB", "LONGBLOB"], BINARY),
+    "DOUBLE": DOUBLE,
+    "FLOAT": DOUBLE,
+    "DATE": DATE,
+    "JSON": JSON,
+}
+_DATETIMES = frozenset({"DATETIME", "TIMESTAMP", "TIMESTAMPTZ"})
+
+
+def type_named(target: exp.Expression) -> SqlType:
+    """:raises Unsupported: (1235) there is no such type here"""
+    kind, sizes = target.this.name, sizes_of(target)
+    if kind == "DECIMAL":
+        return decimal(_precision(sizes, target)[1])
+    if kind in _DATETIMES:
+        return datetime(_digits_of_second(kind, sizes))
+    if kind == "TIME":
+        return time(_digits_of_second(kind, sizes))
+    if kind not in _TYPES:
+        raise unsupported(f"CAST AS {kind}")
+    return _TYPES[kind]
+
+
+def _type_of_cast(types: Types, node: exp.Expression) -> SqlType:
+    target, type_ = node.args["to"], types.of(node.this)
+    match target.this.name:
+        case "TIMESTAMPTZ":
+            return datetime(parse_temporal(str(node.this.this)).fsp)
+        case "JSON" if type_.kind is Kind.JSON:
+            return type_
+        case "CHAR" | "NCHAR" | "CHARACTER_SET":
+            return BINARY if _charset(target) == "binary" else collated(type_, Collation.AI_CI, IMPLICIT)
+    return type_named(target)
+
+
+@lowers(exp.Cast, reads="this to", gives=_type_of_cast)
+def _cast(lowering: Lowering, node: exp.Expression) -> Node | Typed:
+    target = node.args["to"]
+    kind, sizes = target.this.name, sizes_of(target)
+    if kind == "TIMESTAMPTZ":
+        # TIMESTAMP '...' is a constant with the digits that it has; CAST knows DATETIME only.
+        local_us = parse_temporal(str(node.this.this)).local_us(lowering.context.time_zone)
+        return constant(EPOCH + timedelta(microseconds=local_us))
+    if kind == "JSON":
+        return as_json(member(lowering, node.this)).node
+    value, type_ = lowering.expression(node.this), lowering.gives
+    if type_.kind in (Kind.STRING, Kind.BINARY) and sizes and sizes[0] > PACKET_BYTES:
+        name = constant("cast_as_binary" if type_.kind is Kind.BINARY else "cast_as_char")
+        return sql("my_too_long({}, '')::varchar::{}", name, engine_type(type_))
+    match kind:
+        case "BIGINT":
+            return call("my_reinterpreted", value) if value.kind is Kind.UINT else integer(value)
+        case "UBIGINT":
+            return _to_unsigned(value)
+        case "DECIMAL":
+            return _to_decimal(value, sizes, target)
+        case "FLOAT" if sizes and sizes[0] > _DOUBLE_BITS:
+            raise mysql_error(1426, sizes[0], "CAST", _DOUBLE_BITS)
+        case "FLOAT" if not sizes or sizes[0] <= _FLOAT_BITS:
+            measured = number(value).double
+            return Typed(call("my_float", measured), type_, exact=sql("{}::float::double", measured))
+        case "DOUBLE" | "FLOAT":
+            return sql("{}::double", number(value))
+        case "YEAR":
+            year = call("year", value) if value.kind in INSTANTS | {Kind.DATE} else integer(value)
+            return call("my_cast_year", year)
+        case "CHAR" | "NCHAR" | "CHARACTER_SET":
+            converted = _in_charset(value, _charset(target))
+            if not sizes or type_.kind is Kind.BINARY:
+                return converted
+            return call("my_char_of", converted, sizes[0], constant(f"CHAR({sizes[0]})"))
+        case "BINARY":
+            octets = as_bytes(value)
+            return call("my_binary", octets, sizes[0]) if sizes else octets
+        case "DATE":
+            return sql("{}::date", instant(value, lowering.day_of(value), day=True))
+        case "DATETIME":
+            return _to_datetime(lowering, value, type_.scale)
+        case _:
+            return _to_time(value, type_.scale)
+
+
+def _collation(name: str) -> Collation:
+    """How text compares by it. :raises SqlError: there is no such collation (1273)"""
+    found = collation_called(name)
+    if found is None:
+        raise mysql_error(1273, name)
+    return found
+
+
+@lowers(
+    exp.Collate,
+    reads="this expression",
+    gives=lambda types, node: collated(
+        types.of(node.this), _collation(node.expression.name.lower()), EXPLICIT
+    ),
+)
+def _collate(lowering: Lowering, node: exp.Expression) -> Node:
+    name = node.expression.name.lower()
+    known, value = collation(name), lowering.expression(node.this)
+    charset = "binary" if value.kind in (Kind.NULL, Kind.BINARY) else "utf8mb4"
+    # Columns of system tables have texts of utf8mb3 in MySQL, and tools compare them as such.
+    also = "utf8mb3" if isinstance(node.this, exp.Column) else "binary"
+    if known is not None and known[1] not in (charset, "binary", also):
+        raise mysql_error(1253, name, charset)
+    return as_text(value).node

@@ -1,0 +1,110 @@
+"""Functions that the generated SQL calls to raise warnings and to enforce length limits.
+
+The engine calls them only for invalid or long values, so other queries pay nothing for them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import reduce
+from itertools import islice, repeat
+from typing import Final
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from z4sql.sql.lowering.functions.python_code import over_columns
+from z4sql.sql.memory import PACKET_BYTES, reserve
+from z4sql.sql.values.warnings import CONCAT_BYTES_MAX, current_warnings, shown, warn, warn_once
+
+
+def _warning(name: str, arguments: str, code: int, form: str, gives: str = "TINYINT") -> _OverColumns:
+    """Register what warns of each row without NULL; ``form`` has places for its values.
+
+    Gives zeros, of any other type than TINYINT NULLs.
+    """
+
+    def warned(*columns: pa.Array) -> pa.Array:
+        there = reduce(pc.and_, [column.is_valid() for column in columns])
+        rows = zip(*(column.filter(there) for column in columns if "{" in form), strict=True)
+        told = (form.format(*(shown(cell.as_py()) for cell in row)) for row in rows)
+        if (warnings := current_warnings()) is not None:
+            warnings.add(code, told if "{" in form else repeat(form), pc.sum(there).as_py() or 0)
+        size = len(there)
+        return pa.array(np.zeros(size, np.int8)) if gives == "TINYINT" else pa.nulls(size, _NULLS[gives])
+
+    # The engine counts the parameters of what is registered.
+    def warned_of_one(column: pa.Array) -> pa.Array:
+        return warned(column)
+
+    def warned_of_two(first: pa.Array, second: pa.Array) -> pa.Array:
+        return warned(first, second)
+
+    return over_columns(name, arguments, gives)(warned_of_two if " " in arguments else warned_of_one)
+
+
+_OverColumns = Callable[..., pa.Array]
+_NULLS: Final = {"DOUBLE": pa.float64(), "INTEGER": pa.int32(), "TIMESTAMP": pa.timestamp("us")}
+_JSON_CAST: Final = "Invalid JSON value for CAST to {} from column json_extract at row 1"
+_TRUNCATED: Final = f"Result of {{}}() was larger than max_allowed_packet ({PACKET_BYTES}) - truncated"
+
+_warning("my_bad_value", "VARCHAR VARCHAR", 1292, "Truncated incorrect {} value: '{}'")
+_warning("my_bad_argument", "VARCHAR VARCHAR", 1411, "Incorrect string value: ''{1}'' for function {0}")
+_warning("my_bad_json", "VARCHAR VARCHAR", 3156, _JSON_CAST)
+_warning("my_out_of_range", "VARCHAR VARCHAR", 1264, "Out of range value for column '{}' at row 1")
+# The divisor is for the engine: without it a constant dividend would be a constant call, made in any case.
+_warning("my_by_zero", "VARCHAR VARCHAR", 1365, "Division by 0")
+_warning("my_no_logarithm", "DOUBLE", 3020, "Invalid argument for logarithm", "DOUBLE")
+_warning("my_out_of_calendar", "TIMESTAMP", 1441, "Datetime function: datetime field overflow", "TIMESTAMP")
+_warning("my_too_long", "VARCHAR VARCHAR", 1301, _TRUNCATED, "INTEGER")
+
+
+@over_columns("my_bad_constant", "VARCHAR VARCHAR", "TINYINT")
+def bad_constant(kinds: pa.Array, texts: pa.Array) -> pa.Array:
+    """As ``my_bad_value`` for a constant, which MySQL converts once for all rows. Gives zeros."""
+    for kind, text in islice(_pairs(kinds, texts), 1):
+        warn_once(1292, f"Truncated incorrect {kind} value: '{shown(text)}'")
+    return pa.array(np.zeros(len(texts), np.int8))
+
+
+@over_columns("my_reserve", "BIGINT", "BOOLEAN")
+def reserve_rows(sizes: pa.Array) -> pa.Array:
+    """Reserve memory for values of ``sizes`` bytes, one for each row, and return TRUE for each."""
+    reserve(pc.sum(sizes).as_py() or 0)
+    return pa.array(np.ones(len(sizes), np.bool_))
+
+
+def fits_packet(function: str, size_bytes: int) -> bool:
+    """Return whether a result fits ``max_allowed_packet``. Reserve its memory if so, and warn otherwise."""
+    if size_bytes > PACKET_BYTES:
+        warn(1301, _TRUNCATED.format(function))
+        return False
+    reserve(3 * size_bytes)
+    return True
+
+
+@over_columns("my_cut", "VARCHAR VARCHAR", "VARCHAR")
+def cut_concat(texts: pa.Array, separators: pa.Array) -> pa.Array:
+    """GROUP_CONCAT's texts, as long as group_concat_max_len lets them be."""
+    warnings = current_warnings()
+    most = CONCAT_BYTES_MAX if warnings is None else warnings.concat_bytes_max
+    sizes = pc.binary_length(texts)
+    if (pc.max(sizes).as_py() or 0) <= most:
+        return texts
+    reserve(2 * pc.sum(sizes).as_py())
+    cut = []
+    for text, separator in _pairs(texts, separators):
+        data = None if text is None else text.encode()
+        if data is None or len(data) <= most:
+            cut.append(text)
+            continue
+        kept = data[:most].decode(errors="ignore")
+        row = kept.count(separator) + 1 if separator else 1
+        warn(1260, f"Row {row} was cut by GROUP_CONCAT()")
+        cut.append(kept)
+    return pa.array(cut, pa.string())
+
+
+def _pairs(one: pa.Array, other: pa.Array) -> Iterator[tuple[str, str]]:
+    return ((first.as_py(), second.as_py()) for first, second in zip(one, other, strict=True))

@@ -1,0 +1,371 @@
+"""DATE_FORMAT, STR_TO_DATE and their specifiers. MySQL manual: Date and Time Functions, DATE_FORMAT."""
+
+from __future__ import annotations
+
+import calendar
+import re
+from collections.abc import Callable, Mapping
+from datetime import MINYEAR, date, datetime, time, timedelta
+from typing import Final, TypeVar
+
+from sqlglot import exp
+
+from z4sql.sql.binder.expression_types import DATE, NUMBERS, TEXT, Types
+from z4sql.sql.binder.expression_types import datetime as datetime_type
+from z4sql.sql.binder.expression_types import time as time_type
+from z4sql.sql.lowering.expressions import Lowering
+from z4sql.sql.lowering.functions.date_reading import date_of
+from z4sql.sql.lowering.functions.python_code import in_python
+from z4sql.sql.lowering.functions.registry import Arguments, function
+from z4sql.sql.lowering.tree import Constant, Node, Operand, call, clause, joined, sql
+from z4sql.sql.lowering.typed import Typed, as_text, clock_time, constant_text, instant, number
+from z4sql.sql.memory import cache_patterns
+from z4sql.sql.planner.fold import PLACES, Folder, Text
+from z4sql.sql.values.temporal import DAY_US, EPOCH, MICROSECOND
+from z4sql.sql.values.types import Kind, SqlType
+from z4sql.sql.values.warnings import shown, warn
+
+_SAME: Final = "HSYabdfjmpy%"
+"""Specifiers that strftime has too, of the engine as of Python."""
+_STRFTIME: Final = {letter: f"%{letter}" for letter in _SAME} | {
+    "I": "%I",
+    "M": "%B",
+    "T": "%H:%M:%S",
+    "W": "%A",
+    "c": "%-m",
+    "e": "%-d",
+    "h": "%I",
+    "i": "%M",
+    "k": "%-H",
+    "l": "%-I",
+    "r": "%I:%M:%S %p",
+    "s": "%S",
+}
+_COMPUTED: Final = {
+    "D": "(day({0})::varchar||case when day({0}) in (11,12,13) then 'th' when day({0})%10=1 then 'st'"
+    " when day({0})%10=2 then 'nd' when day({0})%10=3 then 'rd' else 'th' end)",
+    "U": "lpad(my_week_sunday({0})::varchar,2,'0')",
+    "u": "lpad((case when isoyear({0})<year({0}) then 0 when isoyear({0})>year({0}) then 53"
+    " else weekofyear({0}) end)::varchar,2,'0')",
+    "v": "strftime({0},'%V')",
+    "x": "strftime({0},'%G')",
+    "w": "dayofweek({0})::varchar",
+    "V": "lpad((my_year_week({0})%100)::varchar,2,'0')",
+    "X": "(my_year_week({0})//100)::varchar",
+}
+_PIECE: Final = re.compile(r"%(.)|(.)", re.DOTALL)
+
+
+def written_format(lowering: Lowering, node: exp.Expression) -> str | Typed:
+    """A format as the client wrote it; what is no constant as the text that it becomes."""
+    value = as_text(lowering.expression(node))
+    known = constant_text(value)
+    return value if known is None else known
+
+
+def formatted(moment: Operand, pattern: str | Typed) -> Node:
+    """``moment`` (a timestamp) printed by a MySQL pattern."""
+    if isinstance(pattern, Typed):
+        return sql("my_date_format({}, {})", moment, pattern)
+    if not pattern:
+        return sql("null::varchar")
+    parts: list[Node] = []
+    plain = ""
+    for letter, other in _PIECE.findall(pattern):
+        if letter not in _COMPUTED:
+            plain += _STRFTIME.get(letter, letter) if letter else other.replace("%", "%%")
+            continue
+        if plain:
+            parts.append(call("strftime", moment, Constant(plain)))
+            plain = ""
+        parts.append(sql(_COMPUTED[letter], moment))
+    if plain:
+        parts.append(call("strftime", moment, Constant(plain)))
+    return parts[0] if len(parts) == 1 else sql("({})", joined(" || ", parts))
+
+
+@function("DATE_FORMAT", TEXT)
+def _date_format(lowering: Lowering, arguments: Arguments) -> Node:
+    value, pattern = lowering.expression(arguments[0]), written_format(lowering, arguments[1])
+    given = Constant(pattern) if isinstance(pattern, str) else pattern
+
+    def of_zeros(text: Operand) -> Node:
+        printed = call("my_zero_date", text, given)
+        # Less than January's first day is no date.
+        return sql("(case when {} >= 101 then {} end)", number(value), printed) if is_number else printed
+
+    is_number = value.kind in NUMBERS
+    return with_zeros(lowering, value, lambda moment: formatted(moment, pattern), of_zeros, day=False)
+
+
+@in_python("my_date_format")
+def date_format(moment: datetime, pattern: str) -> str | None:
+    """DATE_FORMAT by a pattern that is no constant."""
+
+    def written(found: re.Match[str]) -> str:
+        match found[1]:
+            case "D":
+                ending = {1: "st", 2: "nd", 3: "rd"}.get(moment.day % 10, "th")
+                return f"{moment.day}{'th' if 11 <= moment.day <= 13 else ending}"
+            case "U" | "u" | "V" | "v" as letter:
+                return f"{week_number(moment, 'UuVv'.index(letter)):02d}"
+            case "X" | "x" as letter:
+                return f"{year_week(moment, 'Xx'.index(letter)) // 100:04d}"
+            case "w":
+                return f"{moment:%w}"
+            case letter:
+                return moment.strftime(_STRFTIME.get(letter, letter))
+
+    return re.sub("%(.)", written, pattern, flags=re.DOTALL) if pattern else None
+
+
+@in_python("my_zero_date")
+def zero_date(text: str, pattern: str) -> str | None:
+    """DATE_FORMAT of a date whose month or day is zero; NULL for all others."""
+    found = date_of(text)
+    if found is None or all(found.fields[:3]) or (not found.fields[1] and re.search("%[Mb]", pattern)):
+        return None
+    year, month, day, hour, minute, second = found.fields
+    parts = {"Y": f"{year:04d}", "y": f"{year % 100:02d}", "f": found.fraction[:6].ljust(6, "0")}
+    parts |= {} if month else {"m": "00", "c": "0"}
+    parts |= {} if day else {"d": "00", "e": "0", "D": "0th"}
+    shown = datetime(max(year, MINYEAR + 1), month or 1, day or 1, hour, minute, second)
+    # Weeks and their days are those of the day before the first.
+    counted = shown - timedelta(31 * (not month) + (not day))
+
+    def known(letter: re.Match[str]) -> str:
+        if letter[1] in "UVWXajuvwx":
+            return date_format(counted, letter[0]) or ""
+        return parts.get(letter[1], letter[0])
+
+    return date_format(shown, re.sub("%(.)", known, pattern))
+
+
+def with_zeros(
+    lowering: Lowering,
+    value: Typed,
+    part: Callable[[Operand], Node],
+    of_zeros: Callable[[Operand], Node],
+    *,
+    day: bool = True,
+) -> Node:
+    """What ``part`` makes of a date, and ``of_zeros`` of the text of one whose month or day is zero.
+
+    Only texts and numbers can be such dates, which are no instants. ``day``: see `instant`.
+    """
+    moment = instant(value, lowering.day_of(value), day=day)
+    if value.kind is Kind.STRING and not isinstance(moment.node, Constant):
+        plain = part(call("my_written_moment", value))
+        return sql("coalesce({}, {}, {})", plain, of_zeros(value), part(moment))
+    if value.kind in NUMBERS:
+        written = call("my_written_number", as_text(number(value)))
+        return sql("coalesce({}, {})", of_zeros(written), part(moment))
+    return part(moment)
+
+
+def time_of_day(value: Typed) -> Typed:
+    """As a TIME; of a text or number that is a date its midnight, where TIME() takes it for a time."""
+    if value.kind not in NUMBERS | {Kind.STRING}:
+        return clock_time(value)
+    return Typed(call("my_time_of_day", as_text(value)), time_type(6))
+
+
+@function("TIME_FORMAT", TEXT)
+def _time_format(lowering: Lowering, arguments: Arguments) -> Node:
+    value, pattern = (lowering.expression(argument) for argument in arguments)
+    return call("my_time_format", time_of_day(value), as_text(pattern))
+
+
+@in_python("my_time_format")
+def time_format(microseconds: int, pattern: str) -> str | None:
+    """TIME_FORMAT: hours may exceed a day; NULL where a name of a day or month is asked for."""
+    if re.search("%[DMUVWXabjuvwx]", pattern):
+        return None
+    hours = abs(microseconds) // 3_600_000_000
+    parts = {"H": f"{hours:02d}", "k": f"{hours}", "T": f"{hours:02d}:%i:%s"}
+    parts |= {"Y": "0000", "c": "0", "e": "0", **dict.fromkeys("dmy", "00")}
+    written = re.sub("%([HTYcdekmy])", lambda found: parts[found[1]], pattern)
+    text = date_format(EPOCH + timedelta(microseconds=abs(microseconds) % DAY_US), written)
+    return None if text is None else "-" * (microseconds < 0) + text
+
+
+@function("GET_FORMAT", TEXT)
+def _get_format(lowering: Lowering, arguments: Arguments) -> Node:
+    formats, place = PLACES[arguments[0].name], as_text(lowering.expression(arguments[1]))
+    known = formats.get((constant_text(place) or "").upper())
+    if known:
+        return Constant(known)
+    cases = [clause("when {} then {}", Constant(name), Constant(form)) for name, form in formats.items()]
+    return clause("(case upper({}) {} end)", place, joined(" ", cases))
+
+
+# Weeks. MySQL manual: WEEK(date[,mode]).
+
+
+def _first_week(year: int, mode: int) -> int:
+    """The ordinal of the day on which week 1 begins."""
+    before = year - 1
+    first = 365 * before + before // 4 - before // 100 + before // 400 + 1
+    weekday = (first + 6) % 7 if mode & 1 else first % 7
+    # It is the first week that begins in the year, or the first that has four days in it.
+    has_to_begin = bool(mode & 1) == bool(mode & 4)
+    return first - weekday + 7 * (weekday > (0 if has_to_begin else 3))
+
+
+def _week(moment: datetime, mode: int, *, in_year: bool) -> tuple[int, int]:
+    """The year of a week and its number there, which is 0 before week 1 if that has to be ``in_year``."""
+    day, year = moment.toordinal(), moment.year
+    if not in_year:
+        year += (day >= _first_week(year + 1, mode)) - (day < _first_week(year, mode))
+    return year, (day - _first_week(year, mode)) // 7 + 1
+
+
+@in_python("my_week")
+def week_number(moment: datetime, mode: int) -> int:
+    """WEEK."""
+    return _week(moment, mode, in_year=not mode & 2)[1]
+
+
+@in_python("my_year_week_in")
+def year_week(moment: datetime, mode: int) -> int:
+    """YEARWEEK."""
+    year, number = _week(moment, mode, in_year=False)
+    return year * 100 + number
+
+
+# STR_TO_DATE. MySQL manual: STR_TO_DATE(); DATE_FORMAT() (its specifiers).
+
+_CLOCK_PARTS: Final = re.compile("%[HhIiklsSTrpf]")
+_DAY_PARTS: Final = re.compile("%[aBbcDdejMmUuVvWwXxYy]")
+_MONTHS, _DAYS = tuple(calendar.month_name)[1:], tuple(calendar.day_name)
+_DIGITS: Final = {"Y": 4, "X": 4, "x": 4, "j": 3, "f": 6, "w": 1}
+"""Of numbers that may have more or fewer than two."""
+_NAMES: Final = {"M": _MONTHS, "b": tuple(calendar.month_abbr)[1:], "W": _DAYS, "a": tuple(calendar.day_abbr)}
+_SKIPPED: Final = {".": r"[^\w\s]*", "@": r"[^\W\d_]*", "#": "[0-9]*"}
+
+_T = TypeVar("_T")
+
+
+def _type_of_parsed(types: Types, arguments: Arguments) -> SqlType:
+    """That of the parts which the format has, if that is known."""
+    known = Folder(types.context).brief(arguments[1])
+    if not isinstance(known, Text):
+        return datetime_type(6)
+    if not _CLOCK_PARTS.search(known.value):
+        return DATE
+    fsp = 6 if "%f" in known.value else 0
+    return datetime_type(fsp) if _DAY_PARTS.search(known.value) else time_type(fsp)
+
+
+@function("STR_TO_DATE", _type_of_parsed)
+def _str_to_date(lowering: Lowering, arguments: Arguments) -> Node:
+    text, pattern = (as_text(lowering.expression(each)) for each in arguments)
+    if lowering.gives.kind is Kind.TIME:
+        return call("my_str_to_time", text, pattern)
+    parsed = call("my_str_to_date", text, pattern)
+    return sql("{}::date", parsed) if lowering.gives.kind is Kind.DATE else parsed
+
+
+@in_python("my_str_to_date", warns=True)
+def str_to_date(text: str, pattern: str) -> datetime | None:
+    """A text that ends early leaves the rest zero; NULL where that is no date."""
+    kind = "datetime" if _CLOCK_PARTS.search(pattern) else "date"
+
+    def made(parts: Mapping[str, str]) -> datetime:
+        return datetime.combine(_day(parts), time()) + _clock(parts)
+
+    return _parsed(text, pattern, ("datetime", kind), made)
+
+
+@in_python("my_str_to_time", warns=True)
+def str_to_time(text: str, pattern: str) -> int | None:
+    """By a pattern that has no part of a date: microseconds."""
+    return _parsed(text, pattern, ("time", "time"), lambda parts: _clock(parts) // MICROSECOND)
+
+
+def _parsed(
+    text: str, pattern: str, kinds: tuple[str, str], made: Callable[[Mapping[str, str]], _T]
+) -> _T | None:
+    """What is ``made`` of the parts of ``text``; ``kinds``: what that is called if it is none, or goes on."""
+    form, letters = _form(pattern)
+    found = form.match(text)
+    try:
+        if found is None:
+            raise ValueError
+        parts = zip(letters, found.groups(), strict=True)
+        value = made({letter: part for letter, part in parts if part is not None})
+    except (ValueError, OverflowError):
+        warn(1411, f"Incorrect {kinds[0]} value: '{shown(text)}' for function str_to_date")
+        return None
+    if text[found.end() :].strip():
+        warn(1292, f"Truncated incorrect {kinds[1]} value: '{shown(text)}'")
+    return value
+
+
+@cache_patterns
+def _form(pattern: str) -> tuple[re.Pattern[str], str]:
+    """What reads by a pattern, and the specifiers whose parts its groups are."""
+    pattern = pattern.replace("%T", "%H:%i:%S").replace("%r", "%I:%i:%S %p")
+    letters, form = "", ""
+    for letter, plain in reversed(_PIECE.findall(pattern)):
+        if letter or not plain.isspace():
+            # The text may end behind each part.
+            form = rf"\s*{_part(letter) if letter else re.escape(plain)}(?:\s*\Z|{form})"
+            letters = letter + letters
+    return re.compile(form), letters
+
+
+def _part(letter: str) -> str:
+    if letter in _NAMES:
+        return rf"((?i:{'|'.join(_NAMES[letter])}))(?![^\W\d_])"
+    if letter in _SKIPPED:
+        return f"({_SKIPPED[letter]})"
+    if letter == "p":
+        return "((?i:[AP]M))"
+    if letter not in "DHISUVXYcdefhijklmsuvwxy":
+        return "((?!))"
+    # The last letters are those of 1st, 2nd, 3rd and 4th.
+    return rf"([0-9]{{1,{_DIGITS.get(letter, 2)}}}+){'.{0,2}+' if letter == 'D' else ''}"
+
+
+def _number(parts: Mapping[str, str], letters: str) -> int:
+    return next((int(parts[letter]) for letter in letters if letter in parts), 0)
+
+
+def _clock(parts: Mapping[str, str]) -> timedelta:
+    """:raises ValueError: there is no such time"""
+    hour, minute, second = (_number(parts, letters) for letters in ("HkhIl", "i", "sS"))
+    is_halved = any(letter in parts for letter in "hIl")
+    if (is_halved and not 1 <= hour <= 12) or ("p" in parts and not is_halved):
+        raise ValueError
+    if is_halved:
+        hour = hour % 12 + 12 * (parts.get("p", "").upper() == "PM")
+    micros = int(parts.get("f", "").ljust(6, "0"))
+    return datetime.combine(date.min, time(hour, minute, second, micros)) - datetime.min
+
+
+def _day(parts: Mapping[str, str]) -> date:
+    """:raises ValueError: there is no such day"""
+    year = _number(parts, "Yy")
+    if len(parts.get("Y") or parts.get("y") or "none") <= 2:
+        year += 2000 if year < 70 else 1900
+    weekday = (_number(parts, "w") or 7) if "w" in parts else _place(parts, _DAYS, "Wa")
+    if weekday and (letter := next((each for each in "UuVv" if each in parts), "")):
+        mode = "UuVv".index(letter)
+        # Of the last two, X and x are the year.
+        if [each for each in "Xx" if each in parts] != (["Xx"[mode - 2]] if mode > 1 else []):
+            raise ValueError
+        number = int(parts[letter])
+        if number > 53 or (mode > 1 and not number):
+            raise ValueError
+        first = _first_week(_number(parts, "Xx") if mode > 1 else year, mode)
+        return date.fromordinal(first + 7 * (number - 1) + (weekday - 1 if mode & 1 else weekday % 7))
+    if _number(parts, "j"):
+        return date(year, 1, 1) + timedelta(_number(parts, "j") - 1)
+    return date(year, _number(parts, "mc") or _place(parts, _MONTHS, "Mb"), _number(parts, "deD"))
+
+
+def _place(parts: Mapping[str, str], names: tuple[str, ...], letters: str) -> int:
+    """The number of a name, from 1 on; 0 for none."""
+    found = next((parts[letter][:3].title() for letter in letters if letter in parts), "")
+    return [name[:3] for name in names].index(found) + 1 if found else 0

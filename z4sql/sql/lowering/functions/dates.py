@@ -1,0 +1,551 @@
+"""Dates, times, intervals and time zones. MySQL manual: Date and Time Functions; Time Zone Support."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime as moment_type
+from datetime import timedelta
+from functools import lru_cache, partial
+from typing import Final
+from zoneinfo import ZoneInfo
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+from sqlglot import exp
+
+from z4sql.sql.binder.expression_types import (
+    DATE,
+    FSP_MAX,
+    INSTANTS,
+    INT,
+    NUMBERS,
+    TEXT,
+    Types,
+    datetime,
+    decimal,
+    fsp,
+    time,
+)
+from z4sql.sql.errors import SyntaxProblem, mysql_error, unsupported
+from z4sql.sql.lowering.expressions import Lowering, lowers
+from z4sql.sql.lowering.functions.date_formats import formatted, time_of_day, with_zeros, written_format
+from z4sql.sql.lowering.functions.json_documents import unquoted
+from z4sql.sql.lowering.functions.python_code import in_python, over_columns
+from z4sql.sql.lowering.functions.registry import Arguments, formula, function
+from z4sql.sql.lowering.tree import Constant, Node, Operand, call, constant, sql
+from z4sql.sql.lowering.typed import (
+    Typed,
+    as_text,
+    clock_time,
+    constant_text,
+    engine_type,
+    instant,
+    integer,
+    number,
+    number_of_seconds,
+    once,
+    to_local,
+    to_utc,
+)
+from z4sql.sql.parser.nodes import bare
+from z4sql.sql.values.date_parsing import MICROSECONDS_MAX, MONTHS_MAX
+from z4sql.sql.values.temporal import (
+    DAY_US,
+    EPOCH,
+    UNIT_MONTHS,
+    UNIT_US,
+    fields_of,
+    from_utc_us,
+    to_utc_us,
+    transitions,
+    zone_of,
+)
+from z4sql.sql.values.types import Kind, SqlType
+
+_UNIX_TIME_MAX: Final = 32_536_771_199
+_UNIX_TIME_DIGITS: Final = 11
+_DAYS_TO_EPOCH: Final = 719_528
+
+
+def moment(lowering: Lowering, node: exp.Expression, *, day: bool = False) -> Typed:
+    """A function's argument as a datetime; ``day``: the function reads its date only."""
+    operand = lowering.expression(node)
+    return instant(operand, lowering.day_of(operand), day=day)
+
+
+def _plain_text(value: Typed) -> Node:
+    return unquoted(value) if value.kind is Kind.JSON else as_text(value).node
+
+
+def _digits_of(types: Types, arguments: Arguments) -> int:
+    """Of a second that what is made of these values has."""
+    return max(map(fsp, types.each(arguments)))
+
+
+def _datetime_type(types: Types, arguments: Arguments) -> SqlType:
+    return datetime(_digits_of(types, arguments))
+
+
+def _time_type(types: Types, arguments: Arguments) -> SqlType:
+    return time(_digits_of(types, arguments))
+
+
+# --- the clock
+
+
+def _digits(name: str, arguments: Arguments) -> int:
+    """Digits behind the point. :raises SqlError: more than 6 (1426), or no number as it is written (1064)"""
+    if not arguments:
+        return 0
+    (node,) = arguments
+    if not isinstance(node, exp.Literal) or node.is_string or not node.name.isdecimal():
+        raise SyntaxProblem(f"{name} takes a number of digits from 0 to 6, as a constant")
+    digits = int(node.name[:9])
+    if digits > 6:
+        raise mysql_error(1426, digits, name.lower(), 6)
+    return digits
+
+
+def _clock(names: str, name: str, *, is_utc: bool, gives: Callable[[int], SqlType]) -> None:
+    """What a clock shows when the statement begins; more digits than are asked for are cut off."""
+
+    @function(names, lambda _, arguments: gives(_digits(name, arguments)))
+    def handler(lowering: Lowering, _arguments: Arguments) -> Node:
+        type_ = lowering.gives
+        shown_us = lowering.context.now_us if is_utc else lowering.now_local_us
+        shown_us -= shown_us % 10 ** (FSP_MAX - type_.scale)
+        shown = EPOCH + timedelta(microseconds=shown_us)
+        if type_.kind is Kind.TIME:
+            return constant(shown_us % DAY_US)
+        return constant(shown.date() if type_ is DATE else shown)
+
+
+_clock("CURRENT_TIMESTAMP LOCALTIME LOCALTIMESTAMP NOW SYSDATE", "NOW", is_utc=False, gives=datetime)
+_clock("CURRENT_TIME CURTIME", "CURTIME", is_utc=False, gives=time)
+_clock("CURDATE CURRENT_DATE", "CURDATE", is_utc=False, gives=lambda _: DATE)
+_clock("UTC_TIMESTAMP", "UTC_TIMESTAMP", is_utc=True, gives=datetime)
+_clock("UTC_TIME", "UTC_TIME", is_utc=True, gives=time)
+_clock("UTC_DATE", "UTC_DATE", is_utc=True, gives=lambda _: DATE)
+
+
+# --- dates, times, and their parts
+
+
+@function("TIMESTAMP", _datetime_type)
+def _timestamp(lowering: Lowering, arguments: Arguments) -> Node:
+    value = moment(lowering, arguments[0])
+    if len(arguments) == 1:
+        return value.node
+    added = clock_time(lowering.expression(arguments[1]))
+    return sql("my_bounded({} + to_microseconds({}))", value, added)
+
+
+formula("TIME", _time_type, "{}", clock_time)
+
+
+def _of_day(names: str, pattern: str, gives: SqlType = INT, *, zeros: str = "") -> None:
+    """Functions of dates, of which the time does not matter. ``zeros``: what `with_zeros` is given."""
+
+    @function(names, gives)
+    def handler(lowering: Lowering, arguments: Arguments) -> Node:
+        if zeros:
+            value = lowering.expression(arguments[0])
+            return with_zeros(lowering, value, partial(sql, pattern), partial(sql, zeros))
+        return sql(pattern, *(moment(lowering, each, day=True) for each in arguments))
+
+
+_of_day("DATE", "{}::date", DATE)
+_of_day("DATEDIFF", "date_diff('day', {1}::date, {0}::date)")
+_of_day("TO_DAYS", f"(date_diff('day', date '1970-01-01', {{}}::date)+{_DAYS_TO_EPOCH})")
+_of_day("DAYOFYEAR", "dayofyear({})::bigint")
+_of_day("DAYOFWEEK", "(dayofweek({})+1)::bigint")
+_of_day("WEEKDAY", "(isodow({})-1)::bigint")
+_of_day("WEEKOFYEAR", "weekofyear({})::bigint")
+_of_day("DAYNAME", "dayname({})", TEXT)
+_of_day("MONTHNAME", "monthname({})", TEXT, zeros="my_zero_date({}, '%M')")
+_of_day("LAST_DAY", "last_day({})", DATE, zeros="last_day(try_cast(my_zero_date({}, '%Y-%m-01') as date))")
+
+_DATE_PARTS: Final = {
+    "YEAR": ("year({})::bigint", "my_zero_date({}, '%Y')::bigint"),
+    "MONTH": ("month({})::bigint", "my_zero_date({}, '%c')::bigint"),
+    "DAY": ("day({})::bigint", "my_zero_date({}, '%e')::bigint"),
+    "QUARTER": ("quarter({})::bigint", "((my_zero_date({}, '%c')::bigint + 2) // 3)"),
+    "WEEK": ("my_week_sunday({})::bigint", "my_zero_date({}, '%U')::bigint"),
+    "YEAR_MONTH": ("(year({0})*100+month({0}))::bigint", "my_zero_date({}, '%Y%m')::bigint"),
+}
+"""By the units of EXTRACT; the second is for dates with zeros."""
+
+for _unit in ("YEAR", "MONTH", "DAY", "QUARTER"):
+    _of_day(_unit, _DATE_PARTS[_unit][0], zeros=_DATE_PARTS[_unit][1])
+_of_day("DAYOFMONTH", _DATE_PARTS["DAY"][0], zeros=_DATE_PARTS["DAY"][1])
+
+formula("HOUR", INT, "(abs({})//3600000000)", clock_time)
+formula("MINUTE", INT, "(abs({})//60000000%60)", clock_time)
+formula("SECOND", INT, "(abs({})//1000000%60)", clock_time)
+formula("MICROSECOND", INT, "(abs({})%1000000)", clock_time)
+formula("TIME_TO_SEC", INT, "({}//1000000)", clock_time)
+
+
+def _week_mode(lowering: Lowering, arguments: Arguments) -> Operand:
+    """0 to 7: higher bits do not count, and what is negative or NULL counts as 0."""
+    if not arguments:
+        return 0
+    (node,) = arguments
+    if isinstance(node, exp.Literal) and node.name.isdecimal():
+        return int(node.name) & 7
+    return sql("(case when {0} > 0 then {0} & 7 else 0 end)::int", integer(lowering.expression(node)))
+
+
+def _weeks(name: str, known: Mapping[int, str], in_python_: str) -> None:
+    """``known``: what the engine has itself, by mode."""
+
+    @function(name, INT)
+    def handler(lowering: Lowering, arguments: Arguments) -> Node:
+        day, mode = moment(lowering, arguments[0], day=True), _week_mode(lowering, arguments[1:])
+        if isinstance(mode, int) and mode in known:
+            return sql("{}::bigint", call(known[mode], day))
+        return call(in_python_, day, mode)
+
+
+_weeks("WEEK", {0: "my_week_sunday", 3: "weekofyear"}, "my_week")
+_weeks("YEARWEEK", {0: "my_year_week"}, "my_year_week_in")
+
+
+@lowers(exp.Extract, reads="this expression", gives=INT)
+def _extract(lowering: Lowering, node: exp.Expression) -> Node:
+    unit = node.this.name
+    if unit in _DATE_PARTS:
+        value = lowering.expression(node.expression)
+        part = with_zeros(lowering, value, *(partial(sql, each) for each in _DATE_PARTS[unit]))
+        if value.kind not in NUMBERS:
+            return part
+        # Of what is less than January's first day 0 alone is a date here.
+        return sql("(case when {0} >= 101 then {1} when {0} = 0 then 0 end)", number(value), part)
+    value, day = lowering.expression(node.expression), constant(0)
+    if value.kind is Kind.JSON and unit.startswith("DAY_"):
+        value = instant(value)
+    if value.kind in _TIMED:
+        day = sql("day({})", value)
+    elif value.kind is not Kind.TIME:
+        day, value = call("my_day_if_dated", as_text(value)), time_of_day(value)
+
+    def digits(parts: Sequence[Typed]) -> Node:
+        clock, total = clock_time(parts[0]), constant(0)
+        for each in fields_of(unit):
+            if each == "DAY":
+                part = day
+            else:
+                wraps = {"HOUR": 1_000, "MICROSECOND": 1_000_000}.get(each, 60)
+                part = sql("(abs({}) // {} % {})", clock, UNIT_US[each], wraps)
+            total = sql("({} * {} + {})", total, 1_000_000 if each == "MICROSECOND" else 100, part)
+        signed = sql("(case when {} < 0 then -{} else {} end)", clock, total, total)
+        return sql("(case when {} is not null and {} is not null then {} end)::bigint", parts[0], day, signed)
+
+    return once([value], digits)
+
+
+@function("SEC_TO_TIME", lambda types, arguments: time(fsp(types.number(arguments[0]))))
+def _sec_to_time(lowering: Lowering, arguments: Arguments) -> Node:
+    value = number_of_seconds(lowering.expression(arguments[0]))
+    # An average is cut where it is shown, not rounded.
+    pattern = "(case when {0} is not null then (greatest(least({0},3020399),-3020399)*1000000)::bigint end)"
+    return sql(pattern, value.unrounded or value)
+
+
+formula("MAKEDATE", DATE, "my_makedate({}, {})", integer, integer)
+formula("PERIOD_DIFF", INT, "my_period('period_diff', {}) - my_period('period_diff', {})", integer, integer)
+formula("PERIOD_ADD", INT, "my_of_months(my_period('period_add', {}) + {})", integer, integer)
+formula(
+    "FROM_DAYS",
+    DATE,
+    f"my_bounded(date '1970-01-01' + to_days((my_within({{}}, 3652424) - {_DAYS_TO_EPOCH})::int))::date",
+    integer,
+)
+
+
+@function("TO_SECONDS", INT)
+def _to_seconds(lowering: Lowering, arguments: Arguments) -> Node:
+    value = moment(lowering, arguments[0])
+    return sql("(epoch_us({}) // 1000000 + {})", value, _DAYS_TO_EPOCH * 86_400)
+
+
+formula(
+    "MAKETIME",
+    lambda types, arguments: time(fsp(types.number(arguments[2]))),
+    "(case when {1} between 0 and 59 and {2} >= 0 and {2} < 60 and {0} is not null then my_clamped_time("
+    "(case when {0} < 0 then -1 else 1 end)"
+    " * ((least(abs({0}), 839) * 3600 + {1} * 60) * 1000000 + ({2} * 1000000)::bigint)) end)",
+    integer,
+    integer,
+    number,
+)
+
+
+# --- intervals
+
+_NARROW: Final = frozenset({"year", "month", "quarter", "week", "day"})
+"""Units that the engine counts in 32 bits."""
+_TIMED: Final = INSTANTS | {Kind.DATE}
+_TEMPORAL: Final = _TIMED | {Kind.TIME}
+
+
+@function("TIMESTAMPDIFF", INT)
+def _timestamp_diff(lowering: Lowering, arguments: Arguments) -> Node:
+    unit, earlier, later = arguments[0].name, *(moment(lowering, each) for each in arguments[1:])
+    if unit in UNIT_MONTHS:
+        return sql("my_whole_months({}, {}) // {}", earlier, later, UNIT_MONTHS[unit])
+    if unit not in UNIT_US:
+        raise unsupported(f"TIMESTAMPDIFF in {unit}")
+    return call("date_sub", constant(unit.lower()), earlier, later)
+
+
+def _signed(amount: Operand, sign: int) -> Operand:
+    return amount if sign > 0 else sql("(-{})", amount)
+
+
+def interval(lowering: Lowering, amount: exp.Expression, unit: str, sign: int = 1) -> Node:
+    """``INTERVAL amount unit``; NULL for one that leaves any calendar."""
+    value, word = lowering.expression(amount), unit.lower()
+    if "_" in unit:
+        word = "month" if unit == "YEAR_MONTH" else "microsecond"
+        count: Operand = call("my_amount", constant(unit), _plain_text(value))
+    elif word == "second" and _digits_of_seconds(value.type):
+        word = "microsecond"
+        count = sql("my_within(round({} * 1000000), {})", number_of_seconds(value), MICROSECONDS_MAX)
+    else:
+        count, months = integer(value), UNIT_MONTHS.get(unit)
+        most = MONTHS_MAX // months if months else MICROSECONDS_MAX // UNIT_US[unit]
+        known = count.value if isinstance(count, Constant) else None
+        if not isinstance(known, int) or abs(known) > most:
+            count = call("my_within", count, most)
+    size = "int" if word in _NARROW else "bigint"
+    return call(f"to_{word}s", sql("{}::{}", _signed(count, sign), size))
+
+
+def _digits_of_seconds(type_: SqlType) -> int:
+    """Behind the point of an interval. A text may have any."""
+    return FSP_MAX if type_.kind is Kind.STRING else fsp(type_)
+
+
+def _moves_days(unit: str) -> bool:
+    """Whether the time of day stays."""
+    return not re.search("HOUR|MINUTE|SECOND", unit)
+
+
+def type_of_moved(
+    types: Types, base: exp.Expression, amount: exp.Expression, unit: exp.Expression | None
+) -> SqlType:
+    """Of ``base`` moved by an interval, without ``unit`` one of days. A text or a number becomes a text."""
+    name, type_ = "DAY" if unit is None else unit.name, types.of(base)
+    digits = _digits_of_seconds(types.of(amount)) if name == "SECOND" else FSP_MAX if "MICRO" in name else 0
+    if type_.kind is Kind.DATE and _moves_days(name):
+        return DATE
+    if type_.kind is Kind.TIME and not re.search("DAY|WEEK|MONTH|QUARTER|YEAR", name):
+        return time(max(digits, type_.scale))
+    return datetime(max(digits, fsp(type_))) if type_.kind in _TEMPORAL else TEXT
+
+
+def shift(
+    lowering: Lowering, base: exp.Expression, amount: exp.Expression, unit: exp.Expression | None, sign: int
+) -> Node:
+    """``base`` moved by an interval; NULL where that leaves the calendar."""
+    name, value = "DAY" if unit is None else unit.name, lowering.expression(base)
+    change, type_ = interval(lowering, amount, name, sign), lowering.gives
+    if value.kind is Kind.NULL:
+        return sql("null::{}", engine_type(type_))
+    if type_.kind is Kind.TIME:
+        # The engine moves moments only: a time counts from its first one.
+        return sql("my_clamped_time(epoch_us(make_timestamp({}) + {}))", value, change)
+    moved = sql("my_moved({} + {})", instant(value, lowering.day_of(value)), change)
+    if type_.kind is Kind.STRING:
+        return call("my_moved_text", _plain_text(value), moved, constant(_moves_days(name)))
+    return sql("{}::date", moved) if type_.kind is Kind.DATE else moved
+
+
+def _shifted(arguments: Arguments) -> tuple[exp.Expression, exp.Expression, exp.Expression | None]:
+    """What DATE_ADD and its like move, how far, and the unit: they take an interval, or so many days."""
+    value, amount = arguments
+    return (
+        (value, amount.this, amount.args["unit"])
+        if isinstance(amount, exp.Interval)
+        else (value, amount, None)
+    )
+
+
+def _shifts(name: str, sign: int) -> None:
+    @function(name, lambda types, arguments: type_of_moved(types, *_shifted(arguments)))
+    def handler(lowering: Lowering, arguments: Arguments) -> Node:
+        return shift(lowering, *_shifted(arguments), sign)
+
+
+_shifts("DATE_ADD ADDDATE", 1)
+_shifts("DATE_SUB SUBDATE", -1)
+
+
+@function(
+    "TIMESTAMPADD", lambda types, arguments: type_of_moved(types, arguments[2], arguments[1], arguments[0])
+)
+def _timestamp_add(lowering: Lowering, arguments: Arguments) -> Node:
+    unit, amount, value = arguments
+    return shift(lowering, value, amount, unit, 1)
+
+
+def _type_of_clock_sum(types: Types, arguments: Arguments) -> SqlType:
+    """Of a text or a number the answer is a text."""
+    kind, digits = types.of(arguments[0]).kind, _digits_of(types, arguments)
+    return datetime(digits) if kind in _TIMED else time(digits) if kind is Kind.TIME else TEXT
+
+
+def _clock_sum(name: str, sign: int) -> None:
+    """ADDTIME and SUBTIME."""
+
+    @function(name, _type_of_clock_sum)
+    def handler(lowering: Lowering, arguments: Arguments) -> Node:
+        base, added = lowering.expression(arguments[0]), clock_time(lowering.expression(arguments[1]))
+        change = _signed(added.node, sign)
+        if base.kind in _TIMED:
+            return sql("my_bounded({} + to_microseconds({}))", instant(base), change)
+        if base.kind is Kind.TIME:
+            return sql("my_clamped_time({} + {})", base, change)
+        return call("my_time_added", as_text(base), change)
+
+
+_clock_sum("ADDTIME", 1)
+_clock_sum("SUBTIME", -1)
+
+
+@function("TIMEDIFF", _time_type)
+def _timediff(lowering: Lowering, arguments: Arguments) -> Node:
+    """NULL between a time and a date or datetime."""
+    sides = [lowering.expression(argument) for argument in arguments]
+    kinds = {side.kind for side in sides}
+    if Kind.NULL in kinds or (kinds <= _TEMPORAL and kinds & _TIMED and Kind.TIME in kinds):
+        return sql("null::bigint")
+    if not kinds <= _TEMPORAL:
+        return call("my_time_between", *map(as_text, sides))
+    if kinds == {Kind.TIME}:
+        return sql("my_clamped_time({} - {})", *sides)
+    return sql("my_clamped_time(epoch_us({}) - epoch_us({}))", *map(instant, sides))
+
+
+# --- instants and time zones
+
+
+def _type_of_unix_timestamp(types: Types, arguments: Arguments) -> SqlType:
+    digits = _digits_of(types, arguments) if arguments else 0
+    return decimal(digits, _UNIX_TIME_DIGITS + digits) if digits else INT
+
+
+@function("UNIX_TIMESTAMP", _type_of_unix_timestamp)
+def _unix_timestamp(lowering: Lowering, arguments: Arguments) -> Node | Typed:
+    if not arguments:
+        return constant(lowering.context.now_us // 1_000_000)
+    node = bare(arguments[0])
+    given = lowering.expression(node)
+    is_stored = isinstance(node, (exp.Column, exp.AggFunc)) and given.kind in INSTANTS
+    utc = given.stored if is_stored else None
+    utc = utc or to_utc(instant(given, lowering.day_of(given)).node, lowering.context.time_zone)
+    # What is no instant, or out of range, counts as zero.
+    utc_us = call("epoch_us", utc) if is_stored else sql("my_unix_us({} is null, {})", given, utc)
+    whole = sql("({} // 1000000)", utc_us)
+    if lowering.gives.kind is Kind.INT:
+        return whole
+    exact = sql("({}::decimal(24,0)*0.000001::decimal(7,6))::decimal(20,6)", utc_us)
+    return Typed(exact, lowering.gives, whole=whole)
+
+
+def _type_of_unix_time(types: Types, arguments: Arguments) -> SqlType:
+    return TEXT if len(arguments) > 1 else datetime(fsp(types.number(arguments[0])))
+
+
+@function("FROM_UNIXTIME", _type_of_unix_time)
+def _from_unixtime(lowering: Lowering, arguments: Arguments) -> Node:
+    value = number_of_seconds(lowering.expression(arguments[0]))
+    inside = sql(f"case when {{0}} between 0 and {_UNIX_TIME_MAX} then {{0}} end", value)
+    if value.kind is Kind.DECIMAL:
+        inside = sql("{}::decimal(24,6)", inside)
+    utc = sql("make_timestamp(({}*1000000)::bigint)", inside)
+    local = to_local(utc, lowering.context.time_zone)
+    return local if len(arguments) == 1 else formatted(local, written_format(lowering, arguments[1]))
+
+
+@function("CONVERT_TZ", lambda types, arguments: _datetime_type(types, arguments[:1]))
+def _convert_tz(lowering: Lowering, arguments: Arguments) -> Node:
+    value = moment(lowering, arguments[0])
+    names = [lowering.expression(each) for each in arguments[1:]]
+    if Kind.NULL in (name.kind for name in names):
+        return sql("null::timestamp")
+    texts = [constant_text(name) for name in names]
+    if None in texts:
+        return call("my_converted", value, *map(as_text, names))
+    source, target = (zone_of(text or "") for text in texts)
+    if source is None or target is None:
+        return sql("null::timestamp")
+
+    def converted(parts: Sequence[Typed]) -> Node:
+        utc = to_utc(parts[0].node, source)
+        inside = sql(f"epoch_us({{}}) between 0 and {_UNIX_TIME_MAX}999999", utc)
+        return sql("(case when {} then {} else {} end)", inside, to_local(utc, target), parts[0])
+
+    return once([value], converted)
+
+
+@in_python("my_converted")
+def converted(shown: moment_type, source: str, target: str) -> moment_type | None:
+    """CONVERT_TZ between zones that may be others for each row."""
+    zones = zone_of(source), zone_of(target)
+    if zones[0] is None or zones[1] is None:
+        return None
+    utc_us = to_utc_us((shown - EPOCH) // timedelta(microseconds=1), zones[0])
+    if not 0 <= utc_us // 1_000_000 <= _UNIX_TIME_MAX:
+        return shown
+    return EPOCH + timedelta(microseconds=from_utc_us(utc_us, zones[1]))
+
+
+_MOMENTS = pa.timestamp("us")
+_Integers = npt.NDArray[np.int64]
+
+
+@over_columns("my_to_zone", "TIMESTAMP VARCHAR", "TIMESTAMP", warns=False)
+def to_zone(moments: pa.Array, zones: pa.Array) -> pa.Array:
+    """UTC as a clock in the zone shows it; ``zones``: the name of one zone, again and again."""
+    if not len(moments):
+        return pa.array([], _MOMENTS)
+    starts, offsets = _steps(zones[0].as_py())
+    us = _microseconds(moments)
+    return _moments(us + offsets[np.searchsorted(starts, us, side="right")], moments)
+
+
+@over_columns("my_from_zone", "TIMESTAMP VARCHAR", "TIMESTAMP", warns=False)
+def from_zone(moments: pa.Array, zones: pa.Array) -> pa.Array:
+    """What a clock in the zone shows, in UTC; see `to_utc_us` for readings shown twice or never."""
+    if not len(moments):
+        return pa.array([], _MOMENTS)
+    starts, offsets = _steps(zones[0].as_py())
+    us = _microseconds(moments)
+    ends = starts + np.maximum(offsets[:-1], offsets[1:])
+    step = np.searchsorted(ends, us, side="right")
+    following = np.append(starts, np.iinfo(np.int64).max)[step]
+    utc = us - offsets[step]
+    return _moments(np.where(utc < following, utc, following + us % 1_000_000), moments)
+
+
+def _microseconds(moments: pa.Array) -> _Integers:
+    found: _Integers = moments.cast(_MOMENTS).cast(pa.int64()).fill_null(0).to_numpy()
+    return found
+
+
+def _moments(us: _Integers, alike: pa.Array) -> pa.Array:
+    """``us``, NULL where ``alike`` is."""
+    nulls = alike.is_null().to_numpy(zero_copy_only=False)
+    return pa.array(us, pa.int64(), mask=nulls).cast(_MOMENTS)
+
+
+@lru_cache(maxsize=64)
+def _steps(zone: str) -> tuple[_Integers, _Integers]:
+    """Instants at which another offset begins, and the offsets, of which there is one more."""
+    steps = transitions(ZoneInfo(zone))
+    starts = np.array([start for start, _ in steps[1:]], np.int64)
+    return starts, np.array([offset for _, offset in steps], np.int64)

@@ -1,0 +1,739 @@
+"""JSON documents: read from texts and values, printed, compared, merged, and found and changed by path.
+
+In the engine a document is the text that MySQL prints for it. MySQL manual: The JSON Data Type.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import struct
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
+from decimal import Decimal
+from itertools import accumulate, chain
+from typing import Final, NamedTuple, Never, TypeVar
+
+from sqlglot import exp
+
+from z4sql.sql.binder.expression_types import BOOL, INSTANTS, JSON, NUMBERS
+from z4sql.sql.errors import Rejected, mysql_error, refused
+from z4sql.sql.lowering.expressions import Lowering
+from z4sql.sql.lowering.functions.python_code import in_python
+from z4sql.sql.lowering.tree import Constant, Node, joined, sql
+from z4sql.sql.lowering.typed import Typed, as_text, number
+from z4sql.sql.memory import cache_patterns, reserve
+from z4sql.sql.values.json_paths import JsonPath, Leg, is_identifier, path_legs, read_paths, require_one_place
+from z4sql.sql.values.types import Kind, double_text
+from z4sql.sql.values.warnings import warn_once
+
+JsonValue = dict[str, "JsonValue"] | list["JsonValue"] | str | int | float | Decimal | bool | None
+
+# What documents are compared by.
+
+_NULL, _NUMBER, _STRING, _OBJECT, _ARRAY, _BOOLEAN = (bytes((rank,)) for rank in range(1, 7))
+_END: Final = b"\0"
+_SIGN: Final = 1 << 63
+_REST_BIAS: Final = 1 << 127
+
+
+@in_python("my_json_key")
+def json_key(document: str) -> bytes:
+    """Bytes that compare as the document does; equal for equal documents."""
+    return _key(json.loads(document))
+
+
+def _key(value: JsonValue) -> bytes:
+    match value:
+        case None:
+            return _NULL
+        case bool():
+            return _BOOLEAN + bytes((value,))
+        case int() | float() | Decimal():
+            return _NUMBER + _number(value)
+        case str():
+            return _STRING + _text_key(value)
+        case list():
+            return _ARRAY + b"".join(map(_key, value)) + _END
+        case dict():
+            # Of unequal objects MySQL promises an order, but not which.
+            members = b"".join(_text_key(name) + _key(value[name]) for name in by_name(value))
+            return _OBJECT + len(value).to_bytes(4, "big") + members
+
+
+def _text_key(value: str) -> bytes:
+    """With an end that is before every other character."""
+    return value.encode(errors="surrogatepass").replace(_END, _END + b"\xff") + _END + _END
+
+
+def _number(value: float | Decimal) -> bytes:
+    """By the nearest double, and what a whole number has beyond it."""
+    nearest = float(value) + 0.0
+    (bits,) = struct.unpack(">Q", struct.pack(">d", nearest))
+    ordered = bits ^ (_SIGN if bits < _SIGN else (1 << 64) - 1)
+    rest = value - int(nearest) if isinstance(value, int) else 0
+    return struct.pack(">Q", ordered) + (rest + _REST_BIAS).to_bytes(16, "big")
+
+
+# Texts that clients send for documents.
+
+DEPTH_MAX: Final = 100
+_TEXT: Final = re.compile(r'"(?:[^"\\]|\\.)*"', re.DOTALL)
+_INT_MIN: Final = -(2**63)
+_UINT_MAX: Final = 2**64 - 1
+_INT_DIGITS: Final = 20
+
+
+def read_json(text: str) -> JsonValue:
+    """The value of a text. :raises json.JSONDecodeError: :raises Rejected: nested too deeply (3157)"""
+    if text.count("[") + text.count("{") > DEPTH_MAX:
+        marks = re.sub(r"[^][{}]", "", _TEXT.sub("", text))
+        if max(accumulate((1 if mark in "[{" else -1 for mark in marks), initial=0)) > DEPTH_MAX:
+            raise refused(3157)
+    value: JsonValue = json.loads(text, parse_int=_whole, parse_float=_finite, parse_constant=_no_number)
+    if "\\u" in text:
+        try:
+            _text(value).encode()
+        except UnicodeEncodeError as error:
+            raise json.JSONDecodeError("Half of a surrogate pair", text, text.index("\\u")) from error
+    return value
+
+
+def _whole(digits: str) -> int | float:
+    number = int(digits) if len(digits) <= _INT_DIGITS else _finite(digits)
+    return number if _INT_MIN <= number <= _UINT_MAX else float(number)
+
+
+def _finite(digits: str) -> float:
+    number = float(digits)
+    return number if math.isfinite(number) else _no_number(digits)
+
+
+def _no_number(text: str) -> Never:
+    """What Python takes for a number, and JSON does not."""
+    raise json.JSONDecodeError("Invalid number", text, 0)
+
+
+def argument_of(text: str, number: int, function: str) -> JsonValue:
+    """The value of a function's argument. :raises Rejected: (3141, 3157)"""
+    try:
+        return read_json(text)
+    except json.JSONDecodeError as error:
+        raise Rejected(3141, _bad_argument(error, number, function), "22032") from error
+
+
+def _bad_argument(error: json.JSONDecodeError, number: int, function: str) -> str:
+    where = f"argument {number} to function {function}"
+    return f'Invalid JSON text in {where}: "{error.msg}" at position {error.pos}.'
+
+
+@in_python("my_json")
+def json_argument(text: str, number: int, function: str) -> str:
+    """A text as a JSON document."""
+    return canonical(argument_of(text, number, function))
+
+
+@in_python("my_json_or_null", warns=True)
+def json_or_null(text: str, function: str) -> str | None:
+    """As `json_argument` where a text that is no JSON is worth a warning only."""
+    try:
+        return canonical(read_json(text))
+    except json.JSONDecodeError as error:
+        warn_once(3141, _bad_argument(error, 1, function))
+        return None
+
+
+@in_python("my_json_valid")
+def json_valid(text: str) -> bool:
+    """JSON_VALID. :raises Rejected: nested too deeply (3157)"""
+    try:
+        read_json(text)
+    except json.JSONDecodeError:
+        return False
+    return True
+
+
+@in_python("my_json_unquote")
+def json_unquote(text: str) -> str:
+    """JSON_UNQUOTE of a text: as it is, unless it is in quotes. :raises Rejected: those of no JSON (3141)"""
+    if len(text) < 2 or text[0] != '"' or text[-1] != '"':
+        return text
+    return str(argument_of(text, 1, "json_unquote"))
+
+
+# Values and the texts that stand for them in the engine.
+
+_READ_INT_MAX: Final = 2**32 - 1
+
+
+def loaded(document: str) -> JsonValue:
+    """The value of a text that `canonical` printed."""
+    value: JsonValue = json.loads(document, parse_float=json_number)
+    return value
+
+
+def json_number(digits: str) -> float | Decimal:
+    """A double prints as it is read; what does not is a decimal."""
+    number = float(digits)
+    return number if _double(number) == digits else Decimal(digits)
+
+
+def _double(number: float) -> str:
+    text = double_text(number).decode()
+    return text if "e" in text or "." in text else text + ".0"
+
+
+def by_name(names: Iterable[str]) -> list[str]:
+    """Names of members in MySQL's order: by length in bytes, then by bytes."""
+    return sorted(names, key=lambda name: (len(name.encode()), name.encode()))
+
+
+def canonical(value: JsonValue) -> str:
+    """A JSON value as MySQL prints it."""
+    return _printed(value, ", ", "", "")
+
+
+def _printed(value: JsonValue, between: str, indent: str, line: str) -> str:
+    """``indent`` for each level behind ``line``; both are empty where all is on one line."""
+    match value:
+        case dict() if value:
+            inner = line + indent
+            cells = (
+                f"{_text(name)}: {_printed(value[name], between, indent, inner)}" for name in by_name(value)
+            )
+            return f"{{{inner}{_join(between + inner, cells)}{line}}}"
+        case list() if value:
+            inner = line + indent
+            cells = (_printed(cell, between, indent, inner) for cell in value)
+            return f"[{inner}{_join(between + inner, cells)}{line}]"
+        case str():
+            reserve(len(value))
+            return _text(value)
+        case float():
+            return _double(value)
+        case Decimal():
+            return f"{value:f}"
+        case _:
+            return json.dumps(value)
+
+
+def _join(separator: str, cells: Iterable[str]) -> str:
+    """Join printed values within the memory limit. The same long value may occur many times."""
+    parts = list(cells)
+    reserve(3 * (sum(map(len, parts)) + len(separator) * len(parts)))
+    return separator.join(parts)
+
+
+def _text(value: JsonValue) -> str:
+    return json.dumps(value, ensure_ascii=False)
+
+
+@in_python("my_json_pretty")
+def json_pretty(document: str) -> str:
+    """JSON_PRETTY."""
+    return _printed(loaded(document), ",", "  ", "\n")
+
+
+@in_python("my_json_depth")
+def json_depth(document: str) -> int:
+    """JSON_DEPTH."""
+    return _depth(loaded(document))
+
+
+def _depth(value: JsonValue) -> int:
+    return 1 + max(map(_depth, _members(value)), default=0)
+
+
+def _members(value: JsonValue) -> Collection[JsonValue]:
+    match value:
+        case dict():
+            return value.values()
+        case list():
+            return value
+        case _:
+            return ()
+
+
+_SMALL, _LARGE = 2, 4
+"""Bytes of the counts and offsets in a document, which is large where 16 bits do not count its bytes."""
+
+
+@in_python("my_json_size")
+def json_size(document: str) -> int:
+    """JSON_STORAGE_SIZE: bytes of MySQL's binary form (json_binary.h), a byte for its type among them."""
+    value = loaded(document)
+    size = _stored_size(value, _SMALL)
+    return 1 + (size if size < 1 << 16 else _stored_size(value, _LARGE))
+
+
+def _stored_size(value: JsonValue, offset: int) -> int:
+    match value:
+        case None | bool():
+            return 1
+        case int():
+            return next(size for size in (2, 4, 8) if size == 8 or _fits(value, size))
+        case float():
+            return 8
+        case Decimal():
+            # Four bytes for nine digits, on either side of the point.
+            _, digits, exponent = value.as_tuple()
+            sides = (max(len(digits) + int(exponent), 0), -int(exponent))
+            return 4 + sum(side // 9 * 4 + (side % 9 + 1) // 2 for side in sides)
+        case str():
+            size = len(value.encode())
+            return max(1, -(-size.bit_length() // 7)) + size
+    names = sum(offset + 2 + len(name.encode()) for name in value) if isinstance(value, dict) else 0
+    # An entry holds a small value itself.
+    beside = (0 if _fits(each, offset) else _stored_size(each, offset) for each in _members(value))
+    return 2 * offset + names + (1 + offset) * len(value) + sum(beside)
+
+
+def _fits(value: JsonValue, size: int) -> bool:
+    return value is None or (isinstance(value, int) and -1 << 8 * size - 1 <= value < 1 << 8 * size - 1)
+
+
+_TYPE_NAMES: Final = {
+    type(None): "NULL",
+    bool: "BOOLEAN",
+    int: "INTEGER",
+    Decimal: "DECIMAL",
+    float: "DOUBLE",
+    str: "STRING",
+    list: "ARRAY",
+    dict: "OBJECT",
+}
+
+
+@in_python("my_json_type")
+def json_type(document: str) -> str:
+    """JSON_TYPE."""
+    value = loaded(document)
+    # So MySQL takes whole numbers that it reads from a text.
+    is_large = isinstance(value, int) and value > _READ_INT_MAX
+    return "UNSIGNED INTEGER" if is_large else _TYPE_NAMES[type(value)]
+
+
+@in_python("my_json_object")
+def json_object_of(members: str) -> str:
+    """An object of a JSON list of names and values in turn; of several values of a name, the last."""
+    cells = loaded(members)
+    assert isinstance(cells, list)
+    named: dict[str, JsonValue] = {}
+    for name, member in zip(cells[::2], cells[1::2], strict=True):
+        if name is None:
+            raise refused(3158)
+        named[str(name)] = member
+    return canonical(named)
+
+
+@in_python("my_json_contains")
+def json_contains(document: str, candidate: str) -> bool:
+    """JSON_CONTAINS."""
+    return _contains(loaded(document), loaded(candidate))
+
+
+def _contains(target: JsonValue, candidate: JsonValue) -> bool:
+    if isinstance(target, list):
+        if isinstance(candidate, list):
+            return all(_contains(target, one) for one in candidate)
+        return any(_contains(cell, candidate) for cell in target)
+    if isinstance(target, dict):
+        return isinstance(candidate, dict) and all(
+            name in target and _contains(target[name], member) for name, member in candidate.items()
+        )
+    return _key(target) == _key(candidate)
+
+
+@in_python("my_json_overlaps")
+def json_overlaps(document: str, other: str) -> bool:
+    """JSON_OVERLAPS: a pair of members, an element, or a value in common."""
+    one, two = loaded(document), loaded(other)
+    if isinstance(one, dict) and isinstance(two, dict):
+        return any(name in two and _key(member) == _key(two[name]) for name, member in one.items())
+    if isinstance(one, list) or isinstance(two, list):
+        return any(_key(left) == _key(right) for left in listed(one) for right in listed(two))
+    return _key(one) == _key(two)
+
+
+@in_python("my_json_member_of")
+def json_member_of(candidate: str, document: str) -> bool:
+    """MEMBER OF: an element of an array; of what is no array, the value itself."""
+    value = loaded(candidate)
+    return any(_key(value) == _key(cell) for cell in listed(loaded(document)))
+
+
+def listed(value: JsonValue) -> list[JsonValue]:
+    """The cells of an array; a value that is none stands for an array of itself."""
+    return value if isinstance(value, list) else [value]
+
+
+@in_python("my_json_merge_patch")
+def json_merge_patch(document: str | None, patch: str | None) -> str | None:
+    """JSON_MERGE_PATCH of two documents: RFC 7396. What is NULL is unknown, until it is replaced."""
+
+    def merge(target: JsonValue, change: JsonValue) -> JsonValue:
+        if not isinstance(change, dict):
+            return change
+        merged = dict(target) if isinstance(target, dict) else {}
+        for name, member in change.items():
+            if member is None:
+                merged.pop(name, None)
+            else:
+                merged[name] = merge(merged.get(name), member)
+        return merged
+
+    if patch is None or (document is None and patch.startswith("{")):
+        return None
+    return canonical(merge(None if document is None else loaded(document), loaded(patch)))
+
+
+@in_python("my_json_merge_preserve")
+def json_merge_preserve(document: str, other: str) -> str:
+    """JSON_MERGE_PRESERVE of two documents."""
+
+    def merge(one: JsonValue, two: JsonValue) -> JsonValue:
+        if isinstance(one, dict) and isinstance(two, dict):
+            both = {name: merge(one[name], two[name]) for name in one.keys() & two.keys()}
+            return {**one, **two, **both}
+        return [*listed(one), *listed(two)]
+
+    return canonical(merge(loaded(document), loaded(other)))
+
+
+# --- values as documents
+
+_VARCHAR, _LONG_BLOB = 15, 251
+"""MySQL: enum_field_types."""
+_RANKS = {Kind.DATE: "07", Kind.TIME: "08", Kind.DATETIME: "09", Kind.TIMESTAMP: "09"}
+
+
+def document(value: Typed, argument: int, function: str) -> Typed:
+    """A function's argument that is, or is read as, a JSON document.
+
+    :raises SqlError: it is bytes (3144), or something else (3146)
+    """
+    match value.kind:
+        case Kind.JSON:
+            return value
+        case Kind.STRING:
+            return Typed(sql("my_json({},{},{})::json", value, argument, Constant(function)), JSON)
+        case Kind.NULL:
+            return Typed(sql("null::json"), JSON)
+        case Kind.BINARY:
+            raise mysql_error(3144)
+    raise mysql_error(3146, argument, function)
+
+
+def unquoted(value: Typed) -> Node:
+    """What ``->>`` gives: a JSON string without quotes, all else as it is printed."""
+    if value.type.string:
+        return sql("json_extract_string({}, {})", value, Constant("$"))
+    return sql("my_json_text({})", value)
+
+
+def json_text(value: Typed) -> Node:
+    """The JSON text that stands for a value inside a new document, that of null for NULL."""
+    return sql("coalesce({},'null')", _scalar_text(value))
+
+
+def _scalar_text(value: Typed) -> Node:
+    match value.kind:
+        case Kind.JSON | Kind.BOOL:
+            return sql("{}::varchar", value)
+        case Kind.DOUBLE:
+            return sql("my_json({}::varchar,1,'json')", value)
+        case kind if kind in NUMBERS:
+            return as_text(value.unrounded or number(value)).node
+        case kind if kind in INSTANTS:
+            return sql("strftime({},'\"%Y-%m-%d %H:%M:%S.%f\"')", value)
+        case Kind.TIME:
+            return sql("'\"'||my_time_text({},6)||'\"'", value)
+        case Kind.BINARY:
+            type_ = _LONG_BLOB if value.type.length else _VARCHAR
+            return sql("to_json('base64:type{}:'||my_base64({}))::varchar", type_, value)
+        case _:
+            return sql("to_json({})::varchar", as_text(value))
+
+
+def member_text(lowering: Lowering, node: exp.Expression) -> Node:
+    """A new member's JSON text."""
+    return json_text(member(lowering, node))
+
+
+def member(lowering: Lowering, node: exp.Expression) -> Typed:
+    """What becomes JSON: TRUE and FALSE stay booleans there."""
+    value = truth_of(node) or lowering.expression(node)
+    if value.kind is Kind.BINARY and is_content(node):
+        return value.typed(replace(value.type, length=2**32 - 1))
+    return value
+
+
+def is_content(node: exp.Expression) -> bool:
+    """Whether bytes are a column's, of any length. To MySQL those of a length are of another type."""
+    bare = node.unnest()
+    name = bare.name.upper() if isinstance(bare, exp.Anonymous) else ""
+    is_cut = isinstance(bare, exp.Cast) or name in ("LEFT", "RIGHT")
+    return not is_cut and node.find(exp.Column) is not None
+
+
+def truth_of(node: exp.Expression) -> Typed | None:
+    """TRUE or FALSE as a boolean, which is a number everywhere else; None for all other expressions."""
+    return Typed(Constant(bool(node.this)), BOOL) if isinstance(node, exp.Boolean) else None
+
+
+def as_json(value: Typed) -> Typed:
+    """CAST(.. AS JSON)."""
+    if value.kind in (Kind.JSON, Kind.STRING, Kind.NULL):
+        return document(value, 1, "cast_as_json")
+    return Typed(sql("(case when {} is not null then {} end)::json", value, json_text(value)), JSON)
+
+
+def order_key(value: Typed) -> Node:
+    """What JSON documents, and values compared with them, are compared by."""
+    if value.kind in _RANKS:
+        # It ranks above every value that documents of z4 hold.
+        return sql("(case when {} is not null then unhex('{}') end)", value, _RANKS[value.kind])
+    if value.kind is not Kind.JSON:
+        return sql("my_json_key({})", _scalar_text(value))
+    return sql("my_json_key({}::varchar)", value)
+
+
+def json_string(value: Typed) -> Node | None:
+    """The text of a value that is a string, and of JSON a string or nothing; None for all others."""
+    if value.kind is Kind.STRING:
+        return value.node
+    return sql("json_extract_string({}, {})", value, Constant("$")) if value.type.string else None
+
+
+_PLACE_BYTES: Final = 200
+"""Memory for one match of a path, in addition to the characters of its location."""
+
+
+def places(value: JsonValue, legs: JsonPath) -> dict[str, JsonValue]:
+    """What is where the path leads, by the path of each place."""
+    return dict(_located(value, legs, "$"))
+
+
+def _located(value: JsonValue, legs: JsonPath, where: str) -> Iterator[tuple[str, JsonValue]]:
+    if not legs:
+        reserve(len(where) + _PLACE_BYTES)
+        yield where, value
+        return
+    leg, rest = legs[0], legs[1:]
+    children = _children(value, leg)
+    if leg == ("any",):
+        yield from _located(value, rest, where)
+        rest, children = legs, chain(_children(value, ("members",)), _children(value, ("cells",)))
+    for name, member in children:
+        yield from _located(member, rest, where + name)
+
+
+def _children(value: JsonValue, leg: Leg) -> Iterator[tuple[str, JsonValue]]:
+    match leg:
+        case str():
+            if isinstance(value, dict) and leg in value:
+                yield _member_leg(leg), value[leg]
+        case int():
+            yield from _children(value, ("to", leg, leg))
+        case ("members",):
+            if isinstance(value, dict):
+                for name in by_name(value):
+                    yield _member_leg(name), value[name]
+        case ("cells",):
+            if isinstance(value, list):
+                yield from _children(value, ("to", 0, -1))
+        case ("to", int() as first, int() as last):
+            cells = listed(value)
+            start, end = (edge if edge >= 0 else len(cells) + edge for edge in (first, last))
+            for index in range(max(start, 0), min(end, len(cells) - 1) + 1):
+                # A value that is no array stands for an array of itself.
+                yield f"[{index}]" if isinstance(value, list) else "", cells[index]
+
+
+def _member_leg(name: str) -> str:
+    return f".{name}" if is_identifier(name) else f".{_text(name)}"
+
+
+# Documents by path. Paths come as JSON lists of texts.
+
+
+@in_python("my_json_find")
+def json_find(document: str, paths: str) -> str | None:
+    """JSON_EXTRACT: the value of one plain path, else a list of all that were found; NULL for nothing."""
+    value, every = loaded(document), read_paths(paths)
+    found = [one for legs in every for one in places(value, legs).values()]
+    if not found:
+        return None
+    several = len(every) > 1 or any(isinstance(leg, tuple) for leg in every[0])
+    return canonical(found if several else found[0])
+
+
+@in_python("my_json_exists")
+def json_exists(document: str, mode: str, paths: str) -> bool:
+    """JSON_CONTAINS_PATH; ``mode`` is one or all."""
+    value = loaded(document)
+    found = (bool(places(value, legs)) for legs in read_paths(paths))
+    return all(found) if _is_all(mode, "json_contains_path") else any(found)
+
+
+def _is_all(mode: str, function: str) -> bool:
+    """:raises Rejected: (3154)"""
+    if mode.lower() not in ("one", "all"):
+        raise refused(3154, function)
+    return mode.lower() == "all"
+
+
+@in_python("my_json_search")
+def json_search(document: str, mode: str, pattern: str, escape: str, paths: str) -> str | None:
+    """JSON_SEARCH: the paths of texts like ``pattern``, the first one or all."""
+    like, value, every = _like(pattern, escape or "\\"), loaded(document), _is_all(mode, "json_search")
+    starts = [start for legs in read_paths(paths) or ((),) for start in places(value, legs).items()]
+    texts = dict(text for where, start in starts for text in _texts(start, where))
+    found: list[JsonValue] = [where for where, text in texts.items() if like.fullmatch(text)]
+    if not found:
+        return None
+    return canonical(found if every and len(found) > 1 else found[0])
+
+
+def _texts(value: JsonValue, where: str) -> Iterator[tuple[str, str]]:
+    if isinstance(value, str):
+        reserve(len(where) + _PLACE_BYTES)
+        yield where, value
+    for name, member in chain(_children(value, ("members",)), _children(value, ("cells",))):
+        yield from _texts(member, where + name)
+
+
+@cache_patterns
+def _like(pattern: str, escape: str) -> re.Pattern[str]:
+    letters = re.findall(rf"{re.escape(escape)}(.)|(.)", pattern, re.DOTALL)
+    wild = {"%": ".*", "_": "."}
+    form = (
+        re.escape(escaped) if escaped else wild.get(plain, re.escape(plain)) for escaped, plain in letters
+    )
+    return re.compile("".join(form), re.DOTALL)
+
+
+@in_python("my_json_edit")
+def json_edit(mode: str, document: str, edits: str) -> str | None:
+    """JSON_SET and its like. ``edits``: a JSON list of pairs of a path, alone in a list,
+    and a value; they are made one after another.
+
+    ``mode``: set, insert, replace, remove, append or put (JSON_ARRAY_INSERT).
+
+    :raises Rejected: several places (3149), the document itself to be removed (3153), no cell (3165)
+    """
+    value = loaded(document)
+    changes: list[tuple[list[str], JsonValue]] = json.loads(edits, parse_float=json_number)
+    for path, new in changes:
+        legs = require_one_place(read_paths(json.dumps(path))[0])
+        if mode == "remove" and not legs:
+            raise refused(3153)
+        if mode == "put" and not isinstance(legs[-1] if legs else "", int):
+            raise refused(3165)
+        if mode == "remove":
+            legs = _without_wrapping(value, legs)
+        value = _edited(value, legs, mode, new)
+    return canonical(value)
+
+
+def _without_wrapping(value: JsonValue, legs: JsonPath) -> JsonPath:
+    """The path without the positions of values that are no arrays, each of which is the value itself."""
+    real: list[Leg] = []
+    for leg in legs:
+        if isinstance(leg, str) or isinstance(value, list):
+            real.append(leg)
+        value = next((member for _, member in _children(value, leg)), None)
+    return tuple(real)
+
+
+def _edited(value: JsonValue, legs: JsonPath, mode: str, new: JsonValue) -> JsonValue:
+    if not legs:
+        return [*listed(value), new] if mode == "append" else new if mode in ("set", "replace") else value
+    leg, rest = legs[0], legs[1:]
+    if isinstance(leg, str):
+        if not isinstance(value, dict):
+            return value
+        return _changed(value, leg, rest, mode, new)
+    assert isinstance(leg, int)
+    cells = listed(value)
+    at = leg if leg >= 0 else len(cells) + leg
+    if mode == "put" and not rest:
+        return [*cells[: max(at, 0)], new, *cells[max(at, 0) :]] if isinstance(value, list) else value
+    changed = list(_changed(dict(enumerate(cells)), at, rest, mode, new).values())
+    if at < 0 and len(changed) > len(cells):
+        changed = [new, *cells]
+    return changed if isinstance(value, list) or len(changed) != 1 else changed[0]
+
+
+_K = TypeVar("_K", str, int)
+
+
+def _changed(
+    cells: dict[_K, JsonValue], at: _K, rest: JsonPath, mode: str, new: JsonValue
+) -> dict[_K, JsonValue]:
+    """The members of an object or an array with the one ``at`` a key edited."""
+    if rest or mode == "append":
+        return {**cells, at: _edited(cells[at], rest, mode, new)} if at in cells else cells
+    if mode == "remove":
+        return {key: cell for key, cell in cells.items() if key != at}
+    is_wanted = mode == "set" or (mode == "replace") == (at in cells)
+    return {**cells, at: new} if is_wanted else cells
+
+
+# JSON paths in a query. MySQL manual: JSON Path Syntax.
+#
+# Paths that consist of names only reach the engine as JSON pointers, where a document is one of z4's own:
+# a pointer copes with dots, spaces and quotes in a name. All others go to our own functions as written.
+
+
+class Paths(NamedTuple):
+    """``listed``: a JSON list of the paths, for our functions. ``legs``: of each, where all are constants."""
+
+    listed: Node
+    legs: tuple[tuple[Leg, ...], ...] | None
+
+    @property
+    def names(self) -> tuple[Leg, ...] | None:
+        """The legs of one constant path that consists of names only."""
+        return names_of(self.legs)
+
+
+def names_of(legs: Sequence[tuple[Leg, ...]] | None) -> tuple[Leg, ...] | None:
+    """Those of a path that is the only one, if they are names all."""
+    if legs is None or len(legs) != 1 or not all(isinstance(leg, str) for leg in legs[0]):
+        return None
+    return legs[0]
+
+
+def known_legs(nodes: Sequence[exp.Expression]) -> tuple[tuple[Leg, ...], ...] | None:
+    """Those of paths that are constants all. :raises SqlError: no path (3143)"""
+    constants = [text for text in map(path_text, nodes) if text is not None]
+    return tuple(map(path_legs, constants)) if len(constants) == len(nodes) else None
+
+
+def paths(lowering: Lowering, nodes: Sequence[exp.Expression], *, one_place: bool = False) -> Paths:
+    """The paths of a call.
+
+    :raises SqlError: no path (3143); with ``one_place`` one that may lead to several places (3149)
+    """
+    texts, legs = list(map(path_text, nodes)), known_legs(nodes)
+    if legs is not None:
+        if one_place:
+            list(map(require_one_place, legs))
+        return Paths(Constant(json.dumps(texts, ensure_ascii=False)), legs)
+    written = [
+        sql("to_json({})::varchar", as_text(lowering.expression(node)) if text is None else Constant(text))
+        for node, text in zip(nodes, texts, strict=True)
+    ]
+    return Paths(sql("'[' || {} || ']'", joined(" || ',' || ", written)), None)
+
+
+def pointer(names: Sequence[Leg]) -> Node:
+    """The path of these names as the engine takes it."""
+    return Constant("".join("/" + str(name).replace("~", "~0").replace("/", "~1") for name in names))
+
+
+def path_text(node: exp.Expression) -> str | None:
+    """A constant path as the client wrote it; None for what is worked out."""
+    return str(node.this) if isinstance(node, exp.Literal) else None

@@ -1,0 +1,534 @@
+"""JSON functions. MySQL manual: JSON Functions."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
+
+from sqlglot import exp
+
+from z4sql.sql.binder.bind import json_columns
+from z4sql.sql.binder.expression_types import (
+    BOOL,
+    INT,
+    JSON,
+    TEXT,
+    TEXT_BIN,
+    TEXT_BIN_0900,
+    UINT,
+    Types,
+    define,
+)
+from z4sql.sql.errors import Rejected, SqlError, mysql_error, refused
+from z4sql.sql.lowering.expressions import Lowering, lowers
+from z4sql.sql.lowering.functions.casts import sizes_of, type_named
+from z4sql.sql.lowering.functions.json_documents import (
+    JsonValue,
+    Paths,
+    by_name,
+    canonical,
+    document,
+    json_text,
+    known_legs,
+    loaded,
+    member,
+    member_text,
+    names_of,
+    paths,
+    places,
+    pointer,
+    unquoted,
+)
+from z4sql.sql.lowering.functions.python_code import in_python
+from z4sql.sql.lowering.functions.registry import Arguments, absent, function
+from z4sql.sql.lowering.tree import Node, Operand, call, clause, constant, joined, listed, named, sql
+from z4sql.sql.lowering.typed import Typed, as_text, clock_time, engine_type, instant
+from z4sql.sql.memory import reserve
+from z4sql.sql.values.json_paths import Leg, path_legs
+from z4sql.sql.values.types import Kind, SqlType
+
+_ONE_OR_ALL = frozenset({"one", "all"})
+
+
+def _document(lowering: Lowering, node: exp.Expression, argument: int, function_: str) -> Typed:
+    return document(lowering.expression(node), argument, function_)
+
+
+def _text_of(value: Typed) -> Node:
+    return sql("{}::varchar", value)
+
+
+def _type_of_extract(document_: SqlType, names: tuple[Leg, ...] | None) -> SqlType:
+    """Of a flat document, a name leads to a string, or to nothing, for certain."""
+    if document_.flat and names == ():
+        return document_
+    return replace(JSON, string=document_.flat and names is not None and len(names) == 1)
+
+
+def extract(value: Typed, found: Paths) -> Typed:
+    """JSON_EXTRACT."""
+    names, type_ = found.names, _type_of_extract(value.type, found.names)
+    if value.type.flat and names == ():
+        return value
+    if value.type.flat and names is not None:
+        return Typed(sql("json_extract({}, {})", value, pointer(names)), type_)
+    if value.type.flat and found.legs == ((("members",),),):
+        members = sql("json_extract({},'$.*')::varchar[]", value)
+        return Typed(sql("nullif('['||array_to_string({},', ')||']','[]')::json", members), type_)
+    return Typed(sql("my_json_find({}, {})::json", _text_of(value), found.listed), type_)
+
+
+def _type_at_paths(types: Types, arguments: Arguments) -> SqlType:
+    return _type_of_extract(types.of(arguments[0]), names_of(known_legs(arguments[1:])))
+
+
+@function("JSON_EXTRACT", _type_at_paths)
+def _json_extract(lowering: Lowering, arguments: Arguments) -> Typed:
+    return extract(_document(lowering, arguments[0], 1, "json_extract"), paths(lowering, arguments[1:]))
+
+
+@function("JSON_KEYS", JSON)
+def _json_keys(lowering: Lowering, arguments: Arguments) -> Node:
+    return sql("my_keys({})::json", _inside(lowering, arguments, 1, "json_keys"))
+
+
+def _inside(
+    lowering: Lowering, arguments: Arguments, path: int, function_: str, *, one_place: bool = True
+) -> Typed:
+    """The document that a call begins with, or the value at the path that is its argument number ``path``."""
+    value = _document(lowering, arguments[0], 1, function_)
+    return (
+        extract(value, paths(lowering, arguments[path:], one_place=one_place)) if arguments[path:] else value
+    )
+
+
+@function("JSON_TYPE", TEXT_BIN)
+def _json_type(lowering: Lowering, arguments: Arguments) -> Node:
+    value = _document(lowering, arguments[0], 1, "json_type")
+    if value.type.string:
+        return sql("(case when {} is not null then 'STRING' end)", value)
+    return call("my_json_type", _text_of(value))
+
+
+def _name_text(value: Typed) -> Node:
+    """The JSON text of a member's name. :raises SqlError: bytes (3144)"""
+    if value.kind is Kind.BINARY:
+        raise mysql_error(3144)
+    return json_text(as_text(value))
+
+
+def _enclosed(parts: Sequence[Operand], marks: str = "[]") -> Node:
+    """JSON texts as one list, or as one object."""
+    if not parts:
+        return constant(marks)
+    return sql("{} || {} || {}", constant(marks[0]), joined(" || ', ' || ", parts), constant(marks[1]))
+
+
+@function("JSON_OBJECT", JSON)
+def _object(lowering: Lowering, arguments: Arguments) -> Node:
+    if len(arguments) % 2:
+        raise mysql_error(1582, "JSON_OBJECT")
+    pairs = list(zip(arguments[::2], arguments[1::2], strict=True))
+    names = [str(name.this) if isinstance(name, exp.Literal) else None for name, _ in pairs]
+    cells = [(_name_text(lowering.expression(name)), member_text(lowering, cell)) for name, cell in pairs]
+    if None in names or len(set(names)) < len(names):
+        parts = [part for cell in cells for part in cell]
+        return sql("my_json_object({})::json", _enclosed(parts))
+    known = {str(name): sql("{} || ': ' || {}", *cell) for name, cell in zip(names, cells, strict=True)}
+    return sql("{}::json", _enclosed([known[name] for name in by_name(known)], "{}"))
+
+
+@function("JSON_ARRAY", JSON)
+def _array(lowering: Lowering, members: Arguments) -> Node:
+    return sql("{}::json", _enclosed([member_text(lowering, each) for each in members]))
+
+
+def _edits(name: str, mode: str) -> None:
+    """A document with values put at paths, which come in turn; of a removal, paths alone."""
+    step = 1 if mode == "remove" else 2
+
+    @function(name, JSON)
+    def handler(lowering: Lowering, arguments: Arguments) -> Node:
+        document_, *edits = arguments
+        if len(edits) % step:
+            raise mysql_error(1582, name)
+        text = _text_of(_document(lowering, document_, 1, name.lower()))
+        changes = []
+        for at in range(0, len(edits), step):
+            path = paths(lowering, (edits[at],), one_place=True).listed
+            new = constant("null") if mode == "remove" else member_text(lowering, edits[at + 1])
+            changes.append(_enclosed([path, new]))
+        return sql("my_json_edit({}, {}, {})::json", constant(mode), text, _enclosed(changes))
+
+
+_edits("JSON_SET", "set")
+_edits("JSON_INSERT", "insert")
+_edits("JSON_REPLACE", "replace")
+_edits("JSON_REMOVE", "remove")
+_edits("JSON_ARRAY_APPEND", "append")
+_edits("JSON_ARRAY_INSERT", "put")
+
+
+def _only_text(value: Typed, function_: str) -> Typed:
+    """:raises SqlError: bytes (3144), or no text (3064)"""
+    if value.kind is Kind.BINARY:
+        raise mysql_error(3144)
+    if value.kind not in (Kind.STRING, Kind.NULL):
+        raise mysql_error(3064, function_)
+    return as_text(value)
+
+
+@function("JSON_UNQUOTE", TEXT_BIN)
+def _json_unquote(lowering: Lowering, arguments: Arguments) -> Node:
+    value = lowering.expression(arguments[0])
+    if value.kind is Kind.JSON:
+        return unquoted(value)
+    return call("my_json_unquote", _only_text(value, "json_unquote"))
+
+
+@function("JSON_QUOTE", TEXT_BIN)
+def _json_quote(lowering: Lowering, arguments: Arguments) -> Node:
+    text = _only_text(lowering.expression(arguments[0]), "json_quote")
+    return sql("to_json({})::varchar", text)
+
+
+@function("JSON_LENGTH", INT)
+def _json_length(lowering: Lowering, arguments: Arguments) -> Node:
+    return call("my_json_length", _inside(lowering, arguments, 1, "json_length", one_place=False))
+
+
+@function("JSON_CONTAINS", BOOL)
+def _json_contains(lowering: Lowering, arguments: Arguments) -> Node:
+    value = _inside(lowering, arguments, 2, "json_contains")
+    candidate = _document(lowering, arguments[1], 2, "json_contains")
+    if value.type.flat:
+        return call("json_contains", value, candidate)
+    return call("my_json_contains", _text_of(value), _text_of(candidate))
+
+
+def _one_or_all(lowering: Lowering, node: exp.Expression, function_: str) -> Typed:
+    """:raises SqlError: a constant that is neither (3154)"""
+    if isinstance(node, exp.Literal) and str(node.this).lower() not in _ONE_OR_ALL:
+        raise mysql_error(3154, function_)
+    return as_text(lowering.expression(node))
+
+
+@function("JSON_CONTAINS_PATH", BOOL)
+def _json_contains_path(lowering: Lowering, arguments: Arguments) -> Node:
+    value = _document(lowering, arguments[0], 1, "json_contains_path")
+    mode = _one_or_all(lowering, arguments[1], "json_contains_path")
+    each = [paths(lowering, (path,)) for path in arguments[2:]]
+    if value.type.flat and isinstance(arguments[1], exp.Literal) and all(path.names for path in each):
+        word = " or " if arguments[1].name.lower() == "one" else " and "
+        known = [call("json_exists", value, pointer(path.names or ())) for path in each]
+        return sql("({})", joined(word, known))
+    found = paths(lowering, arguments[2:])
+    return call("my_json_exists", _text_of(value), mode, found.listed)
+
+
+@function("JSON_SEARCH", JSON)
+def _json_search(lowering: Lowering, arguments: Arguments) -> Node:
+    value = _document(lowering, arguments[0], 1, "json_search")
+    mode = _one_or_all(lowering, arguments[1], "json_search")
+    pattern, escape = as_text(lowering.expression(arguments[2])), constant("")
+    if len(arguments) > 3:
+        if isinstance(arguments[3], exp.Literal) and len(arguments[3].name) > 1:
+            raise SqlError("Incorrect arguments to ESCAPE", code=1210)
+        escape = sql("coalesce({}, '')", as_text(lowering.expression(arguments[3])))
+    inside = paths(lowering, arguments[4:]).listed
+    found = call("my_json_search", _text_of(value), mode, pattern, escape, inside)
+    return sql("{}::json", found)
+
+
+@function("JSON_VALID", BOOL)
+def _json_valid(lowering: Lowering, arguments: Arguments) -> Node:
+    value = lowering.expression(arguments[0])
+    if value.kind is Kind.STRING:
+        return call("my_json_valid", value)
+    valid = constant(value.kind is Kind.JSON)
+    return sql("(case when {} is not null then {} end)", value, valid)
+
+
+def _of_document(name: str, pattern: str, gives: SqlType) -> None:
+    @function(name, gives)
+    def handler(lowering: Lowering, arguments: Arguments) -> Node:
+        return sql(pattern, _text_of(_document(lowering, arguments[0], 1, name.lower())))
+
+
+_of_document("JSON_PRETTY", "my_json_pretty({})", TEXT_BIN)
+_of_document("JSON_DEPTH", "my_json_depth({})", INT)
+_of_document("JSON_STORAGE_SIZE", "my_json_size({})", INT)
+# Documents are never changed in place.
+_of_document("JSON_STORAGE_FREE", "(case when {} is not null then 0 end)::bigint", INT)
+
+
+def _merges(names: str, name: str) -> None:
+    @function(names, JSON)
+    def handler(lowering: Lowering, arguments: Arguments) -> Node:
+        merged, *others = (
+            _text_of(_document(lowering, one, at, name)) for at, one in enumerate(arguments, 1)
+        )
+        for other in others:
+            merged = call(f"my_{name}", merged, other)
+        return sql("{}::json", merged)
+
+
+_merges("JSON_MERGE_PATCH", "json_merge_patch")
+_merges("JSON_MERGE_PRESERVE JSON_MERGE", "json_merge_preserve")
+
+
+@function("JSON_OVERLAPS", BOOL)
+def _json_overlaps(lowering: Lowering, arguments: Arguments) -> Node:
+    one, other = (
+        _text_of(_document(lowering, argument, at, "json_overlaps"))
+        for at, argument in enumerate(arguments, 1)
+    )
+    return call("my_json_overlaps", one, other)
+
+
+absent(
+    "JSON_SCHEMA_VALID JSON_SCHEMA_VALIDATION_REPORT",
+    "JSON_TYPE(), JSON_CONTAINS_PATH() and comparisons check documents",
+)
+
+
+@lowers(exp.JSONArrayContains, reads="this expression", gives=BOOL)
+def _member_of(lowering: Lowering, node: exp.Expression) -> Node:
+    """MySQL manual: MEMBER OF()."""
+    value = member(lowering, node.this)
+    cells = _text_of(_document(lowering, node.expression, 2, "member of"))
+    known = sql("case when {} is not null then {} end", value, json_text(value))
+    return call("my_json_member_of", known, cells)
+
+
+@function("JSON_ARRAYAGG", JSON)
+def _json_array_aggregate(lowering: Lowering, arguments: Arguments) -> Node:
+    over = lowering.taken_over()
+    with lowering.within_aggregate():
+        text = member_text(lowering, arguments[0])
+    return sql("{}::json", _enclosed([clause("string_agg({}, ', '){}", text, over)]))
+
+
+@function("JSON_OBJECTAGG", JSON)
+def _object_aggregate(lowering: Lowering, arguments: Arguments) -> Node:
+    name, cell = arguments
+    over = lowering.taken_over()
+    with lowering.within_aggregate():
+        name_text, text = _name_text(lowering.expression(name)), member_text(lowering, cell)
+    members = clause("string_agg({} || ', ' || {}, ', '){}", name_text, text, over)
+    return sql("my_json_object({})::json", _enclosed([members]))
+
+
+# JSON_VALUE and JSON_TABLE: what is in a document as values of a type. MySQL manual: JSON Functions.
+
+_ENGINE_TYPES: Final = {
+    **dict.fromkeys(("UINT", "UMEDIUMINT"), "uinteger"),
+    "MEDIUMINT": "integer",
+    "BOOLEAN": "tinyint",
+    "YEAR": "smallint",
+}
+"""Of whole numbers that the engine calls otherwise."""
+
+
+def _as_type(value: Typed, target: exp.Expression, *, column: bool = False) -> Node:
+    """A JSON value as one of the type ``target``; NULL where it is none. ``column``: of JSON_TABLE."""
+    if not value.type.string:
+        value = Typed(sql("nullif({}::varchar,'null')::json", value), JSON)
+    kind, sizes, type_, text = target.this.name, sizes_of(target), type_named(target), unquoted(value)
+    dated = Typed(text, TEXT) if column else value
+    match type_.kind:
+        case Kind.INT | Kind.UINT:
+            whole = sql("try_cast(my_json_whole({}) as {})", value, _ENGINE_TYPES.get(kind, kind))
+            return sql("{}::{}", whole, engine_type(type_))
+        case Kind.DOUBLE:
+            # Blanks may stand behind a decimal, but not here.
+            digits = sql("(case when {} not like '% ' then my_json_digits({}) end)", text, value)
+            return sql("try_cast({} as double)", digits)
+        case Kind.DECIMAL:
+            precision = min([*sizes, 10][0], 38)
+            return sql("try_cast(my_json_digits({}) as decimal({},{}))", value, precision, type_.scale)
+        case Kind.JSON:
+            return value.node
+        case Kind.TIME:
+            return clock_time(dated).node
+        case Kind.DATE:
+            return sql("{}::date", instant(dated))
+        case Kind.DATETIME if column:
+            return instant(dated).node
+        case Kind.DATETIME:
+            # A date alone, and what has a T, is of another type.
+            return sql("(case when {0} not like '%T%' and length({0})>10 then {1} end)", text, instant(dated))
+    if column:
+        text = sql("(case when json_type({}) not in ('ARRAY','OBJECT') then {} end)", value, text)
+    size = sizes[0] if sizes else int(column and kind in ("CHAR", "NCHAR"))
+    fitting = sql("(case when length({0})<={1} then {0} end)", text, size) if size else text
+    return call("encode", fitting) if type_.kind is Kind.BINARY else fitting
+
+
+def _only(found: Typed, asked: Paths, *, column: bool) -> Typed:
+    """The only value at a path. Of several a column gets the list, and JSON_VALUE nothing."""
+    if asked.legs is None or not any(isinstance(leg, tuple) for leg in asked.legs[0]):
+        return found
+    first = sql("my_json_find({}, {})", _text_of(found), constant('["$[0]"]'))
+    only = "(case when my_json_length({0})=1 then {1}::json else {2} end)"
+    return found.like(sql(only, found, first, found if column else "null"))
+
+
+_SHOWN_TYPES: Final = {
+    "BIGINT": "SIGNED",
+    "UBIGINT": "UNSIGNED",
+    **dict.fromkeys(("BINARY", "CHAR", "CHARACTER_SET", "NCHAR"), "STRING"),
+}
+"""What errors call types that have another name here."""
+_NUMBERS: Final = {
+    **dict.fromkeys((Kind.INT, Kind.UINT), "INTEGER"),
+    Kind.DECIMAL: "DECIMAL",
+    Kind.DOUBLE: "DOUBLE",
+}
+
+
+def _told(code: int, *told: object) -> Node:
+    """The text of an error that the engine may raise."""
+    return constant(str(refused(code, *told)))
+
+
+class _Handled(NamedTuple):
+    """What ON EMPTY and ON ERROR ask for: an action, or the value behind DEFAULT, which ``default`` reads.
+
+    ``problems``: the text of each error.
+    """
+
+    said: Mapping[str, object]
+    problems: Mapping[str, Node]
+    target: exp.Expression
+    default: Callable[[exp.Expression], Node]
+
+    def or_else(self, value: Node, given: Typed, document_: Typed, found: Typed) -> Node:
+        """``value``, made of what was ``found`` in a document that was ``given``, or what stands for it."""
+        if not any(self.said.get(event) for event in self.problems):
+            return value
+        pattern = (
+            "(case when {0} is null then null when {1} is null then {5} when {2} is null then {4}"
+            " when {3} is null and {2}::varchar<>'null' then {5} else {3} end)"
+        )
+        return sql(pattern, given, document_, found, value, *map(self._instead, self.problems))
+
+    def _instead(self, event: str) -> Node:
+        said = self.said.get(event)
+        failure = sql("error({})::{}", self.problems[event], engine_type(type_named(self.target)))
+        if isinstance(said, exp.Expression) and not isinstance(said, exp.Var):
+            return call("coalesce", self.default(said), failure)
+        return failure if str(said).startswith("ERROR") else sql("null")
+
+
+@lowers(
+    exp.JSONValue,
+    reads="this path returning empty error",
+    gives=lambda _, node: type_named(node.args["returning"]) if node.args.get("returning") else TEXT_BIN_0900,
+)
+def _json_value(lowering: Lowering, node: exp.Expression) -> Node:
+    given = lowering.expression(node.this)
+    value = document(given, 1, "json_value")
+    if given.kind is Kind.STRING and str(node.args.get("error")) != "ERROR":
+        value = Typed(sql("my_json_or_null({}, 'json_value')::json", given), JSON)
+    asked, target = paths(lowering, (node.args["path"],)), node.args.get("returning")
+    found, target = extract(value, asked), target or exp.DataType(this=exp.DType.CHAR)
+
+    def default(said: exp.Expression) -> Node:
+        return _as_type(Typed(sql("{}::json", json_text(lowering.expression(said))), JSON), target)
+
+    shown = _SHOWN_TYPES.get(target.this.name, target.this.name)
+    outside = Rejected(1690, f"{shown} value is out of range in 'json_value'", "22003")
+    error = constant(str(outside))
+    if asked.legs is None or names_of(asked.legs) is None:
+        error = sql("(case when my_json_length({}) > 1 then {} else {} end)", found, _told(3967), error)
+    handled = _Handled(node.args, {"empty": _told(3966), "error": error}, target, default)
+    return handled.or_else(_as_type(_only(found, asked, column=False), target), given, value, found)
+
+
+def json_table(lowering: Lowering, node: exp.Expression) -> Node:
+    """A query for the rows. :raises Unsupported: (1235); :raises SqlError: a wrong path (3143)"""
+    value = document(lowering.expression(node.this), 1, "json_table")
+    nested = [each for each in node.args["schema"].find_all(exp.JSONColumnDef, bfs=False) if _is_level(each)]
+    cells = []
+    for column in json_columns(node):
+        level = column.find_ancestor(exp.JSONColumnDef, exp.JSONTable)
+        at = next((at for at, each in enumerate(nested, 1) if each is level), 0)
+        cells.append(clause("{} as {}", _cell(lowering, column, at), named(column.name)))
+    levels = constant(json.dumps(_paths_of(node)))
+    rows = clause("select unnest(my_json_rows({}, {})) as one_", _text_of(value), levels)
+    return clause("select {} from ({})", listed(cells), rows)
+
+
+def _is_level(column: exp.Expression) -> bool:
+    return column.args.get("nested_schema") is not None
+
+
+def _paths_of(level: exp.Expression) -> list[object]:
+    """The path of a COLUMNS clause, and those of the clauses inside."""
+    path, schema = level.args["path"].name, level.args.get("nested_schema") or level.args["schema"]
+    path_legs(path)
+    return [path, [_paths_of(column) for column in schema.expressions if _is_level(column)]]
+
+
+def _cell(lowering: Lowering, column: exp.Expression, level: int) -> Node:
+    """A column of the rows of a ``level``, of which `json_rows` gives the numbers and the documents."""
+    number, row = (sql("one_[{}]", 2 * level + place) for place in (1, 2))
+    if column.args.get("ordinality"):
+        return sql("{}::ubigint", number)
+    target, value = column.args["kind"], Typed(sql("{}::json", row), JSON)
+    asked = paths(lowering, (column.args["path"],))
+    found = _only(extract(value, asked), asked, column=True)
+    if column.args.get("exists"):
+        exists = sql("(case when {} is not null then ({} is not null)::int::json end)", row, found)
+        return _as_type(Typed(exists, JSON), target, column=True)
+
+    def default(said: exp.Expression) -> Node:
+        return _as_type(document(Typed(constant(said.name), TEXT), 1, "JSON_TABLE"), target, column=True)
+
+    error, number_type = _told(3669, column.name), _NUMBERS.get(type_named(target).kind)
+    if number_type is not None:
+        no_number = _told(3156, number_type, column.name)
+        error = sql("(case when json_type({})='VARCHAR' then {} else {} end)", found, no_number, error)
+    no_scalar = _told(3666, column.name)
+    error = sql(
+        "(case when json_type({}) in ('ARRAY','OBJECT') then {} else {} end)", found, no_scalar, error
+    )
+    handled = _Handled(column.args, {"empty": _told(3665, column.name), "error": error}, target, default)
+    return handled.or_else(_as_type(found, target, column=True), value, value, found)
+
+
+define(
+    exp.JSONColumnDef, lambda _, node: UINT if node.args.get("ordinality") else type_named(node.args["kind"])
+)
+
+
+@in_python("my_json_rows")
+def json_rows(document: str, paths: str) -> list[list[str | None]]:
+    """The rows of JSON_TABLE: for each level of its paths the number of a row there, and its document."""
+    rows, size_bytes = [], 0
+    for row in _rows(loaded(document), json.loads(paths)):
+        # Nested rows share their parent's document here, but the engine makes copies for each of them.
+        size_bytes += sum(100 + len(cell or "") for cell in row)
+        reserve(3 * size_bytes)
+        rows.append(row)
+    return rows
+
+
+def _rows(value: JsonValue, level: Sequence[Any]) -> Iterator[list[str | None]]:
+    path, inner = level
+    widths = list(map(_width, inner))
+    for at, row in enumerate(places(value, path_legs(path)).values(), 1):
+        own, is_empty = [str(at), canonical(row)], True
+        for place, each in enumerate(inner):
+            for cells in _rows(row, each):
+                is_empty = False
+                yield [*own, *[None] * sum(widths[:place]), *cells, *[None] * sum(widths[place + 1 :])]
+        if is_empty:
+            yield [*own, *[None] * sum(widths)]
+
+
+def _width(level: Sequence[Any]) -> int:
+    return 2 + sum(map(_width, level[1]))

@@ -1,0 +1,671 @@
+"""Constants, arithmetic, bits and logic. MySQL manual: Operators; Precision Math."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from datetime import datetime as datetime_
+from decimal import Decimal
+from functools import partial
+from typing import Final
+
+from sqlglot import exp
+
+from z4sql.sql.binder.expression_types import (
+    BINARY,
+    BOOL,
+    DOUBLE,
+    INSTANTS,
+    INT,
+    INT_MAX,
+    NULL,
+    NUMBERS,
+    UINT,
+    UINT_MAX,
+    Rule,
+    Types,
+    common_type,
+    datetime,
+    decimal,
+    type_of_value,
+    unify,
+)
+from z4sql.sql.errors import SqlError, mysql_error, unsupported
+from z4sql.sql.lowering.expressions import LoweredQuery, Lowering, lowers
+from z4sql.sql.lowering.functions.dates import shift, type_of_moved
+from z4sql.sql.lowering.functions.json_documents import json_string, order_key, truth_of
+from z4sql.sql.lowering.functions.registry import function
+from z4sql.sql.lowering.tree import (
+    Column,
+    Constant,
+    Node,
+    Operand,
+    Value,
+    clause,
+    joined,
+    listed,
+    quoted,
+    sql,
+)
+from z4sql.sql.lowering.typed import (
+    DIVISION_DIGITS,
+    Typed,
+    alike,
+    as_bytes,
+    as_text,
+    bits_of,
+    clock_time,
+    constant_text,
+    divisor,
+    engine_type,
+    instant,
+    number,
+    quotient,
+    truth,
+    unrounded,
+    unscaled,
+)
+from z4sql.sql.parser.grammar import constant_bytes
+from z4sql.sql.parser.nodes import COMPARISONS, bare, row
+from z4sql.sql.planner.fold import Bytes, Folder, Moment, Number, Text
+from z4sql.sql.values.date_parsing import datetime_of_number
+from z4sql.sql.values.temporal import naive_text, parse_temporal
+from z4sql.sql.values.types import Collation, Kind, SqlType
+
+
+def _value_of(node: exp.Expression) -> Value:
+    """What a constant says."""
+    if isinstance(node, exp.Null):
+        return None
+    if isinstance(node, exp.Boolean):
+        return int(bool(node.this))
+    text = str(node.this)
+    if node.args["is_string"]:
+        return text
+    if re.fullmatch(r"\d+", text):
+        return int(text)
+    return float(text) if "e" in text.lower() else Decimal(text)
+
+
+def _type_of_constant(types: Types, node: exp.Expression) -> SqlType:
+    type_ = type_of_value(_value_of(node))
+    return replace(type_, collation=types.context.collation) if type_.kind is Kind.STRING else type_
+
+
+@lowers(exp.Literal, exp.Boolean, exp.Null, reads="this is_string", gives=_type_of_constant)
+def _literal(_lowering: Lowering, node: exp.Expression) -> Node:
+    return Constant(_value_of(node))
+
+
+@lowers(exp.HexString, exp.BitString, reads="this is_integer", gives=BINARY)
+def _bytes(_lowering: Lowering, node: exp.Expression) -> Typed:
+    """Bytes that count as a number where one is wanted. MySQL manual: Hexadecimal Literals."""
+    value = constant_bytes(node)
+    known = int.from_bytes(value)
+    return Typed(Constant(value), BINARY, exact=sql("{}::ubigint", known) if known <= UINT_MAX else None)
+
+
+# Arithmetic. A rule tells the type of the numbers that both operands are.
+
+
+def _type_of_sum(types: Types, node: exp.Expression) -> SqlType:
+    if isinstance(node.expression, exp.Interval):
+        return type_of_moved(types, node.this, node.expression.this, node.expression.args.get("unit"))
+    if isinstance(node.this, exp.Interval):
+        return type_of_moved(types, node.expression, node.this.this, node.this.args.get("unit"))
+    return combined_type(types.number(node.this), types.number(node.expression))
+
+
+def combined_type(left: SqlType, right: SqlType, *, is_product: bool = False) -> SqlType:
+    """Of two numbers by ``+``, ``-`` or ``*``."""
+    kinds = {left.kind, right.kind}
+    if Kind.DOUBLE in kinds:
+        return DOUBLE
+    if Kind.DECIMAL in kinds:
+        return decimal(left.scale + right.scale if is_product else max(left.scale, right.scale))
+    return UINT if Kind.UINT in kinds else INT
+
+
+def combined(left: Typed, right: Typed, operator: str) -> Typed:
+    """Two numbers by ``+``, ``-`` or ``*``."""
+    type_ = combined_type(left.type, right.type, is_product=operator == "*")
+    if type_.kind is Kind.DOUBLE:
+        return Typed(sql("({} {} {})", left.double, operator, right.double), type_)
+    result = sql("({} {} {})", unrounded(left), operator, unrounded(right))
+    if type_.kind is Kind.UINT or left.unrounded is not None or right.unrounded is not None:
+        result = sql("{}::{}", result, engine_type(type_))
+    return Typed(result, type_)
+
+
+def _numbers(lowering: Lowering, node: exp.Expression) -> tuple[Typed, Typed]:
+    return number(lowering.expression(node.this)), number(lowering.expression(node.expression))
+
+
+@lowers(exp.Add, exp.Sub, reads="this expression", gives=_type_of_sum)
+def _sum(lowering: Lowering, node: exp.Expression) -> Node:
+    moved, by, sign = node.this, node.expression, -1 if isinstance(node, exp.Sub) else 1
+    if isinstance(moved, exp.Interval) and sign > 0:
+        moved, by = by, moved
+    if isinstance(by, exp.Interval):
+        return shift(lowering, moved, by.this, by.args.get("unit"), sign)
+    return combined(*_numbers(lowering, node), "-" if sign < 0 else "+").node
+
+
+def _of_numbers(rule: Callable[[SqlType, SqlType], SqlType]) -> Rule:
+    """The type of an operator by those of its operands, as numbers."""
+    return lambda types, node: rule(types.number(node.this), types.number(node.expression))
+
+
+@lowers(exp.Mul, reads="this expression", gives=_of_numbers(partial(combined_type, is_product=True)))
+def _multiply(lowering: Lowering, node: exp.Expression) -> Node:
+    return combined(*_numbers(lowering, node), "*").node
+
+
+@lowers(exp.Interval, reads="this", gives=INT)
+def _interval(lowering: Lowering, node: exp.Expression) -> Node:
+    """MySQL manual: INTERVAL(N, N1, N2, ...), how many of the bounds are not above N."""
+    if not isinstance(node.this, exp.Tuple) or len(node.this.expressions) < 2:
+        raise unsupported("interval in this place")
+    value, *bounds = (number(lowering.expression(each)).double for each in node.this.expressions)
+    below = joined(" ", [clause("when {} < {} then {}", value, bound, at) for at, bound in enumerate(bounds)])
+    return clause("(case when {} is null then -1 {} else {} end)::bigint", value, below, len(bounds))
+
+
+def _type_of_negative(types: Types, node: exp.Expression) -> SqlType:
+    type_ = types.number(node.this)
+    if type_.kind not in (Kind.INT, Kind.UINT):
+        return type_
+    known = Folder(types.context).brief(node.this)
+    return type_of_value(-int(known.value)) if isinstance(known, Number) else INT
+
+
+@lowers(exp.Neg, reads="this", gives=_type_of_negative)
+def _negate(lowering: Lowering, node: exp.Expression) -> Node | Typed:
+    value, type_ = number(lowering.expression(node.this)), lowering.gives
+    known = value.constant
+    # Larger doubles are no constants any more: where a whole number is wanted, MySQL refuses them.
+    if isinstance(known, (int, Decimal)) or (isinstance(known, float) and abs(known) <= INT_MAX):
+        return Constant(-known)
+    if value.kind is Kind.UINT:
+        return sql("(-{}::decimal(20,0))::bigint", value)
+    return Typed(sql("(-{})", value), type_, None if value.exact is None else sql("(-{})", value.exact))
+
+
+def _warns(lowering: Lowering) -> bool:
+    """Whether a division by zero is worth a warning. MySQL manual: ERROR_FOR_DIVISION_BY_ZERO."""
+    return "ERROR_FOR_DIVISION_BY_ZERO" in lowering.context.sql_mode
+
+
+def _type_of_quotient(left: SqlType, right: SqlType) -> SqlType:
+    if Kind.DOUBLE in (left.kind, right.kind):
+        return DOUBLE
+    digits = left.length + right.scale + DIVISION_DIGITS if left.length else 0
+    return decimal(left.scale + DIVISION_DIGITS, digits)
+
+
+@lowers(exp.Div, reads="this expression", gives=_of_numbers(_type_of_quotient))
+def _divide(lowering: Lowering, node: exp.Expression) -> Node:
+    (left, right), warns = _numbers(lowering, node), _warns(lowering)
+    if Kind.DOUBLE in (left.kind, right.kind):
+        return sql("({} / {})", left.double, divisor(left, right, right.double, warns=warns))
+    return quotient(left, right, warns=warns).node
+
+
+def _type_of_whole_quotient(left: SqlType, right: SqlType) -> SqlType:
+    return UINT if Kind.UINT in (left.kind, right.kind) else INT
+
+
+@lowers(exp.IntDiv, reads="this expression", gives=_of_numbers(_type_of_whole_quotient))
+def _divide_whole(lowering: Lowering, node: exp.Expression) -> Node:
+    (left, right), warns = _numbers(lowering, node), _warns(lowering)
+    kinds = {left.kind, right.kind}
+    if Kind.DOUBLE in kinds:
+        whole = sql("trunc({} / {})", left.double, divisor(left, right, right.double, warns=warns))
+    elif left.whole is not None and right.constant and right.kind is Kind.INT:
+        return sql("({} // {})", left.whole, right)
+    elif Kind.DECIMAL in kinds:
+        left, right = unrounded(left), unrounded(right)
+        scale = max(left.type.scale, right.type.scale)
+        by = divisor(left, right, unscaled(right, scale), warns=warns)
+        whole = sql("({} // {})", unscaled(left, scale), by)
+    else:
+        whole = sql("({} // {})", left, divisor(left, right, right.node, warns=warns))
+    return sql("{}::{}", whole, engine_type(lowering.gives))
+
+
+def remainder_type(left: SqlType, right: SqlType) -> SqlType:
+    """Of ``%`` and MOD(): the sign is that of the dividend, and so is the type of a whole number."""
+    type_ = unify([left, right])
+    return UINT if type_.kind in (Kind.INT, Kind.UINT) and left.kind is Kind.UINT else type_
+
+
+@lowers(exp.Mod, reads="this expression", gives=_of_numbers(remainder_type))
+def _modulo(lowering: Lowering, node: exp.Expression) -> Node:
+    return remainder(lowering, *_numbers(lowering, node))
+
+
+def remainder(lowering: Lowering, left: Typed, right: Typed) -> Node:
+    """Of two numbers."""
+    type_, warns = remainder_type(left.type, right.type), _warns(lowering)
+    if type_.kind is Kind.DOUBLE:
+        return sql("({} % {})", left.double, divisor(left, right, right.double, warns=warns))
+    if type_.kind is Kind.DECIMAL:
+        left, right = unrounded(left), unrounded(right)
+        rest = sql("({} % {})", left, divisor(left, right, right.node, warns=warns))
+        return sql("{}::decimal(38,{})", rest, type_.scale)
+    if type_.kind is Kind.UINT:
+        size = divisor(left, right, sql("abs({}::hugeint)", right), warns=warns)
+        return sql("({} % {})::ubigint", left, size)
+    return sql("({} % {})", left, divisor(left, right, right.node, warns=warns))
+
+
+_BITWISE: Final[dict[type[exp.Expression], str]] = {
+    exp.BitwiseAnd: "({} & {})",
+    exp.BitwiseOr: "({} | {})",
+    exp.BitwiseXor: "xor({},{})",
+    exp.BitwiseNot: "(~{})",
+    exp.BitwiseLeftShift: "my_shifted({},{})",
+    exp.BitwiseRightShift: "({} >> {})",
+}
+
+
+@lowers(*_BITWISE, reads="this expression", gives=UINT)
+def _bitwise(lowering: Lowering, node: exp.Expression) -> Node:
+    operands = [bits_of(lowering.expression(each)) for each in node.iter_expressions()]
+    return sql(_BITWISE[type(node)], *operands)
+
+
+@lowers(exp.And, exp.Or, reads="this expression", gives=BOOL)
+def _chain(lowering: Lowering, node: exp.Expression) -> Node:
+    """AND and OR of any number of conditions, which the parser nests in one another."""
+    kind, parts = type(node), []
+    while isinstance(node, kind):
+        parts.append(node.expression)
+        node = node.this
+    conditions = [truth(lowering.expression(part)) for part in (node, *reversed(parts))]
+    return sql("({})", joined(f" {kind.key} ", conditions))
+
+
+@lowers(exp.Xor, reads="this expression", gives=BOOL)
+def _xor(lowering: Lowering, node: exp.Expression) -> Node:
+    return sql("({} <> {})", *(truth(lowering.expression(side)) for side in (node.this, node.expression)))
+
+
+@lowers(exp.Not, reads="this", gives=BOOL)
+def _not(lowering: Lowering, node: exp.Expression) -> Node:
+    return sql("(not {})", truth(lowering.expression(node.this)))
+
+
+# Comparisons of values of any types.
+#
+# MySQL manual: Comparison Functions; Row Subqueries; Comparison and Ordering of JSON Values.
+
+_ENGINE = {operator: f"({{}} {operator} {{}})" for operator in COMPARISONS.values()}
+_ENGINE["<=>"] = "({} is not distinct from {})"
+_FLIPPED = {"<": ">", ">": "<", "<=": ">=", ">=": "<="}
+_TEMPORAL = INSTANTS | {Kind.DATE}
+_LISTED_MIN = 9
+_CONVERTED = NUMBERS | {Kind.BINARY, Kind.STRING}
+"""What a constant may be that a column of instants is compared with."""
+
+
+def key(text: Typed, collation: Collation) -> Node:
+    """What stands for a text so that equal keys are equal texts, in the same order."""
+    match collation:
+        case Collation.BIN:
+            return sql("rtrim({}, {})", text, Constant(" "))
+        case Collation.AI_CI:
+            return sql("my_ci({})", text)
+        case Collation.BIN_0900 | Collation.BINARY:
+            return text.node
+
+
+def ordered_key(text: Typed, collation: Collation) -> Node:
+    """As `key`, in the order of the collation."""
+    return sql("my_ci_order({})", text) if collation is Collation.AI_CI else key(text, collation)
+
+
+def group_key(value: Typed) -> Node:
+    """What to group, order and compare rows by."""
+    if value.stored is not None:
+        # A clock that is put back shows two instants alike, and would mix the order of those around them.
+        return value.stored
+    if value.kind is Kind.STRING:
+        return key(value, value.type.collation)
+    if value.kind is Kind.JSON and not value.type.flat:
+        return json_string(value) or order_key(value)
+    return value.node
+
+
+def order_text(value: Typed) -> Node:
+    """What to order rows by; also what the least and the greatest are found by."""
+    if value.kind is Kind.STRING and value.stored is None:
+        return ordered_key(value, value.type.collation)
+    return order_key(value) if value.type.flat else group_key(value)
+
+
+def compare(lowering: Lowering, operator: str, left: Typed, right: Typed) -> Node:
+    """``left operator right`` as a condition."""
+    if Kind.NULL not in (left.kind, right.kind):
+        return sql(_ENGINE[operator], *_comparable(lowering, left, right, ordered=operator in _FLIPPED))
+    if operator != "<=>":
+        return sql("null::boolean")
+    return is_null(right if left.kind is Kind.NULL else left)
+
+
+def _comparable(
+    lowering: Lowering, left: Typed, right: Typed, *, ordered: bool = False
+) -> tuple[Operand, Operand]:
+    """Both sides of a comparison as the engine compares them plainly; ``ordered``: by ``<`` and the like.
+
+    MySQL manual: Type Conversion in Expression Evaluation; Comparison and Ordering of JSON Values.
+    """
+    kinds = {left.kind, right.kind}
+    if left.stored is not None and right.stored is not None:
+        return left.stored, right.stored
+    if Kind.NULL in kinds:
+        return left, right
+    if kinds <= NUMBERS:
+        return unrounded(number(left)), unrounded(number(right))
+    if Kind.JSON in kinds:
+        one, other = json_string(left), json_string(right)
+        return (order_key(left), order_key(right)) if one is None or other is None else (one, other)
+    if kinds == {Kind.DATE}:
+        return left, right
+    if kinds & _TEMPORAL and all(one.kind not in NUMBERS or _is_date_number(one) for one in (left, right)):
+        return _comparable_instant(lowering, left), _comparable_instant(lowering, right)
+    if Kind.TIME in kinds and not kinds & _TEMPORAL:
+        return clock_time(left), clock_time(right)
+    if Kind.BINARY in kinds and kinds <= {Kind.BINARY, Kind.STRING}:
+        return as_bytes(left), as_bytes(right)
+    if kinds == {Kind.STRING}:
+        collation = common_type([left.type, right.type]).collation
+        by = ordered_key if ordered else key
+        return by(left, collation), by(right, collation)
+    return number(left).double, number(right).double
+
+
+def is_null(value: Operand) -> Node:
+    return sql("({} is null)", value)
+
+
+def compare_scalars(lowering: Lowering, operator: str, left: Typed, right: Typed) -> Node:
+    """As `compare` where MySQL knows no JSON, as in CASE: beside a number it is one, else its text."""
+    if left.kind is Kind.JSON:
+        left = _without_json(left, right)
+    if right.kind is Kind.JSON:
+        right = _without_json(right, left)
+    return compare(lowering, operator, left, right)
+
+
+def _without_json(value: Typed, other: Typed) -> Typed:
+    return number(value) if other.kind in NUMBERS else as_text(value)
+
+
+def _is_date_number(value: Typed) -> bool:
+    """Whether a constant reads as a date; other numbers compare with a datetime's YYYYMMDDHHMMSS."""
+    known = value.constant
+    return isinstance(known, int) and known >= 0 and datetime_of_number(str(known)) is not None
+
+
+def _comparable_instant(lowering: Lowering, value: Typed) -> Node:
+    """:raises BadTemporal: a text constant that is none (1525)"""
+    known = constant_text(value)
+    if known is not None:
+        return _instant_constant(parse_temporal(known).local_us(lowering.context.time_zone))
+    if value.kind is Kind.STRING:
+        # A text that is no date counts as 0000-00-00, which is before all others.
+        return sql(
+            "(case when {0} is not null then coalesce(my_datetime({0}), {1}) end)", value, FIRST_MOMENT
+        )
+    return instant(value, lowering.day_of(value)).node
+
+
+FIRST_MOMENT: Final = Constant(datetime_(1, 1, 1))
+
+
+def _instant_constant(naive_us: int) -> Node:
+    return sql("(timestamp {})", quoted(naive_text(naive_us)))
+
+
+@lowers(*COMPARISONS, reads="this expression", gives=BOOL)
+def _comparison(lowering: Lowering, node: exp.Expression) -> Node:
+    compared = _quantified if isinstance(node.expression, (exp.All, exp.Any)) else _compare_nodes
+    return compared(lowering, COMPARISONS[type(node)], node.this, node.expression)
+
+
+_Side = tuple[Typed, exp.Expression]
+
+
+def _compare_nodes(lowering: Lowering, operator: str, left: exp.Expression, right: exp.Expression) -> Node:
+    rows = compare_rows(lowering, operator, left, right)
+    if rows is not None:
+        return rows
+    one, other = (lowering.expression(left), left), (lowering.expression(right), right)
+    return compare(lowering, operator, *converted(lowering, one, other))
+
+
+def converted(lowering: Lowering, one: _Side, other: _Side) -> tuple[Typed, Typed]:
+    """Two sides of a comparison: a constant that a column of instants is compared with as an instant.
+
+    MySQL manual: Type Conversion in Expression Evaluation. The planner reads such constants alike.
+
+    :raises BadTemporal: it is none
+    """
+    return _beside(lowering, one, other), _beside(lowering, other, one)
+
+
+def _beside(lowering: Lowering, side: _Side, other: _Side) -> Typed:
+    value, node = side
+    if other[0].kind is Kind.JSON:
+        return truth_of(node) or value
+    if value.kind not in _CONVERTED or other[0].kind not in _TEMPORAL:
+        return value
+    folder = Folder(lowering.context)
+    constant = folder.fold(bare(node))
+    is_column = other[0].kind in INSTANTS and isinstance(bare(other[1]), exp.Column)
+    if not isinstance(constant, (Moment, Number, Bytes, Text) if is_column else Moment):
+        return value
+    moment = folder.naive(constant)
+    return value if moment is None else Typed(_instant_constant(moment.naive_us), datetime(6))
+
+
+def _quantified(lowering: Lowering, operator: str, left: exp.Expression, right: exp.Expression) -> Node:
+    """ALL and ANY. MySQL manual: Row Subqueries.
+
+    :raises SqlError: a row is compared in another way than by IN or NOT IN (1241)
+    """
+    every = isinstance(right, exp.All)
+    if (operator, every) in (("=", False), ("<>", True)):
+        found = _in_query(lowering, left, right.this)
+        return sql("(not {})", found) if every else found
+    value, (inner, (cell,)) = lowering.expression(left), _columns_of(lowering, right.this, "each_", 1)
+    if {value.kind, cell.kind} <= NUMBERS:
+        word = "all" if every else "any"
+        return sql("({} {} {} ({}))", number(value), operator, word, inner)
+    holds = compare(lowering, operator, value, cell)
+    # Of no rows ALL is true and ANY false; NULL is in between.
+    decided = (
+        "case when count(*)=0 then true when bool_and({0}) is false then false"
+        " when bool_or({0} is null) then null else true end"
+        if every
+        else "case when count(*)=0 then false when bool_or({0}) is true then true"
+        " when bool_or({0} is null) then null else false end"
+    )
+    return clause("(select {} from ({}) as each_(c0))", sql(decided, holds), inner)
+
+
+def _columns_of(
+    lowering: Lowering, query: exp.Expression, relation: str, count: int
+) -> tuple[LoweredQuery, list[Typed]]:
+    """A query, and its columns where it is called ``relation``. :raises SqlError: it has others (1241)"""
+    lowered, types = lowering.query(query), lowering.types.columns(query)
+    if len(types) != count:
+        raise mysql_error(1241, count)
+    return lowered, [Typed(Column(relation, f"c{at}"), type_) for at, type_ in enumerate(types)]
+
+
+@lowers(exp.Between, reads="this low high", gives=BOOL)
+def _between(lowering: Lowering, node: exp.Expression) -> Node:
+    """All three are compared as one type, which is not that of JSON."""
+    nodes = (node.this, node.args["low"], node.args["high"])
+    values = [lowering.expression(each) for each in nodes]
+    kinds = {each.kind for each in values}
+    if not kinds & _TEMPORAL and kinds & NUMBERS and kinds & {Kind.STRING, Kind.JSON}:
+        values = [each if each.kind is Kind.NULL else Typed(number(each).double, DOUBLE) for each in values]
+    elif Kind.JSON in kinds:
+        values = [each if each.kind is Kind.NULL else as_text(each) for each in values]
+    value, *limits = alike(values)
+    low, high = (
+        compare(lowering, operator, *converted(lowering, (value, node.this), (limit, bound)))
+        for operator, limit, bound in zip((">=", "<="), limits, nodes[1:], strict=True)
+    )
+    return sql("({} and {})", low, high)
+
+
+@function("ROW", NULL)
+@lowers(exp.Tuple, reads="expressions", gives=NULL)
+def _row(_lowering: Lowering, _node: object) -> Node:
+    """:raises SqlError: a row where only one value may stand (1241)"""
+    raise mysql_error(1241, 1)
+
+
+@lowers(exp.In, reads="this expressions query", gives=BOOL)
+def _in(lowering: Lowering, node: exp.Expression) -> Node:
+    if node.args.get("query") is not None:
+        return _in_query(lowering, node.this, node.args["query"])
+    if row(node.this) is not None:
+        rows = [_compare_nodes(lowering, "=", node.this, each) for each in node.expressions]
+        return _any_of(rows)
+    value = lowering.expression(node.this)
+    members = [lowering.expression(member) for member in node.expressions]
+    if value.kind is Kind.STRING and all(member.kind is Kind.STRING for member in members):
+        collation = common_type([value.type, *(member.type for member in members)]).collation
+        return _listed_in(key(value, collation), [key(member, collation) for member in members])
+    if len(members) >= _LISTED_MIN:
+        looked_up = _in_numbers(value, members)
+        if looked_up is not None:
+            return looked_up
+
+    return _any_of(
+        compare(lowering, "=", *converted(lowering, (value, node.this), (member, each)))
+        for member, each in zip(members, node.expressions, strict=True)
+    )
+
+
+def _any_of(conditions: Iterable[Node]) -> Node:
+    return sql("({})", joined(" or ", conditions))
+
+
+def _listed_in(value: Operand, members: Iterable[Operand]) -> Node:
+    return sql("({} in ({}))", value, listed(members))
+
+
+def _in_numbers(value: Typed, members: list[Typed]) -> Node | None:
+    """A long list of whole numbers, where the engine can look values up instead of comparing with each."""
+    if any(member.kind is not Kind.INT for member in members):
+        return None
+    if value.kind is Kind.INT:
+        return _listed_in(value, members)
+    if value.kind is Kind.UINT:
+        return _listed_in(sql("{}::hugeint", value), members)
+    if value.kind is Kind.STRING:
+        return _listed_in(number(value).double, [member.double for member in members])
+    return None
+
+
+def _in_query(lowering: Lowering, node: exp.Expression, query: exp.Expression) -> Node:
+    values = [lowering.expression(member) for member in row(bare(node)) or [node]]
+    inner, columns = _columns_of(lowering, query, "in_", len(values))
+    pairs = [_comparable(lowering, *pair) for pair in zip(values, columns, strict=True)]
+    left, right = zip(*pairs, strict=True)
+    names = ", ".join(f"c{position}" for position in range(len(values)))
+    shown = left[0] if len(left) == 1 else sql("({})", listed(left))
+    found = clause("select {} from ({}) as in_({})", listed(right), inner, names)
+    return sql("({} in ({}))", shown, found)
+
+
+@lowers(exp.Exists, reads="this", gives=BOOL)
+def _exists(lowering: Lowering, node: exp.Expression) -> Node:
+    return sql("exists({})", lowering.query(node.this))
+
+
+@lowers(exp.Is, reads="this expression", gives=BOOL)
+def _is(lowering: Lowering, node: exp.Expression) -> Node:
+    value = lowering.expression(node.this)
+    if isinstance(node.expression, exp.Null):
+        return is_null(value)
+    return sql("({} is {})", truth(value), "true" if node.expression.this else "false")
+
+
+@lowers(exp.Like, reads="this expression negate escape", gives=BOOL)
+def _like(lowering: Lowering, node: exp.Expression) -> Node:
+    given = node.args.get("escape") or exp.Null()
+    escape = "\\" if isinstance(given, exp.Null) else given.name
+    if not isinstance(given, (exp.Literal, exp.Null)):
+        raise unsupported("ESCAPE that is no constant")
+    if len(escape) > 1:
+        raise SqlError("Incorrect arguments to ESCAPE", code=1210)
+    value, pattern = lowering.expression(node.this), lowering.expression(node.expression)
+    if Kind.BINARY in (value.kind, pattern.kind):
+        left, right = (sql("my_latin1({})", as_bytes(side)) for side in (value, pattern))
+    else:
+        value, pattern = as_text(value), as_text(pattern)
+        collation = common_type([value.type, pattern.type]).collation
+        if collation is not Collation.AI_CI:
+            collation = Collation.BIN_0900  # LIKE compares character by character, without padding
+        left, right = key(value, collation), key(pattern, collation)
+    known = constant_text(pattern)
+    if escape and (known is None or known.endswith(escape)):
+        # At the end of a pattern it stands for itself; the engine refuses it there.
+        right = sql("my_pattern({}, {})", right, Constant(escape))
+    operator = "not like" if node.args.get("negate") else "like"
+    return sql("({} {} {} escape {})", left, operator, right, Constant(escape))
+
+
+_Pair = tuple[Typed, Typed]
+
+
+def compare_rows(
+    lowering: Lowering, operator: str, left: exp.Expression, right: exp.Expression
+) -> Node | None:
+    """Compare two rows, or one with the row of a query; None where neither side is a row.
+
+    :raises SqlError: they have different numbers of columns (1241)
+    """
+    left, right = bare(left), bare(right)
+    if row(left) is None:
+        left, right, operator = right, left, _FLIPPED.get(operator, operator)
+    one, other = row(left), row(right)
+    if one is None:
+        return None
+    values = [(lowering.expression(each), each) for each in one]
+    if other is None and isinstance(right, exp.Query):
+        return _with_query(lowering, operator, [value for value, _ in values], right)
+    if other is None or len(other) != len(one):
+        raise mysql_error(1241, len(one))
+    others = [(lowering.expression(each), each) for each in other]
+    return _compared(
+        lowering, operator, [converted(lowering, *pair) for pair in zip(values, others, strict=True)]
+    )
+
+
+def _with_query(lowering: Lowering, operator: str, values: list[Typed], query: exp.Expression) -> Node:
+    """NULL where the query has no row; more than one are the engine's to refuse."""
+    inner, columns = _columns_of(lowering, query, "row_", len(values))
+    holds = _compared(lowering, operator, list(zip(values, columns, strict=True)))
+    names = ", ".join(f"c{position}" for position in range(len(values)))
+    return clause("(select {} from ({}) as row_({}))", holds, inner, names)
+
+
+def _compared(lowering: Lowering, operator: str, pairs: list[_Pair]) -> Node:
+    """From left to right: the first columns that differ decide."""
+    if operator in ("=", "<=>", "<>"):
+        parts = [compare(lowering, operator, one, other) for one, other in pairs]
+        return sql("({})", joined(" or " if operator == "<>" else " and ", parts))
+    holds = compare(lowering, operator, *pairs[-1])
+    for pair in reversed(pairs[:-1]):
+        differ, equal = compare(lowering, operator[0], *pair), compare(lowering, "=", *pair)
+        holds = sql("({} or ({} and {}))", differ, equal, holds)
+    return holds

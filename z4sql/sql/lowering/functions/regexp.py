@@ -1,0 +1,262 @@
+"""Regular expressions. MySQL manual: Regular Expressions; Server Errors (ER_REGEXP_*).
+
+MySQL's are those of ICU. `regex` reads nearly all of them, look-around and back-references too, and is
+stopped where it takes long. Plain patterns, which most are, the engine's own RE2 reads alike, and faster.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from itertools import islice
+from math import prod
+from typing import Final
+
+import regex
+from sqlglot import exp
+
+from z4sql.sql.binder.expression_types import BOOL, INT, common_type
+from z4sql.sql.errors import Rejected, mysql_error, refused
+from z4sql.sql.lowering.expressions import Lowering
+from z4sql.sql.lowering.functions.json_documents import is_content
+from z4sql.sql.lowering.functions.python_code import in_python
+from z4sql.sql.lowering.functions.registry import Arguments, Gives, function
+from z4sql.sql.lowering.functions.strings import same_type
+from z4sql.sql.lowering.tree import Node, Operand, call, constant, sql
+from z4sql.sql.lowering.typed import Typed, as_bytes, as_text, constant_text, integer
+from z4sql.sql.memory import PACKET_BYTES, reserve
+from z4sql.sql.values.types import Collation, Kind
+
+_MATCH_S_MAX: Final = 0.2
+"""Of the processor, for one text. MySQL manual: regexp_time_limit, which is of that order."""
+_PATTERN_MAX: Final = 4_000
+"""Characters of what is not plain: to read it costs some 20 us for each."""
+_REPEATED_MAX: Final = 50_000
+"""Repetitions of repeated groups."""
+_PLAIN: Final = re.compile(
+    r"""(?:[\w ,;:@/=<>"'%&~!.|)^-]|\((?!\?)|[*+?](?![*+?])|\\[^\w]|\[\^?[\w .:@/-]+\])*""", re.ASCII
+)
+_FOLDED: Final = re.compile("ss|f[fil]|st", re.IGNORECASE)
+"""What one letter is the same as, without regard to case."""
+_NO_GROUP: Final = re.compile(r"\(\?(?![:>#=!]|<[=!A-Za-z]|[ismwx-]*[:)])|\(\*")
+_NO_INTERVAL: Final = re.compile(r"\{(?!\d+(?:,\d*)?\})")
+_ESCAPED: Final = re.compile(r"\\[pPNx]\{[^}]*\}|\\.|\[\^?\]?(?:\\.|\[:\^?\w+:\]|[^\]\\])*\]", re.DOTALL)
+"""What holds no operators: it is taken away before they are looked at."""
+
+_PROBLEMS: Final = {
+    3691: r"missing \)|unbalanced parenthesis",
+    3696: r"unterminated character set",
+    3689: r"bad escape|incomplete escape",
+    3693: r"min repeat",
+    3697: r"bad character range",
+    3694: r"invalid group reference",
+    3887: r"unknown group",
+    3685: r"unknown property|undefined character",
+    4007: r"repeat count too big",
+}
+"""Parts of what `regex` says, by MySQL's error."""
+
+
+@lru_cache(maxsize=256)
+def _compiled(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
+    """``mode``: letters of match_type, of which the last ``c`` or ``i`` counts. :raises Rejected:"""
+    if set(mode) - set("cimnu"):
+        raise refused(1210, name)
+    if not pattern or "[[:<:]]" in pattern or "[[:>:]]" in pattern:
+        raise refused(3685)
+    operators = _ESCAPED.sub(lambda found: "x" * len(found[0]), pattern)
+    problem = _NO_GROUP.search(operators)
+    if problem is not None:
+        raise _syntax(pattern, problem.start() + 1)
+    if _NO_INTERVAL.search(operators, 1):
+        raise refused(3692)
+    repeated = prod(int(count) for count in re.findall(r"\)\{(?:\d+,)?(\d{1,9})", operators))
+    most = max((int(count) for count in re.findall(r"[{,](\d{1,9})\}", operators)), default=1)
+    if len(pattern) > _PATTERN_MAX or (repeated > 1 and repeated * most > _REPEATED_MAX):
+        raise refused(3700)
+    cases = [letter for letter in mode if letter in "ci"]
+    flags = regex.V1 | (regex.IGNORECASE if cases and cases[-1] == "i" else 0)
+    flags |= (regex.MULTILINE if "m" in mode else 0) | (regex.DOTALL if "n" in mode else 0)
+    written = re.sub(r"\\k<(\w+)>|\\x\{([0-9A-Fa-f]{1,6})\}", _respelt, pattern)
+    try:
+        return regex.compile(written, flags)
+    except regex.error as error:
+        for code, words in _PROBLEMS.items():
+            if re.search(words, str(error)):
+                raise refused(code) from error
+        raise _syntax(pattern, getattr(error, "pos", None) or 0) from error
+    except RecursionError as error:
+        raise refused(3698) from error
+
+
+def _respelt(found: re.Match[str]) -> str:
+    """What ICU writes otherwise: a back-reference by name, and a character by its code."""
+    return f"(?P={found[1]})" if found[1] else f"\\U{found[2]:>08}"
+
+
+def _syntax(pattern: str, at: int) -> Rejected:
+    line, character = pattern.count("\n", 0, at) + 1, at - pattern.rfind("\n", 0, at)
+    return refused(3688, line, character)
+
+
+def _matches(  # noqa: PLR0917 - as above
+    text: str, pattern: str, position: int, mode: str, name: str, behind: int = 1
+) -> Iterator[regex.Match[str]]:
+    """From ``position`` on, which may be so far behind the end. :raises Rejected:"""
+    found = _compiled(pattern, mode, name)
+    if position < 1 or position > max(len(text) + behind, 1):
+        raise refused(3686)
+    try:
+        yield from found.finditer(text, position - 1, timeout=_MATCH_S_MAX, concurrent=True)
+    except TimeoutError as error:
+        raise refused(3699) from error
+
+
+@in_python("my_regexp_like", copies=8)
+def regexp_like(text: str, pattern: str, mode: str) -> bool:
+    """Whether a part of the text matches."""
+    return any(True for _ in _matches(text, pattern, 1, mode, "regexp_like"))
+
+
+@in_python("my_regexp_instr", copies=8)
+def regexp_instr(  # noqa: PLR0917 - as MySQL has them
+    text: str, pattern: str, position: int, occurrence: int, behind: int, mode: str
+) -> int:
+    """Where a match begins, or with ``behind`` what is behind it; 0 for none."""
+    if behind not in (0, 1):
+        raise Rejected(1210, "Incorrect arguments to regexp_instr: return_option must be 1 or 0.")
+    found = next(
+        islice(_matches(text, pattern, position, mode, "regexp_instr", 0), max(occurrence, 1) - 1, None), None
+    )
+    return 0 if found is None else found.span()[behind] + 1
+
+
+@in_python("my_regexp_substr", copies=8)
+def regexp_substr(text: str, pattern: str, position: int, occurrence: int, mode: str) -> str | None:
+    """What matches; NULL for nothing."""
+    _require_position(position, "regexp_substr")
+    found = next(
+        islice(_matches(text, pattern, position, mode, "regexp_substr"), max(occurrence, 1) - 1, None), None
+    )
+    return None if found is None else found[0]
+
+
+@in_python("my_regexp_replace", copies=8)
+def regexp_replace(  # noqa: PLR0917 - as MySQL has them
+    text: str, pattern: str, new: str, position: int, occurrence: int, mode: str
+) -> str:
+    """With ``new`` in the place of one match, or of all for occurrence 0."""
+    _require_position(position, "regexp_replace")
+    first, last = (max(occurrence, 1) - 1, max(occurrence, 1)) if occurrence else (0, None)
+    out, end = "", 0
+    for match in islice(_matches(text, pattern, position, mode, "regexp_replace"), first, last):
+        piece = text[end : match.start()] + _replacement(match, new)
+        reserve(len(piece))
+        out += piece
+        end = match.end()
+        if len(out) > PACKET_BYTES:
+            raise refused(3684)
+    reserve(3 * len(out))
+    return out + text[end:]
+
+
+def _require_position(position: int, name: str) -> None:
+    if position < 1:
+        raise refused(1583, name)
+
+
+_REFERENCE: Final = re.compile(r"\\u([0-9A-Fa-f]{4})|\\(.|$)|\$(\d+)|\$\{(\w+)\}|(\$)", re.DOTALL)
+
+
+def _replacement(match: regex.Match[str], new: str) -> str:
+    """``$1`` is a group; of its digits as many count as make one. A backslash takes the next character."""
+
+    def expanded(part: re.Match[str]) -> str:
+        code, letter, number, name, _ = part.groups()
+        if code is not None or letter is not None:
+            return chr(int(code, 16)) if code else letter
+        if number is not None:
+            digits = next((n for n in range(len(number), 1, -1) if int(number[:n]) <= match.re.groups), 1)
+            if int(number[:digits]) > match.re.groups:
+                raise refused(3686)
+            return (match[int(number[:digits])] or "") + number[digits:]
+        if name not in match.re.groupindex:
+            raise refused(3887)
+        return match[name] or ""
+
+    if "$" not in new and "\\" not in new:
+        return new
+    reserve(2 * new.count("$") * max(map(len, (match[0], *match.groups("")))))
+    return _REFERENCE.sub(expanded, new)
+
+
+def _operands(lowering: Lowering, nodes: Arguments, name: str) -> tuple[Operand, Operand, str]:
+    """The text that is looked at, the pattern, and the letter for its case.
+
+    Contents without a greatest length are bytes, each of which counts as a character.
+
+    :raises SqlError: other bytes (3995)
+    """
+    value, pattern = (lowering.expression(node) for node in nodes[:2])
+    is_content_alone = name != "regexp_replace" and is_content(nodes[0])
+    if value.kind is Kind.BINARY and (pattern.kind is Kind.BINARY or is_content_alone):
+        text = call("my_latin1", as_bytes(value))
+        known = constant_text(pattern)
+        sought = (
+            call("my_latin1", as_bytes(pattern))
+            if known is None
+            else constant(known.encode().decode("latin-1"))
+        )
+        return text, sought, "c"
+    if (value.kind is Kind.BINARY) != (pattern.kind is Kind.BINARY) and Kind.NULL not in (
+        value.kind,
+        pattern.kind,
+    ):
+        charsets = ("binary", "utf8mb4_0900_ai_ci")
+        one, other = charsets if value.kind is Kind.BINARY else charsets[::-1]
+        raise mysql_error(3995, one, other, name)
+    value, pattern = as_text(value), as_text(pattern)
+    collation = common_type([value.type, pattern.type]).collation
+    return value, pattern, "i" if collation is Collation.AI_CI else "c"
+
+
+def _mode(lowering: Lowering, letter: str, nodes: Sequence[exp.Expression], at: int) -> Operand:
+    given = as_text(lowering.expression(nodes[at])) if len(nodes) > at else None
+    return constant(letter) if given is None else sql("{} || {}", constant(letter), given)
+
+
+@function("REGEXP_LIKE", BOOL)
+def _regexp_like(lowering: Lowering, arguments: Arguments) -> Node:
+    text, pattern, letter = _operands(lowering, arguments, "regexp_like")
+    known = constant_text(pattern) if isinstance(pattern, Typed) else None
+    if known is not None and len(arguments) == 2:
+        _compiled(known, letter, "regexp_like")
+        plain, is_end = known.removesuffix("$"), known.endswith("$") and not known.endswith("\\$")
+        if (
+            _PLAIN.fullmatch(plain)
+            and (letter == "c" or not _FOLDED.search(plain))
+            and (is_end or plain == known)
+        ):
+            ending = r"(?:\r\n|[\n-\r])?$" if is_end else ""
+            return call("regexp_matches", text, constant(plain + ending), constant(letter))
+    return call("my_regexp_like", text, pattern, _mode(lowering, letter, arguments, 2))
+
+
+def _search(name: str, gives: Gives, texts: int, defaults: Sequence[int]) -> None:
+    """Register what takes so many ``texts``, then numbers that have ``defaults``, and a match_type."""
+    numbers_end = texts + len(defaults)
+
+    @function(name, gives)
+    def handler(lowering: Lowering, arguments: Arguments) -> Node:
+        text, pattern, letter = _operands(lowering, arguments, name.lower())
+        new = [as_text(lowering.expression(node)) for node in arguments[2:texts]]
+        numbers = [integer(lowering.expression(node)) for node in arguments[texts:numbers_end]]
+        mode = _mode(lowering, letter, arguments, numbers_end)
+        found = call(f"my_{name.lower()}", text, pattern, *new, *numbers, *defaults[len(numbers) :], mode)
+        return call("my_octets", found) if lowering.gives.kind is Kind.BINARY else found
+
+
+_search("REGEXP_INSTR", INT, 2, (1, 1, 0))
+_search("REGEXP_SUBSTR", same_type, 2, (1, 1))
+_search("REGEXP_REPLACE", same_type, 3, (1, 0))

@@ -1,0 +1,146 @@
+"""Functions and variables of the session. MySQL manual: Information Functions."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from decimal import Decimal
+from typing import Final
+
+from sqlglot import exp
+
+from z4sql.sql.binder.expression_types import INT, TEXT, UINT, Types, type_of_value
+from z4sql.sql.catalog.system_variables import VARIABLES, system_variable
+from z4sql.sql.context import StatementContext
+from z4sql.sql.errors import Rejected, unsupported
+from z4sql.sql.lowering.expressions import Lowering, lowers
+from z4sql.sql.lowering.functions.python_code import in_python
+from z4sql.sql.lowering.functions.registry import Arguments, absent, function
+from z4sql.sql.lowering.tree import Constant, Node, call, sql
+from z4sql.sql.lowering.typed import Typed, integer, number
+from z4sql.sql.memory import require_running
+from z4sql.sql.values.types import Collation, Kind, SqlType
+
+_SLEEP_S: Final = 0.02
+"""After which a query that sleeps looks whether it has to end."""
+
+
+def constant(value: object) -> Node:
+    """What a variable holds."""
+    if isinstance(value, bool):
+        return Constant(int(value))
+    return Constant(value if value is None or isinstance(value, int | float | Decimal) else str(value))
+
+
+def _variable(context: StatementContext, node: exp.Expression) -> object:
+    """The value of ``@@name``, and its name."""
+    if context.variable is None:
+        raise unsupported("@@variables")
+    scope = str(node.args.get("kind") or "").lower()
+    return context.variable(f"{scope}.{node.name.lower()}".removeprefix("."))
+
+
+def _type_of_variable(types: Types, node: exp.Expression) -> SqlType:
+    value = _variable(types.context, node)
+    is_unsigned = value is not None and system_variable(node.name).type.kind is Kind.UINT
+    return UINT if is_unsigned else type_of_value(value)
+
+
+@lowers(exp.SessionParameter, reads="this kind", gives=_type_of_variable)
+def _session_variable(lowering: Lowering, node: exp.Expression) -> Node:
+    return constant(_variable(lowering.context, node))
+
+
+def _of_session(names: str, value: Callable[[StatementContext], object]) -> None:
+    """Register functions without arguments, which tell something of the session."""
+
+    def gives(types: Types, _: Arguments) -> SqlType:
+        return replace(type_of_value(value(types.context)), coercibility=3)
+
+    @function(names, gives)
+    def handler(lowering: Lowering, _arguments: Arguments) -> Node:
+        return constant(value(lowering.context))
+
+
+def _version(context: StatementContext) -> object:
+    return VARIABLES["version"].default if context.variable is None else context.variable("version")
+
+
+_of_session("DATABASE SCHEMA", lambda context: context.database)
+# The account that let the user in, which is one of any host.
+_of_session("CURRENT_USER", lambda context: f"{context.user}@%")
+_of_session("USER SESSION_USER SYSTEM_USER", lambda context: f"{context.user}@{context.host}")
+_of_session("CURRENT_ROLE", lambda _: "NONE")
+_of_session("CONNECTION_ID", lambda context: context.connection_id)
+_of_session("Z4_APPLIED_INDEX", lambda context: context.position()[0])
+_of_session("Z4_LAG_MS", lambda context: context.position()[1])
+_of_session("FOUND_ROWS", lambda context: context.found_rows)
+_of_session("ROW_COUNT", lambda context: context.row_count)
+_of_session("VERSION", _version)
+
+
+@function("LAST_INSERT_ID", UINT)
+def _last_insert_id(_lowering: Lowering, _arguments: Arguments) -> Node:
+    return sql("0::ubigint")
+
+
+@function("SLEEP", INT, is_steady=False)
+def _sleep(lowering: Lowering, arguments: Arguments) -> Node:
+    return call("my_sleep", number(lowering.expression(arguments[0])).double)
+
+
+@in_python("my_sleep", warns=True)
+def sleep(seconds: float | None) -> int:
+    """Wait, unless the query has to end. :raises Rejected: (1210) NULL, or less than no time"""
+    if seconds is None or seconds < 0:
+        raise Rejected(1210, "Incorrect arguments to sleep.")
+    end_s = time.monotonic() + seconds
+    while (left_s := end_s - time.monotonic()) > 0:
+        require_running()
+        time.sleep(min(left_s, _SLEEP_S))
+    return 0
+
+
+@function("BENCHMARK", INT)
+def _benchmark(lowering: Lowering, arguments: Arguments) -> Node:
+    """Nothing is worked out for its own sake."""
+    return sql("(case when {} >= 0 then 0 end)::bigint", integer(lowering.expression(arguments[0])))
+
+
+def _collation(value: Typed) -> str:
+    known = {Kind.STRING: value.type.collation, Kind.JSON: Collation.BIN}
+    return known.get(value.kind, Collation.BINARY).value
+
+
+@function("CHARSET", TEXT)
+def _charset(lowering: Lowering, arguments: Arguments) -> Node:
+    return constant(_collation(lowering.expression(arguments[0])).partition("_")[0])
+
+
+@function("COLLATION", TEXT)
+def _collation_of(lowering: Lowering, arguments: Arguments) -> Node:
+    return constant(_collation(lowering.expression(arguments[0])))
+
+
+@function("COERCIBILITY", INT)
+def _coercibility(lowering: Lowering, arguments: Arguments) -> Node:
+    """MySQL manual: Collation Coercibility in Expressions."""
+    type_ = lowering.expression(arguments[0]).type
+    kinds = {Kind.NULL: 6, Kind.STRING: type_.coercibility, Kind.BINARY: type_.coercibility, Kind.JSON: 2}
+    return constant(kinds.get(type_.kind, 5))
+
+
+@function("NAME_CONST", lambda types, arguments: types.of(arguments[1]))
+def _name_const(lowering: Lowering, arguments: Arguments) -> Typed:
+    return lowering.expression(arguments[1])
+
+
+absent(
+    """
+    AES_DECRYPT AES_ENCRYPT EXTRACTVALUE GET_LOCK GTID_SUBSET GTID_SUBTRACT ICU_VERSION IS_FREE_LOCK
+    IS_USED_LOCK LOAD_FILE PS_CURRENT_THREAD_ID PS_THREAD_ID RANDOM_BYTES RELEASE_ALL_LOCKS
+    RELEASE_LOCK SOURCE_POS_WAIT STATEMENT_DIGEST STATEMENT_DIGEST_TEXT UPDATEXML UUID_SHORT
+    VALIDATE_PASSWORD_STRENGTH WAIT_FOR_EXECUTED_GTID_SET
+    """
+)

@@ -1,0 +1,600 @@
+"""Functions of texts and bytes, of addresses and UUIDs. MySQL manual: String Functions."""
+
+from __future__ import annotations
+
+import hashlib
+import unicodedata
+import uuid
+import zlib
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from itertools import accumulate, pairwise
+from typing import NamedTuple
+
+from z4sql.sql.binder.expression_types import (
+    BINARY,
+    DOUBLE,
+    INT,
+    NUMBERS,
+    TEXT,
+    UINT,
+    Types,
+    common_type,
+    printed,
+)
+from z4sql.sql.errors import Rejected
+from z4sql.sql.lowering.expressions import Lowering
+from z4sql.sql.lowering.functions.checks import fits_packet
+from z4sql.sql.lowering.functions.operators import compare, key
+from z4sql.sql.lowering.functions.python_code import in_python
+from z4sql.sql.lowering.functions.registry import Arguments, absent, formula, function, over_values
+from z4sql.sql.lowering.tree import Constant, Node, call, clause, constant, joined, sql
+from z4sql.sql.lowering.typed import Typed, as_bytes, as_text, bits_of, constant_text, integer, number, once
+from z4sql.sql.memory import PACKET_BYTES, reserve
+from z4sql.sql.values.types import Collation, Kind, SqlType
+from z4sql.sql.values.warnings import shown, warn
+
+_POSITION_MAX = 2**31 - 1
+
+
+def _type_of_texts(types: Types, texts: Arguments, *, like_first: bool = False) -> SqlType:
+    """Of what is made of texts: bytes if there are bytes among them.
+
+    ``like_first``: it has the collation of the first.
+    """
+    found = types.each(texts)
+    if any(type_.kind is Kind.BINARY for type_ in found):
+        return BINARY
+    return common_type(found[: 1 if like_first else None])
+
+
+def same_type(types: Types, arguments: Arguments) -> SqlType:
+    """That of the first argument, which is a text or bytes."""
+    type_ = types.of(arguments[0])
+    return BINARY if type_.kind is Kind.BINARY else printed(type_)
+
+
+def _printed_type(types: Types, arguments: Arguments) -> SqlType:
+    return printed(types.of(arguments[0]))
+
+
+class _Texts(NamedTuple):
+    """Arguments of a function of texts; with bytes among them all are texts of as many characters."""
+
+    texts: list[Typed]
+    type: SqlType
+
+    def gives(self, text: Node) -> Node:
+        """The function's text as its result."""
+        return call("my_octets", text) if self.type.kind is Kind.BINARY else text
+
+
+def _texts(lowering: Lowering, nodes: Arguments) -> _Texts:
+    values = [lowering.expression(node) for node in nodes]
+    type_ = _type_of_texts(lowering.types, nodes)
+    if type_.kind is Kind.BINARY:
+        return _Texts([Typed(call("my_latin1", as_bytes(value)), TEXT) for value in values], type_)
+    return _Texts([as_text(value) for value in values], type_)
+
+
+def _text_or_bytes(value: Typed) -> Typed:
+    return value if value.kind is Kind.BINARY else as_text(value)
+
+
+formula("OCTET_LENGTH LENGTH", INT, "octet_length({})::bigint", as_bytes)
+formula("BIT_LENGTH", INT, "(octet_length({})::bigint*8)", as_bytes)
+formula("ASCII", INT, "my_first_byte({})::bigint", as_bytes)
+formula("CRC32", INT, "my_crc32({})", as_bytes)
+formula("MD5", TEXT, "md5({})", as_bytes)
+formula("SHA SHA1", TEXT, "sha1({})", as_bytes)
+formula("SHA2", TEXT, "my_sha2({}, {})", as_bytes, integer)
+formula("TO_BASE64", TEXT, "my_base64({})", as_bytes)
+formula("FROM_BASE64", BINARY, "my_from_base64({})", as_text)
+formula("UNHEX", BINARY, "my_unhex({})", as_text)
+formula("COMPRESS", BINARY, "my_compress({})", as_bytes)
+formula("UNCOMPRESS", BINARY, "my_uncompress({})", as_bytes)
+formula("UNCOMPRESSED_LENGTH", INT, "my_uncompressed_length({})", as_bytes)
+# Of sys, for lists such as `sql_mode`. MySQL manual: sys Schema Stored Functions.
+formula(
+    "LIST_ADD",
+    TEXT,
+    "(case when coalesce({0}, '')='' then {1} else trim(trim({0}, ' '), ',') || ',' || {1} end)",
+    as_text,
+    as_text,
+)
+formula(
+    "LIST_DROP",
+    TEXT,
+    "trim(replace(replace(',' || {0}, ',' || {1}, ''), ', ' || {1}, ''), ',')",
+    as_text,
+    as_text,
+)
+formula("SPACE", TEXT, "repeat(' ', my_repetitions('space', ' ', {}))", integer)
+
+
+@over_values("CHAR_LENGTH CHARACTER_LENGTH", INT, _text_or_bytes)
+def _length(value: Typed) -> Node:
+    return sql("{}::bigint", call("octet_length" if value.kind is Kind.BINARY else "length", value))
+
+
+def _of_texts(name: str, pattern: str, *, numbers: Sequence[int] = (), like_first: bool = False) -> None:
+    """Register a function that is one expression over texts, and ``numbers`` at these places among them."""
+
+    def texts(arguments: Arguments) -> Arguments:
+        return [each for at, each in enumerate(arguments) if at not in numbers]
+
+    def gives(types: Types, arguments: Arguments) -> SqlType:
+        return _type_of_texts(types, texts(arguments), like_first=like_first)
+
+    @function(name, gives)
+    def handler(lowering: Lowering, arguments: Arguments) -> Node:
+        found = _texts(lowering, texts(arguments))
+        left = iter(found.texts)
+        operands = [
+            integer(lowering.expression(each)) if at in numbers else next(left)
+            for at, each in enumerate(arguments)
+        ]
+        return found.gives(sql(pattern, *operands))
+
+
+_of_texts(
+    "INSERT",
+    "(case when {3} is null then null when {1} not between 1 and length({0}) then {0}"
+    " else left({0}, {1} - 1) || {3} || case when {2} < 0 then ''"
+    " else substr({0}, {1} + my_not_negative({2})) end end)",
+    numbers=(1, 2),
+    like_first=True,
+)
+_of_texts("REVERSE", "my_reverse({})")
+_of_texts("REPEAT", "repeat({0}, my_repetitions('repeat', {0}, {1}))", numbers=(1,))
+_of_texts("REPLACE", "my_replaced({}, {}, {})", like_first=True)
+_of_texts("SUBSTRING_INDEX", "my_substring_index({}, {}, {})", numbers=(2,))
+
+
+def _joined(name: str, made: Callable[[Sequence[Typed]], Node]) -> None:
+    @function(name, _type_of_texts)
+    def handler(lowering: Lowering, arguments: Arguments) -> Node:
+        found = _texts(lowering, arguments)
+        return found.gives(made(found.texts))
+
+
+def concatenate(texts: Sequence[Typed]) -> Node:
+    """Join strings with ``||``. Long lists are split in halves, because each operator copies its operands."""
+    if len(texts) <= 4:
+        return joined(" || ", texts)
+    middle = len(texts) // 2
+    return joined(" || ", [concatenate(texts[:middle]), concatenate(texts[middle:])])
+
+
+_joined("CONCAT", concatenate)
+_joined("CONCAT_WS", lambda texts: call("concat_ws", *texts))
+
+
+def _mapped(names: str, macro: str) -> None:
+    @over_values(names, same_type, _text_or_bytes)
+    def handler(value: Typed) -> Node:
+        return value.node if value.kind is Kind.BINARY else call(macro, value)
+
+
+_mapped("UPPER UCASE", "my_upper")
+_mapped("LOWER LCASE", "lower")
+formula("SOUNDEX", _printed_type, "my_soundex({})", as_text)
+
+
+_of_texts("LEFT", "left({}, my_not_negative({}))", numbers=(1,))
+_of_texts("RIGHT", "right({}, my_not_negative({}))", numbers=(1,))
+
+
+@function("SUBSTRING SUBSTR MID", same_type)
+def _substring(lowering: Lowering, arguments: Arguments) -> Node:
+    found = _texts(lowering, arguments[:1])
+    (value,), (first, *count) = found.texts, (integer(lowering.expression(each)) for each in arguments[1:])
+    known = first.value if isinstance(first, Constant) else None
+    is_plain = isinstance(known, int) and 0 < known <= _POSITION_MAX
+    begin = first if is_plain else call("my_position", first)
+    part = call("substr", value, begin, *(call("my_not_negative", each) for each in count))
+    if not is_plain:
+        # Position 0 and positions before the beginning give an empty text.
+        outside = sql("{0}=0 or {0}<-length({1})", begin, value)
+        part = sql("(case when {} then left({}, 0) else {} end)", outside, value, part)
+    return found.gives(part)
+
+
+def _padded(name: str) -> None:
+    def gives(types: Types, arguments: Arguments) -> SqlType:
+        return _type_of_texts(types, arguments[::2], like_first=True)
+
+    @function(name.upper(), gives)
+    def handler(lowering: Lowering, arguments: Arguments) -> Node:
+        found = _texts(lowering, arguments[::2])
+        (value, fill), length = found.texts, integer(lowering.expression(arguments[1]))
+        # MySQL assumes four bytes for each character when it compares the result with max_allowed_packet.
+        width = call("my_width", constant(name), length, 1 if found.type.kind is Kind.BINARY else 4)
+        if constant_text(fill):
+            return found.gives(call(name, value, width, fill))
+        # The engine refuses to pad with nothing, even where no row asks for it.
+        pattern = sql("case when {0}='' then ' ' else {0} end", fill)
+        return found.gives(call("my_padded", call(name, value, width, pattern), value, length, fill))
+
+
+_padded("lpad")
+_padded("rpad")
+
+
+def _trims(name: str, position: str) -> None:
+    @function(name, _type_of_texts)
+    def handler(lowering: Lowering, arguments: Arguments) -> Node:
+        """Only ``TRIM(removed FROM text)`` has a second argument."""
+        found = _texts(lowering, arguments)
+        text, *pieces = found.texts
+        if pieces and len(constant_text(pieces[0]) or "") != 1:
+            return found.gives(call("my_trim", text, pieces[0], constant(position)))
+        return found.gives(call(name.lower(), text, pieces[0] if pieces else constant(" ")))
+
+
+_trims("TRIM", "BOTH")
+_trims("LTRIM", "LEADING")
+_trims("RTRIM", "TRAILING")
+
+
+@function("INSTR", INT)
+def _instr(lowering: Lowering, arguments: Arguments) -> Node:
+    return _located(lowering, arguments[::-1])
+
+
+@function("LOCATE", INT)
+def _located(lowering: Lowering, arguments: Arguments) -> Node:
+    found = _texts(lowering, arguments[:2])
+    wanted, inside = found.texts
+    ignores_case = found.type.kind is Kind.STRING and inside.type.collation is Collation.AI_CI
+    search = "my_instr" if ignores_case else "instr"
+    if len(arguments) < 3:
+        return sql("{}::bigint", call(search, inside, wanted))
+    begin = integer(lowering.expression(arguments[2]))
+    # An empty text is found everywhere, but not behind the end.
+    size = sql("null") if constant_text(wanted) else call("length", inside)
+    at = call(search, sql("substr({}, {})", inside, begin), wanted)
+    return sql("my_located({}, {}, {})::bigint", at, begin, size)
+
+
+@function("ELT", lambda types, arguments: _type_of_texts(types, arguments[1:]))
+def _elt(lowering: Lowering, arguments: Arguments) -> Node:
+    at, found = integer(lowering.expression(arguments[0])), _texts(lowering, arguments[1:])
+    branches = [clause("when {} then {}", position, text) for position, text in enumerate(found.texts, 1)]
+    return found.gives(clause("(case {} {} end)", at, joined(" ", branches)))
+
+
+@function("MAKE_SET", lambda types, arguments: _type_of_texts(types, arguments[1:]))
+def _make_set(lowering: Lowering, arguments: Arguments) -> Node:
+    bits, found = bits_of(lowering.expression(arguments[0])), _texts(lowering, arguments[1:])
+
+    def chosen(values: Sequence[Typed]) -> Node:
+        members = [
+            sql("case when ({}&{}::ubigint)<>0 then {} end", values[0], constant(1 << at), text)
+            for at, text in enumerate(found.texts[:64])
+        ]
+        joined_ = call("concat_ws", constant(","), *members)
+        return sql("(case when {} is not null then {} end)", values[0], joined_)
+
+    return found.gives(once([Typed(bits, UINT)], chosen))
+
+
+@function("EXPORT_SET", lambda types, arguments: _type_of_texts(types, arguments[1:4]))
+def _export_set(lowering: Lowering, arguments: Arguments) -> Node:
+    bits, found = bits_of(lowering.expression(arguments[0])), _texts(lowering, arguments[1:4])
+    on, off, *given = found.texts
+    separator = given[0].node if given else constant(",")
+    count = integer(lowering.expression(arguments[4])) if len(arguments) > 4 else constant(64)
+    bits = sql("my_reinterpreted({})", bits)
+    return found.gives(call("my_exported", bits, on, off, separator, count))
+
+
+@in_python("my_exported", warns=True, copies=1)
+def exported(bits: int, on: str, off: str, separator: str, count: int) -> str | None:
+    """EXPORT_SET, from the lowest bit on."""
+    parts = [on if bits >> at & 1 else off for at in range(count if 0 <= count <= 64 else 64)]
+    size = sum(map(len, parts)) + len(separator) * (len(parts) - 1)
+    return separator.join(parts) if fits_packet("export_set", size) else None
+
+
+@function("FIELD", INT)
+def _field(lowering: Lowering, arguments: Arguments) -> Node:
+    members = [lowering.expression(argument) for argument in arguments]
+    if any(member.kind in NUMBERS for member in members):
+        # MySQL manual: FIELD(): all as strings, all as numbers, or else as doubles.
+        members = [Typed(number(member).double, DOUBLE) for member in members]
+    else:
+        # The collation of the first decides, whatever those of the others are.
+        first, *others = [as_text(member) for member in members]
+        members = [first, *(other.typed(first.type) for other in others)]
+
+    def position(parts: Sequence[Typed]) -> Node:
+        whens = [
+            clause("when {} then {}", compare(lowering, "=", parts[0], choice), at)
+            for at, choice in enumerate(members[1:], 1)
+        ]
+        return clause("(case {} else 0 end)::bigint", joined(" ", whens))
+
+    return once(members[:1], position)
+
+
+@function("FIND_IN_SET", INT)
+def _find_in_set(lowering: Lowering, arguments: Arguments) -> Node:
+    found = _texts(lowering, arguments)
+    # Members are compared without padding.
+    ignores_case = found.type.kind is Kind.STRING and found.type.collation is Collation.AI_CI
+    value, members = (key(text, Collation.AI_CI) if ignores_case else text for text in found.texts)
+    return sql(
+        "(case when {0} is null or {1} is null then null when {1}='' then 0"
+        " else coalesce(list_position(string_split({1}, ','), {0}), 0) end)::bigint",
+        value,
+        members,
+    )
+
+
+@function("CHAR", BINARY)
+def _char(lowering: Lowering, arguments: Arguments) -> Node:
+    codes = [sql("coalesce(my_char({}), ''::blob)", integer(lowering.expression(each))) for each in arguments]
+    return joined(" || ", codes)
+
+
+@function("HEX", TEXT)
+def _hex(lowering: Lowering, arguments: Arguments) -> Node:
+    value = lowering.expression(arguments[0])
+    if value.kind in NUMBERS:
+        return call("hex", value if value.kind is Kind.UINT else integer(value))
+    return call("hex", as_bytes(value))
+
+
+@over_values("ORD", INT, _text_or_bytes)
+def _ord(value: Typed) -> Node:
+    return call("my_first_byte" if value.kind is Kind.BINARY else "my_ord", value)
+
+
+@function("STRCMP", INT)
+def _strcmp(lowering: Lowering, arguments: Arguments) -> Node:
+    found = _texts(lowering, arguments)
+    one, other = (Typed(found.gives(text.node), found.type) for text in found.texts)
+    equal, less = compare(lowering, "=", one, other), compare(lowering, "<", one, other)
+    return sql("(case when {0} then 0 when {1} then -1 when not {1} then 1 end)::bigint", equal, less)
+
+
+_ESCAPED = {92: "chr(92)", 39: "chr(39)", 0: "'0'", 26: "'Z'"}
+"""Behind a backslash, by the code of what QUOTE escapes."""
+
+
+@over_values("QUOTE", _printed_type, as_text)
+def _quote(text: Typed) -> Node:
+    escaped = text.node
+    for code, letter in _ESCAPED.items():
+        escaped = sql("replace({}, chr({}), chr(92)||{})", escaped, code, letter)
+    return sql("(case when {} is null then 'NULL' else chr(39)||{}||chr(39) end)", text, escaped)
+
+
+_CANDIDATES_MAX = 1_000
+"""Stretches that differ from what is sought in their bytes alone: each costs as much as it is long."""
+_INVALID_BYTES = 6
+"""Of a wrong character, in a message."""
+_SOUNDS = {
+    **dict.fromkeys("BFPV", "1"),
+    **dict.fromkeys("CGJKQSXZ", "2"),
+    **dict.fromkeys("DT", "3"),
+    "L": "4",
+    **dict.fromkeys("MN", "5"),
+    "R": "6",
+}
+
+
+@in_python("my_first_byte", copies=3)
+def first_byte(data: bytes) -> int:
+    return data[0] if data else 0
+
+
+@in_python("my_trim", copies=3)
+def trim(text: str, piece: str, position: str) -> str:
+    """TRIM of a text of any length, as often as it stands there."""
+    if not piece:
+        return text
+    start, end = 0, len(text)
+    while position != "TRAILING" and text.startswith(piece, start, end):
+        start += len(piece)
+    while position != "LEADING" and text.endswith(piece, start, end):
+        end -= len(piece)
+    return text[start:end]
+
+
+@in_python("my_backwards", copies=3)
+def backwards(text: str) -> str:
+    """By code points: the engine's own goes by what is seen as one character."""
+    return text[::-1]
+
+
+@in_python("my_ord", copies=3)
+def ord_(text: str) -> int:
+    return int.from_bytes(text[:1].encode(), "big") if text else 0
+
+
+@in_python("my_soundex", copies=64)
+def soundex(text: str) -> str:
+    """SOUNDEX: a sound counts once until another comes, whatever vowels stand between."""
+    letters = [letter for letter in text if (letter.isascii() and letter.isalpha()) or letter >= "\xc0"]
+    if not letters:
+        return ""
+    first = letters[0].upper() if letters[0].isascii() else letters[0]
+    sounds = [sound for sound in (_SOUNDS.get(letter.upper(), "") for letter in letters[1:]) if sound]
+    heard = [sound for before, sound in pairwise([_SOUNDS.get(first, ""), *sounds]) if sound != before]
+    return (first + "".join(heard)).ljust(4, "0")
+
+
+@in_python("my_char")
+def char(number: int) -> bytes:
+    """CHAR: the bytes of a number of 32 bits, without those that lead it and are zero."""
+    return (number % 2**32).to_bytes(4, "big").lstrip(b"\0") or b"\0"
+
+
+@in_python("my_find", copies=512)
+def find(text: str, piece: str) -> int:
+    """Where ``piece`` stands in a text, whatever case and accents, from 1 on; 0 where it does not.
+
+    MySQL compares stretches of as many bytes only (my_instr_mb), so that no ``e`` is found in ``é``.
+    """
+    parts, sought, size = list(map(_folded, text)), "".join(map(_folded, piece)), len(piece.encode())
+    edges = list(enumerate(accumulate(map(len, parts), initial=0)))
+    # What is left of a combining character is nothing: it belongs to the one before.
+    starts, ends = {length: at for at, length in edges}, {length: at for at, length in reversed(edges)}
+    bytes_before = list(accumulate((len(character.encode()) for character in text), initial=0))
+    folded = "".join(parts)
+    found = folded.find(sought)
+    for _ in range(_CANDIDATES_MAX):
+        if found < 0:
+            return 0
+        first, end = starts.get(found), ends.get(found + len(sought))
+        if first is not None and end is not None and bytes_before[end] - bytes_before[first] == size:
+            return first + 1
+        found = folded.find(sought, found + 1)
+    return 0
+
+
+@lru_cache(maxsize=4096)
+def _folded(character: str) -> str:
+    plain = unicodedata.normalize("NFD", character.replace("ß", "ss"))
+    return "".join(one for one in plain if not unicodedata.combining(one)).lower()
+
+
+@in_python("my_sha2", warns=True, copies=3)
+def sha2(data: bytes | None, bits: int | None) -> str | None:
+    if bits not in (0, 224, 256, 384, 512):
+        warn(1583, "Incorrect parameters in the call to native function 'sha2'")
+        return None
+    return None if data is None else hashlib.new(f"sha{bits or 256}", data).hexdigest()
+
+
+@in_python("my_compress", copies=3)
+def compress(data: bytes) -> bytes:
+    """COMPRESS: how long the bytes are, and what zlib makes of them."""
+    return len(data).to_bytes(4, "little") + zlib.compress(data) if data else data
+
+
+@in_python("my_uncompress", warns=True, copies=3)
+def uncompress(data: bytes) -> bytes | None:
+    """UNCOMPRESS: NULL for what `compress` did not make."""
+    if not data:
+        return data
+    size = uncompressed_length(data)
+    if size > PACKET_BYTES:
+        warn(
+            1256,
+            f"Uncompressed data size too large; the maximum size is {PACKET_BYTES}"
+            " (probably, length of uncompressed data was corrupted)",
+        )
+        return None
+    reserve(3 * size)
+    reader = zlib.decompressobj()
+    with suppress(zlib.error):
+        found = reader.decompress(data[4:], size + 1)
+        if reader.eof and len(found) <= size:
+            return found
+    warn(1259, "ZLIB: Input data corrupted")
+    return None
+
+
+@in_python("my_uncompressed_length", warns=True, copies=3)
+def uncompressed_length(data: bytes) -> int:
+    if 0 < len(data) <= 4:
+        warn(1259, "ZLIB: Input data corrupted")
+        return 0
+    return int.from_bytes(data[:4], "little") & (1 << 30) - 1
+
+
+@in_python("my_text", warns=True, copies=3)
+def decoded(data: bytes) -> str | None:
+    """Bytes as text; NULL where they are no UTF-8."""
+    try:
+        return data.decode()
+    except UnicodeDecodeError as error:
+        wrong = data[error.start : error.start + _INVALID_BYTES].hex().upper()
+        more = "..." if len(data) > error.start + _INVALID_BYTES else ""
+        warn(1300, f"Invalid utf8mb4 character string: '{wrong}{more}'")
+        return None
+
+
+@in_python("my_latin1", copies=3)
+def latin1(data: bytes) -> str:
+    """Bytes as text of as many characters, for LIKE and LOCATE on blobs."""
+    return data.decode("latin-1")
+
+
+@in_python("my_binary", warns=True, copies=3)
+def sized_binary(data: bytes, size: int) -> bytes:
+    """CAST AS BINARY(n): cut, or with zeros at its end."""
+    if len(data) > size:
+        written = "".join(chr(one) if 32 <= one < 127 else f"\\x{one:02X}" for one in data[:128])
+        warn(1292, f"Truncated incorrect BINARY({size}) value: '{shown(written)}'")
+    reserve(3 * size)
+    return data[:size].ljust(size, b"\0")
+
+
+@in_python("my_octets", copies=3)
+def octets(text: str) -> bytes:
+    """What `latin1` made of bytes as bytes again."""
+    return text.encode("latin-1")
+
+
+@in_python("my_crc32", copies=3)
+def crc32(data: bytes) -> int:
+    return zlib.crc32(data)
+
+
+# --- addresses and UUIDs
+
+formula("INET_ATON", INT, "my_inet_aton({})", as_text)
+formula("INET_NTOA", TEXT, "my_inet_ntoa({})", integer)
+formula("UUID_TO_BIN", BINARY, "my_uuid_to_bin({}, coalesce({}, 0))", as_text, integer)
+absent(
+    "INET6_ATON INET6_NTOA IS_IPV4 IS_IPV6 IS_IPV4_COMPAT IS_IPV4_MAPPED",
+    "REGEXP and LIKE tell addresses apart that are kept as text",
+)
+absent("BIN_TO_UUID IS_UUID", "keep UUIDs as text, which HEX() gives of bytes, and REGEXP checks")
+
+
+@function("UUID", TEXT, is_steady=False)
+def _uuid(_lowering: Lowering, _arguments: object) -> Node:
+    return sql("uuid()::varchar")
+
+
+@in_python("my_inet_aton", warns=True)
+def inet_aton(text: str) -> int | None:
+    """INET_ATON; a short address leaves the middle zero, and so does nothing between two points."""
+    parts = [part or "0" for part in text.split(".")]
+    is_right = all(part.isdecimal() and part.isascii() and int(part) < 256 for part in parts)
+    if not text or text.endswith(".") or len(parts) > 4 or not is_right:
+        warn(1411, _incorrect(f"'{text}'", "inet_aton"))
+        return None
+    *head, last = map(int, parts)
+    return int.from_bytes([*head, *[0] * (4 - len(parts)), last], "big")
+
+
+@in_python("my_inet_ntoa", warns=True)
+def inet_ntoa(number: int) -> str | None:
+    if not 0 <= number < 2**32:
+        warn(1411, f"Incorrect integer value: '{number}' for function inet_ntoa")
+        return None
+    return ".".join(map(str, number.to_bytes(4, "big")))
+
+
+@in_python("my_uuid_to_bin")
+def uuid_to_bin(text: str, swap: int) -> bytes:
+    """UUID_TO_BIN. ``swap``: with the parts of the time in the order of their weight.
+
+    :raises Rejected: it is none (1411)
+    """
+    try:
+        data = uuid.UUID(text).bytes
+    except ValueError as error:
+        raise Rejected(1411, _incorrect(text, "uuid_to_bin")) from error
+    return data[6:8] + data[4:6] + data[:4] + data[8:] if swap else data
+
+
+def _incorrect(value: str, function: str) -> str:
+    return f"Incorrect string value: '{shown(value)}' for function {function}"

@@ -1,0 +1,57 @@
+"""Builds the results of statements that the server answers without running a query, such as SHOW."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+
+import pyarrow as pa
+
+from z4sql.sql.executor.result import ResultSet, batch_of
+from z4sql.sql.values.types import Kind, ResultColumn, SqlType, TableDefinition
+
+TEXT = SqlType(Kind.STRING, 512)
+LONG_TEXT = SqlType(Kind.STRING, 65535)
+_DEFINITION = SqlType(Kind.STRING, 1024)
+"""As MySQL tells it, whose text may be longer all the same."""
+INT = SqlType(Kind.INT)
+UINT = SqlType(Kind.UINT)
+
+
+async def _one_batch(batch: pa.RecordBatch | None) -> AsyncIterator[pa.RecordBatch]:
+    if batch is not None:
+        yield batch
+
+
+def result_set(columns: Sequence[ResultColumn], rows: Sequence[Sequence[object]]) -> ResultSet:
+    """Rows of values that fit their columns."""
+    return ResultSet(tuple(columns), _one_batch(batch_of(columns, rows) if rows else None))
+
+
+def text_columns(*names: str, nullable: bool = True) -> tuple[ResultColumn, ...]:
+    return tuple(ResultColumn(name, TEXT, nullable) for name in names)
+
+
+def definition(kind: str, name: str, text: str) -> ResultSet:
+    """What SHOW CREATE of a ``kind`` of objects tells of one."""
+    columns = (
+        ResultColumn(kind, TEXT, nullable=False),
+        ResultColumn(f"Create {kind}", _DEFINITION, nullable=False),
+    )
+    return result_set(columns, [(name, text)])
+
+
+def table_columns(table: TableDefinition) -> tuple[ResultColumn, ...]:
+    """The columns of a table as a query of all of them shows them."""
+    return tuple(
+        ResultColumn(
+            column.name,
+            column.type,
+            column.nullable,
+            table=table.name,
+            original_table=table.name,
+            original_name=column.name,
+            database=table.database,
+            key=column.key,
+        )
+        for column in table.columns
+    )

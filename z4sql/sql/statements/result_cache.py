@@ -1,0 +1,161 @@
+"""Caches small results until the tasks that they were computed from change."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
+from dataclasses import dataclass, field
+from typing import Final
+
+import pyarrow as pa
+
+from z4sql.sql.context import StatementContext
+from z4sql.sql.executor.result import Packets, Passing, ResultSet, size_bytes
+from z4sql.sql.scan.column_cache import OWNING_TYPES, Dependencies
+from z4sql.sql.values.types import ResultColumn
+
+_TEXT_MAX: Final = 2 << 10
+_ANSWER_BYTES_MAX: Final = 32 << 10
+"""More is not written much faster than it is read."""
+_HELD_BYTES_MAX: Final = 32 << 20
+_WRITTEN_SHARE: Final = 4
+"""How often an answer may be there: as columns, and as packets in the manners of its clients."""
+_ANSWER_BYTES: Final = 4 << 10
+"""About what an answer costs besides its rows."""
+_SIGHTED_MAX: Final = 4_096
+"""Texts; what comes again after so many others is nobody's panel."""
+_SETTINGS: Final = ("character_set_results", "group_concat_max_len")
+"""What a query's rows depend on besides what its plan does (`z4sql.sql.executor.statement_cache`)."""
+
+
+IsCurrent = Callable[[Dependencies, StatementContext], Awaitable[bool]]
+"""Whether an answer with these dependencies is what the query would give that user now."""
+
+
+@dataclass(slots=True, frozen=True, eq=False)
+class CachedResult:
+    """All rows of a query that gave no warnings."""
+
+    columns: tuple[ResultColumn, ...]
+    batches: tuple[pa.RecordBatch, ...]
+    dependencies: Dependencies
+    packets: Packets = field(default_factory=dict)
+
+    @property
+    def rows(self) -> int:
+        return sum(batch.num_rows for batch in self.batches)
+
+    @property
+    def held_bytes(self) -> int:
+        return _ANSWER_BYTES + _WRITTEN_SHARE * sum(size_bytes(batch) for batch in self.batches)
+
+    def result(self) -> ResultSet:
+        return ResultSet(self.columns, _given(self.batches), packets=self.packets)
+
+
+class ResultCache:
+    """The answers used last. Lives on one event loop."""
+
+    def __init__(self) -> None:
+        self._kept: OrderedDict[Hashable, CachedResult] = OrderedDict()
+        self._sighted: OrderedDict[str, bool] = OrderedDict()
+        """Texts whose answers could have been kept, and whether any was."""
+        self._held_bytes = 0
+
+    def __len__(self) -> int:
+        return len(self._kept)
+
+    def knows(self, text: str) -> bool:
+        """Whether there may be an answer to ``text``, for somebody's settings."""
+        return self._sighted.get(text, False)
+
+    async def find(self, text: str, context: StatementContext, is_current: IsCurrent) -> CachedResult | None:
+        """What ``text`` gave last, if it was kept and ``stands``."""
+        key = _key(text, context)
+        found = self._kept.get(key)
+        if found is None:
+            return None
+        holds = await is_current(found.dependencies, context)
+        # It may have given way to another meanwhile.
+        if self._kept.get(key) is found:
+            self._kept.move_to_end(key)
+            if not holds:
+                self._forget(key)
+        return found if holds else None
+
+    def watch(self, text: str, context: StatementContext, result: ResultSet) -> None:
+        """Keep the rows of ``result`` as they pass, if ``text`` was asked before and they are few."""
+        # Whoever prepared the text gives the columns other names afterwards.
+        dependencies, columns = result.dependencies, result.columns
+        if dependencies is None or len(text) > _TEXT_MAX:
+            return
+        if text not in self._sighted:
+            self._sighted[text] = False
+            if len(self._sighted) > _SIGHTED_MAX:
+                self._sighted.popitem(last=False)
+            return
+        rows: list[pa.RecordBatch] = []
+        rows_bytes = 0
+
+        def passed(batch: pa.RecordBatch) -> pa.RecordBatch:
+            nonlocal rows_bytes
+            rows_bytes += size_bytes(batch)
+            if rows_bytes <= _ANSWER_BYTES_MAX:
+                rows.append(batch)
+            else:
+                rows.clear()
+            return batch
+
+        def ended(error: BaseException | None) -> None:
+            is_whole = error is None and rows_bytes <= _ANSWER_BYTES_MAX and not result.warnings.count
+            if is_whole and dependencies.unchanged:
+                batches = tuple(_apart(batch) for batch in rows if batch.num_rows)
+                self.keep(text, context, CachedResult(columns, batches, dependencies))
+
+        result.batches = Passing(result.batches, passed, ended)
+
+    def keep(self, text: str, context: StatementContext, answer: CachedResult) -> None:
+        """Keep ``answer`` in place of any other that ``text`` had."""
+        key = _key(text, context)
+        self._forget(key)
+        self._kept[key] = answer
+        self._sighted[text] = True
+        self._sighted.move_to_end(text)
+        self._held_bytes += answer.held_bytes
+        while self._held_bytes > _HELD_BYTES_MAX:
+            _, dropped = self._kept.popitem(last=False)
+            self._held_bytes -= dropped.held_bytes
+
+    def _forget(self, key: Hashable) -> None:
+        found = self._kept.pop(key, None)
+        if found is not None:
+            self._held_bytes -= found.held_bytes
+
+
+def _key(text: str, context: StatementContext) -> Hashable:
+    variable = context.variable
+    settings = tuple(variable(name) for name in _SETTINGS) if variable is not None else ()
+    return (
+        text,
+        context.database,
+        str(context.time_zone),
+        context.sql_mode,
+        context.collation,
+        context.limits.select_limit,
+        settings,
+    )
+
+
+async def _given(batches: tuple[pa.RecordBatch, ...]) -> AsyncIterator[pa.RecordBatch]:
+    for batch in batches:
+        yield batch
+
+
+def _apart(batch: pa.RecordBatch) -> pa.RecordBatch:
+    """The rows alone, without the records or the segment that their columns are views into."""
+    everyone = pa.array(range(batch.num_rows), pa.int64())
+    # Views cannot be taken by position.
+    columns = [
+        column.cast(OWNING_TYPES.get(column.type, column.type)).take(everyone) for column in batch.columns
+    ]
+    return pa.RecordBatch.from_arrays(columns, names=batch.schema.names)

@@ -1,0 +1,341 @@
+"""Rows of the system tables, generated from the definitions and the running server."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from functools import cache
+from typing import Final, assert_never
+from zoneinfo import available_timezones
+
+import pyarrow as pa
+
+from z4sql.sql.catalog.catalog import Z4Catalog
+from z4sql.sql.catalog.charsets import CHARACTER_SETS, COLLATIONS
+from z4sql.sql.catalog.system_variables import VARIABLES
+from z4sql.sql.catalog.z4_tables import DATABASE, KEYS, VIEW_DEFINER, VIEWS
+from z4sql.sql.parser.tokens import ALL_KEYWORDS, RESERVED_KEYWORDS
+from z4sql.sql.statements.process_list import ConnectionInfo, ProcessList
+from z4sql.sql.statements.session import SSL_CIPHER, SSL_VERSION, Session
+from z4sql.sql.values.types import Collation, ColumnDefinition, Kind, TableDefinition, arrow_type
+
+Row = Sequence[object]
+"""Values of the leading columns; columns without one are NULL."""
+
+_CREATED = datetime(2025, 1, 1)
+_SYSTEM_COLLATION = "utf8mb3_general_ci"
+_WITH_UTF8MB4 = frozenset({DATABASE, "performance_schema"})
+_TABLE_COLLATIONS = {"mysql": "utf8mb3_bin"}
+_CATALOG = Z4Catalog()
+
+
+def static_rows(definition: TableDefinition, view: ServerState) -> pa.Table:
+    """The rows of a system table, columns typed as `z4sql.sql.values.types` says.
+
+    :raises KeyError: for tables of database `z4`: their rows come from the store.
+    """
+    if definition.database == DATABASE:
+        raise KeyError(definition.name)
+    if (definition.database, definition.name.lower()) in _OF_THE_SERVER:
+        return _rows(definition, view)
+    return _fixed_rows(definition)
+
+
+@cache
+def _fixed_rows(definition: TableDefinition) -> pa.Table:
+    return _rows(definition, None)
+
+
+def _rows(definition: TableDefinition, view: ServerState | None) -> pa.Table:
+    generate = _FIXED.get((definition.database, definition.name.lower()))
+    rows = list(generate()) if generate is not None else []
+    if view is not None:
+        rows = list(_OF_THE_SERVER[definition.database, definition.name.lower()](view))
+    columns = [
+        pa.array([row[index] if index < len(row) else None for row in rows], arrow_type(column.type))
+        for index, column in enumerate(definition.columns)
+    ]
+    return pa.Table.from_arrays(columns, names=[column.name for column in definition.columns])
+
+
+def collation_of(column: ColumnDefinition, table: TableDefinition) -> str | None:
+    """The collation DESCRIBE shows; None for what is no text."""
+    if column.type.kind is not Kind.STRING:
+        return None
+    return column.type.collation.value if table.database in _WITH_UTF8MB4 else _SYSTEM_COLLATION
+
+
+def _every_table() -> Iterator[TableDefinition]:
+    for database in _CATALOG.databases():
+        yield from _CATALOG.tables(database)
+
+
+def _schemata() -> Iterator[Row]:
+    for database in _CATALOG.databases():
+        system = database == "information_schema"
+        character_set = "utf8mb3" if system else "utf8mb4"
+        collation = _SYSTEM_COLLATION if system else Collation.AI_CI.value
+        yield "def", database, character_set, collation, None, "NO"
+
+
+_ENGINES_OF_SYSTEM = {"information_schema": None, "performance_schema": "PERFORMANCE_SCHEMA"}
+_ROW_FORMATS = {"InnoDB": "Dynamic", "PERFORMANCE_SCHEMA": "Dynamic", None: None}
+_NO_VOLUME = (0, 0, 0, 0, 0, 0)
+
+
+def _tables() -> Iterator[Row]:
+    for table in _every_table():
+        named = ("def", table.database, table.name)
+        if table.view and table.database != "information_schema":
+            yield *named, "VIEW", *(None,) * 10, _CREATED, *(None,) * 5, "VIEW"
+            continue
+        engine = _ENGINES_OF_SYSTEM.get(table.database, "InnoDB")
+        collation = None if table.view else _TABLE_COLLATIONS.get(table.database, Collation.AI_CI.value)
+        yield (
+            *(*named, "SYSTEM VIEW" if table.view else "BASE TABLE", engine, 10, _ROW_FORMATS[engine]),
+            *(*_NO_VOLUME, None, _CREATED, None, None, collation, None, "", table.comment),
+        )
+
+
+def _partitions() -> Iterator[Row]:
+    """MySQL manual: The INFORMATION_SCHEMA PARTITIONS Table; a table without partitions has one row."""
+    for table in _every_table():
+        if not table.view:
+            times = (_CREATED, None, None)
+            yield "def", table.database, table.name, *(None,) * 10, *_NO_VOLUME, *times, None, "", "", None
+
+
+_DIGITS = {"tinyint": 3, "smallint": 5, "mediumint": 7, "int": 10, "bigint": 19, "double": 22, "float": 12}
+_COUNTED_IN_CHARACTERS = frozenset({"char", "varchar", "enum", "set"})
+
+
+def _column_row(table: TableDefinition, column: ColumnDefinition, position: int) -> Row:
+    data_type = column.column_type.partition("(")[0].partition(" ")[0]
+    characters = octets = digits = scale = fraction = None
+    collation = collation_of(column, table)
+    match column.type.kind:
+        case Kind.STRING:
+            characters = octets = column.type.length
+            if data_type in _COUNTED_IN_CHARACTERS:
+                octets *= 3 if collation == _SYSTEM_COLLATION else 4
+        case Kind.BINARY:
+            characters = octets = column.type.length
+        case Kind.BOOL | Kind.INT | Kind.UINT:
+            digits, scale = _DIGITS[data_type] + (column.column_type == "bigint unsigned"), 0
+        case Kind.DOUBLE:
+            digits = _DIGITS[data_type]
+        case Kind.DECIMAL:
+            digits, scale = column.type.length, column.type.scale
+        case Kind.DATETIME | Kind.TIMESTAMP | Kind.TIME:
+            fraction = column.type.scale
+        case Kind.NULL | Kind.JSON | Kind.DATE:
+            pass
+        case _ as unknown:
+            assert_never(unknown)
+    return (
+        *("def", table.database, table.name, column.name, position, None),
+        *("YES" if column.nullable else "NO", data_type, characters, octets, digits, scale, fraction),
+        *(None if collation is None else collation.partition("_")[0], collation, column.column_type),
+        *(column.key, "", "select", column.comment, "", None),
+    )
+
+
+def _statistics() -> Iterator[Row]:
+    for table in _CATALOG.tables(DATABASE):
+        for name, unique, columns in KEYS.get(table.name, ()):
+            for position, column in enumerate(columns, 1):
+                yield (
+                    *("def", DATABASE, table.name, int(not unique), DATABASE, name, position, column),
+                    *("A", 0, None, None, "", "BTREE", "", "", "YES", None),
+                )
+
+
+def _key_column_usage() -> Iterator[Row]:
+    for table in _CATALOG.tables(DATABASE):
+        for name, unique, columns in KEYS.get(table.name, ()):
+            if unique:
+                for position, column in enumerate(columns, 1):
+                    yield "def", DATABASE, name, "def", DATABASE, table.name, column, position
+
+
+def _table_constraints() -> Iterator[Row]:
+    for table in _CATALOG.tables(DATABASE):
+        for name, unique, _ in KEYS.get(table.name, ()):
+            if unique:
+                yield "def", DATABASE, name, DATABASE, table.name, "PRIMARY KEY", "YES"
+
+
+def _plugins() -> Iterator[Row]:
+    for name in ("mysql_native_password", "caching_sha2_password"):
+        yield name, "1.0", "ACTIVE", "AUTHENTICATION", "2.1", None, None, "z4", "", "GPL", "FORCE"
+
+
+def _views() -> Iterator[Row]:
+    for name, view in sorted(VIEWS.items()):
+        named = ("def", DATABASE, name, view.select, "NONE", "NO", VIEW_DEFINER.replace("`", ""), "INVOKER")
+        yield *named, "utf8mb4", Collation.AI_CI.value
+
+
+def _processlist(view: ServerState) -> Iterator[Row]:
+    for one in view.processes():
+        yield (
+            *(one.connection_id, one.user, one.host, one.database),
+            *(one.command, int(one.time_s), one.state, one.info, "PRIMARY"),
+        )
+
+
+def _threads(view: ServerState) -> Iterator[Row]:
+    for one in view.processes():
+        yield (
+            *(one.connection_id, "thread/sql/one_connection", "FOREGROUND", one.connection_id),
+            *(one.user, one.host, one.database, one.command, int(one.time_s), one.state, one.info),
+            *(None, None, "YES", "YES", "TCP/IP", None, None, "PRIMARY", 0, 0, 0, 0, "NO"),
+        )
+
+
+def _sys_processlist(view: ServerState) -> Iterator[Row]:
+    for one in view.processes():
+        yield (
+            *(one.connection_id, one.connection_id, f"{one.user}@{one.host}", one.database),
+            *(one.command, one.state, int(one.time_s), one.info, "PRIMARY", *(None,) * 9, "NO"),
+        )
+
+
+def grantee(user: str) -> str:
+    """The account as privilege tables spell it."""
+    doubled = user.replace("'", "''")
+    return f"'{doubled}'@'%'"
+
+
+def _user(view: ServerState) -> Iterator[Row]:
+    refused = ("N",) * 28
+    limits = (0, 0, 0, 0)
+    password = ("caching_sha2_password", "", "N", None, None, "N")
+    yield "%", view.user, "Y", *refused, *("",) * 4, *limits, *password, "N", "N", None, None, None, None
+
+
+_FIXED: dict[tuple[str, str], Callable[[], Iterable[Row]]] = {
+    ("information_schema", "character_sets"): lambda: CHARACTER_SETS,
+    ("information_schema", "collations"): lambda: COLLATIONS,
+    ("information_schema", "collation_character_set_applicability"): lambda: (row[:2] for row in COLLATIONS),
+    ("information_schema", "columns"): lambda: (
+        _column_row(table, column, position)
+        for table in _every_table()
+        for position, column in enumerate(table.columns, 1)
+    ),
+    ("information_schema", "engines"): lambda: [
+        ("InnoDB", "DEFAULT", "z4 task store (read-only)", "NO", "NO", "NO")
+    ],
+    ("information_schema", "keywords"): lambda: (
+        (word, int(word in RESERVED_KEYWORDS)) for word in ALL_KEYWORDS
+    ),
+    ("information_schema", "key_column_usage"): _key_column_usage,
+    ("information_schema", "partitions"): _partitions,
+    ("information_schema", "plugins"): _plugins,
+    ("information_schema", "schemata"): _schemata,
+    ("information_schema", "statistics"): _statistics,
+    ("information_schema", "tables"): _tables,
+    ("information_schema", "columns_extensions"): lambda: (
+        ("def", table.database, table.name, column.name)
+        for table in _every_table()
+        for column in table.columns
+    ),
+    ("information_schema", "schemata_extensions"): lambda: (
+        ("def", database, "") for database in _CATALOG.databases()
+    ),
+    ("information_schema", "tables_extensions"): lambda: (
+        ("def", table.database, table.name) for table in _every_table()
+    ),
+    ("information_schema", "table_constraints"): _table_constraints,
+    ("information_schema", "table_constraints_extensions"): lambda: (
+        ("def", DATABASE, name, table.name)
+        for table in _CATALOG.tables(DATABASE)
+        for name, *_ in KEYS.get(table.name, ())
+    ),
+    ("information_schema", "views"): _views,
+    ("mysql", "time_zone_name"): lambda: (
+        (name, number) for number, name in enumerate(sorted(available_timezones()), 1)
+    ),
+}
+_OF_THE_SERVER: dict[tuple[str, str], Callable[[ServerState], Iterable[Row]]] = {
+    ("information_schema", "processlist"): _processlist,
+    ("information_schema", "schema_privileges"): lambda view: [
+        (grantee(view.user), "def", DATABASE, "SELECT", "NO")
+    ],
+    ("information_schema", "user_attributes"): lambda view: [(view.user, "%", None)],
+    ("information_schema", "user_privileges"): lambda view: [(grantee(view.user), "def", "USAGE", "NO")],
+    ("mysql", "user"): _user,
+    ("mysql", "db"): lambda view: [("%", DATABASE, view.user, "Y", *("N",) * 18)],
+    ("performance_schema", "processlist"): _processlist,
+    ("performance_schema", "threads"): _threads,
+    ("performance_schema", "user_variables_by_thread"): lambda view: (
+        (1, *named) for named in view.user_variables()
+    ),
+    ("performance_schema", "session_variables"): lambda view: view.variables(of_session=True),
+    ("performance_schema", "global_variables"): lambda view: view.variables(of_session=False),
+    ("performance_schema", "session_status"): lambda view: view.status(of_session=True),
+    ("performance_schema", "global_status"): lambda view: view.status(of_session=False),
+    ("sys", "processlist"): _sys_processlist,
+}
+"""Tables by who asks and when; all others never change."""
+
+
+_NEVER_COUNTED: Final = (
+    *("Aborted_clients", "Aborted_connects", "Bytes_received", "Bytes_sent"),
+    *("Slow_launch_threads", "Slow_queries", "Threads_cached"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ServerState:
+    """The server as one session sees it. ``everything``: also the connections of other users."""
+
+    session: Session
+    connections: ProcessList
+    everything: bool
+    uptime_s: int
+    statements: int
+    is_restricted: bool
+    """True if the user cannot read every namespace, and therefore sees no server-wide counters."""
+
+    @property
+    def user(self) -> str:
+        return self.session.user
+
+    def processes(self) -> Sequence[ConnectionInfo]:
+        return [one for one in self.connections.list() if self.everything or one.user == self.session.user]
+
+    def variables(self, *, of_session: bool) -> Sequence[tuple[str, str]]:
+        if of_session:
+            return self.session.shown_variables()
+        return [
+            (name, known.shown(self.session.server_variable(name)))
+            for name, known in sorted(VARIABLES.items())
+            if known.scope.of_server
+        ]
+
+    def status(self, *, of_session: bool) -> Sequence[tuple[str, str]]:
+        known = self.processes() if self.is_restricted else self.connections.list()
+        running = sum(one.info is not None for one in known)
+        own = self.session.attributes if of_session else {}
+        told: dict[str, object] = {
+            **dict.fromkeys(_NEVER_COUNTED, 0),
+            **dict.fromkeys(
+                ("Com_select", "Queries", "Questions"), 0 if self.is_restricted else self.statements
+            ),
+            **dict.fromkeys(("Uptime", "Uptime_since_flush_status"), self.uptime_s),
+            "Compression": "OFF",
+            "Connections": max((one.connection_id for one in known), default=0),
+            "Ssl_cipher": own.get(SSL_CIPHER, ""),
+            "Ssl_version": own.get(SSL_VERSION, ""),
+            "Threads_connected": len(known),
+            "Threads_running": max(1, running),
+        }
+        return [(name, str(value)) for name, value in sorted(told.items())]
+
+    def user_variables(self) -> Sequence[tuple[str, str | None]]:
+        return [
+            (name, None if value is None else str(value))
+            for name, value in sorted(self.session.user_variables.items())
+        ]

@@ -1,0 +1,87 @@
+"""Stores a session's user variables and assigns them from the rows of a result."""
+
+from __future__ import annotations
+
+from collections import UserDict
+from decimal import Decimal
+from typing import Final
+
+import pyarrow as pa
+
+from z4sql.sql.errors import mysql_error
+from z4sql.sql.executor.result import ResultSet
+from z4sql.sql.values.text_encoding import render_text
+from z4sql.sql.values.types import Kind, ResultColumn, Scalar
+from z4sql.sql.values.warnings import RaisedCondition
+
+BYTES_MAX: Final = 16 << 20
+"""Of the names and values of one session. MySQL has no such limit; here one process serves everybody."""
+_NUMBER_BYTES: Final = 32
+_VARIABLE_BYTES: Final = 100
+
+
+class UserVariables(UserDict[str, Scalar]):
+    """The user variables of one session, by name in lower case."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._bytes = 0
+
+    def __setitem__(self, name: str, value: Scalar) -> None:
+        """:raises SqlError: there would be too much of them (3170); what was set stays"""
+        added = _size(name, value) - (_size(name, self.data[name]) if name in self.data else 0)
+        if added > 0 and self._bytes + added > BYTES_MAX:
+            raise mysql_error(3170, BYTES_MAX, name)
+        self._bytes += added
+        self.data[name] = value
+
+    def __delitem__(self, name: str) -> None:
+        self._bytes -= _size(name, self.data[name])
+        del self.data[name]
+
+
+def _size(name: str, value: Scalar) -> int:
+    # A text takes up to four bytes a character, as the interpreter keeps it.
+    held = _NUMBER_BYTES if not isinstance(value, str) else len(value) if value.isascii() else 4 * len(value)
+    return _VARIABLE_BYTES + len(name) + held
+
+
+_TEMPORAL: Final = frozenset({Kind.DATE, Kind.DATETIME, Kind.TIMESTAMP, Kind.TIME})
+
+
+def cell_value(column: pa.Array, shown: ResultColumn) -> Scalar:
+    """The last cell of a column as a variable keeps it: a number, or text."""
+    cell = column[-1].as_py()
+    if cell is not None and shown.type.kind in _TEMPORAL:
+        return bytes(render_text(column.slice(len(column) - 1), shown.type)[0].as_py()).decode()
+    if isinstance(cell, str) and shown.type.kind is Kind.DECIMAL:
+        return Decimal(cell)
+    match cell:
+        case bool():
+            return int(cell)
+        case None | int() | float() | Decimal() | str():
+            return cell
+        case _:
+            return bytes(cell).decode(errors="replace")
+
+
+_NO_ROW: Final = RaisedCondition(1329, "No data - zero rows fetched, selected, or processed")
+
+
+async def assign_row(variables: UserVariables, names: tuple[str, ...], result: ResultSet) -> None:
+    """Take the row of ``result``; without one, the variables stay and there is a warning.
+
+    :raises SqlError: another number of columns (1222), or more rows (1172)
+    """
+    if len(result.columns) != len(names):
+        raise mysql_error(1222)
+    row: pa.RecordBatch | None = None
+    async for batch in result.batches:
+        if batch.num_rows > 1 or (row is not None and batch.num_rows):
+            raise mysql_error(1172)
+        row = batch if batch.num_rows else row
+    if row is None:
+        result.warnings.precede([_NO_ROW])
+        return
+    for name, column, shown in zip(names, row.columns, result.columns, strict=True):
+        variables[name] = cell_value(column, shown)

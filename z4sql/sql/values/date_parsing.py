@@ -1,0 +1,128 @@
+"""Parses strings and numbers as times, dates and intervals, as leniently as MySQL does.
+
+MySQL manual: Date and Time Literals; String and Numeric Literals in Date and Time Context.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import datetime
+from typing import Final
+
+from z4sql.sql.values.temporal import (
+    DAY_US,
+    EPOCH,
+    MICROSECOND,
+    UNIT_MONTHS,
+    UNIT_US,
+    fields_of,
+    read_temporal,
+)
+
+TIME_MAX_US: Final = (838 * 3600 + 59 * 60 + 59) * 1_000_000
+_FULL: Final = re.compile(r"\d{2,4}\D(\d{1,2})\D(\d{1,2})[T ]+(\d+)", re.ASCII)
+_LONG: Final = re.compile(r"\d{14}", re.ASCII)
+_TIME: Final = re.compile(r"(?:(\d+) +(?=\d))?(\d+)(?::(\d+)(?::(\d+))?)?(?:\.(\d*))?", re.ASCII)
+"""``[days ]hours:minutes:seconds``, or HHMMSS."""
+
+
+def read_time(text: str) -> tuple[int | None, bool]:
+    """A text as TIME in microseconds, of a datetime its time part; whether all of it was read and fits."""
+    stripped = text.strip()
+    dated = _FULL.match(stripped)
+    if dated or _LONG.match(stripped):
+        found = read_temporal(stripped)
+        if found is not None and not found.goes_on:
+            return (found.moment - EPOCH) // MICROSECOND % DAY_US, True
+        if found is None and dated:
+            # Whether a month has the day matters to dates only: 30 February has its time.
+            if int(dated[1]) > 12 or int(dated[2]) > 31 or int(dated[3]) > 23:
+                return None, False
+            stripped = stripped[dated.start(3) :]
+    negative = stripped.startswith("-")
+    stripped = stripped.removeprefix("-").lstrip()
+    total, end = _unsigned_time(stripped)
+    if total is None:
+        return None, False
+    whole = end == len(stripped) and total <= TIME_MAX_US
+    total = min(total, TIME_MAX_US)
+    return -total if negative else total, whole
+
+
+def _unsigned_time(text: str) -> tuple[int | None, int]:
+    """The time, and where what was read ends."""
+    match = _TIME.match(text)
+    if match is None:
+        return None, 0
+    days, hours, minutes, seconds, fraction = match.groups()
+    if days is None and minutes is None:
+        return _packed(int(hours[:18]), _micros(fraction)), match.end()
+    total = _clock(int(days or 0), int(hours), int(minutes or 0), int(seconds or 0), _micros(fraction))
+    return total, match.end()
+
+
+def _packed(number: int, micros: int) -> int | None:
+    """HHMMSS."""
+    return _clock(0, number // 10_000, number // 100 % 100, number % 100, micros)
+
+
+def _clock(days: int, hours: int, minutes: int, seconds: int, micros: int) -> int | None:
+    if minutes > 59 or seconds > 59:
+        return None
+    return ((days * 24 + hours) * 3600 + minutes * 60 + seconds) * 1_000_000 + micros
+
+
+def _micros(fraction: str | None) -> int:
+    """Six digits of a fraction, rounded by the seventh."""
+    return (int((fraction or "")[:7].ljust(7, "0")) + 5) // 10
+
+
+def written_number(text: str) -> str:
+    """A number, printed plainly, with all digits of YYYYMMDD[HHMMSS] or YYMMDD[HHMMSS]."""
+    whole, point, fraction = text.partition(".")
+    return (
+        whole.rjust(next((size for size in (6, 8, 12, 14) if len(whole) <= size), 0), "0") + point + fraction
+    )
+
+
+def datetime_of_number(text: str) -> datetime | None:
+    """A number, printed plainly, as a date or datetime."""
+    found = read_temporal(written_number(text)) if text.partition(".")[0].isdecimal() else None
+    return None if found is None else found.moment
+
+
+def time_of_number(text: str) -> int | None:
+    """A number, printed plainly, as HHMMSS; one that is long enough as a datetime."""
+    whole, _, fraction = text.removeprefix("-").partition(".")
+    if not whole.isdecimal():
+        return None
+    if len(whole) > 10:
+        moment = datetime_of_number(text)
+        return None if moment is None else (moment - EPOCH) // MICROSECOND % DAY_US
+    total = _packed(int(whole), _micros(fraction))
+    if total is None or total > TIME_MAX_US:
+        return None
+    return -total if text.startswith("-") else total
+
+
+# Intervals.
+
+MICROSECONDS_MAX: Final = 320_000_000_000_000_000
+MONTHS_MAX: Final = 120_000
+"""More leave the calendar from anywhere."""
+
+
+def amount_of(unit: str, text: str) -> int | None:
+    """An interval of several units: months of YEAR_MONTH, else microseconds. NULL for too many numbers."""
+    units = fields_of(unit)
+    numbers = re.findall(r"\d+", text)
+    if len(numbers) > len(units):
+        return None
+    total = 0
+    for digits, each in zip(numbers, units[len(units) - len(numbers) :], strict=True):
+        # A fraction of a second is written with its leading zeros.
+        count = int(digits.ljust(6, "0") if each == "MICROSECOND" else digits)
+        total += count * (UNIT_MONTHS.get(each) or UNIT_US[each])
+    if total > (MONTHS_MAX if unit == "YEAR_MONTH" else MICROSECONDS_MAX):
+        return None
+    return -total if text.lstrip().startswith("-") else total

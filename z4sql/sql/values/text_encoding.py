@@ -1,0 +1,138 @@
+"""Encodes columns for MySQL's text protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import date
+from decimal import Decimal
+from functools import lru_cache
+from typing import Any, Final
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from z4sql.sql.values.types import Kind, SqlType, double_text, time_text
+
+_SECOND_US: Final = 1_000_000
+_DAY_S: Final = 86_400
+_EPOCH_ORDINAL: Final = date(1970, 1, 1).toordinal()
+_MICROSECONDS: Final = pa.timestamp("us")
+
+
+def render_text(column: pa.Array, type: SqlType) -> pa.Array:
+    """The cells of ``column`` as bytes; NULL stays NULL."""
+    match type.kind:
+        case Kind.STRING | Kind.JSON | Kind.BINARY:
+            return _bytes(column)
+        case Kind.DATETIME | Kind.TIMESTAMP:
+            return _instants(column, type.scale)
+        case Kind.DOUBLE:
+            return _doubles(column)
+        case Kind.TIME:
+            return _times(column, type.scale)
+        case Kind.BOOL:
+            return _bytes(column.cast(pa.int64()).cast(pa.string()))
+        case Kind.DECIMAL:
+            return _decimals(column, type.scale)
+        case Kind.NULL:
+            return pa.nulls(len(column), pa.binary())
+        case Kind.INT | Kind.UINT | Kind.DATE:
+            return _bytes(column.cast(pa.string()))
+
+
+def few_texts(column: pa.Array, type: SqlType) -> list[bytes | None]:
+    """As `render_text`, cell by cell: of few cells each costs less than a pass over the column."""
+    if column.null_count == len(column):
+        return [None] * len(column)
+    match type.kind:
+        case Kind.STRING | Kind.JSON | Kind.BINARY:
+            return value_texts(column.to_pylist(), type)
+        case Kind.INT | Kind.UINT if pa.types.is_integer(column.type):
+            return value_texts(column.to_pylist(), type)
+        case Kind.DATETIME | Kind.TIMESTAMP if column.type == _MICROSECONDS:
+            return value_texts(column.view(pa.int64()).to_pylist(), type)
+    cells: list[bytes | None] = render_text(column, type).to_pylist()
+    return cells
+
+
+def value_texts(values: Sequence[Any], type: SqlType) -> list[bytes | None]:
+    """Of whole numbers, texts, bytes, or instants in microseconds."""
+    if values.count(None) == len(values):
+        return [None] * len(values)
+    if type.kind in (Kind.DATETIME, Kind.TIMESTAMP):
+        return [None if us is None else instant_text(us, type.scale) for us in values]
+    if type.kind in (Kind.INT, Kind.UINT):
+        return [None if value is None else b"%d" % value for value in values]
+    return [value.encode() if isinstance(value, str) else value for value in values]
+
+
+def instant_text(instant_us: int, fsp: int) -> bytes:
+    """``YYYY-MM-DD HH:MM:SS[.ffffff]``, with ``fsp`` digits behind the point."""
+    seconds, micros = divmod(instant_us, _SECOND_US)
+    text = _second_text(seconds)
+    return b"%b.%06d" % (text, micros) if fsp == 6 else text + (b".%06d" % micros)[: fsp + 1] if fsp else text
+
+
+@lru_cache(maxsize=4096)
+def _second_text(seconds: int) -> bytes:
+    """Rows that stand together have much the same times."""
+    days, second = divmod(seconds, _DAY_S)
+    minute = second // 60
+    return b"%b %02d:%02d:%02d" % (_day_text(days), minute // 60, minute % 60, second % 60)
+
+
+@lru_cache(maxsize=1024)
+def _day_text(days: int) -> bytes:
+    return date.fromordinal(_EPOCH_ORDINAL + days).isoformat().encode()
+
+
+def _bytes(column: pa.Array) -> pa.Array:
+    type_ = column.type
+    if pa.types.is_string_view(type_) or pa.types.is_binary_view(type_):
+        return column.cast(pa.binary())
+    if pa.types.is_large_string(type_) or pa.types.is_large_binary(type_):
+        return column.cast(pa.large_binary()).cast(pa.binary())
+    return column if pa.types.is_binary(type_) else column.cast(pa.binary())
+
+
+def _instants(column: pa.Array, fsp: int) -> pa.Array:
+    # Arrow prints microseconds as `YYYY-MM-DD HH:MM:SS.ffffff`, which is MySQL's form of fsp 6.
+    text = column.cast(pa.timestamp("us")).cast(pa.string())
+    if fsp < 6:
+        text = pc.utf8_slice_codeunits(text, 0, 19 if fsp == 0 else 20 + fsp)
+    return text.cast(pa.binary())
+
+
+def _decimals(column: pa.Array, scale: int) -> pa.Array:
+    if not pa.types.is_decimal(column.type) and not pa.types.is_integer(column.type):
+        return _bytes(column)  # as texts, each with digits of its own
+    if pa.types.is_decimal(column.type) and column.type.scale == scale:
+        # Arrow prints very small decimals with an exponent, as Java does.
+        text = column.cast(pa.string()).to_pylist() if column.type.scale > 6 else None
+        if text is None:
+            return column.cast(pa.string()).cast(pa.binary())
+        return pa.array([None if value is None else _plain(value, scale) for value in text], pa.binary())
+    return column.cast(pa.decimal128(38, scale)).cast(pa.string()).cast(pa.binary())
+
+
+def _plain(text: str, scale: int) -> bytes:
+    return f"{Decimal(text):.{scale}f}".encode() if "E" in text else text.encode()
+
+
+def _doubles(column: pa.Array) -> pa.Array:
+    values = column.cast(pa.float64())
+    numbers = values.to_numpy(zero_copy_only=False)
+    missing = np.isnan(numbers) | np.isinf(numbers)
+    return pa.array(
+        [
+            None if gone else double_text(number)
+            for number, gone in zip(numbers.tolist(), missing, strict=True)
+        ],
+        pa.binary(),
+    )
+
+
+def _times(column: pa.Array, fsp: int) -> pa.Array:
+    cells = column.cast(pa.int64()).to_pylist()
+    return pa.array([None if cell is None else time_text(cell, fsp) for cell in cells], pa.binary())

@@ -1,0 +1,353 @@
+"""Answers queries in JSON on a Unix socket, one for each connection: those of the peer's ``POST /v1/sql``.
+
+They are run as those of MySQL clients are, in a session of the caller's user. A connection carries one line,
+``[user, host, bytes of the request]``, and the request; back come a line,
+``HTTP-status bytes``, and the answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import time
+from base64 import b64encode
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, fields
+from decimal import Decimal
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import pyarrow as pa
+
+from raftcore.sockets import socket_name
+from z4sql.access.access_log import AccessLog
+from z4sql.access.shares import is_within_share
+from z4sql.access.users import AccessBook
+from z4sql.sql.catalog.z4_tables import DATABASE
+from z4sql.sql.errors import Interrupted, SqlError, Unbounded, mysql_error
+from z4sql.sql.executor.result import Ok, Result, ResultSet, size_bytes
+from z4sql.sql.statements.process_list import ConnectionInfo
+from z4sql.sql.statements.session import SessionView
+from z4sql.sql.values.text_encoding import few_texts
+from z4sql.sql.values.types import Kind, SqlType
+from z4sql.sql.wire.connection import internal_error
+from z4sql.sql.wire.connections import ConnectionRegistry
+from z4sql.sql.wire.front_end import FrontEnd
+from z4sql.sql.wire.resultset import closing_batches
+
+ROWS_MAX: Final = 10_000
+_ROWS: Final = 1_000
+_TIMEOUT_MS: Final = 30_000
+_ANSWER_BYTES_MAX: Final = 16 << 20
+_ON_THE_LOOP_BYTES_MAX: Final = 64 << 10
+_SESSIONS_MAX: Final = 64
+_AGE_MAX_MS: Final = 60_000
+_KEPT_MAX: Final = 256
+_KEPT_BYTES_MAX: Final = 256 << 10
+"""Larger answers are not kept."""
+_EXACT_MAX: Final = 1 << 53
+"""Up to here readers of JSON keep every whole number."""
+_EXACT_DIGITS: Final = 15
+_BOUNDS: Final = {"max_rows": (1, ROWS_MAX), "timeout_ms": (1, _TIMEOUT_MS), "max_age_ms": (0, _AGE_MAX_MS)}
+_CONSISTENCIES: Final = ("local", "linearizable")
+
+
+@dataclass(slots=True, frozen=True)
+class _Request:
+    query: str = ""
+    params: Sequence[str | int | float | None] = ()
+    max_rows: int = _ROWS
+    timeout_ms: int = _TIMEOUT_MS
+    consistency: str = "local"
+    max_age_ms: int = 0
+
+
+_FIELDS: Final = tuple(field.name for field in fields(_Request))
+
+
+def _wrong(field: str, problem: str) -> SqlError:
+    """MySQL's error for wrong arguments."""
+    return SqlError(f"{field}: {problem}", code=1210)
+
+
+def _read(body: bytes) -> _Request:
+    """:raises SqlError: the message begins with the field that is wrong."""
+    try:
+        given = json.loads(body)
+    except (ValueError, RecursionError):
+        given = None
+    if not isinstance(given, dict):
+        raise _wrong("body", 'must be a JSON object, such as {"query": "SELECT 1"}')
+    unknown = next((name for name in given if name not in _FIELDS), None)
+    if unknown is not None:
+        raise _wrong(unknown[:64], f"is unknown; known: {', '.join(_FIELDS)}")
+    request = _Request(**{**given, "params": given.get("params") or []})
+    if not isinstance(request.query, str) or not request.query.strip():
+        raise _wrong("query", "is required: one SQL statement as text")
+    if not isinstance(request.params, list) or not all(
+        one is None or isinstance(one, str | int | float) for one in request.params
+    ):
+        raise _wrong("params", "must be a list of texts, numbers, true, false or null, one for each `?`")
+    if request.consistency not in _CONSISTENCIES:
+        raise _wrong("consistency", f"must be one of {', '.join(_CONSISTENCIES)}")
+    for name, (smallest, largest) in _BOUNDS.items():
+        value = getattr(request, name)
+        if not isinstance(value, int) or isinstance(value, bool) or not smallest <= value <= largest:
+            raise _wrong(name, f"must be a whole number from {smallest} to {largest}")
+    return request
+
+
+class _Kept(NamedTuple):
+    begun_s: float
+    answer: asyncio.Task[bytes]
+
+
+class _Query:
+    """A query that runs, as SHOW PROCESSLIST and KILL know it."""
+
+    def __init__(self, connection_id: int, user: str, host: str, text: str) -> None:
+        self.connection_id = connection_id
+        self.user = user
+        self.killed = False
+        self._host = host or "localhost"
+        self._text = text
+        self._begun_s = time.monotonic()
+        self._task = asyncio.current_task()
+
+    def describe(self) -> ConnectionInfo:
+        time_s = time.monotonic() - self._begun_s
+        return ConnectionInfo(
+            self.connection_id, self.user, self._host, DATABASE, "Query", time_s, self._text, {}
+        )
+
+    def kill(self, *, query_only: bool) -> None:
+        """:raises Interrupted: it is the one that asks"""
+        if self._task is None or self._task is asyncio.current_task():
+            raise Interrupted
+        self.killed = True
+        self._task.cancel()
+
+
+class JsonQueries:
+    """Listens from `start` to `stop`. Who may connect is a matter of the socket's directory."""
+
+    def __init__(
+        self,
+        front: FrontEnd,
+        connections: ConnectionRegistry,
+        lag_ms: Callable[[], int],
+        book: AccessBook | None = None,
+    ) -> None:
+        """``connections`` gives the sessions their ids. ``lag_ms``: how old the data are now.
+
+        ``book`` holds the users, or is None if authentication is disabled.
+        """
+        self._book = book
+        self._access_log = AccessLog("service")
+        self._front = front
+        self._connections = connections
+        self._lag_ms = lag_ms
+        self._server: asyncio.Server | None = None
+        self._running: set[asyncio.Task[None]] = set()
+        self._sessions: Counter[str] = Counter()
+        self._kept: dict[tuple[str, bytes], _Kept] = {}
+        """Answers by user and request, for those who take older ones; the oldest first."""
+
+    async def start(self, path: Path) -> None:
+        """:raises OSError: ``path`` cannot be listened on."""
+        with socket_name(path) as name:
+            self._server = await asyncio.start_unix_server(self._serve, name)
+
+    async def stop(self) -> None:
+        """Cancels what runs."""
+        if self._server is not None:
+            self._server.close()
+        running = [*self._running, *(kept.answer for kept in self._kept.values())]
+        for task in running:
+            task.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
+        self._access_log.flush()
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._running.add(task)
+        try:
+            user, host, size = json.loads(await reader.readline())
+            body = await reader.readexactly(size)
+            answering = asyncio.create_task(self._answer(user, host, body))
+            leaving = asyncio.create_task(reader.read(1))
+            try:
+                await asyncio.wait((answering, leaving), return_when=asyncio.FIRST_COMPLETED)
+                if answering.done():
+                    status, answer = answering.result()
+                    writer.write(b"%d %d\n" % (status, len(answer)))
+                    writer.write(answer)
+                    await writer.drain()
+            finally:
+                # The query ends with whoever asked it.
+                leaving.cancel()
+                answering.cancel()
+                await asyncio.wait((answering,))
+        except (OSError, ValueError, asyncio.IncompleteReadError, asyncio.CancelledError):
+            pass  # the peer left, or this process stops: asyncio would write that to the log
+        finally:
+            self._running.discard(task)
+            writer.close()
+
+    async def _answer(self, user: str, host: str, body: bytes) -> tuple[int, bytes]:
+        """HTTP status and JSON."""
+        connection_id = self._connections.new_id()
+        try:
+            request = _read(body)
+            if request.max_age_ms:
+                return 200, await self._shared((user, body), request, connection_id, host)
+            return 200, await self._run(user, host, connection_id, request)
+        except SqlError as error:
+            if error.is_permission_denial and self._book is not None:
+                self._access_log.record_denial(user, host, "/v1/sql")
+            return 400, _told(error)
+        except Exception as error:
+            return 500, _told(internal_error(error, connection_id))
+
+    async def _shared(
+        self, key: tuple[str, bytes], request: _Request, connection_id: int, host: str
+    ) -> bytes:
+        """Many who ask the same cost what one does. The query goes on when one of them leaves."""
+        now_s = time.monotonic()
+        kept = self._kept.get(key)
+        if kept is None or (now_s - kept.begun_s) * 1000 > request.max_age_ms:
+            self._kept.pop(key, None)
+            answer = asyncio.create_task(self._run(key[0], host, connection_id, request))
+            kept = self._kept[key] = _Kept(now_s, answer)
+            answer.add_done_callback(partial(self._keep, key))
+            while len(self._kept) > _KEPT_MAX:
+                del self._kept[next(iter(self._kept))]
+        return await asyncio.shield(kept.answer)
+
+    def _keep(self, key: tuple[str, bytes], answer: asyncio.Task[bytes]) -> None:
+        """Only what succeeded, and is small."""
+        failed = answer.cancelled() or answer.exception() is not None
+        kept = self._kept.get(key)
+        if kept and kept.answer is answer and (failed or len(answer.result()) > _KEPT_BYTES_MAX):
+            del self._kept[key]
+
+    async def _run(self, user: str, host: str, connection_id: int, request: _Request) -> bytes:
+        free = _SESSIONS_MAX - self._sessions.total()
+        account = None if self._book is None else self._book.by_name(user)
+        if free <= 0 or not is_within_share(account, self._sessions[user], free):
+            raise mysql_error(1040, "connections")
+        session = self._front.open_session(connection_id, user, host, DATABASE, {})
+        self._sessions[user] += 1
+        query = _Query(connection_id, user, host, request.query)
+        try:
+            with self._connections.listed(query):
+                return await self._answered(session, request)
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if not query.killed or task is None:
+                raise
+            task.uncancel()
+            raise Interrupted from None
+        finally:
+            self._sessions[user] -= 1
+            self._front.close_session(session)
+
+    async def _answered(self, session: SessionView, request: _Request) -> bytes:
+        begun_s = time.perf_counter()
+        await self._front.execute(
+            session,
+            f"SET max_execution_time = {request.timeout_ms}, sql_select_limit = {request.max_rows + 1}, "
+            f"z4_consistency = '{request.consistency}'",
+        )
+        if request.params:
+            statement = await self._front.prepare(session, request.query)
+            if statement.parameter_count != len(request.params):
+                raise _wrong(
+                    "params", f"has {len(request.params)} values for {statement.parameter_count} `?`"
+                )
+            result = await self._front.execute_prepared(session, statement, request.params)
+        else:
+            result = await self._front.execute(session, request.query)
+        rows, truncated = await _rows(result, request.max_rows)
+        columns = () if isinstance(result, Ok) else result.columns
+        warnings = () if isinstance(result, Ok) else result.warnings.conditions
+        answer = {
+            "columns": [{"name": column.name, "type": column.type.kind.name.lower()} for column in columns],
+            "rows": rows,
+            "truncated": truncated,
+            "elapsed_ms": round((time.perf_counter() - begun_s) * 1e3, 1),
+            "lag_ms": self._lag_ms(),
+            "warnings": [{"code": one.code, "message": one.message} for one in warnings],
+        }
+        if len(rows) * len(columns) < _ROWS:
+            return json.dumps(answer).encode()
+        return await asyncio.to_thread(lambda: json.dumps(answer).encode())
+
+
+async def _rows(result: Result, rows_max: int) -> tuple[list[list[object]], bool]:
+    """The first rows, and whether there are more."""
+    rows: list[list[object]] = []
+    if isinstance(result, ResultSet):
+        types = [column.type for column in result.columns]
+        left_bytes = _ANSWER_BYTES_MAX
+        async with closing_batches(result):
+            async for batch in result.batches:
+                batch_bytes = size_bytes(batch)
+                fitting = batch.num_rows
+                if batch_bytes > left_bytes:
+                    fitting = fitting * left_bytes // batch_bytes
+                fitting = min(fitting, rows_max - len(rows))
+                taken = batch.slice(0, fitting)
+                if batch_bytes <= _ON_THE_LOOP_BYTES_MAX:
+                    rows += _of_batch(taken, types)
+                else:
+                    rows += await asyncio.to_thread(_of_batch, taken, types)
+                if fitting < batch.num_rows:
+                    return rows, True
+                left_bytes -= batch_bytes
+    return rows, False
+
+
+def _of_batch(batch: pa.RecordBatch, types: Sequence[SqlType]) -> list[list[object]]:
+    columns = [_cells(column, sql_type) for column, sql_type in zip(batch.columns, types, strict=True)]
+    return [list(row) for row in zip(*columns, strict=True)]
+
+
+def _cells(column: pa.Array, sql_type: SqlType) -> list[object]:
+    """As JSON has them: instants as MySQL writes them, bytes in base64, long numbers as text."""
+    match sql_type.kind:
+        case Kind.BOOL | Kind.INT | Kind.UINT | Kind.DOUBLE:
+            return [_shown(value) for value in column.to_pylist()]
+        case Kind.BINARY:
+            return [
+                None if text is None else b64encode(text).decode() for text in few_texts(column, sql_type)
+            ]
+        case Kind.DECIMAL:
+            texts = few_texts(column, sql_type)
+            return [None if text is None else _shown(Decimal(text.decode())) for text in texts]
+        case _:
+            return [
+                None if text is None else text.decode(errors="replace")
+                for text in few_texts(column, sql_type)
+            ]
+
+
+def _shown(value: float | Decimal | None) -> object:
+    if isinstance(value, float):
+        return value if math.isfinite(value) else None
+    if isinstance(value, Decimal) and value != value.to_integral_value():
+        return float(value) if len(value.as_tuple().digits) <= _EXACT_DIGITS else str(value)
+    if value is None:
+        return None
+    return int(value) if abs(value) <= _EXACT_MAX else str(int(value))
+
+
+def _told(error: SqlError) -> bytes:
+    told: dict[str, object] = {"code": error.code, "state": error.state, "message": error.message}
+    if isinstance(error, Unbounded) and error.corrected:
+        told["corrected"] = error.corrected
+    return json.dumps(told).encode()

@@ -1,6 +1,6 @@
 """Few rows that are written without Arrow are byte for byte those of the usual way.
 
-A seed is a history. One that fails: ``pytest "tests/sql/test_brief_results.py::NAME[SEED]"``.
+A seed is a history. One that fails: ``pytest "tests/sql/wire/test_brief_results.py::NAME[SEED]"``.
 """
 
 from __future__ import annotations

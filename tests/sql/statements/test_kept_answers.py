@@ -1,6 +1,6 @@
 """An answer that is kept is what the store holds, whatever happened to its tasks since, and whoever asks.
 
-A seed is a history. One that fails: ``pytest "tests/sql/test_kept_answers.py::NAME[SEED]"``.
+A seed is a history. One that fails: ``pytest "tests/sql/statements/test_kept_answers.py::NAME[SEED]"``.
 """
 
 from __future__ import annotations

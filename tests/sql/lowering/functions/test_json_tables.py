@@ -15,7 +15,7 @@ from tests.sql.reference.compared_answers import Ours, rows_of_corpus
 pytestmark = pytest.mark.fast
 
 ROWS = rows_of_corpus(200)[:20]
-LINES = (Path(__file__).resolve().parents[2] / "corpus" / "json_tables.jsonl").read_text().splitlines()
+LINES = (Path(__file__).resolve().parents[3] / "corpus" / "json_tables.jsonl").read_text().splitlines()
 
 
 @pytest.mark.parametrize("line", LINES, ids=lambda line: json.loads(line)[0][25:90])

@@ -18,7 +18,7 @@ from z4sql.sql.lowering.statement import lower
 from z4sql.sql.parser.grammar import parse
 
 ROWS = rows_of_corpus(200)[:2]
-CORPUS = Path(__file__).resolve().parents[2] / "corpus"
+CORPUS = Path(__file__).resolve().parents[3] / "corpus"
 LINES = [
     line
     for name in ("expressions.jsonl", "mysql_expressions.jsonl")

@@ -21,7 +21,7 @@ from z4sql.sql.values.signatures import SIGNATURES
 from z4sql.sql.values.types import Kind
 
 ROWS: list[dict[str, Any]] = []
-LINES = (Path(__file__).resolve().parents[2] / "corpus" / "functions.jsonl").read_text().splitlines()
+LINES = (Path(__file__).resolve().parents[3] / "corpus" / "functions.jsonl").read_text().splitlines()
 
 
 @pytest.fixture(scope="module")

@@ -313,37 +313,75 @@ def read_statement(text: str, modes: Set[str] = NO_MODES) -> Statement:
     return Statement(text, tokens[:end], tuple(hints), modes)
 
 
+class _Markup:
+    """The lexer's state for text that surrounds tokens: hints, version comments and ODBC braces.
+
+    These are rare, so `_lex` handles them here and keeps the common tokens in its own loop.
+    """
+
+    __slots__ = ("_clauses", "_in_code", "_text", "hints", "opened")
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+        self._in_code = False
+        self._clauses = 0
+        self.hints: list[str] = []
+        self.opened = -1
+        """The position of an opening brace that belongs to the next token, or -1."""
+
+    def read(self, value: str, start: int, tokens: list[Token]) -> tuple[T | None, str, int]:
+        """Return the type and value of the token that ``value`` stands for, if any, and where to continue."""
+        at = start + len(value)
+        if value.startswith("/*+"):
+            if tokens and tokens[-1].token_type is T.SELECT:
+                self.hints.append(value[3:-2])
+        elif value == "*/":
+            if not self._in_code:
+                return T.STAR, "*", start + 1
+            self._in_code = False
+        elif value.startswith("/*!"):
+            if not self._in_code and int(value[3:] or 0) <= _VERSION:
+                self._in_code = True
+            elif (at := _end_of_code(self._text, at)) < 0:
+                raise syntax_problem(self._text, start)
+        elif value == "}":
+            self._clauses -= 1
+            if self._clauses < 0 or not tokens:
+                raise syntax_problem(self._text, start)
+            tokens[-1].end = start
+        else:
+            self._clauses += 1
+            if literal := _CLAUSES.get(value[1:].strip().lower()):
+                return T.VAR, literal, at
+            self.opened = start
+        return None, value, at
+
+    def finish(self, at: int) -> list[str]:
+        """Return the hints. Raise a syntax error if text remains at ``at`` or something was not closed."""
+        blanks = _BLANKS.match(self._text, at)
+        end = at if blanks is None else blanks.end()
+        if end < len(self._text) or self._in_code or self._clauses:
+            raise syntax_problem(self._text, end)
+        return self.hints
+
+
 def _lex(text: str, modes: Set[str]) -> tuple[list[Token], list[str]]:
-    """All tokens, and the hints among them."""
+    """Return all tokens of ``text`` and its optimizer hints."""
     ansi_quotes, backslashes = "ANSI_QUOTES" in modes, "NO_BACKSLASH_ESCAPES" not in modes
     real_as_float = "REAL_AS_FLOAT" in modes
-    match = _pattern(ansi_quotes, backslashes).match
+    match, markup = _pattern(ansi_quotes, backslashes).match, _Markup(text)
     tokens: list[Token] = []
-    hints: list[str] = []
-    at, before, behind, in_code, clauses, opened = 0, T.SENTINEL, 0, False, 0, -1
-    while True:
-        found = match(text, at)
-        if found is None:
-            blanks = _BLANKS.match(text, at)
-            raise syntax_problem(text, blanks.end() if blanks is not None else at)
-        kind = found.lastgroup
-        if kind is None:
-            break
+    at, before, behind = 0, T.SENTINEL, 0
+    while (found := match(text, at)) is not None and (kind := found.lastgroup) is not None:
         value, (start, at) = found[kind], found.span(kind)
         match kind:
+            case "word" | "number" if behind == start and before in _BEFORE_NAMES:
+                type_ = T.VAR
             case "word":
-                is_name = before in _BEFORE_NAMES and behind == start
-                type_ = T.VAR if is_name else KEYWORDS.get(value.upper(), T.VAR)
-                if real_as_float and type_ is UNUSED and value.upper() == "REAL":
-                    value = "FLOAT"
+                type_ = KEYWORDS.get(value.upper(), T.VAR)
+                value = "FLOAT" if real_as_float and type_ is UNUSED and value.upper() == "REAL" else value
             case "symbol":
                 type_ = CONCAT if value == "||" and "PIPES_AS_CONCAT" in modes else _SYMBOLS[value]
-            case "double" if ansi_quotes:
-                type_, value = T.IDENTIFIER, value[1:-1].replace('""', '"')
-            case "string" | "double":
-                type_, value = T.STRING, unescape(value[1:-1], value[0], backslashes=backslashes)
-            case "number" if before in _BEFORE_NAMES and behind == start:
-                type_ = T.VAR
             case "number" if value[0] == "." and before in _BEFORE_DOTS and behind == start:
                 # t.1 is a column.
                 type_, value, at = T.DOT, ".", start + 1
@@ -351,55 +389,32 @@ def _lex(text: str, modes: Set[str]) -> tuple[list[Token], list[str]]:
                 type_ = T.NUMBER
                 if len(value) > NUMBER_MAX or ("e" in value.lower() and not isfinite(float(value))):
                     raise mysql_error(1367, value[:_NEAR_MAX])
-            case "quoted":
-                type_, value = T.IDENTIFIER, value[1:-1].replace("``", "`")
-            case "bytes":
-                type_ = T.HEX_STRING if value[0] in "xX" or value[1] == "x" else T.BIT_STRING
-                value = value[2:].removesuffix("'")
-            case "national":
-                type_, value = T.NATIONAL_STRING, unescape(value[2:-1], "'", backslashes=backslashes)
-            case "hint":
-                if before is T.SELECT:
-                    hints.append(value[3:-2])
-                continue
-            case "code" if value == "*/" and in_code:
-                in_code = False
-                continue
-            case "code" if value == "*/":
-                type_, value, at = T.STAR, "*", start + 1
-            case "code" if not in_code and int(value[3:] or 0) <= _VERSION:
-                in_code = True
-                continue
-            case "code":
-                at = _end_of_code(text, at)
-                if at < 0:
-                    raise syntax_problem(text, start)
-                continue
-            case _ if value == "}":
-                clauses -= 1
-                if clauses < 0 or not tokens:
-                    raise syntax_problem(text, start)
-                tokens[-1].end = start
-                continue
+            case "string" | "double" if kind == "string" or not ansi_quotes:
+                type_, value = T.STRING, unescape(value[1:-1], value[0], backslashes=backslashes)
+            case "quoted" | "double":
+                type_, value = T.IDENTIFIER, value[1:-1].replace(value[0] * 2, value[0])
+            case "bytes" | "national":
+                type_, value = _prefixed_literal(value, backslashes=backslashes)
             case _:
-                # Braces are part of the words beside them.
-                clauses += 1
-                literal = _CLAUSES.get(value[1:].strip().lower())
-                if literal is None:
-                    opened = start
+                marked, value, at = markup.read(value, start, tokens)
+                if marked is None:
                     continue
-                type_, value = T.VAR, literal
-        if opened >= 0 and type_ is not T.PLACEHOLDER:
-            start = opened
-        opened = -1
+                type_ = marked
+        if markup.opened >= 0:
+            start, markup.opened = start if type_ is T.PLACEHOLDER else markup.opened, -1
         tokens.append(Token(type_, value, 1, start, start, at - 1))
         before, behind = type_, at
         if len(tokens) > TOKENS_MAX:
             message = f"A statement may have {TOKENS_MAX} words, literals and symbols: shorten its lists"
             raise SqlError(message, code=3170)
-    if in_code or clauses:
-        raise syntax_problem(text, len(text))
-    return tokens, hints
+    return tokens, markup.finish(at)
+
+
+def _prefixed_literal(value: str, *, backslashes: bool) -> tuple[T, str]:
+    """Return the type and value of a national, hexadecimal or bit literal."""
+    if value[0] in "nN":
+        return T.NATIONAL_STRING, unescape(value[2:-1], "'", backslashes=backslashes)
+    return T.HEX_STRING if value[0] in "xX" or value[1] == "x" else T.BIT_STRING, value[2:].removesuffix("'")
 
 
 def _end_of_code(text: str, at: int) -> int:

@@ -235,14 +235,7 @@ class Front:
         verb = verb_of(source)
         match verb:
             case Verb.QUERY:
-                query = await self._parsed(session, source)
-                row = await self._query(session, source, query)
-                variables = query.meta.get(INTO)
-                if variables is None:
-                    return row
-                await assign_row(session.user_variables, variables, row)
-                session.diagnostics = Diagnostics.of(row.warnings)
-                return Ok(session.diagnostics.count)
+                return await self._select(session, source)
             case Verb.EXPLAIN:
                 return await self._explain(session, source)
             case Verb.SHOW:
@@ -278,6 +271,16 @@ class Front:
             case _:
                 assert_never(verb)
         return Ok()
+
+    async def _select(self, session: Session, source: Statement) -> Result:
+        """Run a query and return its rows, or store its row in the variables of its INTO clause."""
+        query = await self._parsed(session, source)
+        result = await self._query(session, source, query)
+        if (variables := query.meta.get(INTO)) is None:
+            return result
+        await assign_row(session.user_variables, variables, result)
+        session.diagnostics = Diagnostics.of(result.warnings)
+        return Ok(session.diagnostics.count)
 
     async def _repeated(self, session: Session, text: str) -> ResultSet | None:
         """The answer to what came before, perhaps with other values; None where ``text`` must be parsed."""

@@ -168,10 +168,8 @@ class Show:
                 return self._profiles()
             case "PROCEDURE" | "FUNCTION":
                 raise self._code()
-            case _ if word in _ADMINISTRATION_WORDS:
-                raise _administration(cursor)
             case _:
-                raise self._cursor.problem()
+                raise _administration(cursor) if word in _ADMINISTRATION_WORDS else cursor.problem()
 
     def describe(self) -> str:
         """The SELECT of DESCRIBE table [column | 'pattern']."""

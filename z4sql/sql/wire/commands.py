@@ -105,6 +105,12 @@ class Commands:
                 await self._statements.close_all()
                 self._front.reset_session(self.session)
                 self.replies.ok()
+            case other:
+                await self._run_statement_command(other, body)
+
+    async def _run_statement_command(self, command: int | None, body: bytes) -> None:
+        """Run a command for prepared statements. Any other command is unknown (1047)."""
+        match command:
             case Command.COM_STMT_PREPARE:
                 await self._prepare(self._text(body))
             case Command.COM_STMT_EXECUTE:

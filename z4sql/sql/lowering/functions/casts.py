@@ -239,9 +239,12 @@ def _cast(lowering: Lowering, node: exp.Expression) -> Node | Typed:
             return call("my_cast_year", year)
         case "CHAR" | "NCHAR" | "CHARACTER_SET":
             converted = _in_charset(value, _charset(target))
-            if not sizes or type_.kind is Kind.BINARY:
-                return converted
-            return call("my_char_of", converted, sizes[0], constant(f"CHAR({sizes[0]})"))
+            is_cut = sizes and type_.kind is not Kind.BINARY
+            return (
+                call("my_char_of", converted, sizes[0], constant(f"CHAR({sizes[0]})"))
+                if is_cut
+                else converted
+            )
         case "BINARY":
             octets = as_bytes(value)
             return call("my_binary", octets, sizes[0]) if sizes else octets

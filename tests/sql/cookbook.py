@@ -12,6 +12,7 @@ from raftcore.core.types import Entry, EntryKind, Index, Term
 from tests.sql.front_driver import FixedConnections
 from tests.sql.service import service_over
 from z4sql.sql.catalog.catalog import Z4Catalog
+from z4sql.sql.context import FixedPosition
 from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.statements.server import Front
 from z4sql.sql.values.text_encoding import render_text
@@ -90,7 +91,7 @@ class Kitchen:
             ],
         }
         self._front = Front(
-            service, Z4Catalog(), FixedConnections(), lambda: NOW_US, position=lambda: (31, 0)
+            service, Z4Catalog(), FixedConnections(), lambda: NOW_US, position=FixedPosition(31, 0)
         )
 
     def close(self) -> None:

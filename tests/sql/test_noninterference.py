@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -87,7 +88,11 @@ class Server:
         self.service, self.copy = service_over(self.machine)
         _tell(self.copy, hidden, count)
         self._front = Front(
-            self.service, Z4Catalog(), HiddenConnections(hidden), lambda: NOW_US, user=USERS.get
+            self.service,
+            Z4Catalog(),
+            HiddenConnections(hidden),
+            lambda: NOW_US,
+            users=SimpleNamespace(by_name=USERS.get),
         )
         self.session = self._front.open_session(1, "ann", "localhost", "z4", {})
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, tzinfo
 from enum import Enum
-from typing import Protocol
+from typing import Final, NamedTuple, Protocol
 
 from z4sql.access.users import EVERYTHING, Grant
 from z4sql.sql.values.types import Collation, TableDefinition
@@ -26,6 +26,26 @@ class ResourceLimits:
     result_bytes_max: int = 4 << 30
     select_limit: int | None = None
     """Rows of queries without a LIMIT of their own; 0 is none of them."""
+
+
+class CopyPosition(Protocol):
+    """The applied index of the SQL process's copy of the tasks, and how far it lags behind the cluster."""
+
+    @property
+    def applied_index(self) -> int: ...
+
+    @property
+    def lag_ms(self) -> int: ...
+
+
+class FixedPosition(NamedTuple):
+    """A `CopyPosition` for statements that run without a copy."""
+
+    applied_index: int = 0
+    lag_ms: int = 0
+
+
+NO_COPY: Final = FixedPosition()
 
 
 @dataclass(slots=True, frozen=True)
@@ -53,8 +73,7 @@ class StatementContext:
     consistency: Consistency = Consistency.LOCAL
     grant: Grant = EVERYTHING
     """The namespaces that the user may see."""
-    position: Callable[[], tuple[int, int]] = lambda: (0, 0)
-    """The copy's applied index, and for how many milliseconds it has been behind its peer."""
+    position: CopyPosition = NO_COPY
 
 
 class Catalog(Protocol):

@@ -29,7 +29,7 @@ import structlog
 import uvloop
 
 from z4sql.access.tls import TlsFiles, server_context
-from z4sql.access.users import AccessBook, without_accounts
+from z4sql.access.users import AccessBook
 from z4sql.allocator import keep_freed_memory
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.engine.engine import Engine
@@ -38,6 +38,7 @@ from z4sql.sql.memory import process_memory
 from z4sql.sql.scan.follower import FollowerCopy
 from z4sql.sql.statements.metering import Meter
 from z4sql.sql.statements.server import Front
+from z4sql.sql.statements.session import NO_ACCOUNTS
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.json_queries import JsonQueries
 from z4sql.sql.wire.server import WireServer
@@ -113,8 +114,8 @@ async def _serve(options: ProcessOptions) -> int:
         catalog,
         connections,
         lambda: time.time_ns() // 1000,
-        user=book.by_name if book else without_accounts,
-        position=lambda: (copy.applied_index, copy.lag_ms),
+        users=book or NO_ACCOUNTS,
+        position=copy,
         facts=facts,
     )
     tls = server_context(options.tls) if options.tls else None
@@ -122,7 +123,7 @@ async def _serve(options: ProcessOptions) -> int:
         tls=tls, tls_required=options.tls_required, tls_required_remotely=options.tls_required_remotely
     )
     server = WireServer(front, book.by_name if book else None, settings, connections)
-    json_queries = JsonQueries(front, connections, lambda: copy.lag_ms, book)
+    json_queries = JsonQueries(front, connections, copy, book)
     try:
         port = await server.start(options.host, options.port)
         if options.json_socket is not None:

@@ -10,7 +10,7 @@ import pytest
 from tests.sql.planner_tables import NOW_US
 from tests.sql.service import answer, service_over
 from tests.tasks.stores import add_tasks, open_machine
-from z4sql.sql.context import StatementContext
+from z4sql.sql.context import FixedPosition, StatementContext
 from z4sql.sql.errors import SqlError, Unbounded
 from z4sql.sql.parser.grammar import parse
 from z4sql.tasks.machine import TaskMachine
@@ -133,7 +133,7 @@ async def test_what_the_peer_tells_is_asked_for_when_a_query_names_it(machine: T
 
 async def test_position_functions_tell_where_the_copy_stands(machine: TaskMachine) -> None:
     service, _ = service_over(machine)
-    context = StatementContext(NOW_US, position=lambda: (41, 250))
+    context = StatementContext(NOW_US, position=FixedPosition(41, 250))
     assert await answer(service, "SELECT z4_applied_index(), z4_lag_ms()", context) == [(41, 250)]
     with pytest.raises(SqlError):
         await answer(service, "SELECT z4_applied_index(1)", context)

@@ -82,7 +82,7 @@ class _OtherNumbers(TaskSource):
 def test_memory_is_never_read_as_another_type_than_it_holds(tmp_path: Path) -> None:
     """The engine would give wrong rows or, with text, end the process."""
     engine, store = Engine(), Store.open(tmp_path / "store", wal=False)
-    relation = ScannedRelation(_OtherNumbers(store), ScanRequest((), ("lateness_ms",)), lambda _: None)
+    relation = ScannedRelation(_OtherNumbers(store), ScanRequest((), ("lateness_ms",)), [])
     with pytest.raises(SqlError):
         run(engine, "select lateness_ms from tasks", tasks=relation)
     assert run(engine, "select 1") == 1

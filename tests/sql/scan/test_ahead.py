@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pyarrow as pa
 import pytest
@@ -62,7 +63,7 @@ def filled_from(number: int) -> bytes:
 
 
 def builder_over(machine: TaskMachine, engine: Engine, settings: BuilderSettings = SETTLED) -> SegmentBuilder:
-    return SegmentBuilder(DirectCopy(machine).acquire, engine.members, settings)
+    return SegmentBuilder(DirectCopy(machine), engine, settings)
 
 
 def built(builder: SegmentBuilder) -> int:
@@ -75,10 +76,10 @@ def built(builder: SegmentBuilder) -> int:
 
 def read(machine: TaskMachine, engine: Engine, *columns: str) -> tuple[pa.Table, int]:
     """The rows, and how many of them came from memory."""
-    cache, extractor = machine.observer, engine.members
+    cache = machine.observer
     assert isinstance(cache, SegmentCache)
     before = cache.rows_found
-    source = CachedSource(machine.store, None, cache, extractor)
+    source = CachedSource(machine.store, None, cache, engine)
     table = pa.Table.from_batches(source.scan(ScanRequest(EVERYTHING, columns)))
     return table, cache.rows_found - before
 
@@ -132,8 +133,7 @@ def test_memory_is_bounded_and_nothing_is_dropped_for_it(
 ) -> None:
     cache = SegmentCache(SegmentSettings(bytes_max=bytes_max, rows_max=64, small_rows=8, kept_rows_min=16))
     machine = filled(tmp_path, cache)
-    extractor = engine.members
-    source = CachedSource(machine.store, None, cache, extractor)
+    source = CachedSource(machine.store, None, cache, engine)
     asked = TimeRange("shop", 10**15, 10**15 + 2 * HOUR_US)
     list(source.scan(ScanRequest((asked,), ("attempts",))))
     left = cache.segments
@@ -197,7 +197,7 @@ def test_a_failure_does_not_end_it(engine: Engine) -> None:
         failed.set()
         raise ValueError("nothing to be read")
 
-    builder = SegmentBuilder(broken, engine.members)
+    builder = SegmentBuilder(SimpleNamespace(acquire=broken), engine)
     builder.start()
     assert failed.wait(WAIT_S)
     assert [thread for thread in threading.enumerate() if thread.name == "segments"]
@@ -219,8 +219,7 @@ def test_nothing_is_kept_of_a_store_that_was_replaced(tmp_path: Path, engine: En
 def test_rows_that_a_query_sifts_are_kept_when_it_asks_again(tmp_path: Path, engine: Engine) -> None:
     cache = SegmentCache()
     machine = filled(tmp_path, cache)
-    extractor = engine.members
-    source = CachedSource(machine.store, None, cache, extractor)
+    source = CachedSource(machine.store, None, cache, engine)
     request = ScanRequest(EVERYTHING, ("deliver_at", member_column("region")), (b'"region": "r1"',))
 
     def regions() -> list[object]:
@@ -290,9 +289,8 @@ def test_counts_of_nearly_all_and_of_a_part_are_exact(
     from_us, to_us = (10**15 + number * HOUR_US // 60 for number in bounds)
     ranges = (TimeRange("nobody", INSTANT_MIN, INSTANT_MAX), TimeRange("other", from_us, to_us))
     request = ScanRequest((*ranges, TimeRange("shop", from_us, to_us)), ())
-    extractor = engine.members
     assert isinstance(machine.observer, SegmentCache)
-    source = CachedSource(machine.store, None, machine.observer, extractor)
+    source = CachedSource(machine.store, None, machine.observer, engine)
     expected = sum(max(0, min(bounds[1], rows) - min(bounds[0], rows)) for rows in (7, ROWS))
     assert [source.count(request) for _ in range(2)] == [expected] * 2
     machine.close()

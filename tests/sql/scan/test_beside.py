@@ -41,10 +41,9 @@ def machine(tmp_path: Path, cache: SegmentCache) -> Iterator[TaskMachine]:
 def read(machine: TaskMachine, cache: SegmentCache, *columns: str) -> tuple[pa.Table, int]:
     """The rows, and how many of them came from memory."""
     engine = Engine()
-    extractor = engine.members
     before = cache.rows_found
     try:
-        source = CachedSource(machine.store, None, cache, extractor)
+        source = CachedSource(machine.store, None, cache, engine)
         table = pa.Table.from_batches(source.scan(ScanRequest(EVERYTHING, columns)))
     finally:
         engine.close()

@@ -182,15 +182,14 @@ def check_history(directory: Path, engine: Engine, seed: int, steps: int) -> Non
     )
     witness, machine = opened(directory / "witness"), observed(directory / "copy", cache)
     history = History(seed, witness)
-    extractor = engine.members
     unhurried = QueryLimits(ResourceLimits(execution_time_ms=0))
 
     plain = TaskSource(machine.store, unhurried)
-    cached = CachedSource(machine.store, unhurried, cache, extractor)
+    cached = CachedSource(machine.store, unhurried, cache, engine)
     under_way: list[Pending] = []
     builder = SegmentBuilder(
-        DirectCopy(machine).acquire,
-        engine.members,
+        DirectCopy(machine),
+        engine,
         BuilderSettings(settled_s=0, rows_max=choose.choice((1, 20, 1_000)), busy_changes_s=math.inf),
     )
     ahead: list[Iterator[int]] = []
@@ -257,8 +256,8 @@ def test_scans_of_threads_see_one_moment_each_while_tasks_change(tmp_path: Path,
     ended = threading.Event()
 
     def read(seed: int) -> None:
-        choose, extractor = random.Random(seed), engine.members
-        plain, cached = TaskSource(machine.store), CachedSource(machine.store, None, cache, extractor)
+        choose = random.Random(seed)
+        plain, cached = TaskSource(machine.store), CachedSource(machine.store, None, cache, engine)
         try:
             while not ended.is_set():
                 request, needles = random_request(choose, history.log.now_us)
@@ -301,7 +300,7 @@ def test_a_clock_is_set_for_kept_columns_and_for_the_store_at_once(tmp_path: Pat
 
     cache = ReadAtOnce(SegmentSettings(kept_rows_min=1))
     machine, log = observed(tmp_path, cache), TaskLog()
-    plain, cached = TaskSource(machine.store), CachedSource(machine.store, None, cache, engine.members)
+    plain, cached = TaskSource(machine.store), CachedSource(machine.store, None, cache, engine)
     log.create(machine, [NewTask("a", tts_ms=delay_ms) for delay_ms in (5_000, 6_000)])
     assert len(cache) == 1
     log.carry_out(machine, log.builder.set_clock(7 * SECOND_US))

@@ -249,7 +249,7 @@ async def test_segments_are_dropped_by_what_is_applied_and_by_a_new_copy(tmp_pat
     whole = ScanRequest((TimeRange("many", INSTANT_MIN, INSTANT_MAX),), ("state",))
 
     def count(view: CopyView) -> int:
-        source = CachedSource(view.store, None, view.segments, engine.members())
+        source = CachedSource(view.store, None, view.segments, engine)
         found = sum(batch.num_rows for batch in source.scan(whole))
         assert source.count(whole.of(("namespace",))) == found
         return found
@@ -314,13 +314,13 @@ class TestTheNextProcess:
             await peer.feed.stop()
             peer.machine.close()
 
-    def extractor(self) -> AbstractContextManager[Extractor]:
+    def members(self) -> AbstractContextManager[Extractor]:
         raise AssertionError("no member of metadata is asked for")
 
     def found(self, view: CopyView) -> int:
         """How many of its tasks a query finds in memory."""
         before = view.segments.rows_found
-        source = CachedSource(view.store, None, view.segments, self.extractor)
+        source = CachedSource(view.store, None, view.segments, self)
         request = ScanRequest((TimeRange("many", INSTANT_MIN, INSTANT_MAX),), ("state", "attempts"))
         assert sum(batch.num_rows for batch in source.scan(request)) == TaskReader(view.store).count("many")
         return view.segments.rows_found - before

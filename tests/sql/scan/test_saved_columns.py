@@ -88,14 +88,14 @@ def check_lives(directory: Path, engine: Engine, seed: int, steps: int) -> None:
         if choose.random() < 0.05:
             steps_of_clock = ClockSteps((history.log.now_us,), (choose.choice((-7, 7)) * SECOND_US,))
             set_clock(machine, cache, steps_of_clock)
-        plain, cached = TaskSource(machine.store), CachedSource(machine.store, None, cache, engine.members)
+        plain, cached = TaskSource(machine.store), CachedSource(machine.store, None, cache, engine)
         for _ in range(2):
             request, needles = random_request(choose, history.log.now_us)
             pending: Pending = begin(plain, cached, request, needles)
             finish(pending)
         if choose.random() < 0.3:
             settings = BuilderSettings(settled_s=0, standing_s=math.inf, busy_changes_s=math.inf)
-            SegmentBuilder(DirectCopy(machine).acquire, engine.members, settings).visit()
+            SegmentBuilder(DirectCopy(machine), engine, settings).visit()
         if choose.random() < 0.5:
             cache.save(0, choose.choice((1, 10, 1_000)))
         if choose.random() < 0.3:
@@ -125,7 +125,7 @@ def filled(directory: Path, rows: int) -> tuple[TaskMachine, SegmentCache]:
 def scanned(machine: TaskMachine, cache: SegmentCache, engine: Engine) -> int:
     """How many rows a query over all of them finds in memory."""
     before = cache.rows_found
-    source = CachedSource(machine.store, None, cache, engine.members)
+    source = CachedSource(machine.store, None, cache, engine)
     assert sum(batch.num_rows for batch in source.scan(WHOLE)) > 0
     return cache.rows_found - before
 

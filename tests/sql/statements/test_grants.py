@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from tests.sql.front_driver import NOW_US, FrontDriver
@@ -22,7 +24,9 @@ READS = ["GRANT USAGE ON *.* TO `{}`@`%`", "GRANT SELECT ON `z4`.* TO `{}`@`%`"]
 
 def driver(user: str) -> FrontDriver:
     made = FrontDriver(user)
-    made.front = Front(made.runner, Z4Catalog(), made.connections, lambda: NOW_US, user=USERS.get)
+    made.front = Front(
+        made.runner, Z4Catalog(), made.connections, lambda: NOW_US, users=SimpleNamespace(by_name=USERS.get)
+    )
     return made
 
 

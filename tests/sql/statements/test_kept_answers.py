@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 
 import pyarrow as pa
 import pytest
@@ -98,7 +99,9 @@ def asked(machine: TaskMachine, engine: Engine) -> Asked:
     copy = DirectCopy(machine)
     service = CountingService(copy, engine, Z4Catalog())
     user = USERS.get if USERS else lambda name: User(name, frozenset({UserRole.ADMIN}))
-    front = Front(service, Z4Catalog(), ConnectionRegistry(), lambda: START_US, user=user)
+    front = Front(
+        service, Z4Catalog(), ConnectionRegistry(), lambda: START_US, users=SimpleNamespace(by_name=user)
+    )
     return Asked(front, service, copy, front.open_session(1, "root", "localhost", "z4", {}))
 
 

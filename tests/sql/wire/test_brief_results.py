@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
@@ -72,7 +73,13 @@ class Asked:
 
     def __init__(self, machine: TaskMachine, engine: Engine, capabilities: Capabilities, user: User) -> None:
         service = QueryService(DirectCopy(machine), engine, Z4Catalog())
-        front = Front(service, Z4Catalog(), ConnectionRegistry(), lambda: START_US, user=lambda name: user)
+        front = Front(
+            service,
+            Z4Catalog(),
+            ConnectionRegistry(),
+            lambda: START_US,
+            users=SimpleNamespace(by_name=lambda name: user),
+        )
         self.stream = Written()
         self.session = front.open_session(1, "root", "localhost", "z4", {})
         self.commands = Commands(
@@ -141,7 +148,7 @@ async def test_nothing_is_given_at_once_that_the_user_may_not_see(tmp_path: Path
     machine.apply(history.log.entries)
     rights = [ADMINISTRATOR]
     client = Asked(machine, engine, MANNERS[0], ADMINISTRATOR)
-    client.commands._front._user = lambda name: rights[0]  # type: ignore[attr-defined]
+    client.commands._front._users.by_name = lambda name: rights[0]  # type: ignore[attr-defined]
     text = FORMS[3].format(n=NAMESPACES[0], lo="2022-04-15", hi="2022-04-16")
     await client.usually(text)
     assert client.at_once(text) is not None

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Set
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from typing import Final, ParamSpec, Protocol, TypeVar
 
@@ -32,7 +32,7 @@ from z4sql.sql.lowering.statement import Lowered, lower
 from z4sql.sql.planner.fold import NO_ENGINE, EngineNeeded
 from z4sql.sql.planner.plan import Fact, Plan, Shortcut, explained
 from z4sql.sql.planner.requests import ScanRequest, TableSource
-from z4sql.sql.scan.builder import SegmentBuilder
+from z4sql.sql.scan.builder import CopySource, SegmentBuilder
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import CopyView, Dependencies
 from z4sql.sql.scan.limits import QueryLimits
@@ -64,10 +64,8 @@ SystemRows = Callable[[TableDefinition], pa.Table]
 """Rows of a table that is not in the store (information_schema and its like)."""
 
 
-class Copy(Protocol):
+class Copy(CopySource, Protocol):
     """Where queries read: a `FollowerCopy`, or a stand-in that reads a store directly."""
-
-    def acquire(self) -> AbstractContextManager[CopyView]: ...
 
     async def wait_for(self, index: int, timeout_s: float) -> None: ...
 
@@ -110,7 +108,7 @@ class QueryService:
         self._threads = ThreadPoolExecutor(self._settings.running_max, thread_name_prefix="query")
         self._turns = Admission(self._settings.running_max, self._settings.waiting_max)
         self._statements = StatementCache()
-        self._builder = SegmentBuilder(copy.acquire, engine.members)
+        self._builder = SegmentBuilder(copy, engine)
 
     def start_building(self) -> None:
         """From now on read ahead while no query runs, until `close`.
@@ -388,14 +386,14 @@ class QueryService:
                     reads = EventSource(source)
                 elif cached.serves(scan):
                     reads = cached
-            relation = relations[name] = ScannedRelation(reads, scan, failures.append)
+            relation = relations[name] = ScannedRelation(reads, scan, failures)
             held.callback(relation.close)
         running = self._engine.run(query.sql, relations)
         columns = query.lowered.columns
         return QueryRun(columns, limits, context, running.batches, running=running, failures=failures)
 
     def _cached(self, view: CopyView, limits: QueryLimits) -> CachedSource:
-        return CachedSource(view.store, limits, view.segments, self._engine.members)
+        return CachedSource(view.store, limits, view.segments, self._engine)
 
 
 def _dependencies(planned: Plan, lowered: Lowered, view: CopyView) -> Dependencies | None:

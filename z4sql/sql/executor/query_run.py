@@ -254,13 +254,13 @@ class ScannedRelation:
     """One reference to a table, read anew whenever the engine asks for its stream.
 
     The first reading begins when this object is made: relations made together see one state of the store.
-    ``failed`` is told what ended a reading, because the engine only repeats its text.
+    An error that ends a scan is added to ``failures``, because the engine reports only its text.
     """
 
-    def __init__(self, source: TableSource, request: ScanRequest, failed: Callable[[SqlError], None]) -> None:
+    def __init__(self, source: TableSource, request: ScanRequest, failures: list[SqlError]) -> None:
         self._source = source
         self._request = request
-        self._failed = failed
+        self._failures = failures
         self._schema = source.schema(request.columns)
         self._first: Iterator[pa.RecordBatch] | None = source.scan(request)
 
@@ -284,5 +284,5 @@ class ScannedRelation:
                 require(batch.schema.equals(self._schema), "a batch has the columns of its relation")
                 yield batch
         except SqlError as error:
-            self._failed(error)
+            self._failures.append(error)
             raise

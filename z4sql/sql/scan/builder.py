@@ -10,10 +10,10 @@ from __future__ import annotations
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Protocol
 
 import structlog
 
@@ -23,7 +23,7 @@ from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, TimeRange
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import CopyView, SegmentCache, is_narrow
 from z4sql.sql.scan.limits import QueryLimits
-from z4sql.sql.scan.record_columns import Extractor
+from z4sql.sql.scan.record_columns import ExtractorSource
 from z4sql.tasks.keys import namespace_part
 from z4sql.tasks.reader import TaskReader
 
@@ -79,6 +79,12 @@ class _Pass:
     left_out: bool
 
 
+class CopySource(Protocol):
+    """Keeps the current copy of the tasks open while it is read."""
+
+    def acquire(self) -> AbstractContextManager[CopyView]: ...
+
+
 class _GivingWay(QueryLimits):
     """Holds the scan while queries run; ends it when its segments are of no use any more."""
 
@@ -101,13 +107,10 @@ class SegmentBuilder:
     """Runs in a thread of its own, from `start` to `stop`; `visit` is one slice of its work."""
 
     def __init__(
-        self,
-        acquire: Callable[[], AbstractContextManager[CopyView]],
-        extractor: Callable[[], AbstractContextManager[Extractor]],
-        settings: BuilderSettings | None = None,
+        self, copy: CopySource, extractors: ExtractorSource, settings: BuilderSettings | None = None
     ) -> None:
-        self._acquire = acquire
-        self._extractor = extractor
+        self._copy = copy
+        self._extractors = extractors
         self.settings = settings or BuilderSettings()
         self.turn = QueryActivity()
         self._stopped = threading.Event()
@@ -144,7 +147,7 @@ class SegmentBuilder:
     def visit(self) -> bool:
         """Save some of what has stood, or read some of what is missing; whether there was any."""
         try:
-            with self._acquire() as view:
+            with self._copy.acquire() as view:
                 cache = view.segments
                 if cache is not self._cache:
                     self._cache, self._passes, self._sized_at = cache, {}, -1
@@ -224,7 +227,7 @@ class SegmentBuilder:
         if not ranges:
             return False
         limits, read = _GivingWay(self, cache), 0
-        source = CachedSource(store, limits, cache, self._extractor)
+        source = CachedSource(store, limits, cache, self._extractors)
         with closing(source.read_ahead(ranges, columns)) as found:
             for some in found:
                 read += some

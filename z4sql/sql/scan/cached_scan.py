@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
 from operator import itemgetter
@@ -47,7 +46,7 @@ from z4sql.sql.scan.record_columns import (
     KEY_COLUMNS,
     MEMBER_TYPE,
     TYPES,
-    Extractor,
+    ExtractorSource,
     FewRows,
     JoinedRecords,
     NeedleMember,
@@ -226,7 +225,7 @@ class Reading:
 
 
 class Found:
-    """Rows that were read at once, in the order of keys. ``check`` may end the scan, or hold it.
+    """Rows that were read at once, in the order of keys. ``limits`` may stop or pause the scan.
 
     ``places``: the last 16 bytes of keys, joined; ``records``: unless keys suffice. ``ended``: there were no
     more to be read.
@@ -234,7 +233,7 @@ class Found:
 
     __slots__ = ("ended", "places", "read_bytes", "records", "rows")
 
-    def __init__(self, reading: Reading, items: Items, count: int, check: Callable[[int], None]) -> None:
+    def __init__(self, reading: Reading, items: Items, count: int, limits: QueryLimits) -> None:
         self.rows = self.read_bytes = 0
         self.records: JoinedRecords | None = None
         # Small parts are joined while they lie in the processor's cache.
@@ -249,7 +248,7 @@ class Found:
             if found:
                 ordered = found[::-1] if reading.request.descending else found
                 parts.append(_part(ordered, keys_only=reading.keys_only))
-            check(0)
+            limits.check(0)
         if reading.request.descending:
             parts.reverse()
         self.places = b"".join([places for places, _, _ in parts])
@@ -352,15 +351,11 @@ class CachedSource(TaskSource):
     """A `TableSource` that also gives members of the metadata as columns."""
 
     def __init__(
-        self,
-        store: Store,
-        limits: QueryLimits | None,
-        cache: SegmentCache,
-        extractor: Callable[[], AbstractContextManager[Extractor]],
+        self, store: Store, limits: QueryLimits | None, cache: SegmentCache, extractors: ExtractorSource
     ) -> None:
         super().__init__(store, limits)
         self._cache = cache
-        self._extractor = extractor
+        self._extractors = extractors
 
     def schema(self, columns: tuple[str, ...]) -> pa.Schema:
         return pa.schema([(name, _type(name)) for name in columns])
@@ -589,7 +584,7 @@ class CachedSource(TaskSource):
         lo, hi = max(segment.lo, piece.lo), min(segment.hi, piece.hi)
         left = segment.position(hi) - segment.position(lo)
         while left:
-            found = Found(reading, items, min(left, reading.size), self._limits.check)
+            found = Found(reading, items, min(left, reading.size), self._limits)
             require(found.rows > 0, "a segment that was not changed holds what is stored")
             # What is known of the segment outside of the range may change unnoticed by this scan.
             whole = found.rows == segment.rows and (lo, hi) == (segment.lo, segment.hi)
@@ -608,7 +603,7 @@ class CachedSource(TaskSource):
         descending = reading.request.descending
         ended = False
         while not ended:
-            found = Found(reading, items, reading.size, self._limits.check)
+            found = Found(reading, items, reading.size, self._limits)
             ended = found.ended
             if descending:
                 part_lo, part_hi = (lo if ended else found.places[:SUFFIX_BYTES]), hi
@@ -718,7 +713,7 @@ class CachedSource(TaskSource):
     def _members(self, metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]:
         if len(metadata) <= FEW_DOCUMENTS:
             return few_members(metadata, legs)
-        with self._extractor() as extractor:
+        with self._extractors.members() as extractor:
             return extractor.members(metadata, legs)
 
     def _beside(self, metadata: pa.Array, members: Sequence[str]) -> list[str]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import struct
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from functools import cached_property, lru_cache
 from typing import Any, Final, Protocol
 
@@ -454,6 +455,12 @@ def struct_of(columns: tuple[str, ...]) -> pa.StructType:
 
 DELIVER_AT: Final = "deliver_at"
 MEMBER_TYPE: Final = pa.dictionary(pa.int32(), pa.string())
+
+
+class ExtractorSource(Protocol):
+    """Provides an `Extractor` for one thread. The engine implements it."""
+
+    def members(self) -> AbstractContextManager[Extractor]: ...
 
 
 class Extractor(Protocol):

@@ -14,10 +14,10 @@ import pyarrow as pa
 from sqlglot import exp
 from sqlglot.tokenizer_core import TokenType as T
 
-from z4sql.access.users import EVERYTHING, Grant, User, UserRole, without_accounts
+from z4sql.access.users import EVERYTHING, Grant, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.system_variables import Value
-from z4sql.sql.context import ResourceLimits, StatementContext
+from z4sql.sql.context import NO_COPY, CopyPosition, ResourceLimits, StatementContext
 from z4sql.sql.errors import SqlError, SyntaxProblem, UnknownDatabase, UnknownTable, mysql_error
 from z4sql.sql.executor.executor import QueryService, unhurried
 from z4sql.sql.executor.result import (
@@ -48,10 +48,12 @@ from z4sql.sql.statements.prepared import (
 from z4sql.sql.statements.process_list import ProcessList
 from z4sql.sql.statements.result_cache import ResultCache
 from z4sql.sql.statements.session import (
+    NO_ACCOUNTS,
     NO_DIAGNOSTICS,
     Diagnostics,
     Session,
     SessionView,
+    UserDirectory,
     asks_for_diagnostics,
 )
 from z4sql.sql.statements.set import only_for, set_statement
@@ -70,7 +72,7 @@ _REFUSED_AT_PREPARE = frozenset(
 class Front:
     """Implements `FrontEnd`.
 
-    ``now_us``: the clock, UTC. ``user`` knows everybody's rights as they are now; by default anybody
+    ``now_us``: the clock, UTC. ``users`` has the current permissions; without it, every user
     may read. Administrators see and may end everybody's connections. ``position``: see `StatementContext`.
     ``facts``: system variables of this very server.
     """
@@ -83,8 +85,8 @@ class Front:
         now_us: Callable[[], int],
         *,
         limits: ResourceLimits | None = None,
-        user: Callable[[str], User | None] = without_accounts,
-        position: Callable[[], tuple[int, int]] = lambda: (0, 0),
+        users: UserDirectory = NO_ACCOUNTS,
+        position: CopyPosition = NO_COPY,
         facts: Mapping[str, Value] | None = None,
     ) -> None:
         self._runner = runner
@@ -92,7 +94,7 @@ class Front:
         self._connections = connections
         self._now_us = now_us
         self._limits = limits if limits is not None else ResourceLimits()
-        self._user = user
+        self._users = users
         self._position = position
         self._facts = facts
         self._answers = ResultCache()
@@ -123,7 +125,7 @@ class Front:
         known = self._runner.known(sql, own.reading_modes)
         if known is None or own.variable("character_set_results") in ENCODINGS:
             return None
-        user = self._user(own.user)
+        user = self._users.by_name(own.user)
         if user is None or not user.has(UserRole.READ):
             return None
         begun_s = time.perf_counter()
@@ -505,22 +507,22 @@ class Front:
         return replace(context, position=self._position)
 
     def _is_administrator(self, session: Session) -> bool:
-        user = self._user(session.user)
+        user = self._users.by_name(session.user)
         return user is not None and user.has(UserRole.ADMIN)
 
     def _grant(self, session: Session) -> Grant:
         """As the user's rights are now. :raises SqlError: they were taken away since the login."""
-        user = self._user(session.user)
+        user = self._users.by_name(session.user)
         if user is None or not user.has(UserRole.READ):
             raise mysql_error(1045, session.user, session.host)
         return EVERYTHING if user.has(UserRole.ADMIN) else user.grant
 
     def _show(self, session: Session, source: Statement) -> Show:
-        return Show(source, session, self._catalog, self._user)
+        return Show(source, session, self._catalog, self._users)
 
     def server_state(self, session: Session) -> ServerState:
         """The server as that session may see it, for the rows of system tables."""
-        user = self._user(session.user)
+        user = self._users.by_name(session.user)
         return ServerState(
             session,
             self._connections,

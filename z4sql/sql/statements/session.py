@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from z4sql.access.users import EVERYTHING, Grant
+from z4sql.access.users import EVERYTHING, Grant, User, without_accounts
 from z4sql.sql.catalog.system_variables import (
     SELECT_LIMIT_NONE,
     VARIABLES,
@@ -23,6 +23,20 @@ from z4sql.sql.statements.user_variables import UserVariables
 from z4sql.sql.statements.variables import time_zone
 from z4sql.sql.values.types import Collation, collation_called
 from z4sql.sql.values.warnings import RaisedCondition, Warnings
+
+
+class UserDirectory(Protocol):
+    """The users and their current permissions. `z4sql.access.users.AccessBook` implements it."""
+
+    def by_name(self, name: str) -> User | None: ...
+
+
+class _NoAccounts:
+    by_name = staticmethod(without_accounts)
+
+
+NO_ACCOUNTS: Final[UserDirectory] = _NoAccounts()
+"""The directory of a server on which authentication is disabled."""
 
 
 class SessionView(Protocol):

@@ -16,7 +16,7 @@ from typing import Final
 
 from sqlglot import exp
 
-from z4sql.access.users import User, UserRole
+from z4sql.access.users import UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.z4_tables import DATABASE, KEYS, VIEW_DEFINER, VIEWS
 from z4sql.sql.errors import (
@@ -39,7 +39,7 @@ from z4sql.sql.statements.fixed_results import (
     result_set,
     text_columns,
 )
-from z4sql.sql.statements.session import Session
+from z4sql.sql.statements.session import Session, UserDirectory
 from z4sql.sql.values.types import Collation, ColumnDefinition, Kind, ResultColumn, SqlType, TableDefinition
 from z4sql.sql.values.warnings import RaisedCondition
 
@@ -110,12 +110,9 @@ _ADMINISTRATION_WORDS: Final = frozenset({words[0] for words in _PRIVILEGES} | {
 class Show:
     """One SHOW, DESCRIBE or CHECK TABLE of one session."""
 
-    def __init__(
-        self, source: Statement, session: Session, catalog: Z4Catalog, user: Callable[[str], User | None]
-    ) -> None:
-        """``user``: everybody's rights."""
+    def __init__(self, source: Statement, session: Session, catalog: Z4Catalog, users: UserDirectory) -> None:
         self._source = source
-        self._user = user
+        self._users = users
         self._session = session
         self._catalog = catalog
         self._cursor = Cursor(source, 1)
@@ -157,7 +154,7 @@ class Show:
                 return self._variables()
             case "GRANTS":
                 cursor.accept("GRANTS")
-                return show_grants(cursor, self._session, self._user)
+                return show_grants(cursor, self._session, self._users)
             case "PRIVILEGES":
                 cursor.accept("PRIVILEGES")
                 cursor.end()
@@ -445,8 +442,8 @@ def _column(column: ColumnDefinition) -> str:
     return " ".join(parts)
 
 
-def show_grants(cursor: Cursor, session: Session, user: Callable[[str], User | None]) -> ResultSet:
-    """``cursor`` stands behind GRANTS; ``user`` knows everybody's rights.
+def show_grants(cursor: Cursor, session: Session, users: UserDirectory) -> ResultSet:
+    """``cursor`` stands behind GRANTS.
 
     :raises SqlError: not an administrator (1142), or no such user (1141).
     """
@@ -456,9 +453,9 @@ def show_grants(cursor: Cursor, session: Session, user: Callable[[str], User | N
         if cursor.accept("USING"):
             cursor.listed(lambda: _account(cursor, session))  # roles are part of the account here
     cursor.end()
-    found = user(name)
+    found = users.by_name(name)
     if name != session.user:
-        own = user(session.user)
+        own = users.by_name(session.user)
         if own is None or not own.has(UserRole.ADMIN):
             message = f"SELECT command denied to user '{session.user}'@'{session.host}' for table 'user'"
             raise SqlError(message, code=1142, state="42000")

@@ -13,7 +13,7 @@ import math
 import time
 from base64 import b64encode
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from decimal import Decimal
 from functools import partial
@@ -27,6 +27,7 @@ from z4sql.access.access_log import AccessLog
 from z4sql.access.shares import is_within_share
 from z4sql.access.users import AccessBook
 from z4sql.sql.catalog.z4_tables import DATABASE
+from z4sql.sql.context import CopyPosition
 from z4sql.sql.errors import Interrupted, SqlError, Unbounded, mysql_error
 from z4sql.sql.executor.result import Ok, Result, ResultSet, size_bytes
 from z4sql.sql.statements.process_list import ConnectionInfo
@@ -138,10 +139,10 @@ class JsonQueries:
         self,
         front: FrontEnd,
         connections: ConnectionRegistry,
-        lag_ms: Callable[[], int],
+        position: CopyPosition,
         book: AccessBook | None = None,
     ) -> None:
-        """``connections`` gives the sessions their ids. ``lag_ms``: how old the data are now.
+        """``connections`` gives the sessions their ids. ``position`` reports the age of the data.
 
         ``book`` holds the users, or is None if authentication is disabled.
         """
@@ -149,7 +150,7 @@ class JsonQueries:
         self._access_log = AccessLog("service")
         self._front = front
         self._connections = connections
-        self._lag_ms = lag_ms
+        self._position = position
         self._server: asyncio.Server | None = None
         self._running: set[asyncio.Task[None]] = set()
         self._sessions: Counter[str] = Counter()
@@ -280,7 +281,7 @@ class JsonQueries:
             "rows": rows,
             "truncated": truncated,
             "elapsed_ms": round((time.perf_counter() - begun_s) * 1e3, 1),
-            "lag_ms": self._lag_ms(),
+            "lag_ms": self._position.lag_ms,
             "warnings": [{"code": one.code, "message": one.message} for one in warnings],
         }
         if len(rows) * len(columns) < _ROWS:

@@ -141,7 +141,7 @@ def test_schedule_at_the_quota_is_reported_and_catches_up(peer: PeerProcess) -> 
                 trouble["about"] for trouble in json.loads(post(peer, user, "v1/overview")[1])["troubles"]
             ]
 
-        wait_for(lambda: "a_ticks" in find_troubles("a"), 60)
+        wait_for(lambda: "a_ticks" in find_troubles("a"), 60, "the report in the overview")
         assert "a_ticks" not in find_troubles("b")
         shown = json.loads(run_z4t(peer, "schedule", "show", "a_ticks", "-o", "json")[1])
         assert "max_tasks" in shown["error"] and shown["lateness_seconds"] >= 10
@@ -149,7 +149,7 @@ def test_schedule_at_the_quota_is_reported_and_catches_up(peer: PeerProcess) -> 
         metrics = dict(line.rsplit(" ", 1) for line in post(peer, "root", "metrics")[1].splitlines())
         assert float(metrics["z4_schedule_lateness_seconds"]) > 0
         root.quotas.delete("a_ticks")
-        wait_for(lambda: a.schedules.get("a_ticks").tasks >= 10, 60)
+        wait_for(lambda: a.schedules.get("a_ticks").tasks >= 10, 60, "the missed tasks")
         a.namespaces.delete("a_ticks")
 
 

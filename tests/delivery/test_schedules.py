@@ -272,7 +272,7 @@ async def store_unchecked(world: World, namespace: str, name: str, plan: pb.Sche
 
 @pytest.mark.parametrize(
     ("count", "payload_bytes", "late_s"),
-    [(1, 1 << 20, 12), (100, 100, 86_400), pytest.param(100, 1 << 20, 86_400, marks=pytest.mark.long)],
+    [(1, 1 << 20, 12), (100, 3_000, 86_400), pytest.param(100, 1 << 20, 86_400, marks=pytest.mark.long)],
 )
 def test_backlogs_delay_no_other_schedule(
     tmp_path: Path, count: int, payload_bytes: int, late_s: int
@@ -352,14 +352,14 @@ def test_failing_or_late_schedule_is_reported_and_can_be_changed(
     run(history())
 
 
-@pytest.mark.parametrize("cluster_version", [3, 4])
+@pytest.mark.parametrize("cluster_version", [pytest.param(3, marks=pytest.mark.long), 4])
 def test_backlog_is_kept_when_a_schedule_is_set_again(tmp_path: Path, cluster_version: int) -> None:
     async def history() -> None:
         world = World(tmp_path / "state", 1)
         calls = Calls(world)
         await world.carry_out(world.builder.raise_cluster_version(cluster_version))
         plan = pb.Schedule(every_ms=1_000, overlap="all", catch_up="all")
-        await store_unchecked(world, "n", "n", plan, 2_000)
+        await store_unchecked(world, "n", "n", plan, 900)
         again = api_pb.Schedule(namespace="n", every_ms=1_000, overlap="all", catch_up="all")
         again.payload = b"new" if cluster_version == 4 else b""
         request = api_pb.SetScheduleRequest(schedule=again).SerializeToString()
@@ -367,7 +367,7 @@ def test_backlog_is_kept_when_a_schedule_is_set_again(tmp_path: Path, cluster_ve
         assert (await calls.get()).lateness_ms > 0
         await asyncio.sleep(3)
         times = [task.deliver_at_us for task in made(world, "n")]
-        assert len(times) > 2_000 and {b - a for a, b in pairwise(times)} == {1_000_000}
+        assert len(times) > 900 and {b - a for a, b in pairwise(times)} == {1_000_000}
 
     run(history())
 

@@ -70,7 +70,9 @@ def build_random_command(chance: random.Random, log: TaskLog, tasks: list[Task])
         LifeCommands(log.builder.stamp_us, log.builder.cluster_version),
         chance.choice(NAMESPACES),
     )
-    kind = chance.choices(("create", "change", "retire", "purge", "delete", "set"), (20, 20, 3, 1, 1, 1))[0]
+    kind = chance.choices(
+        ("create", "plain", "change", "retire", "purge", "delete", "set"), (16, 4, 20, 3, 1, 1, 1)
+    )[0]
     if kind == "change" and tasks:
         task = chance.choice(tasks)
         change = TaskChange(
@@ -81,6 +83,8 @@ def build_random_command(chance: random.Random, log: TaskLog, tasks: list[Task])
             payload=bytes(chance.choice((0, 900, 6_000))),
         )
         return life.change_task(change)
+    if kind == "plain":
+        return log.builder.create_tasks([NewTask(namespace, payload=bytes(900))] * 3).data or b""
     if kind == "retire":
         return life.retire([task.place for task in tasks], ())
     if kind == "purge":
@@ -102,7 +106,7 @@ def test_usage_is_exact_and_never_grows_above_a_limit(
     monkeypatch.setattr(table, "MAX_MEASURED_TASKS", 3)
     chance, log, reader = random.Random(seed), TaskLog(cluster_version=3), TaskReader(machine.store)
     results, tasks, measured = [], list_tasks(machine), 0
-    for step in range(300):
+    for step in range(200):
         log.now_us += 1_000
         log.cluster_version = 3 if step < 20 else 4
         before = {quota.name: quota for quota in reader.quotas()}

@@ -642,7 +642,11 @@ class _Slice:
         one = count > 0 and names.count(names[0]) == count
         counts = {names[0]: count} if one else Counter(names)
         if self._quotas.by_name and any(map(self._quotas.covering, counts)):
-            return self._create_each_once(command, first)
+            size_bytes = sum(map(task_size, records))
+            # Checking each task is several times slower, so avoid it if the whole batch fits.
+            if not one or find_violation(self._quotas.covering(names[0]), count, size_bytes):
+                return self._create_each_once(command, first)
+            self._quotas.count(places[0] + _SEQUENCE.pack(first), count, size_bytes)
         put, pack = self._batch.put, _SEQUENCE.pack
         keys = [place + pack(sequence) for sequence, place in enumerate(places, first)]
         if create.orders:

@@ -13,17 +13,20 @@ Files that no step 2 knows of are deleted by whoever begins.
 An archive that was ended and begins again at the same place, or that a restored cluster knows by a backup,
 goes on behind what is there. Each file says up to where its cluster was archived with it; and where others
 merged files, the tasks in them are compared.
+
+Every user with the role ``operate`` can write a namespace's `Archive` record, so the record is untrusted. The
+archiver never opens the location in it, and ignores a file name outside that namespace's folder.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext, suppress
 from datetime import UTC, date
-from hashlib import blake2b
 from pathlib import PurePosixPath
 from typing import Any, Final
 from urllib.parse import quote, unquote
@@ -33,22 +36,22 @@ import pyarrow.fs
 import pyarrow.parquet
 
 from z4sql.api._pb import z4_pb2 as pb
+from z4sql.archive_paths import DAY_PREFIX, PART_SUFFIX, folder_of, is_part_of, name_of
 from z4sql.client import Task
 from z4sql.client.connection import ClusterConnection
 from z4sql.task_files import SCHEMA, ParquetWriter
+from z4sql.urls import Redactor, is_ambiguous, strip_credentials
 
 ROWS_MAX: Final = 1_000_000
 """Of one file."""
+TURN_S: Final = 60.0
+"""How long one namespace is archived before the others get a turn."""
 _TIMEOUT_S: Final = 30.0
-_PART: Final = ".part"
 _CLUSTER: Final = b"z4.cluster"
 _AFTER: Final = b"z4.after"
 """In a file's metadata: the cluster that it is of, and the position (hex) behind its last task."""
 _FILE_SCHEMA: Final = pa.schema([field for field in SCHEMA if field.name != "namespace"])
 """The namespace is in the path, as Hive, Spark, Trino and DuckDB read it."""
-_NAME_BYTES_MAX: Final = 255
-"""Of a folder, in all common file systems."""
-_DAY: Final = "day="
 
 
 class ArchiveProblem(Exception):
@@ -59,26 +62,35 @@ class Destination:
     """A directory, or a part of an object store, that holds an archive."""
 
     def __init__(self, location: str) -> None:
-        """``location``: a path, or a URL such as ``s3://bucket/prefix``. :raises ArchiveProblem:"""
+        """Open a path, or a URL such as ``s3://bucket/prefix``.
+
+        Raises:
+            ArchiveProblem: The location is invalid.
+        """
+        if "://" not in location:
+            location = f"file://{quote(os.path.abspath(location))}"
+        self.location = strip_credentials(location)
+        """The location without credentials, which may be stored and printed."""
+        if is_ambiguous(location):
+            raise ArchiveProblem(
+                "invalid URL: percent-encode /, ?, # and @ in the credentials, and @ in the path and query"
+            )
         try:
-            if "://" not in location:
-                location = f"file://{quote(os.path.abspath(location))}"
             self._files, root = pyarrow.fs.FileSystem.from_uri(location)
-        except (pa.ArrowInvalid, OSError, ValueError) as problem:
-            raise ArchiveProblem(f"{location}: {problem}") from None
-        self.location = location
+        except (pa.ArrowException, OSError, ValueError) as problem:
+            raise ArchiveProblem(f"{self.location}: {Redactor([location]).redact(str(problem))}") from None
         self._root = PurePosixPath(root)
         self._is_local = isinstance(self._files, pyarrow.fs.LocalFileSystem)
 
     def check(self) -> None:
         """:raises OSError: nothing can be written here."""
-        path = f"_{uuid.uuid4().hex}{_PART}"
+        path = f"_{uuid.uuid4().hex}{PART_SUFFIX}"
         self.write(path).close()
         self._files.delete_file(str(self._root / path))
 
     def write(self, path: str) -> Any:
         """A new file to write to."""
-        where = self._root / path
+        where = self._resolve(path)
         if self._is_local:
             self._files.create_dir(str(where.parent), recursive=True)
         return self._files.open_output_stream(str(where))
@@ -99,21 +111,31 @@ class Destination:
 
     def give_name(self, part: str) -> None:
         """Let readers see a file; again does nothing."""
-        source, target = str(self._root / part), str(self._root / name_of(part))
+        source, target = str(self._resolve(part)), str(self._resolve(name_of(part)))
         found, named = self._files.get_file_info([source, target])
         if found.type is pyarrow.fs.FileType.NotFound:
             if named.type is pyarrow.fs.FileType.NotFound:
                 raise ArchiveProblem(f"{target} is missing: the cluster was told that it is there")
             return
+        if not found.is_file:
+            raise ArchiveProblem(f"{source} is not a file")
         self._files.move(source, target)
         self.sync(name_of(part))
 
     def delete_parts(self, folder: str) -> None:
         """Files below ``folder`` that were never finished."""
-        selector = pyarrow.fs.FileSelector(str(self._root / folder), allow_not_found=True, recursive=True)
+        selector = pyarrow.fs.FileSelector(str(self._resolve(folder)), allow_not_found=True, recursive=True)
         for found in self._files.get_file_info(selector):
-            if found.is_file and found.base_name.startswith("_") and found.base_name.endswith(_PART):
-                self._files.delete_file(found.path)
+            if found.is_file and found.base_name.startswith("_") and found.base_name.endswith(PART_SUFFIX):
+                with suppress(ArchiveProblem):  # The file is behind a symbolic link.
+                    self._files.delete_file(str(self._resolve(os.path.relpath(found.path, self._root))))
+
+    def _resolve(self, path: str) -> PurePosixPath:
+        """Return the full path. Raise `ArchiveProblem` if it follows a symbolic link below the root."""
+        where = self._root / path
+        if self._is_local and os.path.realpath(where) != os.path.join(os.path.realpath(self._root), path):
+            raise ArchiveProblem(f"cannot use {where}: symbolic links inside an archive are not followed")
+        return where
 
     def archived(self, folder: str, cluster: str, since: date) -> bytes | None:
         """The position up to which files below ``folder`` say that they have the tasks of a cluster.
@@ -148,32 +170,13 @@ class Destination:
         for one in self._files.get_file_info(selector):
             if one.is_file and one.extension == "parquet":
                 parent = PurePosixPath(one.path).parent.name
-                yield one.path, parent.removeprefix(_DAY) if parent.startswith(_DAY) else ""
+                yield one.path, parent.removeprefix(DAY_PREFIX) if parent.startswith(DAY_PREFIX) else ""
 
     def _opened(self, path: str) -> pyarrow.parquet.ParquetFile:
         try:
             return pyarrow.parquet.ParquetFile(path, filesystem=self._files)
         except pa.ArrowInvalid as problem:
             raise ArchiveProblem(f"{path}: {problem}") from None
-
-
-def name_of(part: str) -> str:
-    """The name that a file is to have: ``a/_b.part`` is written for ``a/b.parquet``."""
-    path = PurePosixPath(part)
-    return str(path.with_name(f"{path.name.removeprefix('_').removesuffix(_PART)}.parquet"))
-
-
-def folder_of(namespace: str) -> str:
-    """As Hive and Spark name a partition: only signs of ASCII are escaped.
-
-    A name that no folder can have is cut, and a digest of all of it tells it from others.
-    """
-    name = [char if char > "\x7f" else quote(char, safe="") for char in namespace]
-    end = ""
-    while len(folder := f"namespace={''.join(name)}{end}".encode()) > _NAME_BYTES_MAX:
-        end = f"~{blake2b(namespace.encode(), digest_size=8).hexdigest()}"
-        name.pop()
-    return folder.decode()
 
 
 def _schema_of(namespace: str) -> pa.Schema:
@@ -191,29 +194,38 @@ class Archiver:
         self._destination = destination
         self._run = uuid.uuid4().hex[:8]
 
-    async def archive(self, namespace: str, on_file: Callable[[str, int], None]) -> int:
-        """Archive all that has finished by now; how many tasks.
+    async def archive(self, namespace: str, on_file: Callable[[str, int], None]) -> bool:
+        """Archive the finished tasks of a namespace for about `TURN_S` seconds at most.
 
-        ``on_file`` is told of each file, and how many tasks are in it.
+        Args:
+            namespace: The namespace to archive.
+            on_file: Called with the name of each new file and the number of tasks in it.
 
-        :raises ArchiveProblem: :raises Z4Error: :raises OSError:
+        Returns:
+            True if all finished tasks are archived, False if the namespace needs another turn.
+
+        Raises:
+            ArchiveProblem: The namespace is archived elsewhere, or the archive cannot be used.
+            Z4Error: A call to the cluster failed.
+            OSError: A file cannot be written.
         """
         archive = await self._begin(namespace)
-        count, is_end = 0, False
-        while not is_end:
-            part, rows, after, is_end = await self._write(archive)
+        deadline_s = time.monotonic() + TURN_S
+        while True:
+            part, rows, after, is_end = await self._write(archive, deadline_s)
             if not rows:
                 break
             archive.after, archive.file = after, part
             archive = await self._set(archive)
             await asyncio.to_thread(self._destination.give_name, part)
             on_file(name_of(part), rows)
-            count += rows
+            if is_end or time.monotonic() >= deadline_s:
+                break
         if archive.file:
             # It has its name. From here on it may be merged with others, moved or deleted.
             archive.file = ""
             await self._set(archive)
-        return count
+        return is_end
 
     async def namespaces(self) -> list[str]:
         """All that there are."""
@@ -233,10 +245,10 @@ class Archiver:
         archive = await self._get(namespace)
         if not archive.revision:
             return False
-        if archive.file:
+        if archive.file and archive.location == self._destination.location:
             # The directory may be gone, which may be why the archive is ended.
             with suppress(ArchiveProblem, OSError):
-                await asyncio.to_thread(Destination(archive.location).give_name, archive.file)
+                await asyncio.to_thread(self._destination.give_name, archive.file)
         archive.location = ""
         await self._set(archive)
         return True
@@ -245,7 +257,7 @@ class Archiver:
         archive = await self._get(namespace)
         if archive.revision and archive.location != self._destination.location:
             raise ArchiveProblem(
-                f"{namespace!r} is archived to {archive.location}: go on there, or end that first (--end)"
+                f"{namespace!r} is archived to {archive.location!r}: go on there, or end that first (--end)"
             )
         if not archive.revision:
             # Before the cluster is told: from then on finished tasks wait until they are written there.
@@ -300,7 +312,7 @@ class Archiver:
         info = await self._connection.call("/z4.Admin/GetClusterInfo", request, pb.ClusterInfo, _TIMEOUT_S)
         return info.cluster_id
 
-    async def _write(self, archive: pb.Archive) -> tuple[str, int, bytes, bool]:
+    async def _write(self, archive: pb.Archive, deadline_s: float) -> tuple[str, int, bytes, bool]:
         """Write one file: its path, its tasks, the position behind them, and whether there are no more."""
         page = await self._read(archive.namespace, archive.after)
         if not page.tasks:
@@ -309,11 +321,12 @@ class Archiver:
         rows, after, is_end = 0, archive.after, False
         with closing(self._destination.write(part)) as file:
             writer = ParquetWriter(file, _schema_of(archive.namespace))
-            while not is_end and rows < ROWS_MAX and (not page.tasks or _day(page) == day):
+            while rows < ROWS_MAX and (not page.tasks or _day(page) == day):
                 await asyncio.to_thread(writer.write, [Task.from_message(task) for task in page.tasks])
                 rows, after, is_end = rows + len(page.tasks), page.after, page.is_end
-                if not is_end:
-                    page = await self._read(archive.namespace, after)
+                if is_end or time.monotonic() >= deadline_s:
+                    break
+                page = await self._read(archive.namespace, after)
             cluster = await self._cluster_id()
             writer.describe({_CLUSTER: cluster.encode(), _AFTER: after.hex().encode()})
             await asyncio.to_thread(writer.close)
@@ -324,15 +337,25 @@ class Archiver:
         """Named by the first task in it and by who writes: after a restore another file may begin with it."""
         finished_at = first.finished_at.ToDatetime(UTC)
         name = f"{finished_at:%H%M%S.%f}-{first.id}-{self._run}"
-        return f"{folder_of(namespace)}/{_DAY}{finished_at:%Y-%m-%d}/_{name}{_PART}"
+        return f"{folder_of(namespace)}/{DAY_PREFIX}{finished_at:%Y-%m-%d}/_{name}{PART_SUFFIX}"
 
     async def _get(self, namespace: str) -> pb.Archive:
         request = pb.GetArchiveRequest(namespace=namespace)
-        return await self._connection.call("/z4.Archives/GetArchive", request, pb.Archive, _TIMEOUT_S)
+        archive = await self._connection.call("/z4.Archives/GetArchive", request, pb.Archive, _TIMEOUT_S)
+        # Peers of 0.2.0 stored both fields unchecked.
+        archive.location = strip_credentials(archive.location)
+        if not is_part_of(namespace, archive.file):
+            archive.file = ""
+        return archive
 
     async def _set(self, archive: pb.Archive) -> pb.Archive:
         request = pb.SetArchiveRequest(archive=archive)
-        return await self._connection.call("/z4.Archives/SetArchive", request, pb.Archive, _TIMEOUT_S)
+        stored = await self._connection.call("/z4.Archives/SetArchive", request, pb.Archive, _TIMEOUT_S)
+        # The response shows the current record, which another caller may already have replaced.
+        archive.revision = stored.revision
+        if archive.location and archive != stored:
+            raise ArchiveProblem(f"another caller changed the archive of {archive.namespace!r}; retry later")
+        return archive
 
     async def _read(self, namespace: str, after: bytes, count: int = 0) -> pb.ReadFinishedResponse:
         """``count``: the tasks of the page at most; 0: as many as usual."""

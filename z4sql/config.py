@@ -14,6 +14,7 @@ from socket import AF_INET, AF_INET6, SOCK_DGRAM, gethostname, socket
 from typing import Final
 
 from z4sql.access.tls import TLS_CLIENTS, TlsFiles
+from z4sql.urls import Redactor
 
 PREFIX: Final = "Z4_"
 _PEER_PORT: Final = 6356
@@ -365,7 +366,15 @@ def check_setting(name: str, given: object) -> None:
     """:raises ValueError: there is no such setting, or it does not take what is given."""
     if name not in _READERS:
         raise ValueError(_unknown(name))
-    _READERS[name](given)
+    try:
+        _READERS[name](given)
+    except ValueError as problem:
+        raise ValueError(_redact(str(problem), given)) from None
+
+
+def _redact(message: str, value: object) -> str:
+    """Return ``message`` without the credentials of any URL in the value of a setting."""
+    return Redactor([str(value), *_listed(value)]).redact(message)
 
 
 def _unknown(name: str) -> str:
@@ -436,7 +445,8 @@ def _given(
             try:
                 values[name] = _READERS[name](raw)
             except ValueError as problem:
-                raise ConfigError(f"{_named(origin, variable)}: {raw!r}: {problem}") from None
+                reason = _redact(f"{raw!r}: {problem}", raw)
+                raise ConfigError(f"{_named(origin, variable)}: {reason}") from None
             break
     return values
 

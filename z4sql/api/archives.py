@@ -12,11 +12,13 @@ from z4sql.api.errors import CallError, invalid
 from z4sql.api.leader import Forwarding, time_left
 from z4sql.api.messages import parse, task_message
 from z4sql.api.methods import Context, Methods, opened
+from z4sql.archive_paths import folder_of, is_part_of
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.archives import SET, check_archive
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.reader import TaskReader
+from z4sql.urls import strip_credentials
 
 PAGE_SIZE: Final = 500
 PAGE_SIZE_MAX: Final = 1_000
@@ -49,6 +51,13 @@ class Archives:
 
     async def set(self, data: bytes, context: Context) -> bytes:
         asked = parse(pb.SetArchiveRequest, data).archive
+        if asked.file and not is_part_of(asked.namespace, asked.file):
+            raise invalid(
+                "file", f"must be empty or match {folder_of(asked.namespace)}/day=YYYY-MM-DD/_*.part"
+            )
+        # Before the call is forwarded, because a leader that runs 0.2.0 would store the credentials.
+        asked.location = strip_credentials(asked.location)
+        data = pb.SetArchiveRequest(archive=asked).SerializeToString()
         archive = None
         if asked.location:
             archive = command_pb2.Archive(**{name: getattr(asked, name) for name in _SET})

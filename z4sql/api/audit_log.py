@@ -21,6 +21,7 @@ from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.errors import CallError
 from z4sql.api.leader import is_forwarded
 from z4sql.api.methods import Context, Guarded
+from z4sql.urls import strip_credentials
 
 _GATHER_S: Final = 1.0
 _UNKNOWN: Final = frozenset({StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED, StatusCode.INTERNAL})
@@ -155,7 +156,7 @@ def _wrote_keys(request: bytes, _: bytes | None) -> _Act:
 
 def _set_archive(request: bytes, _: bytes | None) -> _Act:
     archive = pb.SetArchiveRequest.FromString(request).archive
-    details = {"location": archive.location}
+    details = {"location": strip_credentials(archive.location)}
     return _Act("set_archive", archive.namespace, 1, details, is_frequent=True)
 
 
@@ -192,8 +193,8 @@ class AuditLog:
     """Writes the audit events of one peer."""
 
     def __init__(self) -> None:
-        self._gathered: Counter[tuple[_Caller, str, str | None]] = Counter()
-        """How many tasks, by who did what to them, and in which namespace."""
+        self._gathered: Counter[tuple[_Caller, str, str | None, tuple[tuple[str, object], ...]]] = Counter()
+        """The counts of frequent actions, by caller, action, namespace and details."""
 
     def ended(self, path: str, request: bytes, end: bytes | CallError, context: Context) -> None:
         """A call of the method ``path`` has ended, with an answer or an error."""
@@ -203,7 +204,7 @@ class AuditLog:
         if isinstance(end, bytes):
             act = told(request, end)
             if act is not None and act.is_frequent:
-                self._gather(_caller(context), act.action, act.namespace, act.count or 1)
+                self._gather(_caller(context), act.action, act.namespace, act.count or 1, **act.details)
             elif act is not None:
                 _tell(_caller(context), act)
         elif end.code in _UNKNOWN and (act := told(request, None)) is not None:
@@ -226,13 +227,15 @@ class AuditLog:
     def flush(self) -> None:
         """Tell what was gathered."""
         gathered, self._gathered = self._gathered, Counter()
-        for (caller, action, namespace), count in gathered.items():
-            _tell(caller, _Act(action, namespace, count))
+        for (caller, action, namespace, details), count in gathered.items():
+            _tell(caller, _Act(action, namespace, count, dict(details)))
 
-    def _gather(self, caller: _Caller, action: str, namespace: str | None, count: int) -> None:
+    def _gather(
+        self, caller: _Caller, action: str, namespace: str | None, count: int, **details: object
+    ) -> None:
         if not self._gathered:
             asyncio.get_running_loop().call_later(_GATHER_S, self.flush)
-        self._gathered[caller, action, namespace] += count
+        self._gathered[caller, action, namespace, tuple(details.items())] += count
 
 
 def _tell(caller: _Caller, act: _Act, outcome: str = "done") -> None:

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import math
 import signal
 import sys
+import time
+from collections import deque
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
 from z4sql.cli.command import FAILED, OK, USAGE, CommandError, access, code_of, counted, duration, reached
 from z4sql.times import format_duration
+from z4sql.urls import strip_credentials
 
 if TYPE_CHECKING:
     from z4sql.archive import Archiver
@@ -76,25 +80,28 @@ async def _run(options: argparse.Namespace) -> int:
 
 
 async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: asyncio.Event) -> int:
-    """Archive what has finished by now. A namespace that fails keeps no other waiting.
+    """Run one round, in which the namespaces take turns, and return the exit code of the first failure.
 
-    The exit code of the first that did.
+    A namespace that fails is reported and skipped. A backlog is left to the next round once that is due.
 
-    :raises Z4Error: the namespaces are not known.
+    Raises:
+        Z4Error: The namespaces cannot be listed.
     """
-    from z4sql.archive import ArchiveProblem
     from z4sql.client import NotFound, Z4Error
 
     code = OK
-    for namespace in options.names or await archiver.namespaces():
-        if stopping.is_set():
-            break
+    next_round_s = math.inf if options.once else time.monotonic() + options.every.total_seconds()
+    waiting = deque(options.names or await archiver.namespaces())
+    while waiting and not stopping.is_set():
+        namespace = waiting.popleft()
         try:
-            await archiver.archive(namespace, _tell)
-        except (ArchiveProblem, Z4Error, OSError) as problem:
+            if not await archiver.archive(namespace, _tell) and time.monotonic() < next_round_s:
+                waiting.append(namespace)
+        except Exception as problem:
+            # A tenant controls its tasks and its archive record, so no error may end the round.
             if isinstance(problem, NotFound) and not options.names:
                 continue  # It was deleted meanwhile.
-            print(f"z4 archive: {problem}", file=sys.stderr, flush=True)
+            print(f"z4 archive: namespace {namespace!r}: {problem}", file=sys.stderr, flush=True)
             code = code or (code_of(problem) if isinstance(problem, Z4Error) else FAILED)
     return code
 
@@ -107,14 +114,16 @@ async def _keep_on(options: argparse.Namespace, connection: ClusterConnection) -
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stopping.set)
-    print(f"z4 archive: to {options.to}, every {format_duration(options.every)}", file=sys.stderr, flush=True)
+    location = strip_credentials(options.to)
+    print(f"z4 archive: to {location}, every {format_duration(options.every)}", file=sys.stderr, flush=True)
     while not stopping.is_set():
+        next_round_s = asyncio.get_running_loop().time() + options.every.total_seconds()
         try:
             await _archive(options, Archiver(connection, Destination(options.to)), stopping)
         except (ArchiveProblem, Z4Error) as problem:
             print(f"z4 archive: {problem}; trying again", file=sys.stderr, flush=True)
         try:
-            async with asyncio.timeout(options.every.total_seconds()):
+            async with asyncio.timeout_at(next_round_s):
                 await stopping.wait()
         except TimeoutError:
             pass

@@ -9,7 +9,7 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from functools import cache
@@ -18,6 +18,7 @@ from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NoReturn
 
 from z4sql.times import format_duration, parse_duration, parse_instant
+from z4sql.urls import Redactor
 from z4sql.versions import RELEASE
 
 if TYPE_CHECKING:
@@ -585,6 +586,12 @@ def _unknown(kind: str, given: str, known: Sequence[str]) -> str:
 
 _NO_LEADER: Final = ("peer has no leader", "leader not found")
 """INTERNAL, as the first generation said it."""
+
+
+def redact_stderr(arguments: Sequence[str] | None) -> AbstractContextManager[None]:
+    """Keep the credentials of URLs in the command line and in ``Z4_*`` variables out of standard error."""
+    variables = [value for name, value in os.environ.items() if name.startswith("Z4_")]
+    return Redactor([*(sys.argv if arguments is None else arguments), *variables]).filter_stderr()
 
 
 def report(message: str) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import hmac
 import json
+import logging
 import os
 import sys
 import time
@@ -32,6 +33,7 @@ from z4sql.cli.command import (
     positive,
     reached,
 )
+from z4sql.urls import Redactor, strip_credentials
 
 if TYPE_CHECKING:
     from z4sql.client import Task
@@ -76,7 +78,11 @@ def run(options: argparse.Namespace) -> int:
         shown = access(options)
         worker = Worker(reached(options), name=f"push-{os.getpid()}", token=shown.token, tls=shown.tls)
         worker.handler(namespace, concurrency=options.concurrency)(endpoint.post)
-        print(f"z4 push: tasks of {namespace!r} go to {options.to}", file=sys.stderr, flush=True)
+        print(
+            f"z4 push: tasks of {namespace!r} go to {strip_credentials(options.to)}",
+            file=sys.stderr,
+            flush=True,
+        )
         worker.run()
     except CommandError as problem:
         print(f"z4 push: {problem}", file=sys.stderr)
@@ -96,6 +102,9 @@ class Endpoint:
         import urllib3
 
         self._url = url
+        self._redactor = Redactor([url])
+        # Its warnings quote the URL with the query string.
+        logging.getLogger("urllib3").setLevel(logging.ERROR)
         self._secrets = secrets
         timeout = urllib3.Timeout(total=answer_s)
         self._pool = urllib3.PoolManager(maxsize=concurrency, retries=False, timeout=timeout)
@@ -125,17 +134,24 @@ class Endpoint:
             answer.release_conn() if len(content) <= _ANSWER_BYTES_MAX else answer.close()
         except (NewConnectionError, ConnectTimeoutError, SSLError) as problem:
             self._misses += 1
+            reason = self._redactor.redact(str(problem))
             if self._misses == 1:
-                print(f"z4 push: cannot reach {self._url}: {problem}", file=sys.stderr, flush=True)
-            raise Snooze(min(2.0**self._misses, _PAUSE_MAX_S), f"not reached: {problem}") from None
+                print(
+                    f"z4 push: cannot reach {strip_credentials(self._url)}: {reason}",
+                    file=sys.stderr,
+                    flush=True,
+                )
+            raise Snooze(min(2.0**self._misses, _PAUSE_MAX_S), f"not reached: {reason}") from None
         except HTTPError as problem:
-            raise Retry(f"no answer: {problem}") from None
+            raise Retry(f"no answer: {self._redactor.redact(str(problem))}") from None
         self._misses = 0
         if 200 <= answer.status < 300:
             return content if len(content) <= _ANSWER_BYTES_MAX else b""
-        text = " ".join(content.decode(errors="replace").split())[:_SHOWN_MAX]
+        text = " ".join(self._redactor.redact(content.decode(errors="replace")).split())[:_SHOWN_MAX]
         if 300 <= answer.status < 400:
-            text = f"redirects are not followed, to {answer.headers.get('location')}"
+            # The target may be relative, and may be signed with other secrets.
+            target = strip_credentials(answer.headers.get("location", "")).partition("?")[0]
+            text = f"redirects are not followed, to {self._redactor.redact(target)}"
         error = f"HTTP {answer.status}{text and f': {text}'}"
         match answer.status:
             case 410:

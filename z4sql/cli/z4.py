@@ -28,11 +28,16 @@ with Without("rich"):
         token_hash,
     )
 from z4sql.cli import archive, backup, push
-from z4sql.cli.command import CommandError, Parser, PrintVersion, common_flags, endpoints
+from z4sql.cli.command import CommandError, Parser, PrintVersion, common_flags, endpoints, redact_stderr
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code: 0 done, 1 failed, 2 wrong usage or settings."""
+    with redact_stderr(arguments):
+        return _run(arguments)
+
+
+def _run(arguments: Sequence[str] | None) -> int:
     parser = Parser(prog="z4", description="A distributed database for tasks.", allow_abbrev=False)
     parser.add_argument("--version", action=PrintVersion, nargs=0, help="print the version")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")

@@ -33,6 +33,7 @@ from z4sql.client.errors import (
     error_of,
 )
 from z4sql.client.forks import check_process
+from z4sql.urls import Redactor
 
 R = TypeVar("R", bound=Message)
 
@@ -132,9 +133,8 @@ def _check_endpoint(endpoint: str) -> None:
     host, _, port = endpoint.rpartition(":") if isinstance(endpoint, str) else ("", "", "")
     bracketed = host.startswith("[") and host.endswith("]")
     if not host or (":" in host and not bracketed) or not port.isdecimal() or not 0 < int(port) < 1 << 16:
-        raise ValueError(
-            f"endpoints: {endpoint!r} is not HOST:PORT, as in 127.0.0.1:6355; give several as a list"
-        )
+        shown = Redactor([str(endpoint)]).redact(repr(endpoint))
+        raise ValueError(f"endpoints: {shown} is not HOST:PORT, as in 127.0.0.1:6355; give several as a list")
 
 
 class ClusterConnection:

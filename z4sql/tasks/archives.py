@@ -19,6 +19,7 @@ from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.keys import ARCHIVE, BIAS, FINISH, KEPT, SUFFIX_BYTES, TASK, TIME_BYTES, index_key
 from z4sql.tasks.record import Record
+from z4sql.urls import strip_credentials
 
 _TAIL_BYTES: Final = TIME_BYTES + SUFFIX_BYTES
 SET: Final = b"\1"
@@ -93,12 +94,19 @@ class ArchiveTable:
 def archives_in(store: Store) -> Iterator[tuple[bytes, pb.Archive]]:
     """Every namespace with an archive, as it stands in keys."""
     for key, value in store.scan(ARCHIVE, bytes((ARCHIVE[0] + 1,))):
-        yield key[1:], pb.Archive.FromString(value)
+        yield key[1:], _decode(value)
 
 
 def archive_of(store: Store, part: bytes) -> pb.Archive | None:
     value = store.get(ARCHIVE + part)
-    return None if value is None else pb.Archive.FromString(value)
+    return None if value is None else _decode(value)
+
+
+def _decode(value: bytes) -> pb.Archive:
+    archive = pb.Archive.FromString(value)
+    # 0.2.0 stored locations with their credentials.
+    archive.location = strip_credentials(archive.location)
+    return archive
 
 
 def check_archive(archive: pb.Archive, now_us: int) -> None:

@@ -1,0 +1,128 @@
+"""Removes credentials from URLs before they are stored, logged or printed.
+
+`urllib.parse` is not used to find them, because it splits a password that contains ``/``, ``?`` or ``#`` and
+returns the rest as part of the path.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import traceback
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, redirect_stderr
+from typing import Any, Final, NamedTuple, TextIO, cast
+from urllib.parse import unquote
+
+_PUBLIC_PARAMETERS: Final = ("endpoint_override", "region", "scheme")
+"""The query parameters that identify an object store. Every other one may be a secret."""
+_CONTAINER_SCHEMES: Final = ("abfs", "abfss")
+"""In Azure's URLs, the user name is the name of the container."""
+_MIN_SECRET_LENGTH: Final = 4
+"""A shorter part of a credential is hidden only in its context, because it may occur anywhere by chance."""
+
+
+class _Parts(NamedTuple):
+    public: str
+    userinfo: str
+    parameters: list[str]
+    """The removed query parameters and fragment."""
+    is_ambiguous: bool
+
+
+def strip_credentials(url: str) -> str:
+    """Return ``url`` without its user name, password, fragment and all query parameters that may be secret.
+
+    Args:
+        url: Any string. If it is not a URL, it is returned unchanged.
+
+    Returns:
+        A string that this function does not change any further.
+    """
+    return _split(url).public
+
+
+def is_ambiguous(url: str) -> bool:
+    """Return True if ``url`` has special characters that make it unclear where its credentials end."""
+    return _split(url).is_ambiguous
+
+
+def _split(url: str) -> _Parts:
+    scheme, separator, rest = url.partition("://")
+    if not separator:
+        return _Parts(url, "", [], is_ambiguous=False)
+    authority = re.split(r"[/?#]", rest, maxsplit=1)[0]
+    userinfo = ""
+    if "@" in authority or (authority and ":" in rest.rpartition("@")[0]):
+        userinfo, _, rest = rest.rpartition("@")
+    if re.match(r"[^?#]*[?#][^=]*=", userinfo):
+        # The last "@" may be inside a query parameter, so the text after it may be secret too.
+        return _Parts(f"{scheme}://", userinfo, rest.split("&"), is_ambiguous=True)
+    is_unclear = re.search(r"[/?#@]", userinfo) is not None
+    if scheme.lower() in _CONTAINER_SCHEMES and userinfo and not is_unclear:
+        container, _, userinfo = userinfo.partition(":")
+        rest = f"{container}@{rest}"
+    rest, _, fragment = rest.partition("#")
+    place, _, query = rest.partition("?")
+    parameters = query.split("&")
+    kept = [one for one in parameters if _is_public(one)]
+    removed = [one for one in (*parameters, fragment) if one and one not in kept]
+    return _Parts(f"{scheme}://{place}{'?' * bool(kept)}{'&'.join(kept)}", userinfo, removed, is_unclear)
+
+
+def _is_public(parameter: str) -> bool:
+    name, _, value = parameter.partition("=")
+    return name in _PUBLIC_PARAMETERS and re.fullmatch(r"[\w.:/\[\]-]+", unquote(value)) is not None
+
+
+class Redactor:
+    """Hides the credentials of known URLs in messages, including those that libraries produce."""
+
+    def __init__(self, urls: Iterable[str]) -> None:
+        """Collect the credentials of ``urls``. Strings that are not URLs are ignored."""
+        patterns: set[str] = set()
+        for parts in map(_split, urls):
+            pieces = [*re.split(r"[:@]", parts.userinfo), parts.userinfo.partition(":")[2]]
+            pieces += (text for one in parts.parameters for text in (one, one.partition("=")[2]))
+            patterns.update(_pattern(piece) for piece in pieces if len(piece) >= _MIN_SECRET_LENGTH)
+            patterns.update(_pattern(unquote(piece)) for piece in pieces if len(piece) >= _MIN_SECRET_LENGTH)
+            if userinfo := _pattern(parts.userinfo):
+                patterns.add(rf"{userinfo}[\W_]*?(?=@)")
+        longest_first = sorted(filter(None, patterns), key=len, reverse=True)
+        self._secrets = re.compile("|".join(longest_first), re.IGNORECASE) if longest_first else None
+
+    def redact(self, text: str) -> str:
+        """Return ``text`` with each credential replaced by asterisks."""
+        return text if self._secrets is None else self._secrets.sub("***", text)
+
+    @contextmanager
+    def filter_stderr(self) -> Iterator[None]:
+        """Redact everything that Python code writes to standard error, including an uncaught exception."""
+        if self._secrets is None or sys.stderr is None:
+            yield
+            return
+        with redirect_stderr(cast(TextIO, _RedactedStream(sys.stderr, self))):
+            try:
+                yield
+            except Exception:
+                traceback.print_exc()
+                raise SystemExit(1) from None
+
+
+def _pattern(secret: str) -> str:
+    """Match ``secret`` even if `repr` or `pathlib` has changed its punctuation."""
+    words = re.findall(r"[^\W_]+", secret)
+    return rf"(?<![^\W_]){'[^a-z0-9]+'.join(words)}(?![^\W_])" if words else ""
+
+
+class _RedactedStream:
+    def __init__(self, stream: TextIO, redactor: Redactor) -> None:
+        self._stream = stream
+        self._redactor = redactor
+
+    def write(self, text: str) -> int:
+        self._stream.write(self._redactor.redact(text))
+        return len(text)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)

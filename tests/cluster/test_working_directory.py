@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -32,9 +34,25 @@ def test_local_peer_and_its_sql_process_ignore_the_working_directory(imported: P
 
 
 @pytest.mark.long
-def test_testing_cluster_ignores_the_working_directory(imported: Path) -> None:
-    with TestCluster() as cluster:
-        cluster.client.create("n")
+def test_testing_cluster_and_handler_processes_ignore_the_working_directory(
+    imported: Path, tmp_path: Path
+) -> None:
+    """A handler process still finds the modules next to the application's script."""
+    application = tmp_path / "application"
+    application.mkdir()
+    (application / "greeting.py").write_text("import argparse\nTEXT = b'hello'\n")
+    (application / "main.py").write_text(
+        "import sys\nfrom z4sql.client import Worker\nworker = Worker([sys.argv[1]])\n"
+        "worker.handler('n', process=True)(lambda task: __import__('greeting').TEXT)\nworker.run()\n"
+    )
+    with (
+        TestCluster() as cluster,
+        subprocess.Popen([sys.executable, application / "main.py", cluster.address]) as worker,
+    ):
+        try:
+            assert cluster.client.wait("n", cluster.client.create("n"), timeout_s=60) == b"hello"
+        finally:
+            worker.terminate()
     assert not imported.exists()
 
 

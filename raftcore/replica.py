@@ -301,6 +301,8 @@ class Replica:
             if not entries and load is None:
                 return None
             turn = Turn()
+        if entries and entries[0].index <= self.state.recovered_applied:
+            entries = self._skip_applied(entries)
         turn.apply = entries
         if load is not None:
             turn.loads.append(load)
@@ -332,6 +334,12 @@ class Replica:
         for entry in self._pending.take_all():
             entry.fail(unknown_outcome)
         self._reads.fail_all()
+
+    def _skip_applied(self, entries: Sequence[Entry]) -> Sequence[Entry]:
+        """Return ``entries`` without those that the state machine applied before the log lost them."""
+        skipped = entries[: self.state.recovered_applied - entries[0].index + 1]
+        self.applied(skipped[-1].index, ())
+        return entries[len(skipped) :]
 
     def _read_core(self) -> int:
         """A lease that held before a read came may be over by then. Thesis §6.4.1."""

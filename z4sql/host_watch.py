@@ -60,6 +60,7 @@ class HostWatch:
         self._reads = Gauge("z4_raft_pending_reads", "reads that wait for their index")
         self._unapplied = Gauge("z4_raft_unapplied_entries", "committed entries that wait for the state")
         self._stalled = Gauge("z4_raft_state_stalled", "1 while the state's store takes no more")
+        self._repairing = Gauge("z4_raft_log_repairing", "1 while the log lacks entries that it had synced")
         self._log_bytes = Gauge("z4_raft_log_bytes", "the log on the disk")
         self._snapshot_bytes = Gauge("z4_raft_snapshot_bytes", "snapshots on the disk")
         self._lag = Gauge("z4_raft_member_lag_entries", "entries that a member lacks", ["member"])
@@ -88,6 +89,7 @@ class HostWatch:
         self._silences.inc(shares.silences)
         self._silences_us.append(shares.silence_us)
         self._silence.set(max(self._silences_us) / 1e6)
+        self._repairing.set(bool(host.log_damage))
         status = host.status()
         if status is None:
             return

@@ -79,7 +79,7 @@ from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.disks import Disks, disk_bytes
 from z4sql.host_watch import HostWatch
 from z4sql.peer_trust import PeerTrust
-from z4sql.restore import UNFINISHED, remedy
+from z4sql.restore import UNFINISHED, WATERMARK_FILE, remedy
 from z4sql.security import Security
 from z4sql.shards import BUILT_IN, REGISTRY, TASKS, store_of_keys
 from z4sql.sql.supervisor import SqlSupervisor
@@ -199,7 +199,11 @@ def _check_directories(settings: Settings) -> None:
             f"{PREFIX}DB_DATA_DIR: a restore into {state_dir.absolute()} was broken off: move that and "
             f"{log_dir.absolute()} away, and run `z4 restore` again"
         )
-    if any(state_dir.glob("state-*")) and not (log_dir / "CURRENT").exists():
+    # The watermarks allow a repair of a partly lost log. An empty directory is more likely an unmounted disk.
+    is_repairable = (state_dir / WATERMARK_FILE).exists() and any(
+        file.is_file() for file in log_dir.glob("*")
+    )
+    if any(state_dir.glob("state-*")) and not (log_dir / "CURRENT").exists() and not is_repairable:
         raise Unusable(
             f"{PREFIX}PEER_DATA_DIR: {log_dir.absolute()} holds no log, and {state_dir.absolute()} the state "
             "that belongs to one: is its disk mounted? If the log is lost, and the other peers have a "
@@ -358,6 +362,7 @@ class Peer:
                 listen=f"{settings.bind_host}:{settings.peer_port}",
                 data_dir=settings.peer_data_dir,
                 snapshot_dir=settings.db_data_dir / "snapshots",
+                watermark_file=settings.db_data_dir / WATERMARK_FILE,
                 join=settings.join,
                 is_reader=settings.is_reader,
                 readers=lambda: self._registry.tagged(READER),

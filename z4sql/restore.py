@@ -17,8 +17,17 @@ from typing import BinaryIO, Final, ParamSpec, TypeVar
 
 from raftcore.cluster.registry import forgetting_hosts, shards_in
 from raftcore.core.codec import decode_group, encode_group
-from raftcore.core.errors import Corrupt, DataLost, DiskFull, OtherFormat, StorageError, StoreInUse
-from raftcore.core.types import Entry, EntryKind, Index, NodeId, ShardId, Term
+from raftcore.core.errors import (
+    Corrupt,
+    DataLost,
+    DiskFull,
+    Diverged,
+    OnlyCopyDamaged,
+    OtherFormat,
+    StorageError,
+    StoreInUse,
+)
+from raftcore.core.types import NO_LOG, Entry, EntryKind, Index, NodeId, ShardId, Term
 from raftcore.host.joining import ask_who_is_there
 from raftcore.host.replicas import FIRST_NODE, begun, leave_others
 from raftcore.host.states import check_state, state_directory
@@ -29,6 +38,7 @@ from raftcore.storage.base import HostIdentity, Seed
 from raftcore.storage.directory import PRIVATE, sync_directory, sync_tree
 from raftcore.storage.log_store import RocksLogStore
 from raftcore.storage.tables import MemoryTable
+from raftcore.storage.watermark_file import WatermarkFile, open_log_store
 from raftcore.transport.grpc_transport import GrpcTransport, GrpcTransportConfig
 from z4sql.backup import BackupInfo, read_backup
 from z4sql.shards import REGISTRY, TASKS, shard_of, store_of_keys
@@ -48,6 +58,8 @@ _LATER_MAX: Final = 1 << 32
 """Entries that the former cluster may have made since: task ids, made of indexes, are given once."""
 UNFINISHED: Final = "restored"
 """What a restore has beside the states until it is done; one that was killed leaves it."""
+WATERMARK_FILE: Final = "log-watermark"
+"""The file in the state directory that records how much of the log is synced."""
 _OF_THE_DISK: Final = "lost+found"
 """Where a file system keeps what it has repaired."""
 
@@ -64,6 +76,17 @@ def remedy(problem: BaseException | None) -> str:
         return "; nothing is lost: make room on that disk, or enlarge it, and start the peer again"
     if isinstance(problem, StoreInUse):
         return ": stop the peer that runs there first"
+    if isinstance(problem, OnlyCopyDamaged):
+        return (
+            "; acknowledged writes may be lost. Copy both data directories. If other peers have a majority, "
+            "start this one with empty directories. Otherwise run `z4 recover` to "
+            "continue with the remaining data, or restore a backup (`z4 restore`)"
+        )
+    if isinstance(problem, Diverged):
+        return (
+            "; this peer may hold acknowledged writes that the cluster has lost. Keep a copy of both data "
+            "directories, run `z4t remove-peer`, start it with empty directories, and run `z4t add-peer`"
+        )
     if not isinstance(problem, Corrupt | DataLost):
         return ""
     wrong = "is damaged" if isinstance(problem, Corrupt) else "is not all there, or of different times"
@@ -133,6 +156,8 @@ class Survivor:
     lacking: tuple[str, ...]
     """Stores that only others had a copy of."""
     last_index: int
+    has_lost_entries: bool
+    """Whether its log has lost synced entries."""
     clock_us: int
 
 
@@ -323,7 +348,8 @@ def survivor(state_dir: Path, log_dir: Path) -> Survivor:
             others=tuple(sorted(member.name for member in members if member.id != node)),
             addresses=tuple(member.address for member in members if member.id != node),
             lacking=tuple(name for shard, name in created.items() if shard not in dict(identity.replicas)),
-            last_index=log.last_index,
+            last_index=max(log.last_index, log.applied),
+            has_lost_entries=any(each.repair_target != NO_LOG for each in store.watermarks().logs.values()),
             clock_us=machine.clock.shown(max([machine.clock_us, *map(_stamp_us, log.tail)])),
         )
     finally:
@@ -404,9 +430,10 @@ def make_cluster_of_one(state_dir: Path, log_dir: Path, address: str) -> None:
 
 
 def _opened(state_dir: Path, log_dir: Path) -> tuple[RocksLogStore, TaskMachine]:
-    if not (log_dir / "CURRENT").exists():
+    recorded = WatermarkFile(state_dir / WATERMARK_FILE).read()
+    if not (log_dir / "CURRENT").exists() and not (recorded and any(map(Path.is_file, log_dir.glob("*")))):
         raise StorageError(f"{log_dir} holds no log: is its disk mounted, and is it this peer's directory?")
-    store = RocksLogStore(log_dir)
+    store = open_log_store(log_dir, recorded, accept_loss=True)
     try:
         identity = store.identity()
         if identity is None:

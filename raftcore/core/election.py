@@ -5,6 +5,8 @@
 - A pre-vote grant echoes the asked term: a voter whose term is behind is still of use. A refusal carries the
   voter's own term, so that a candidate whose term is behind catches up (etcd #8501).
 - Every replica votes when asked, member or not; only a voter campaigns (thesis §4.2.2).
+- A replica whose log is being repaired neither votes nor campaigns. Its vote would vouch for a log that lacks
+  entries it has acknowledged (Alagappan et al., FAST 2018).
 """
 
 from __future__ import annotations
@@ -113,7 +115,7 @@ def may_campaign(raft: RaftState) -> bool:
 
     The latter keeps two removals from leaving nobody who can finish the first. Thesis §4.2.2, figure 4.6.
     """
-    if raft.is_removed:
+    if raft.is_removed or raft.is_repairing:
         return False
     if is_voter(raft.membership, raft.node):
         return True
@@ -150,7 +152,7 @@ def _answer_pre_vote(raft: RaftState, message: PreVote) -> None:
     if _is_stranger(raft, message):
         raft.reply(NotMember(*raft.route_to(message.src), raft.configs.index))
     elif not _hears_leader(raft, message):
-        granted = message.term > raft.term and raft.log.is_up_to_date(message.last_index, message.last_term)
+        granted = message.term > raft.term and _may_endorse(raft, message)
         term = message.term if granted else raft.term
         raft.reply(PreVoteReply(raft.shard, raft.node, message.src, term, granted))
 
@@ -166,7 +168,7 @@ def _answer_vote(raft: RaftState, message: Vote) -> None:
     granted = (
         message.term == raft.term
         and can_vote
-        and raft.log.is_up_to_date(message.last_index, message.last_term)
+        and _may_endorse(raft, message)
         and (message.transfer or not _is_promised(raft, message.src))
     )
     reply = VoteReply(*raft.route_to(message.src), granted)
@@ -176,6 +178,11 @@ def _answer_vote(raft: RaftState, message: Vote) -> None:
         raft.out.messages_after_persist.append(reply)
     else:
         raft.reply(reply)
+
+
+def _may_endorse(raft: RaftState, message: PreVote | Vote) -> bool:
+    """Return True if the candidate's log is known to have every entry acknowledged here. Thesis §3.6.1."""
+    return not raft.is_repairing and raft.log.is_up_to_date(message.last_index, message.last_term)
 
 
 def _hears_leader(raft: RaftState, message: PreVote | Vote) -> bool:

@@ -24,6 +24,8 @@
     │   ├── OtherFormat        another version wrote it: it is whole, and that version reads it
     │   ├── Corrupt            a checksum failed
     │   └── DataLost           entries or a state that were stored are gone
+    │       ├── OnlyCopyDamaged  ...and no other voter can repair them
+    │       └── Diverged         committed entries conflict with the leader's
     └── RemoteError            a peer spoke wrongly; its message was dropped
         ├── WrongCluster
         ├── WrongReplica
@@ -138,6 +140,14 @@ class Corrupt(StorageError):
 
 class DataLost(StorageError):
     """What was stored is not there any more: part of a log, or a state that fits it."""
+
+
+class OnlyCopyDamaged(DataLost):
+    """The only voter of a shard has lost synced entries, so no leader can repair its log."""
+
+
+class Diverged(DataLost):
+    """This replica's committed entries conflict with the leader's log. The replica must stop."""
 
 
 class RemoteError(RaftError):

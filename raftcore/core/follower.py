@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftcore.core.election import may_campaign, on_election_timeout, step_in_any_role
-from raftcore.core.errors import DataLost
+from raftcore.core.errors import Diverged
 from raftcore.core.membership import decode_membership
 from raftcore.core.messages import (
     Append,
@@ -20,7 +20,7 @@ from raftcore.core.messages import (
 )
 from raftcore.core.ready import InstallSnapshot, ReadConfirmed
 from raftcore.core.state import RaftState
-from raftcore.core.types import NO_NODE, Entry, EntryKind, Index, Instant, Role, Term
+from raftcore.core.types import NO_NODE, Entry, EntryKind, Index, Instant, LogEnd, NodeId, Role, Term
 
 _CONFIG = EntryKind.CONFIG
 
@@ -85,20 +85,14 @@ class Follower:
         prev_index, prev_term, entries = message.prev_index, message.prev_term, message.entries
         if prev_index < log.commit:
             # What is committed is the same in every leader's log: only what lies behind it can be news.
+            self._check_committed(prev_index, prev_term)
+            for entry in entries[: log.commit - prev_index]:
+                self._check_committed(entry.index, entry.term)
             entries = entries[log.commit - prev_index :]
             prev_index, prev_term = log.commit, log.known_term(log.commit)
         if log.term(prev_index) != prev_term:
-            hint_index, hint_term = log.newest_at_most(min(prev_index, log.last), prev_term)
-            raft.reply(
-                AppendReply(
-                    *raft.route_to(message.src),
-                    rejected=True,
-                    rejected_index=prev_index,
-                    hint_index=hint_index,
-                    hint_term=hint_term,
-                    read_position=message.read_position,
-                )
-            )
+            self._check_committed(prev_index, prev_term)
+            self._reject(message.src, prev_index, prev_term, message.read_position)
             return
         match = Index(prev_index + len(entries))
         if entries:
@@ -107,6 +101,31 @@ class Follower:
         if commit > log.commit:
             raft.advance_commit(commit)
         self._acknowledge(match, message.read_position)
+
+    def _check_committed(self, index: Index, term: Term) -> None:
+        """Raise `Diverged` if the leader's entry (``index``, ``term``) contradicts a committed entry."""
+        raft = self._raft
+        if raft.log.contradicts_committed(index, term):
+            raise Diverged(
+                f"replica {raft.node} of shard {raft.shard} committed entries up to {raft.log.commit} that "
+                f"conflict with entry {index} of term {term} in the log of its leader, replica {raft.leader}"
+            )
+
+    def _reject(self, leader: NodeId, index: Index, term: Term, read_position: int) -> None:
+        """Report that the log lacks the leader's entry at ``index``, whose term is at most ``term``."""
+        raft = self._raft
+        hint_index, hint_term = raft.log.newest_at_most(min(index, raft.log.last), term)
+        raft.reply(
+            AppendReply(
+                *raft.route_to(leader),
+                rejected=True,
+                match=index if raft.is_repairing else Index(0),
+                rejected_index=index,
+                hint_index=hint_index,
+                hint_term=hint_term,
+                read_position=read_position,
+            )
+        )
 
     def _merge(self, entries: Sequence[Entry]) -> None:
         """Append what is new; drop a suffix only where the terms at an index differ. Thesis §3.5.
@@ -146,12 +165,13 @@ class Follower:
     # Heartbeats and reads
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
-        """:raises DataLost: when entries that this replica had acknowledged are gone."""
+        """Advance the commit index, or request the acknowledged entries that the log has lost."""
         raft = self._raft
         if message.commit > raft.log.last:
-            acknowledged = f"replica {raft.node} acknowledged entry {message.commit}"
-            raise DataLost(f"{acknowledged} but its log ends at {raft.log.last}")
-        if message.commit > raft.log.commit:
+            # The leader only sends a commit index that this replica has acknowledged.
+            raft.repair_target = max(raft.repair_target, LogEnd(raft.term, message.commit))
+            self._reject(message.src, message.commit, raft.term, message.read_position)
+        elif message.commit > raft.log.commit:
             raft.advance_commit(message.commit)
         raft.reply(HeartbeatReply(*raft.route_to(message.src), message.read_position))
 
@@ -189,6 +209,7 @@ class Follower:
         """Have the snapshot installed, unless the log shows that it is not needed. Thesis §5."""
         raft = self._raft
         meta, log = message.meta, raft.log
+        self._check_committed(meta.index, meta.term)
         if meta.index <= log.commit:
             self._acknowledge(log.commit, 0)
         elif log.term(meta.index) == meta.term:

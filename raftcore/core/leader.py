@@ -231,11 +231,14 @@ class Leader:
             self._send(request.peer, progress, list(entries))
 
     def _on_append_reply(self, reply: AppendReply) -> None:
-        """An acknowledgement moves match, a refusal next. Thesis §3.5."""
+        """Advance ``match`` on an acknowledgement, and move ``next`` back on a rejection. Thesis §3.5."""
         progress = self._note_contact(reply.src, reply.read_position)
         if progress is None:
             return
         log = self._raft.log
+        if reply.rejected and 0 < reply.match <= progress.match:
+            progress.forget_match(Index(log.last + 1))
+            return
         if reply.rejected:
             resume_from = reply.hint_index
             if reply.hint_term:
@@ -243,12 +246,10 @@ class Leader:
             progress.rejected(reply.rejected_index, resume_from)
             return
         match = reply.match
-        require(
-            match <= log.last,
-            "no peer has more of a leader's log than the leader",
-            match=match,
-            last=log.last,
-        )
+        if match > log.last:
+            # The follower has committed entries that this log lacks. The next probe makes it stop.
+            progress.forget_match(Index(log.last + 1))
+            return
         is_news = progress.accepted(match)
         if progress.state is _REPLICATE:
             progress.inflights.free_to(match)

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from raftcore.core.errors import DataLost, InvariantViolation, require
 from raftcore.core.membership import ConfigHistory
 from raftcore.core.ready import WriteSet
-from raftcore.core.types import Entry, HardState, Index, NodeId, Range, Recovered, Term, Token
+from raftcore.core.types import NO_LOG, Entry, HardState, Index, LogEnd, NodeId, Range, Recovered, Term, Token
 
 ENTRY_OVERHEAD_BYTES = 32
 """What an entry counts for beside its data, in memory and on the wire."""
@@ -38,16 +38,18 @@ class RaftLog:
         or the state machine lacks entries that the log no longer has.
         """
         first, last = recovered.first_index, recovered.last_index
-        for what, index in (("applied", recovered.applied), ("committed", recovered.hard_state.commit)):
+        # A repair brings back the entries that the state machine has applied and the log has lost.
+        applied = recovered.applied if recovered.repair_target == NO_LOG else min(recovered.applied, last)
+        for what, index in (("applied", applied), ("committed", recovered.hard_state.commit)):
             if index > last:
                 raise DataLost(f"the log ends at {last} but {index} was {what}")
         if recovered.applied < first - 1:
             raise DataLost(f"the state machine stands at {recovered.applied} but the log begins at {first}")
         self.first = first
         self.last = last
-        self.commit = Index(max(recovered.hard_state.commit, recovered.applied))
-        self.applied = recovered.applied
-        self.handed_out = recovered.applied
+        self.commit = Index(max(recovered.hard_state.commit, applied))
+        self.applied = applied
+        self.handed_out = applied
         self.durable = last
         self._previous_term = recovered.previous_term
         self._run_starts = [start for start, _ in recovered.term_runs]
@@ -67,6 +69,10 @@ class RaftLog:
     @property
     def last_term(self) -> Term:
         return self._run_terms[-1] if self._run_terms else self._previous_term
+
+    @property
+    def end(self) -> LogEnd:
+        return LogEnd(self.last_term, self.last)
 
     @property
     def tail_first(self) -> Index:
@@ -94,6 +100,16 @@ class RaftLog:
         """Whether a log that ends so has everything that may be committed here. Thesis §3.6.1."""
         own = self.last_term
         return last_term > own or (last_term == own and last_index >= self.last)
+
+    def contradicts_committed(self, index: Index, term: Term) -> bool:
+        """Return True if a log with the entry (``index``, ``term``) cannot hold the entries committed here.
+
+        Terms never decrease along a log, which also gives a bound for compacted and uncommitted indexes.
+        """
+        if index > self.commit:
+            return term < self.known_term(self.commit)
+        own = self.term(index)
+        return term > self._previous_term if own is None else term != own
 
     def newest_at_most(self, index: Index, term: Term) -> tuple[Index, Term]:
         """The newest entry at or below ``index`` whose term is at most ``term``; (index, 0) where unknown.

@@ -78,7 +78,8 @@ class Append:
 class AppendReply:
     """``match`` when accepted. When rejected, the follower's best guess where the logs meet.
 
-    ``rejected_index`` is the refused ``prev_index``, so that stale rejections are known.
+    ``rejected_index`` is the refused ``prev_index``, so that stale rejections are known. A follower that has
+    lost entries repeats that index in ``match``, which withdraws its earlier acknowledgements.
     """
 
     shard: ShardId

@@ -66,7 +66,7 @@ class Inflights:
 
 @dataclass(slots=True)
 class Progress:
-    """One peer, as its leader knows it. ``match < next`` always, and ``match`` never falls."""
+    """One peer, as its leader knows it. ``match < next`` always, and only `forget_match` lowers ``match``."""
 
     next: Index
     inflights: Inflights
@@ -110,6 +110,17 @@ class Progress:
         self.snapshot = None
         self.become_probe()
         self.paused = True
+
+    def forget_match(self, next: Index) -> None:
+        """Withdraw the peer's acknowledgements, and probe from ``next`` after its next heartbeat reply.
+
+        A snapshot that is in progress continues.
+        """
+        self.match = self.sent_commit = _NOTHING
+        if self.state is not _SNAPSHOT:
+            self._become(_PROBE)
+            self.next = next
+            self.paused = True
 
     def accepted(self, match: Index) -> bool:
         """The peer's log agrees up to ``match``; whether that is news. Thesis §3.5."""

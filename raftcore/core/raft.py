@@ -123,7 +123,7 @@ class RaftCore:
         counts from then. Thesis §6.4.1.
 
         :raises WrongReplica: when it is for another replica or shard.
-        :raises DataLost: when it proves that this log lost entries; the shard must stop.
+        :raises Diverged: when it conflicts with this replica's committed entries; the shard must stop.
         """
         state = self.state
         if message.dst != state.node or message.shard != state.shard:
@@ -353,6 +353,8 @@ class RaftCore:
         """Everything produced since the last call, or None."""
         self._become(self._role.finish_turn())
         state, out = self.state, self.state.out
+        if state.is_repairing:
+            state.finish_repair_if_complete()
         out.write = state.writes.take(
             state.term, state.vote, state.configs, commit_may_wait=bool(out.messages_after_persist)
         )

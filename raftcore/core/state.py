@@ -18,6 +18,7 @@ from raftcore.core.progress import Progress
 from raftcore.core.reads import ForwardedReads
 from raftcore.core.ready import InstallSnapshot, Ready, SnapshotWanted
 from raftcore.core.types import (
+    NO_LOG,
     NO_NODE,
     Entry,
     EntryId,
@@ -52,6 +53,10 @@ class RaftState:
         self.configs = ConfigHistory(recovered.configs)
         self.writes = WriteQueue(hard_state, self.log)
         require(self.term >= self.log.last_term, "the hard state is never behind the log", term=self.term)
+        self.repair_target = recovered.repair_target
+        """The end that a log with lost entries must reach before the replica votes again, or `NO_LOG`."""
+        self.recovered_applied = recovered.applied
+        """The state machine's applied index at startup. During a repair it can be beyond the log."""
 
         self.role = Role.FOLLOWER
         self.leader = NO_NODE
@@ -77,6 +82,11 @@ class RaftState:
         self.out = Ready()
         self._rng = rng
         self._election_wait_us = 0
+
+    @property
+    def is_repairing(self) -> bool:
+        """Whether the log may lack entries that this replica has acknowledged."""
+        return self.repair_target != NO_LOG
 
     @property
     def commit(self) -> Index:
@@ -186,6 +196,15 @@ class RaftState:
         if self.installing is not None and index >= self.installing.index:
             self.installing = None
 
+    def finish_repair_if_complete(self) -> None:
+        """End the repair once the log is as up to date as it was before the loss.
+
+        A log that ends in the target's term has every lost entry again. A log that ends in a later term came
+        from a leader that had every committed one. Thesis §3.6.3.
+        """
+        if self.log.end >= self.repair_target:
+            self.repair_target = NO_LOG
+
     def compact(self, first: Index) -> None:
         """Forget what stands below ``first``. Thesis §5."""
         self.log.compact(first)
@@ -200,6 +219,7 @@ class RaftState:
         log = self.log
         require(meta.index > log.applied, "a snapshot brings news", index=meta.index, applied=log.applied)
         self.installing = None
+        self.recovered_applied = meta.index
         if self.keeps_log(meta):
             log.fast_forward_applied(meta.index)
             self.compact(Index(meta.index + 1))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import NewType
+from typing import NamedTuple, NewType
 
 NodeId = NewType("NodeId", int)
 """A replica's id: the index of the entry that added it. Unique in its cluster, never reused."""
@@ -58,6 +58,16 @@ class Entry:
 class EntryId:
     term: Term
     index: Index
+
+
+class LogEnd(NamedTuple):
+    """The last entry of a log. A greater end is more up to date. Thesis §3.6.1."""
+
+    last_term: Term
+    last_index: Index
+
+
+NO_LOG = LogEnd(Term(0), Index(0))
 
 
 @dataclass(slots=True, frozen=True)
@@ -157,7 +167,8 @@ class Recovered:
     ``term_runs`` lists (first index, term) of each run of equal terms, ascending.
     ``tail`` are the newest entries, ending at ``last_index``; it may be shorter than the log.
     ``configs`` are the memberships still in reach, oldest first, as (index, membership).
-    ``applied`` is the state machine's durable applied index.
+    ``applied`` is the state machine's durable applied index. During a repair it can be beyond ``last_index``.
+    ``repair_target`` is where the log ended before it lost synced entries, or `NO_LOG`.
     """
 
     node: NodeId
@@ -169,3 +180,4 @@ class Recovered:
     tail: list[Entry]
     configs: list[tuple[Index, Membership]]
     applied: Index
+    repair_target: LogEnd = NO_LOG

@@ -130,7 +130,8 @@ class Compactor:
         for index, worth_bytes in held:
             allowed_bytes = config.trailing_bytes + max(config.held_bytes_max, worth_bytes)
             first = min(first, max(index, sizes.reaching(allowed_bytes)) + 1)
-        return Index(max(first, 1))
+        # During a log repair the state can be ahead of the log.
+        return Index(max(min(first, raft.applied + 1), 1))
 
     async def _reclaim(self) -> None:
         """Rewrite the log's files without what was dropped, in a thread that nobody breaks off."""

@@ -64,6 +64,9 @@ class HostConfig:
     """How long to wait when the log store refuses a write to protect itself."""
     snapshot_dir: Path | None = None
     """Where snapshots are made and received, on the file system of the states. None: beside ``data_dir``."""
+    watermark_file: Path | None = None
+    """The file that records how much of the log is synced, best on the file system of the states. The default
+    is next to ``data_dir``. See `raftcore.storage.watermark`."""
     trailing_entries: int = 10_000
     """How many entries the log keeps below what the state has made durable, for followers and feeds..."""
     trailing_bytes: int = 256 << 20
@@ -90,6 +93,11 @@ class HostConfig:
     def snapshots(self) -> Path:
         """``snapshot_dir``, or what stands for it."""
         return self.snapshot_dir or self.data_dir.with_name(self.data_dir.name + "-snapshots")
+
+    @property
+    def watermark_path(self) -> Path:
+        """``watermark_file``, or its default."""
+        return self.watermark_file or self.data_dir.with_name(self.data_dir.name + "-watermark")
 
     def on_disk(self, disk_bytes: int) -> HostConfig:
         """The same, but that on a disk of this size the log takes no more than a part of it."""

@@ -18,6 +18,7 @@ from raftcore.host.runner import ReplicaRunner
 from raftcore.replica import ReplicaStatus
 from raftcore.storage.base import HostIdentity
 from raftcore.storage.log_store import RocksLogStore
+from raftcore.storage.watermark_file import WatermarkFile, open_log_store
 from raftcore.transport.base import HostInfo, PeerRefused
 from raftcore.transport.grpc_transport import GrpcTransport, GrpcTransportConfig
 
@@ -55,6 +56,7 @@ class HostContext:
                 services=config.services,
             )
         )
+        self.watermark_file = WatermarkFile(config.watermark_path)
         self.time = ClusterTime(config.clocks)
         self.identity: HostIdentity | None = None
         """Who the host is; None until it belongs to a cluster."""
@@ -75,9 +77,16 @@ class HostContext:
         """Held by whoever lets replicas come or go, or ends the host."""
 
     def open(self) -> None:
-        """Open the log store. :raises StorageError:"""
+        """Open the log store, and start the repair of synced writes that it has lost.
+
+        Raises:
+            StorageError: The store cannot be opened, or it has lost entries that no other host can repair.
+        """
         self.fatal = asyncio.get_running_loop().create_future()
-        self.store = RocksLogStore(self.config.data_dir)
+        recorded = self.watermark_file.read()
+        if recorded is not None and recorded.identity and recorded.identity.name != self.config.name:
+            recorded = None
+        self.store = open_log_store(self.config.data_dir, recorded)
 
     @property
     def cluster_id(self) -> str:

@@ -231,6 +231,22 @@ class Host:
         runners = self._context.runners.values()
         return self._loop.writer.lacks_room or any(runner.lacks_room for runner in runners)
 
+    @property
+    def log_damage(self) -> str:
+        """Why this host does not vote in some of its shards, or an empty string if no log needs a repair."""
+        states = (runner.replica.state for runner in self._context.runners.values())
+        losses = [
+            f"shard {raft.shard} ends at entry {raft.last_index} instead of {raft.repair_target.last_index}"
+            for raft in states
+            if raft.is_repairing
+        ]
+        if not losses:
+            return ""
+        return (
+            f"the log has lost synced entries ({', '.join(losses)}); "
+            "this peer does not vote until a leader has repaired it"
+        )
+
     def hold_log(self, *, held: bool) -> None:
         """While ``held``: write no entries. Then this host is no part of the majorities that commit them."""
         runners = self._context.runners.values()

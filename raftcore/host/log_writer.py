@@ -7,6 +7,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from queue import SimpleQueue
 from typing import Final
@@ -17,11 +18,14 @@ from raftcore.core.errors import DiskFull, Stalled, StorageError
 from raftcore.core.messages import Message
 from raftcore.core.ready import WriteSet
 from raftcore.host.runner import ReplicaRunner
-from raftcore.storage.base import LogStore
+from raftcore.storage.log_store import RocksLogStore
+from raftcore.storage.watermark import Watermarks
+from raftcore.storage.watermark_file import WatermarkFile
 
 log = structlog.get_logger()
 
 _TIMES_KEPT: Final = 10_000
+_WATERMARK_SYNC_INTERVAL_S: Final = 1.0
 
 
 @dataclass(slots=True)
@@ -46,7 +50,8 @@ class LogWriter:
 
     def __init__(
         self,
-        store: LogStore,
+        store: RocksLogStore,
+        watermark_file: WatermarkFile,
         finished: Callable[[ReplicaRunner, WriteSet | None, list[Message]], None],
         advanced: Callable[[], None],
         failed: Callable[[BaseException], None],
@@ -55,6 +60,9 @@ class LogWriter:
         name: str,
     ) -> None:
         self._store = store
+        self._recorder = WatermarkRecorder(watermark_file)
+        self._syncing_watermarks: Watermarks | None = None
+        """The position of the store when the sync in progress was requested."""
         self._finished = finished
         self._advanced = advanced
         self._failed = failed
@@ -78,6 +86,7 @@ class LogWriter:
         if self._retry is not None:
             self._retry.cancel()
         await self._flusher.stop()
+        await self._recorder.stop()
         self._give_up(StorageError("the log is closed"))
 
     async def durable(self) -> None:
@@ -91,6 +100,13 @@ class LogWriter:
         self._rounds.append(_Round(must_sync=True, waiter=waiter))
         self._advance()
         await waiter
+
+    def record_recovered(self) -> None:
+        """Record the watermarks of a store that was just opened.
+
+        Opening has synced the store, and replicas acknowledge recovered entries without another sync.
+        """
+        self._recorder.record(self._store.watermarks())
 
     def has_unwritten(self, runner: ReplicaRunner) -> bool:
         """Whether something of ``runner`` is gathered and not written yet."""
@@ -172,6 +188,11 @@ class LogWriter:
         while rounds and not rounds[0].must_sync:
             self._finish(rounds.popleft())
         if rounds:
+            try:
+                self._syncing_watermarks = self._store.watermarks()
+            except Stalled as error:
+                self._put_off(error)
+                return
             self._syncing = len(rounds)
             self._flusher.request()
 
@@ -187,6 +208,8 @@ class LogWriter:
             self._give_up(StorageError(f"the log could not be synced: {error}"))
             return
         try:
+            assert self._syncing_watermarks is not None
+            self._recorder.record(self._syncing_watermarks)
             finished, self._syncing = self._syncing, 0
             for _ in range(finished):
                 self._finish(self._rounds.popleft())
@@ -208,6 +231,58 @@ class LogWriter:
         for runner, write, messages in round_.parts:
             if not runner.stopped:
                 self._finished(runner, write, messages)
+
+
+class WatermarkRecorder:
+    """Writes watermarks immediately, and syncs them in the background at most once a second.
+
+    A failure is logged and does not stop the host, because a stale watermark only detects fewer losses.
+    """
+
+    def __init__(self, file: WatermarkFile) -> None:
+        self._file = file
+        self._is_dirty = False
+        self._is_failing = False
+        self._stopping = asyncio.Event()
+        self._syncing: asyncio.Task[None] | None = None
+
+    def record(self, watermarks: Watermarks) -> None:
+        """Record the position up to which the log is synced."""
+        if self._stopping.is_set():
+            return
+        try:
+            self._file.write(watermarks)
+        except OSError as error:
+            self._report(error)
+            return
+        self._is_dirty = True
+        if self._syncing is None:
+            self._syncing = asyncio.create_task(self._sync_while_dirty(), name="sync of the watermarks")
+
+    async def stop(self) -> None:
+        """Sync and close the file."""
+        self._stopping.set()
+        if self._syncing is not None:
+            await asyncio.shield(self._syncing)
+        self._file.close()
+
+    async def _sync_while_dirty(self) -> None:
+        while self._is_dirty:
+            self._is_dirty = False
+            try:
+                await asyncio.to_thread(self._file.sync)
+                self._is_failing = False
+            except OSError as error:
+                self._report(error)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_WATERMARK_SYNC_INTERVAL_S):
+                    await self._stopping.wait()
+        self._syncing = None
+
+    def _report(self, error: OSError) -> None:
+        if not self._is_failing:
+            self._is_failing = True
+            log.warning("log_watermark_not_recorded", path=str(self._file.path), error=str(error))
 
 
 class Flusher:

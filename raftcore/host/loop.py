@@ -71,6 +71,7 @@ class TurnLoop:
         self._asyncio_loop = asyncio.get_running_loop()
         self.writer = LogWriter(
             context.store,
+            context.watermark_file,
             self._part_durable,
             self._log_advanced,
             context.fail,
@@ -195,6 +196,8 @@ class TurnLoop:
             runner.replica.expire()
             turn = runner.replica.turn()
             runner.due_at = runner.replica.deadline()
+            if runner.is_repairing != runner.replica.state.is_repairing:
+                self._note_repair(runner)
             if turn is None:
                 continue
             # There may be more to do.
@@ -275,6 +278,20 @@ class TurnLoop:
             self._load(runner, request)
         except Exception as error:
             self._context.fail(error)
+
+    def _note_repair(self, runner: ReplicaRunner) -> None:
+        raft = runner.replica.state
+        runner.is_repairing = raft.is_repairing
+        if raft.is_repairing:
+            log.error(
+                "log_repair_started",
+                shard=runner.shard,
+                last_index=raft.last_index,
+                synced_index=raft.repair_target.last_index,
+                problem="the log has lost synced entries; this peer does not vote until a leader repairs it",
+            )
+        else:
+            log.info("log_repaired", shard=runner.shard, last_index=raft.last_index)
 
     def _note_role(self, runner: ReplicaRunner) -> None:
         status = runner.replica.status()

@@ -94,6 +94,7 @@ class Replicas:
         if not identity.is_removed:
             for shard, node in identity.replicas:
                 await self._run(shard, node)
+        self._loop.writer.record_recovered()
 
     async def form(self) -> None:
         """Form a cluster of this host, unless it belongs to one or stops; durable on return.
@@ -352,7 +353,8 @@ def begun(machine: StateMachine, identity: HostIdentity, shard: ShardId) -> Inde
 
 def _is_alone(raft: RaftState) -> bool:
     """Whether the membership, which is committed, has this replica alone."""
-    return everybody(raft.membership) == {raft.node} and raft.membership_index <= raft.commit
+    is_settled = raft.membership_index <= raft.commit and not raft.is_repairing
+    return is_settled and everybody(raft.membership) == {raft.node}
 
 
 def form_cluster(store: RocksLogStore, name: str, address: str) -> HostIdentity:
@@ -396,7 +398,12 @@ def leave_others(
         log = store.recover(shard, node, applied(shard, node), 0)
         member = Member(node, former.name, address)
         membership = Membership(voters=frozenset((node,)), members=(member,))
-        term, index = Term(log.hard_state.term + 1), Index(log.last_index + 1)
+        if log.applied > log.last_index:
+            # The log has lost entries that the state has applied, so it restarts after the state.
+            store.install(
+                shard, node, SnapshotMeta(log.applied, log.hard_state.term, membership, log.applied)
+            )
+        term, index = Term(log.hard_state.term + 1), Index(max(log.last_index, log.applied) + 1)
         entry = Entry(term, index, EntryKind.CONFIG, encode_membership(membership))
         hard_state = HardState(term, NO_NODE, index)
         alone = WriteSet(Token(0), hard_state, Index(0), [entry], [(index, membership)], must_sync=True)

@@ -100,6 +100,8 @@ class ReplicaRunner:
         """...as it is from this time on."""
         self.stalled = False
         """The machine's store has refused to take more: nothing is applied until somebody sets it back."""
+        self.is_repairing = False
+        """Whether the start of a log repair has been logged, and its end has not."""
         self.lacks_room = False
         """The machine waits for room on the disk."""
         self.created_shards: Sequence[CreatedShard] = ()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from enum import Enum
 from random import Random
 from typing import Protocol
 
@@ -31,11 +32,23 @@ from raftcore.sim.machine import MachineState, SimMachine
 from raftcore.sim.network import SimNetwork
 from raftcore.sim.swarm import CLOCK_RATES_PPM, Swarm
 from raftcore.sim.trace import Trace
+from raftcore.storage.base import HostIdentity
 from raftcore.storage.memory import MemoryLogStore
+from raftcore.storage.watermark import Watermarks, reconcile
 from raftcore.transport.frames import decode_frame
 
 _PULL_ATTEMPTS = 10
 """After so many the source is told that the pull has failed."""
+_WATERMARK_SYNC_EVERY = 16
+"""The number of recorded watermarks for each one that survives a power cut."""
+
+
+class Damage(Enum):
+    """A storage fault in the synced part of a log."""
+
+    BIT_FLIP = "bit flip"
+    TRUNCATION = "truncation"
+    LOST_FILE = "lost file"
 
 
 class Surroundings(Protocol):
@@ -95,8 +108,10 @@ class SimHost:
         self._world = world
         self._clock_offset = world.rng.randint(0, 10**9) if faults.clock_skew else 0
         self._clock_rate_ppm = world.rng.randint(*CLOCK_RATES_PPM) if faults.clock_skew else 1_000_000
+        self._owns_store = store is None
         if store is None:
             self.store.bootstrap(self.shard, node, membership)
+            self.store.set_identity(HostIdentity("simulated", f"peer{node}", ((self.shard, node),)))
         self._forget()
 
     def _forget(self) -> None:
@@ -116,7 +131,9 @@ class SimHost:
 
     def start(self) -> None:
         self.life += 1
+        self.open_log()
         self._finish_install()
+        self.record_watermarks(self.store.written_count, self.store.watermarks())
         self._forget()
         world = self._world
         recovered = self.recover()
@@ -126,6 +143,27 @@ class SimHost:
         world.invariants.started(self, core.state)
         world.trace.note(world.now, "start", self.node)
         self._finish_turn()
+
+    def open_log(self) -> None:
+        """Compare the log with its watermarks, as a real host does."""
+        self.disk.opened()
+        if self.disk.watermarks is not None:
+            reconcile(self.store, self.disk.watermarks)
+
+    def record_watermarks(self, batch_count: int, watermarks: Watermarks) -> None:
+        """Record the position of the store after its first ``batch_count`` batches, which are synced."""
+        if self._owns_store:
+            self.disk.record(batch_count, watermarks)
+
+    def damage_log(self, damage: Damage) -> None:
+        """Kill the process and damage its log. The power stays on, so the watermarks are current."""
+        watermarks = self.disk.watermarks
+        self._world.kill(self)
+        self.disk.watermarks = watermarks
+        self._world.invariants.damaging(self)
+        self.disk.damage(damage)
+        end = self.store.image(self.shard, self.node).end
+        self._world.trace.note(self._world.now, damage.value, self.node, f"the log ends at {tuple(end)}")
 
     def recover(self) -> Recovered:
         """What a restart finds on disk."""
@@ -279,16 +317,17 @@ class SimHost:
         store = self.store
         if not self._is_syncing and self._needed_batches > store.synced_count:
             self._is_syncing = True
-            written = store.written_count
-            self._in_this_life(self.disk.sync_duration_us(), lambda: self._synced(written))
+            written, watermarks = store.written_count, store.watermarks()
+            self._in_this_life(self.disk.sync_duration_us(), lambda: self._synced(written, watermarks))
 
-    def _synced(self, batch_count: int) -> None:
+    def _synced(self, batch_count: int, watermarks: Watermarks) -> None:
         """A sync covers the batches that were written when it began."""
         if self.disk.sync_fails():
             self._sync_failed()
             return
         self._is_syncing = False
         self.store.sync_to(batch_count)
+        self.record_watermarks(batch_count, watermarks)
         self._sync_soon()
         self.need_turn()
 
@@ -355,7 +394,7 @@ class SimHost:
             return
         rng = self._world.rng
         flushed = self.machine.flush(rng)
-        first = Index(flushed + 1 - rng.choice((0, 0, 5, 30)))
+        first = Index(min(flushed, replica.state.applied) + 1 - rng.choice((0, 0, 5, 30)))
         if first > self.store.image(self.shard, self.node).first_index:
             self._world.trace.note(self._world.now, "compact", self.node, f"below {first}")
             self.store.compact(self.shard, self.node, first)
@@ -437,6 +476,7 @@ class SimHost:
         store.install(self.shard, self.node, meta)
         if self._dies_installing():
             return False
+        self.record_watermarks(store.written_count, store.watermarks())
         self._needed_batches = store.written_count
         self._apply_queue.clear()
         replica.snapshot_installed(meta)
@@ -454,9 +494,13 @@ class SimHost:
         meta = store.pending_install(self.shard, self.node)
         if meta is None or self.disk.received is None:
             return
-        if self.machine.applied < meta.index:
+        if self.disk.received.index == meta.index and self.machine.applied < meta.index:
             self.machine.install(self.disk.received)
-        store.install(self.shard, self.node, meta)
+        if self.machine.applied == meta.index:
+            store.install(self.shard, self.node, meta)
+        else:
+            store.cancel_install(self.shard, self.node)
+            store.sync()
 
     def _in_this_life(self, delay_us: int, action: Callable[[], None]) -> None:
         """Do something later, unless the process has died by then."""
@@ -487,6 +531,12 @@ class SimDisk:
         self.store = store or MemoryLogStore()
         self.received: MachineState | None = None
         """The files of the snapshot that is being installed."""
+        self.watermarks: Watermarks | None = None
+        self._synced_watermarks: Watermarks | None = None
+        self._record_count = 0
+        self._recorded_batch_count = 0
+        self._flushed_count = 0
+        """The number of batches in table files. The later ones are in the write-ahead log."""
         self._rng = rng
         self._sync_us = sync_us
         self._slow_chance = slow_chance
@@ -505,5 +555,36 @@ class SimDisk:
         return 1 + int(self._rng.expovariate(1.0) * self._sync_us) * scale
 
     def crash(self) -> None:
-        """Lose a random suffix of the unsynced batches."""
+        """Lose a random suffix of the unsynced batches, and the unsynced watermarks."""
         self.store.crash(self._rng.randint(self.store.synced_count, self.store.written_count))
+        self.watermarks = self._synced_watermarks
+
+    def opened(self) -> None:
+        """Move the write-ahead log into table files, as RocksDB does when it opens a store."""
+        self._flushed_count = self.store.stored_count
+        self._recorded_batch_count = 0
+
+    def record(self, batch_count: int, watermarks: Watermarks) -> None:
+        """Overwrite the watermark file, unless it already covers more than ``batch_count`` batches."""
+        if batch_count < self._recorded_batch_count:
+            return
+        self._recorded_batch_count, self.watermarks = batch_count, watermarks
+        self._record_count += 1
+        if self._record_count % _WATERMARK_SYNC_EVERY == 0:
+            self._synced_watermarks = watermarks
+
+    def damage(self, damage: Damage) -> None:
+        """Keep only what a host salvages after ``damage``.
+
+        That is the write-ahead log up to its first bad batch, or nothing if a table file is bad.
+        """
+        stored, flushed = self.store.stored_count, self._flushed_count
+        match damage:
+            case Damage.BIT_FLIP:
+                flipped = self._rng.choice((stored - 1, self._rng.randint(0, stored)))
+                kept = flipped if flipped >= flushed else 0
+            case Damage.TRUNCATION:
+                kept = max(flushed, stored - self._rng.choice((1, 2, 5, 30)))
+            case Damage.LOST_FILE:
+                kept = self._rng.choice((flushed, 0))
+        self.store.lose_synced(kept)

@@ -13,15 +13,17 @@ from typing import Protocol
 from zlib import crc32
 
 from raftcore.core.membership import decode_membership, everybody
-from raftcore.core.messages import AppendReply, Message, Vote, VoteReply
+from raftcore.core.messages import AppendReply, Message, PreVote, PreVoteReply, Vote, VoteReply
 from raftcore.core.ready import WriteSet
 from raftcore.core.state import RaftState
 from raftcore.core.types import (
+    NO_LOG,
     NO_NODE,
     Entry,
     EntryKind,
     HardState,
     Index,
+    LogEnd,
     Membership,
     NodeId,
     Role,
@@ -86,6 +88,12 @@ class Invariants:
         self._durable_terms: dict[NodeId, Term] = {}
         self._members: frozenset[NodeId] = frozenset()
         self._removed: set[NodeId] = set()
+        self._before_damage: dict[NodeId, list[LogImage]] = {}
+        """The logs of each host before they were damaged. Acknowledgements of them may still arrive."""
+        self._acknowledged: dict[NodeId, LogEnd] = {}
+        """The end up to which each host has last told a leader that their logs match."""
+        self._lost: dict[NodeId, LogEnd] = {}
+        """The acknowledged end of each damaged log, until the log reaches it again."""
 
     def begin(self, behind: SnapshotMeta) -> None:
         """The log begins behind an entry that has nothing to do with it, with members that are there."""
@@ -108,8 +116,25 @@ class Invariants:
             term=raft.term,
             durable=self._durable_terms.get(host.node),
         )
+        demand(
+            not raft.is_repairing or host.node in self._before_damage,
+            "a crash without damage needs no repair",
+            node=host.node,
+        )
+        voted_for = self._votes.get((host.node, raft.term), raft.vote)
+        demand(
+            raft.vote == voted_for, "a restart keeps the vote", node=host.node, vote=raft.vote, cast=voted_for
+        )
         seen = self._seen[host.node] = _Seen(host.life)
         seen.term = raft.term
+
+    def damaging(self, host: CheckedHost) -> None:
+        """The log of ``host``, which is down, is about to lose synced writes."""
+        image = host.store.durable_image(host.shard, host.node)
+        self._before_damage.setdefault(host.node, []).append(image.copy())
+        if (acknowledged := self._acknowledged.get(host.node)) is not None:
+            # An entry that was acknowledged but never committed may have been replaced since.
+            self._lost[host.node] = max(self._lost.get(host.node, NO_LOG), min(acknowledged, image.end))
 
     def writing(self, host: CheckedHost, image: LogImage, write: WriteSet) -> None:
         """``write`` is about to change ``image``."""
@@ -140,6 +165,8 @@ class Invariants:
     def sent(self, host: CheckedHost, message: Message) -> None:
         """``message`` leaves ``host``: what it promises must be durable. Thesis §3.8."""
         durable = host.store.durable_image(host.shard, host.node)
+        if host.node in self._lost:
+            self._abstains(host, message)
         match message:
             case VoteReply(granted=True, term=term, dst=candidate):
                 self._vote(host.node, term, candidate)
@@ -157,6 +184,7 @@ class Invariants:
                     durable=durable.last_index,
                     durable_term=durable.hard_state.term,
                 )
+                self._acknowledged[host.node] = LogEnd(durable.term_at(match) or Term(0), match)
             case _:
                 pass
 
@@ -218,11 +246,28 @@ class Invariants:
         if raft.commit > seen.commit:
             self._committed(host, raft, seen.commit, image)
         log = raft.log
+        if (
+            host.node in self._lost
+            and self._lost[host.node] <= host.store.durable_image(host.shard, host.node).end
+        ):
+            del self._lost[host.node]
         seen.term, seen.role, seen.leader = raft.term, raft.role, raft.leader
         seen.commit, seen.applied, seen.durable = log.commit, log.applied, log.durable
         self._durable_terms[host.node] = host.store.durable_image(host.shard, host.node).hard_state.term
 
     # -- the rules
+
+    def _abstains(self, host: CheckedHost, message: Message) -> None:
+        is_granted = isinstance(message, VoteReply | PreVoteReply) and message.granted
+        if is_granted or isinstance(message, Vote | PreVote):
+            end, lost = host.store.image(host.shard, host.node).end, self._lost[host.node]
+            demand(
+                end >= lost,
+                "a replica that lost acknowledged entries neither votes nor campaigns",
+                message=message,
+                end=end,
+                acknowledged=lost,
+            )
 
     def _pointers(self, host: CheckedHost, raft: RaftState, seen: _Seen, image: LogImage) -> None:
         """Runs after every event: facts are gathered only where a rule is broken."""
@@ -300,7 +345,7 @@ class Invariants:
         for peer, progress in raft.progress.items():
             match = progress.match
             before = seen.match.get(peer, 0)
-            if match == before:
+            if match == before or peer in self._before_damage:
                 continue
             demand(
                 before < match <= raft.last_index and match < progress.next,
@@ -381,8 +426,8 @@ class Invariants:
 
     def _holds(self, node: NodeId, index: Index, term: Term) -> bool:
         host = self._hosts[node]
-        durable = host.store.durable_image(host.shard, node)
-        return index < durable.first_index or durable.term_at(index) == term
+        images = (host.store.durable_image(host.shard, node), *self._before_damage.get(node, ()))
+        return any(index < image.first_index or image.term_at(index) == term for image in images)
 
     def _keeps_committed(self, node: NodeId, image: LogImage, lost_from: Index, what: str) -> None:
         """Nothing committed is lost from ``lost_from`` on: its first entry decides, by log matching."""

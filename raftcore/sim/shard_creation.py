@@ -21,7 +21,6 @@ from raftcore.sim.machine import NEW_SHARD, MachineState, created_shard_in, nami
 from raftcore.sim.swarm import ELECTION_TIMEOUT_US, Swarm
 from raftcore.sim.trace import demand
 from raftcore.sim.world import DURATION_US, World
-from raftcore.storage.base import HostIdentity
 
 _CREATED_WITHIN_US = 100 * ELECTION_TIMEOUT_US
 
@@ -35,7 +34,6 @@ class ParentHost(SimHost):
         self._parent_world = world
         self.is_creating = False
         """A command that names a new shard, and its members, is on its way."""
-        self.store.set_identity(HostIdentity("simulated", f"peer{node}", ((self.shard, node),)))
 
     @property
     def _child(self) -> SimHost | None:
@@ -105,6 +103,8 @@ class ParentHost(SimHost):
 
 class ParentWorld(World):
     """At some moment the leader names a new shard, again and again until that is committed."""
+
+    damages_logs = False
 
     def __init__(
         self,

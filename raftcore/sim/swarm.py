@@ -50,6 +50,10 @@ class Faults:
     """How often the process dies at a step of the installation of a snapshot."""
     single_turns: bool = False
     """Hosts look after other things between one turn of a replica and the next."""
+    bit_flip_interval_us: int = 0
+    truncation_interval_us: int = 0
+    lost_file_interval_us: int = 0
+    """These three damage the synced part of a log, on a minority of the hosts at a time."""
 
     def calm(self) -> None:
         """From now on nothing goes wrong any more."""
@@ -94,7 +98,7 @@ class Swarm:
     command_interval_us: int
 
 
-def choose(rng: Random, duration_us: int, *, lease_reads: bool) -> Swarm:
+def choose(rng: Random, duration_us: int, *, lease_reads: bool, damages_logs: bool = False) -> Swarm:
     """The world of a seed whose generator is ``rng``."""
 
     def perhaps(chance: float) -> bool:
@@ -125,6 +129,10 @@ def choose(rng: Random, duration_us: int, *, lease_reads: bool) -> Swarm:
         install_crash=0.3 if perhaps(0.5) else 0.0,
         single_turns=perhaps(0.3),
     )
+    if damages_logs:
+        faults.bit_flip_interval_us = rng.choice((0, 300_000, 1_500_000))
+        faults.truncation_interval_us = rng.choice((0, 300_000, 1_500_000))
+        faults.lost_file_interval_us = rng.choice((0, 300_000, 1_500_000))
     small = faults.small_limits
     core = CoreConfig(
         election_timeout_us=ELECTION_TIMEOUT_US,

@@ -20,9 +20,10 @@ from heapq import heappop, heappush
 from random import Random
 
 from raftcore.core.errors import InvariantViolation, RaftError
-from raftcore.core.types import Entry, Index, Member, Membership, NodeId
+from raftcore.core.membership import everybody
+from raftcore.core.types import NO_LOG, Entry, Index, Member, Membership, NodeId
 from raftcore.sim.clients import Clients, Oracle, propose, read
-from raftcore.sim.host import SimHost
+from raftcore.sim.host import Damage, SimHost
 from raftcore.sim.invariants import Invariants, membership_of
 from raftcore.sim.machine import MachineState
 from raftcore.sim.network import SimNetwork
@@ -52,6 +53,7 @@ class Summary:
     read_count: int
     change_count: int
     snapshot_count: int
+    damage_count: int
 
 
 class World:
@@ -59,6 +61,8 @@ class World:
 
     flags = ""
     """What ``python -m raftcore.sim`` is given to run such a world."""
+    damages_logs = True
+    """Whether even seeds may damage the synced part of logs."""
 
     def __init__(
         self,
@@ -85,6 +89,8 @@ class World:
         self.network = SimNetwork(self.rng, self.swarm.faults, self.schedule, self._deliver)
         self.snapshot_count = 0
         self.event_count = 0
+        self.damage_count = 0
+        self._damaged: set[NodeId] = set()
         self._clients = Clients(self.rng, self.oracle)
         self._host_type = host
         self._events: list[tuple[int, int, Callable[[], None]]] = []
@@ -96,7 +102,8 @@ class World:
 
     def choose(self, duration_us: int) -> Swarm:
         """What this seed has chosen; a test's world may choose otherwise."""
-        return choose(self.rng, duration_us, lease_reads=self.seed % 3 == 0)
+        damages_logs = self.damages_logs and self.seed % 2 == 0
+        return choose(self.rng, duration_us, lease_reads=self.seed % 3 == 0, damages_logs=damages_logs)
 
     # -- running
 
@@ -128,6 +135,7 @@ class World:
             read_count=self.oracle.read_count,
             change_count=self.oracle.change_count,
             snapshot_count=self.snapshot_count,
+            damage_count=self.damage_count,
         )
 
     def schedule(self, delay_us: int, action: Callable[[], None]) -> None:
@@ -224,6 +232,9 @@ class World:
         self._repeat(faults.compaction_interval_us, self._compact)
         self._repeat(faults.membership_interval_us, self._change_members)
         self._repeat(faults.transfer_interval_us, lambda: self._operate(self._clients.transfer, "transfer"))
+        self._repeat(faults.bit_flip_interval_us, partial(self._damage_log, Damage.BIT_FLIP))
+        self._repeat(faults.truncation_interval_us, partial(self._damage_log, Damage.TRUNCATION))
+        self._repeat(faults.lost_file_interval_us, partial(self._damage_log, Damage.LOST_FILE))
 
     def _repeat(self, interval_us: int, action: Callable[[], None]) -> None:
         """``action`` again and again until the faults stop, at random intervals."""
@@ -250,6 +261,31 @@ class World:
                 host.stop()
                 self.oracle.stopped(host.node, host.life)
             self.kill(host)
+
+    def _damage_log(self, damage: Damage) -> None:
+        """Damage the log of a running host, if the undamaged voters remain a majority."""
+        host = self.rng.choice(self._all_hosts())
+        if host.replica is not None and self._can_spare(self._unrepaired() | {host.node}):
+            self.damage_count += 1
+            self._damaged.add(host.node)
+            host.damage_log(damage)
+
+    def _unrepaired(self) -> set[NodeId]:
+        """Return the members that cannot vote because of damage, now or after their next crash."""
+        for node in sorted(self._damaged):
+            host = self.hosts[node]
+            is_intact = host.store.durable_image(host.shard, node).repair_target == NO_LOG
+            if host.replica is not None and is_intact and not host.replica.state.is_repairing:
+                self._damaged.remove(node)
+        return self._damaged & everybody(self._membership)
+
+    def _can_spare(self, nodes: set[NodeId]) -> bool:
+        """Return True if every membership that may be in force has a majority without ``nodes``."""
+        memberships = [self._membership]
+        for host in self._all_hosts():
+            configs = host.store.image(host.shard, host.node).configs
+            memberships += [membership for index, membership in configs if index > self.invariants.commit]
+        return all(2 * len(nodes & each.voters) < len(each.voters) for each in memberships)
 
     def kill(self, host: SimHost) -> None:
         """It dies at once, and starts again after a while."""
@@ -280,7 +316,9 @@ class World:
         self.rng.choice(self._all_hosts()).compact()
 
     def _change_members(self) -> None:
-        self._operate(self._clients.operate, "change")
+        # Removing a healthy voter could leave the damaged ones without a majority that repairs them.
+        if not self._unrepaired():
+            self._operate(self._clients.operate, "change")
 
     def _operate(self, operation: Callable[[list[SimHost]], tuple[NodeId, str] | None], kind: str) -> None:
         done = operation(self._all_hosts())
@@ -300,14 +338,10 @@ class World:
 
     def _choose_dead(self) -> set[NodeId]:
         """Hosts that stay down at first: no more than every membership that may be in force can spare."""
-        memberships = [self._membership]
-        for host in self._all_hosts():
-            configs = host.store.image(host.shard, host.node).configs
-            memberships += [membership for index, membership in configs if index > self.invariants.commit]
         dead: set[NodeId] = set()
         for node in self.rng.sample(sorted(self.hosts), len(self.hosts)):
             more = dead | {node}
-            if all(2 * len(more & half.voters) < len(half.voters) for half in memberships):
+            if self._can_spare(more | self._unrepaired()):
                 dead = more
             if self.rng.random() < 0.3:
                 break
@@ -397,7 +431,7 @@ class World:
                 f"{node}: {raft.role.name} term={raft.term} leader={raft.leader} commit={raft.commit} "
                 f"applied={raft.applied} machine={host.machine.applied} last={raft.last_index} "
                 f"durable={raft.durable} voters={sorted(raft.membership.voters)} "
-                f"learners={sorted(raft.membership.learners)}"
+                f"learners={sorted(raft.membership.learners)} repair_target={tuple(raft.repair_target)}"
             )
         return "\n" + "\n".join(lines)
 

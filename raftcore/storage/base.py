@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Protocol
 
 from raftcore.core.errors import DataLost
 from raftcore.core.membership import encode_membership
 from raftcore.core.ready import WriteSet
 from raftcore.core.types import (
+    NO_LOG,
     NO_NODE,
     Entry,
     EntryKind,
     HardState,
     Index,
+    LogEnd,
     Membership,
     NodeId,
     Recovered,
@@ -143,6 +146,23 @@ class LogStore(Protocol):
     def close(self) -> None: ...
 
 
+def encode_identity(identity: HostIdentity) -> bytes:
+    return json.dumps(asdict(identity)).encode()
+
+
+def decode_identity(encoded: bytes) -> HostIdentity:
+    fields = json.loads(encoded)
+    return HostIdentity(
+        fields["cluster_id"],
+        fields["name"],
+        tuple((ShardId(shard), NodeId(node)) for shard, node in fields["replicas"]),
+        tuple(fields.get("former_cluster_ids", ())),
+        fields.get("is_removed", False),
+        tuple((ShardId(shard), Index(index)) for shard, index in fields.get("begun", ())),
+        tuple(fields.get("replaced_cluster_ids", ())),
+    )
+
+
 def first_entry(membership: Membership) -> tuple[Entry, HardState]:
     """The entry that a cluster begins with, and the hard state in which it is committed."""
     entry = Entry(Term(1), Index(1), EntryKind.CONFIG, encode_membership(membership))
@@ -155,9 +175,11 @@ def hard_state_behind(meta: SnapshotMeta, state: HardState) -> HardState:
     return HardState(max(state.term, meta.term), vote, max(state.commit, meta.index))
 
 
-def check_applied(node: NodeId, applied: Index, first_index: int, last_index: int) -> None:
-    """:raises DataLost: the state has applied what the log does not have: one of them lost something."""
-    if not first_index - 1 <= applied <= last_index:
+def check_applied(
+    node: NodeId, applied: Index, first_index: int, last_index: int, repair_target: LogEnd
+) -> None:
+    """Raise `DataLost` if the state is behind the log, or ahead of a log that is not being repaired."""
+    if applied < first_index - 1 or (applied > last_index and repair_target == NO_LOG):
         raise DataLost(
             f"replica {node}: the state has applied {applied}, the log holds [{first_index}, {last_index}]"
         )

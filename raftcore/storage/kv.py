@@ -74,13 +74,15 @@ _GARBAGE_PERCENT_MAX = 100
 
 @dataclass(slots=True, frozen=True)
 class StoreOptions:
-    """Memory and layout of one store; no option touches safety."""
+    """Memory and layout of one store."""
 
     block_cache_bytes: int = 64 << 20
     block_bytes: int = 16 << 10
     compressed: bool = True
     auto_compaction: bool = True
     """False for data that is written in order and deleted in order: merging it by itself is wasted work."""
+    stop_at_damage: bool = False
+    """Whether opening drops the write-ahead log from its first damaged record on, instead of failing."""
 
 
 class Batch:
@@ -577,7 +579,11 @@ def _open_options(options: StoreOptions, path: Path, *, create: bool) -> Any:
     opened = Options(raw_mode=True)
     opened.create_if_missing(create)
     # The default, point-in-time, silently drops the synced writes behind a damaged byte inside the log.
-    opened.set_wal_recovery_mode(DBRecoveryMode.tolerate_corrupted_tail_records())
+    opened.set_wal_recovery_mode(
+        DBRecoveryMode.point_in_time()
+        if options.stop_at_damage
+        else DBRecoveryMode.tolerate_corrupted_tail_records()
+    )
     opened.set_paranoid_checks(True)
     opened.set_block_based_table_factory(table)
     opened.set_compression_type(DBCompressionType.lz4() if options.compressed else DBCompressionType.none())

@@ -2,7 +2,8 @@
 
 Keys, numbers big-endian so that they sort: ``L`` shard replica index -> entry; ``C`` shard replica index ->
 membership; ``H`` shard replica -> hard state; ``B`` shard replica -> bounds of the log; ``S`` shard
-replica -> snapshot being installed; ``I`` -> identity; ``F`` -> the state that a cluster is formed with.
+replica -> snapshot being installed; ``R`` shard replica -> repair target; ``I`` -> identity; ``F`` -> the
+state that a cluster is formed with; ``G`` -> generation (see `raftcore.storage.watermark`).
 """
 
 from __future__ import annotations
@@ -12,9 +13,9 @@ import shutil
 import struct
 import threading
 from collections import deque
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from zlib import crc32
 
@@ -23,9 +24,11 @@ from raftcore.core.errors import BadFrame, Corrupt, DataLost, DiskFull, OtherFor
 from raftcore.core.membership import decode_membership, encode_membership
 from raftcore.core.ready import WriteSet
 from raftcore.core.types import (
+    NO_LOG,
     Entry,
     HardState,
     Index,
+    LogEnd,
     Membership,
     NodeId,
     Recovered,
@@ -33,8 +36,18 @@ from raftcore.core.types import (
     SnapshotMeta,
     Term,
 )
-from raftcore.storage.base import EMPTY, HostIdentity, Seed, check_applied, first_entry, hard_state_behind
+from raftcore.storage.base import (
+    EMPTY,
+    HostIdentity,
+    Seed,
+    check_applied,
+    decode_identity,
+    encode_identity,
+    first_entry,
+    hard_state_behind,
+)
 from raftcore.storage.kv import Batch, Store, StoreOptions
+from raftcore.storage.watermark import Repair, ReplicaId, Watermark, Watermarks, make_watermark
 
 _REPLICA = struct.Struct(">cQQ")
 _INDEX = struct.Struct(">Q")
@@ -45,6 +58,8 @@ _SNAPSHOT = struct.Struct("<QQQH")
 _CRC = struct.Struct("<I")
 _IDENTITY_KEY = b"I"
 _SEED_KEY = b"F"
+_GENERATION_KEY = b"G"
+_LOG_END = struct.Struct("<QQ")
 _INDEX_END = 2**64 - 1
 _OPENING_BYTES = 1 << 20
 """What RocksDB writes to open a store, beside what the write-ahead log holds."""
@@ -67,9 +82,12 @@ class _Log:
     hard_state_key: bytes
     bounds_key: bytes
     pending_key: bytes
+    repair_key: bytes
     first_index: int = 1
     last_index: int = 0
     previous_term: int = 0
+    watermark: Watermark | None = None
+    """The cached result of `RocksLogStore.watermark`, or None if it must be read from the store."""
 
 
 class RocksLogStore:
@@ -78,10 +96,23 @@ class RocksLogStore:
     What each method promises stands there; here is what RocksDB adds. What writes may raise `Stalled`.
     """
 
-    def __init__(self, path: Path) -> None:
-        """Open or create the store. :raises Corrupt: when its write-ahead log is damaged before its end."""
+    def __init__(self, path: Path, *, stop_at_damage: bool = False) -> None:
+        """Open or create the store.
+
+        Args:
+            path: The directory of the store.
+            stop_at_damage: Drop the write-ahead log from its first damaged record on. This may drop synced
+                writes, so the caller must compare the result with its watermarks.
+
+        Raises:
+            Corrupt: A file is damaged.
+            DataLost: A file is missing.
+        """
         self.path = path
-        self._opened = Store.open(path, wal=True, options=_LOG_OPTIONS)
+        options = replace(_LOG_OPTIONS, stop_at_damage=stop_at_damage)
+        self._opened = Store.open(path, wal=True, options=options)
+        self._header: tuple[int, HostIdentity | None] | None = None
+        """The cached generation and identity, or None if they must be read from the store."""
         self._is_away = False
         """It was closed, and found no room to be opened anew."""
         self._logs: dict[tuple[int, int], _Log] = {}
@@ -98,26 +129,14 @@ class RocksLogStore:
 
     def identity(self) -> HostIdentity | None:
         stored = self._store.get(_IDENTITY_KEY)
-        if stored is None:
-            return None
-        fields = json.loads(_checked(stored, "host identity"))
-        replicas = tuple((ShardId(shard), NodeId(node)) for shard, node in fields["replicas"])
-        return HostIdentity(
-            fields["cluster_id"],
-            fields["name"],
-            replicas,
-            tuple(fields.get("former_cluster_ids", ())),
-            fields.get("is_removed", False),
-            tuple((ShardId(shard), Index(index)) for shard, index in fields.get("begun", ())),
-            tuple(fields.get("replaced_cluster_ids", ())),
-        )
+        return None if stored is None else decode_identity(_checked(stored, "host identity"))
 
     def set_identity(
         self, identity: HostIdentity, writes: Sequence[tuple[ShardId, NodeId, WriteSet]] = ()
     ) -> None:
         """Who this host is from now on, and what its logs get with it, all or nothing; durable on return."""
         batch = Batch()
-        _put_identity(batch, identity)
+        self._put_identity(batch, identity)
         self._write(batch, writes)
         self._store.sync_wal()
 
@@ -127,7 +146,7 @@ class RocksLogStore:
         log = self._log(shard, node)
         require(log.last_index == 0, "the log of a new replica is empty", last_index=log.last_index)
         batch = Batch()
-        _put_identity(batch, identity)
+        self._put_identity(batch, identity)
         first_index, previous_term = 1, 0
         if behind is not None:
             first_index, previous_term = behind.index + 1, behind.term
@@ -136,6 +155,7 @@ class RocksLogStore:
         batch.put(log.bounds_key, _summed(_BOUNDS.pack(first_index, previous_term)))
         self._commit(batch)
         log.first_index, log.last_index, log.previous_term = first_index, first_index - 1, previous_term
+        log.watermark = None
 
     def seed(self) -> Seed | None:
         """The state that a cluster is to be formed with, until there is an `identity`."""
@@ -169,6 +189,7 @@ class RocksLogStore:
         self._commit(batch)
         self._store.sync_wal()
         log.last_index = 0 if membership is None else 1
+        log.watermark = None
 
     def discard(self, shard: ShardId, node: NodeId) -> None:
         """Forget a replica that left the cluster for ever: replica ids are never used again."""
@@ -176,7 +197,7 @@ class RocksLogStore:
         batch = Batch()
         for prefix in (log.entry_prefix, log.config_prefix):
             batch.delete_range(prefix, prefix + _INDEX.pack(_INDEX_END))
-        for key in (log.hard_state_key, log.bounds_key, log.pending_key):
+        for key in (log.hard_state_key, log.bounds_key, log.pending_key, log.repair_key):
             batch.delete(key)
         self._commit(batch)
         del self._logs[shard, node]
@@ -195,7 +216,8 @@ class RocksLogStore:
         """
         log = self._log(shard, node)
         hard_state = self._hard_state(log)
-        check_applied(node, applied, log.first_index, log.last_index)
+        repair_target = self.watermark(shard, node).repair_target
+        check_applied(node, applied, log.first_index, log.last_index, repair_target)
         term_runs, tail = self._read_log(log, tail_bytes_max)
         configs = self._read_configs(log)
         return Recovered(
@@ -208,7 +230,57 @@ class RocksLogStore:
             tail=tail,
             configs=configs,
             applied=applied,
+            repair_target=repair_target,
         )
+
+    def verify(self) -> None:
+        """Read every log, which checks RocksDB's checksums, and check that no entry is missing.
+
+        Raises:
+            Corrupt: A file or a record is damaged.
+            DataLost: A log has a gap or ends before its commit index, or the oldest records are missing.
+        """
+        if self.identity() is None and any(True for _ in self._store.keys(b"G", b"M")):
+            raise DataLost("the log store holds logs, but the identity of its host is missing")
+        for (shard, node), watermark in self.watermarks().logs.items():
+            log = self._log(shard, node)
+            prefix = log.entry_prefix
+            keys = self._store.keys(prefix + _INDEX.pack(log.first_index), prefix + _INDEX.pack(_INDEX_END))
+            missing = log.last_index + 1 - log.first_index - sum(1 for _ in keys)
+            if missing or watermark.hard_state.commit > log.last_index:
+                raise DataLost(f"entries are missing from the log of shard {shard}")
+
+    def watermark(self, shard: ShardId, node: NodeId) -> Watermark:
+        log = self._log(shard, node)
+        if log.watermark is None:
+            log.watermark = self._read_watermark(log, node)
+        return log.watermark
+
+    def watermarks(self) -> Watermarks:
+        if self._header is None:
+            self._header = self._generation(), self.identity()
+        generation, identity = self._header
+        replicas = () if identity is None else identity.replicas
+        return Watermarks(generation, identity, {replica: self.watermark(*replica) for replica in replicas})
+
+    def start_repair(
+        self, generation: int, identity: HostIdentity | None, repairs: Mapping[ReplicaId, Repair]
+    ) -> None:
+        batch = Batch()
+        if identity is not None:
+            self._put_identity(batch, identity)
+        for replica, repair in repairs.items():
+            log = self._log(*replica)
+            if repair.truncate_from:
+                self._truncate(batch, log, repair.truncate_from, log.last_index)
+            if repair.target != NO_LOG:
+                batch.put(log.repair_key, _summed(_LOG_END.pack(*repair.target)))
+            batch.put(log.bounds_key, _summed(_BOUNDS.pack(log.first_index, log.previous_term)))
+            _put_hard_state(batch, log, repair.hard_state)
+        self._put_generation(batch, generation)
+        self._commit(batch)
+        self._store.sync_wal()
+        self._logs.clear()
 
     def bounds(self, shard: ShardId, node: NodeId) -> tuple[Index, Index]:
         """The first and the last index; the last one is that before the first where there are no entries."""
@@ -220,11 +292,13 @@ class RocksLogStore:
 
     def _write(self, batch: Batch, writes: Sequence[tuple[ShardId, NodeId, WriteSet]]) -> None:
         last_indexes: dict[tuple[int, int], int] = {}
+        watermarks: dict[tuple[int, int], Watermark | None] = {}
         for shard, node, write in writes:
             log = self._log(shard, node)
             last_index = last_indexes.get((shard, node), log.last_index)
             if write.truncate_from:
                 last_index = self._truncate(batch, log, write.truncate_from, last_index)
+                self._put_generation(batch, self._generation() + 1)
             if write.entries:
                 require(
                     write.entries[0].index == last_index + 1,
@@ -237,9 +311,13 @@ class RocksLogStore:
             if write.hard_state is not None:
                 _put_hard_state(batch, log, write.hard_state)
             last_indexes[shard, node] = last_index
+            watermarks[shard, node] = _advance(watermarks.get((shard, node), log.watermark), write)
+            if watermarks[shard, node] is None and write.entries:
+                self._finish_repair(batch, log, LogEnd(write.entries[-1].term, Index(last_index)))
         self._commit(batch)
         for replica, last_index in last_indexes.items():
-            self._logs[replica].last_index = last_index
+            log = self._logs[replica]
+            log.last_index, log.watermark = last_index, watermarks[replica]
 
     def _commit(self, batch: Batch) -> None:
         """:raises Stalled: nothing was written."""
@@ -337,6 +415,7 @@ class RocksLogStore:
         self._commit(batch)
         log.first_index = first_index
         log.previous_term = previous_term
+        log.watermark = None
 
     def begin_install(self, shard: ShardId, node: NodeId, meta: SnapshotMeta) -> None:
         batch = Batch()
@@ -366,7 +445,10 @@ class RocksLogStore:
         batch.put(log.bounds_key, _summed(_BOUNDS.pack(first_index, meta.term)))
         _put_hard_state(batch, log, hard_state_behind(meta, self._hard_state(log)))
         batch.delete(log.pending_key)
+        self._put_generation(batch, self._generation() + 1)
+        self._finish_repair(batch, log, LogEnd(meta.term, meta.index))
         self._commit(batch)
+        log.watermark = None
         log.first_index, log.last_index, log.previous_term = first_index, last_index, meta.term
         return kept
 
@@ -403,6 +485,7 @@ class RocksLogStore:
             hard_state_key=_REPLICA.pack(b"H", shard, node),
             bounds_key=_REPLICA.pack(b"B", shard, node),
             pending_key=_REPLICA.pack(b"S", shard, node),
+            repair_key=_REPLICA.pack(b"R", shard, node),
         )
         stored = self._store.get(log.bounds_key)
         if stored is not None:
@@ -419,6 +502,40 @@ class RocksLogStore:
         if newest is not None:
             (log.last_index,) = _INDEX.unpack_from(newest, len(log.entry_prefix))
         return log
+
+    def _generation(self) -> int:
+        stored = self._store.get(_GENERATION_KEY)
+        return 0 if stored is None else int(_INDEX.unpack(_checked(stored, "generation"))[0])
+
+    def _put_generation(self, batch: Batch, generation: int) -> None:
+        batch.put(_GENERATION_KEY, _summed(_INDEX.pack(generation)))
+        self._header = None
+
+    def _put_identity(self, batch: Batch, identity: HostIdentity) -> None:
+        batch.put(_IDENTITY_KEY, _summed(encode_identity(identity)))
+        batch.delete(_SEED_KEY)
+        self._put_generation(batch, self._generation() + 1)
+
+    def _repair_target(self, log: _Log) -> LogEnd:
+        stored = self._store.get(log.repair_key)
+        return NO_LOG if stored is None else LogEnd(*_LOG_END.unpack(_checked(stored, "repair target")))
+
+    def _finish_repair(self, batch: Batch, log: _Log, end: LogEnd) -> None:
+        """Delete the repair target in the same batch as the entries that reach it."""
+        if NO_LOG < self._repair_target(log) <= end:
+            batch.delete(log.repair_key)
+
+    def _read_watermark(self, log: _Log, node: NodeId) -> Watermark:
+        last_index = Index(log.last_index)
+        end = LogEnd(Term(self._term_at(log, last_index) or 0), last_index)
+        return make_watermark(
+            node,
+            self._hard_state(log),
+            end,
+            first_index=log.first_index,
+            repair_target=self._repair_target(log),
+            configs=self._read_configs(log),
+        )
 
     def _hard_state(self, log: _Log) -> HardState:
         stored = self._store.get(log.hard_state_key)
@@ -514,9 +631,12 @@ def _at_once(lock: threading.Lock) -> Iterator[None]:
         lock.release()
 
 
-def _put_identity(batch: Batch, identity: HostIdentity) -> None:
-    batch.put(_IDENTITY_KEY, _summed(json.dumps(asdict(identity)).encode()))
-    batch.delete(_SEED_KEY)
+def _advance(watermark: Watermark | None, write: WriteSet) -> Watermark | None:
+    """Return the watermark after an ordinary write, or None if it must be read from the store."""
+    if watermark is None or write.truncate_from or write.configs or watermark.repair_target != NO_LOG:
+        return None
+    end = LogEnd(write.entries[-1].term, write.entries[-1].index) if write.entries else watermark.end
+    return Watermark(write.hard_state or watermark.hard_state, end, NO_LOG, watermark.is_sole_voter)
 
 
 def _put_hard_state(batch: Batch, log: _Log, state: HardState) -> None:

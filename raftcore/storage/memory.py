@@ -2,22 +2,24 @@
 
 Writes are kept as batches: those synced make the *durable* image of each log, the others only the *current*
 one. ``crash`` drops a suffix of the unsynced batches, as a disk may: what remains is a prefix of what was
-written and holds everything synced.
+written and holds everything synced. ``lose_synced`` drops synced batches too, as a damaged disk does.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from raftcore.core.errors import StorageError, require
 from raftcore.core.ready import WriteSet
 from raftcore.core.types import (
+    NO_LOG,
     Entry,
     HardState,
     Index,
+    LogEnd,
     Membership,
     NodeId,
     Recovered,
@@ -26,6 +28,7 @@ from raftcore.core.types import (
     Term,
 )
 from raftcore.storage.base import EMPTY, HostIdentity, check_applied, first_entry, hard_state_behind
+from raftcore.storage.watermark import Repair, ReplicaId, Watermark, Watermarks, make_watermark
 
 _ENTRY_OVERHEAD_BYTES = 25
 
@@ -41,6 +44,7 @@ class LogImage:
     configs: list[tuple[Index, Membership]]
     pending: SnapshotMeta | None = None
     """The snapshot whose installation has begun."""
+    repair_target: LogEnd = NO_LOG
 
     @classmethod
     def empty(cls) -> LogImage:
@@ -49,6 +53,10 @@ class LogImage:
     @property
     def last_index(self) -> Index:
         return Index(self.first_index + len(self.entries) - 1)
+
+    @property
+    def end(self) -> LogEnd:
+        return LogEnd(self.entries[-1].term if self.entries else self.previous_term, self.last_index)
 
     def term_at(self, index: int) -> Term | None:
         """The term of entry ``index``; None when it is not known here."""
@@ -127,6 +135,7 @@ class LogImage:
             self.entries[:],
             self.configs[:],
             self.pending,
+            self.repair_target,
         )
 
 
@@ -137,10 +146,10 @@ class _Pending:
     meta: SnapshotMeta | None
 
 
-_Change = WriteSet | Index | SnapshotMeta | _Pending | HostIdentity
+_Change = WriteSet | Index | SnapshotMeta | _Pending | HostIdentity | Repair | LogImage
 _Batch = list[tuple[tuple[ShardId, NodeId], _Change]]
-"""What one batch does to each log: a write, a compaction to a first index, a (pending) installation, or that
-this host has it from now on."""
+"""What one batch does to each log: a write, a compaction to a first index, a (pending) installation, that
+this host has it from now on, the start of a repair, or its first image."""
 
 
 class MemoryLogStore:
@@ -153,6 +162,9 @@ class MemoryLogStore:
         self._durable: dict[tuple[ShardId, NodeId], LogImage] = {}
         self._unsynced: deque[_Batch] = deque()
         self._synced_count = 0
+        self._generation = 0
+        self._history: list[tuple[_Batch, int]] = []
+        """Every batch that the disk holds or may hold, with the generation after it."""
 
     # -- the interface of a log store
 
@@ -181,10 +193,12 @@ class MemoryLogStore:
             image.configs.append((first.index, membership))
         self._current[shard, node] = image
         self._durable[shard, node] = image.copy()
+        self._history.insert(0, ([((shard, node), image.copy())], 0))
 
     def recover(self, shard: ShardId, node: NodeId, applied: Index, tail_bytes_max: int) -> Recovered:
         image = self.image(shard, node)
-        check_applied(node, applied, image.first_index, image.last_index)
+        repair_target = self.watermark(shard, node).repair_target
+        check_applied(node, applied, image.first_index, image.last_index, repair_target)
         term_runs: list[tuple[Index, Term]] = []
         for entry in image.entries:
             if not term_runs or term_runs[-1][1] != entry.term:
@@ -199,7 +213,31 @@ class MemoryLogStore:
             tail=_newest(image.entries, tail_bytes_max),
             configs=list(image.configs),
             applied=applied,
+            repair_target=repair_target,
         )
+
+    def watermark(self, shard: ShardId, node: NodeId) -> Watermark:
+        image = self.image(shard, node)
+        return make_watermark(
+            node,
+            image.hard_state,
+            image.end,
+            first_index=image.first_index,
+            repair_target=image.repair_target,
+            configs=image.configs,
+        )
+
+    def watermarks(self) -> Watermarks:
+        logs = {replica: self.watermark(*replica) for replica in self._current}
+        return Watermarks(self._generation, self._identity, logs)
+
+    def start_repair(
+        self, generation: int, identity: HostIdentity | None, repairs: Mapping[ReplicaId, Repair]
+    ) -> None:
+        self._identity = self._durable_identity = identity
+        self._generation = generation
+        self._append(list(repairs.items()))
+        self.sync()
 
     def write(self, writes: Sequence[tuple[ShardId, NodeId, WriteSet]]) -> None:
         self._append([((shard, node), write) for shard, node, write in writes])
@@ -270,9 +308,28 @@ class MemoryLogStore:
     def crash(self, kept_count: int) -> None:
         """Lose all but the first ``kept_count`` batches; synced ones cannot be lost."""
         self.sync_to(kept_count)
+        del self._history[len(self._history) - len(self._unsynced) :]
+        self._generation = self._history[-1][1] if self._history else 0
         self._unsynced.clear()
         self._current = {place: image.copy() for place, image in self._durable.items()}
         self._identity = self._durable_identity
+
+    @property
+    def stored_count(self) -> int:
+        """The number of batches on the disk."""
+        return len(self._history)
+
+    def lose_synced(self, kept_count: int) -> None:
+        """Lose all but the first ``kept_count`` batches on the disk, after a `crash`."""
+        del self._history[kept_count:]
+        self._durable = {place: LogImage.empty() for place in self._durable}
+        for batch, _ in self._history:
+            for place, change in batch:
+                if isinstance(change, LogImage):
+                    self._durable[place] = change.copy()
+                else:
+                    _change(self._image(self._durable, place), change)
+        self.crash(0)
 
     def image(self, shard: ShardId, node: NodeId) -> LogImage:
         """The log as written."""
@@ -285,7 +342,10 @@ class MemoryLogStore:
     def _append(self, batch: _Batch) -> None:
         for place, change in batch:
             _change(self._image(self._current, place), change)
+            if isinstance(change, SnapshotMeta) or (isinstance(change, WriteSet) and change.truncate_from):
+                self._generation += 1
         self._unsynced.append(batch)
+        self._history.append((batch, self._generation))
 
     @staticmethod
     def _image(images: dict[tuple[ShardId, NodeId], LogImage], place: tuple[ShardId, NodeId]) -> LogImage:
@@ -302,8 +362,15 @@ def _change(image: LogImage, change: _Change) -> None:
         image.install(change)
     elif isinstance(change, _Pending):
         image.pending = change.meta
-    elif not isinstance(change, HostIdentity):
+    elif isinstance(change, Repair):
+        if change.truncate_from:
+            image.truncate(change.truncate_from)
+        image.hard_state = change.hard_state
+        image.repair_target = max(image.repair_target, change.target)
+    elif isinstance(change, int):
         image.compact(change)
+    if image.repair_target != NO_LOG and image.end >= image.repair_target:
+        image.repair_target = NO_LOG
 
 
 def _newest(entries: list[Entry], bytes_max: int) -> list[Entry]:

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import os
 import random
-import re
-import shutil
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.cluster.acknowledged import Ledger, Writer
-from tests.cluster.disks import LoopDisk, SmallDisk, flip_byte, newest_wal, truncate
+from tests.cluster.disks import LoopDisk, SmallDisk, newest_wal, truncate
 from tests.cluster.peers import (
     SYNCS,
     FaultyCluster,
@@ -24,8 +22,6 @@ from tests.cluster.peers import (
     wait_for,
 )
 from tests.samples import first_seed
-from z4sql.cli import z4t
-from z4sql.client import Client
 
 
 @pytest.fixture(scope="module")
@@ -61,58 +57,6 @@ def test_a_torn_record_that_was_never_synced_is_dropped(cluster: FaultyCluster) 
     victim.start()
     cluster.wait_healthy(victim)
     ledger.verify_cluster(cluster.members)
-
-
-def damaged_peer(cluster: FaultyCluster, damage: Callable[[Path], str]) -> None:
-    """A follower whose log is damaged refuses to run, says why and what helps, and that does help.
-
-    ``damage`` returns a pattern of why.
-    """
-    ledger = cluster.ledger
-    victim = next(peer for peer in cluster.others(cluster.leader()) if not peer.bootstrap)
-    with Client([peer.service_address for peer in cluster.members]) as client:
-        ledger.write(client, 40)
-        ledger.verify_cluster(cluster.members)
-        victim.kill()
-        ledger.write(client, 5)
-    why = damage(victim.directory / "peer")
-    victim.start()
-    assert victim.wait_ended(20) == 1
-    said = [line for line in victim.log_text().splitlines() if line.startswith("z4 server: ")][-1]
-    assert re.search(why, said) and "z4t remove-peer" in said, said
-    shutil.rmtree(victim.directory / "peer")
-    shutil.rmtree(victim.directory / "db")
-    target = ["-t", cluster.leader(cluster.others(victim)).service_address]
-    assert z4t.main([*target, "-id", victim.name, "remove-peer"]) == 0
-    victim.start()
-    adding = [*target, "-p", victim.peer_address, "-id", victim.name, "add-peer"]
-    # Refused until the peer listens.
-    wait_for(lambda: z4t.main(adding) == 0 or None, 30, f"{victim.name} is added")
-    cluster.wait_healthy(victim)
-    ledger.verify_cluster(cluster.members)
-
-
-@pytest.mark.long
-def test_a_flipped_byte_in_the_log_is_refused_and_the_peer_can_be_replaced(cluster: FaultyCluster) -> None:
-    def damage(store: Path) -> str:
-        log = newest_wal(store)
-        flip_byte(log, log.stat().st_size // 2)
-        return re.escape(log.name)
-
-    damaged_peer(cluster, damage)
-
-
-@pytest.mark.long
-def test_lost_synced_entries_are_noticed_and_the_peer_can_be_replaced(
-    cluster: FaultyCluster,
-) -> None:
-    def damage(store: Path) -> str:
-        log = newest_wal(store)
-        truncate(log, log.stat().st_size // 3)
-        # The state tells when it was made durable since; otherwise the leader does.
-        return "the state has applied|acknowledged entry"
-
-    damaged_peer(cluster, damage)
 
 
 def full_disk(directory: Path, store: str) -> None:

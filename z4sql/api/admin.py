@@ -112,6 +112,7 @@ class Admin:
         if status is None or reader is None:
             info.absence = self._host.absence
             return info.SerializeToString()
+        info.log_damage = self._host.log_damage
         info.term, info.commit_index, info.applied_index = status.term, status.commit, status.applied
         info.cluster_version = self._builder.cluster_version()
         set_instant(info.now, self._clock_us())

@@ -33,6 +33,8 @@ class Readiness(StrEnum):
     STARTING = "starting"
     JOINING = "joining"
     """It is no member yet, or lacks what was acknowledged before it met its leader."""
+    REPAIRING = "repairing"
+    """Its log has lost synced entries, and it does not vote until a leader has sent them again."""
     LEADERLESS = "leaderless"
     READY = "ready"
     DRAINING = "draining"
@@ -157,6 +159,8 @@ class Health:
         status = self._host.status()
         if status is None:
             return Readiness.REMOVED if self._host.is_removed else Readiness.JOINING, self._host.absence
+        if damage := self._host.log_damage:
+            return Readiness.REPAIRING, damage
         if status.leader_member is None:
             return Readiness.LEADERLESS, "this peer knows no leader"
         if self._is_draining():

@@ -228,7 +228,7 @@ def recover(options: argparse.Namespace) -> int:
         with owners_kept(state_dir, log_dir):
             found = survivor(state_dir, log_dir)
         at = datetime.fromtimestamp(found.clock_us / 1e6, UTC).isoformat(sep=" ", timespec="seconds")
-        if not found.others:
+        if not found.others and not found.has_lost_entries:
             print(
                 f"{found.name} is the only member of cluster {found.cluster_id}: there is nothing to recover"
             )
@@ -241,9 +241,11 @@ def recover(options: argparse.Namespace) -> int:
                 f"cluster {found.cluster_id} is not lost: {' and '.join(alive)} answered, and have a leader. "
                 f"Start {found.name} again{', and add it' if found.is_removed else ''}",
             )
-        others = ", ".join(found.others)
+        others = ", ".join(found.others) or "any other peers"
         stores = " and ".join(found.lacking)
         lacking = f"It has no copy of {stores}, which will be empty.\n" if stores else ""
+        if found.has_lost_entries:
+            print(f"The log of {found.name} is damaged. Acknowledged writes may be missing.")
         if found.is_removed:
             print(
                 f"{found.name} was removed from its cluster: another member has more, if there is one left."

@@ -365,17 +365,29 @@ def _why_leaderless(options: argparse.Namespace, info: pb.ClusterInfo, shard: st
     answered = {one for one, call in asked.items() if not silence(one, call)}
     silent = sorted(f"{places[one]} ({one})" for one in places.keys() - answered)
     emptied = sorted(f"{places[one]} ({one})" for one in answered if has_no_data(asked[one]))
-    if not silent and not emptied:
+    repairing = sorted(f"{places[one]} ({one})" for one in answered if _is_repairing(asked[one]))
+    if not silent and not emptied and not repairing:
         return f"{what}, and nothing was done: all members answer; retry, or look at their logs"
     lacking = []
     if silent:
         lacking.append(f"{' and '.join(silent)} {'does' if len(silent) == 1 else 'do'} not answer")
     if emptied:
         lacking.append(f"{' and '.join(emptied)} came up without data")
+    if repairing:
+        lacking.append(f"{' and '.join(repairing)} cannot vote with a damaged log")
     return (
         f"{what}, and nothing was done: {', '.join(lacking)}, "
         f"and it takes {len(voters) // 2 + 1} of {len(voters)}"
     )
+
+
+def _is_repairing(call: Any) -> bool:
+    """Return True if the peer that `ask_each` queried is waiting for the repair of its log."""
+    import grpc
+
+    from z4sql.api._pb import z4_pb2 as pb
+
+    return call.code() is grpc.StatusCode.OK and bool(pb.ClusterInfo.FromString(call.result()).log_damage)
 
 
 def has_no_data(call: Any) -> bool:

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from z4sql.api._pb import z4_pb2 as pb
     from z4sql.client import Client, Namespace
 
+_REPAIRING = "repairing"
 _SILENT_MS = 3_000
 _SILENT_ANSWER_S = 1.0
 _SHOWN_MAX = 20
@@ -44,8 +45,10 @@ def add(commands: Commands) -> None:
 
 def _status(options: argparse.Namespace) -> int:
     with connected(options) as client:
-        namespaces = sorted(client.namespaces.list(), key=_urgency)
         info = _known_of_members(options, client)
+        # A peer that is waiting for a repair may have no state to list namespaces from.
+        is_waiting = not info.leader_id and bool(_repairing(info))
+        namespaces = [] if is_waiting else sorted(client.namespaces.list(), key=_urgency)
     unwell = [
         member.id for member in info.members if member.silent_ms > _SILENT_MS or member.report.disk_is_low
     ]
@@ -61,7 +64,7 @@ def _status(options: argparse.Namespace) -> int:
         )
     else:
         print_status(info, namespaces)
-    return OK if info.leader_id and not unwell and not _leaderless(info) else FAILED
+    return OK if info.leader_id and not unwell and not _leaderless(info) and not _repairing(info) else FAILED
 
 
 def _members(options: argparse.Namespace) -> None:
@@ -80,6 +83,8 @@ def _known_of_members(options: argparse.Namespace, client: Client) -> pb.Cluster
     :raises CommandError: nobody leads, and who answers has yet to hear who is there.
     """
     info = client.cluster_info()
+    if not info.members and info.log_damage:
+        raise CommandError(f"{info.server_id} IS REPAIRING ITS LOG: {info.log_damage}", UNAVAILABLE)
     if not info.members:
         raise CommandError(
             f"{info.server_id} has only just joined, and does not know the other members yet: "
@@ -113,9 +118,21 @@ def _ask_the_silent(options: argparse.Namespace, info: pb.ClusterInfo) -> None:
         if call.code() is grpc.StatusCode.OK:
             state = "without data" if has_no_data(call) else silent[address].report.state or "alive"
             silent[address].report.state = state
-            for member in pb.ClusterInfo.FromString(call.result()).members:
+            own = pb.ClusterInfo.FromString(call.result())
+            for member in own.members:
                 if member.id == silent[address].id and member.HasField("report"):
                     silent[address].report.CopyFrom(member.report)
+            if own.log_damage:
+                silent[address].report.state = _REPAIRING
+
+
+def _repairing(info: pb.ClusterInfo) -> list[str]:
+    """Return the members that do not vote because their logs have lost synced entries."""
+    return [
+        member.id
+        for member in info.members
+        if member.report.state == _REPAIRING or (info.log_damage and member.id == info.server_id)
+    ]
 
 
 def print_status(info: pb.ClusterInfo, namespaces: list[Namespace]) -> None:
@@ -145,6 +162,9 @@ def _print_members(info: pb.ClusterInfo, now: datetime) -> None:
     for member in info.members:
         if member.report.faults:
             print(f"{member.id} IS MADE SICK: {', '.join(member.report.faults)}; `z4t fault none` ends it\n")
+    for name in _repairing(info):
+        print(f"{name} IS REPAIRING ITS LOG: it has lost synced entries, so check its disk.")
+        print("It does not vote until a leader, elected by the other peers, has sent them again.\n")
     if not info.leader_id:
         print("there is no leader: nothing is written or delivered\n")
     elif missed := _leaderless(info):

@@ -329,12 +329,6 @@ def test_stale_answers_move_nothing(state: ProgressState) -> None:
     assert (progress.state, progress.match, progress.next) == before
 
 
-def test_an_acknowledgement_beyond_the_leaders_log_halts_the_shard() -> None:
-    core = lead(voter_of(1, 1, 2, 3), 2)
-    with pytest.raises(InvariantViolation):
-        ack(core, 2, 99)
-
-
 def test_proposals_are_refused_elsewhere_and_when_too_large() -> None:
     core = voter_of(1, 1, 2, 3)
     core.step(Heartbeat(1, 2, 1, 1, 0, 0))
@@ -407,8 +401,8 @@ def test_a_follower_commits_only_what_the_message_verified(
 
 def test_a_commit_beyond_the_log_means_that_the_log_was_lost() -> None:
     core = voter_of(2, 1, 2, 3)
-    with pytest.raises(DataLost):
-        core.step(Heartbeat(1, 1, 2, 1, 50, 0))
+    core.step(Heartbeat(1, 1, 2, 1, 50, 0))
+    assert core.state.is_repairing and core.state.commit == 0
 
 
 def test_a_refused_append_tells_where_the_logs_may_meet() -> None:

@@ -12,6 +12,7 @@ import pytest
 from raftcore.core.errors import StorageError
 from raftcore.host.log_writer import LogWriter
 from raftcore.storage.log_store import RocksLogStore
+from raftcore.storage.watermark_file import WatermarkFile
 from tests.raftcore.storage.conformance import NODE, SHARD, entries_in, write_of
 
 
@@ -41,6 +42,7 @@ class Bench:
         self.runner = SimpleNamespace(shard=SHARD, node=NODE, stopped=False)
         self.writer = LogWriter(
             self.store,
+            WatermarkFile(path.with_name("watermark")),
             lambda runner, write, messages: self.said.extend(messages),
             lambda: None,
             self.failures.append,

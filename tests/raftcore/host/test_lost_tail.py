@@ -1,8 +1,7 @@
 """A follower's log loses synced entries behind its back, and when it is back somebody else leads.
 
-The leader that had the follower's acknowledgement is gone, so that only the follower's own state can tell.
-When that is ahead of the log the follower refuses to run. When it is behind as well, nothing tells, and
-nothing is lost either: the others were a majority without it, and send the entries again.
+The follower detects the loss by its watermarks, and the leader sends the entries again. If the watermarks are
+lost too, a follower whose state is ahead of its log refuses to run.
 """
 
 from __future__ import annotations
@@ -57,8 +56,10 @@ async def without_its_tail(peers: list[Peer], *, state_is_durable: bool) -> tupl
     return victim, leader
 
 
-async def test_a_follower_whose_state_is_ahead_of_its_log_refuses_to_run(peers: list[Peer]) -> None:
+@pytest.mark.long
+async def test_follower_refuses_to_run_when_its_watermarks_are_lost_too(peers: list[Peer]) -> None:
     victim, leader = await without_its_tail(peers, state_is_durable=True)
+    (victim.directory / "log-watermark").unlink()
     with pytest.raises(AssertionError, match="ended"):
         await victim.start(**environment(0.2))
     assert await victim.process.wait() != 0
@@ -66,8 +67,9 @@ async def test_a_follower_whose_state_is_ahead_of_its_log_refuses_to_run(peers: 
     await write_one_by_one(leader, 0, 10)
 
 
-async def test_a_follower_whose_state_lost_as_much_gets_the_entries_again(peers: list[Peer]) -> None:
-    victim, leader = await without_its_tail(peers, state_is_durable=False)
+@pytest.mark.parametrize("state_is_durable", [True, pytest.param(False, marks=pytest.mark.long)])
+async def test_follower_receives_lost_entries_again(peers: list[Peer], state_is_durable: bool) -> None:
+    victim, leader = await without_its_tail(peers, state_is_durable=state_is_durable)
     await victim.start(**environment(600))
     await write_one_by_one(leader, COMMANDS, COMMANDS + 10)
     applied = (await leader.call("status"))["applied"]
@@ -76,4 +78,5 @@ async def test_a_follower_whose_state_lost_as_much_gets_the_entries_again(peers:
         await reached(peer, applied)
         digests.add(await peer.call("digest"))
     assert len(digests) == 1
+    assert "log_damaged" in victim.log_text() and "log_repaired" in victim.log_text()
     assert await victim.call("value", f"key{COMMANDS - 1}") == COMMANDS - 1

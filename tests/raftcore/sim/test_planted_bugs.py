@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from raftcore.core import leader
+from raftcore.core import election, leader
 from raftcore.core.election import Candidate
 from raftcore.core.errors import NotLeader
 from raftcore.core.follower import Follower
@@ -16,8 +16,11 @@ from raftcore.core.leader import Leader
 from raftcore.core.log import RaftLog
 from raftcore.core.membership import Changer, committed_index, decode_membership
 from raftcore.core.messages import Append, Message, VoteReply
+from raftcore.core.progress import Progress
 from raftcore.core.reads import PendingRead, ReadQueue
+from raftcore.core.state import RaftState
 from raftcore.core.types import (
+    NO_LOG,
     NO_NODE,
     ConfigChange,
     Entry,
@@ -33,8 +36,10 @@ from raftcore.core.types import (
 )
 from raftcore.replica import PendingEntry, PendingTable, ReadTable, Replica
 from raftcore.sim.host import AwaitedSync, SimHost
+from raftcore.sim.swarm import Swarm
 from raftcore.sim.trace import SimulationFailed
 from raftcore.sim.world import DURATION_US, World, shrink
+from raftcore.storage import watermark
 from tests.raftcore.sim.leader_worlds import LeadersChangeMembers, LeadersStandStill
 from tests.samples import sampled
 
@@ -306,6 +311,83 @@ def invite_blank_voters(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(World, "_invite", invite)
 
 
+class TakesDamageForATornWrite(SimHost):
+    """The log is not compared with its watermarks, so it simply ends earlier."""
+
+    def open_log(self) -> None:
+        self.disk.opened()
+
+
+class RecordsWatermarksBeforeTheSync(SimHost):
+    """A torn write then looks like damage, and a power cut of all hosts would need an operator."""
+
+    def crash(self) -> None:
+        unsynced = self.store.watermarks()
+        super().crash()
+        self.disk.watermarks = unsynced
+
+
+def vote_during_a_repair(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(
+        election,
+        "_may_endorse",
+        lambda raft, message: raft.log.is_up_to_date(message.last_index, message.last_term),
+    )
+
+
+def campaign_during_a_repair(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(election, "may_campaign", lambda raft: raft.node in raft.membership.voters)
+
+
+def end_the_repair_at_first_contact(patch: pytest.MonkeyPatch) -> None:
+    def finish(self: RaftState) -> None:
+        if self.leader:
+            self.repair_target = NO_LOG
+
+    patch.setattr(RaftState, "finish_repair_if_complete", finish)
+
+
+def forget_the_repair_at_a_restart(patch: pytest.MonkeyPatch) -> None:
+    original = SimHost.crash
+
+    def crash(self: SimHost) -> None:
+        original(self)
+        image = self.store.image(self.shard, self.node)
+        if self.machine.applied <= image.last_index:
+            image.repair_target = NO_LOG
+
+    patch.setattr(SimHost, "crash", crash)
+
+
+def lose_the_vote_with_the_log(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(watermark, "restore_vote", lambda found, recorded: found)
+
+
+def trust_acknowledgements_of_lost_entries(patch: pytest.MonkeyPatch) -> None:
+    """The leader never resends entries below a follower's match index."""
+    patch.setattr(Progress, "forget_match", lambda self, next: None)
+
+
+def apply_repaired_entries_twice(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Replica, "_skip_applied", lambda self, entries: entries)
+
+
+class LogsAreDamaged(World):
+    """Three or five voters whose logs are damaged often, in addition to the seed's other faults."""
+
+    def choose(self, duration_us: int) -> Swarm:
+        chosen = super().choose(duration_us)
+        faults = replace(
+            chosen.faults,
+            bit_flip_interval_us=600_000,
+            truncation_interval_us=600_000,
+            lost_file_interval_us=600_000,
+            crash_interval_us=300_000,
+            membership_interval_us=0,
+        )
+        return replace(chosen, voter_count=max(3, chosen.voter_count), faults=faults)
+
+
 @dataclass(frozen=True)
 class Planted:
     name: str
@@ -325,6 +407,25 @@ def spaced(plant: Callable[[pytest.MonkeyPatch], None]) -> str:
 
 
 PLANTED = [
+    *[
+        Planted(name, host=host, world=LogsAreDamaged, duration_us=3_000_000)
+        for name, host in (
+            ("damage taken for a torn write", TakesDamageForATornWrite),
+            ("watermarks before the sync", RecordsWatermarksBeforeTheSync),
+        )
+    ],
+    *[
+        Planted(spaced(plant), plant=plant, world=LogsAreDamaged, duration_us=3_000_000)
+        for plant in (
+            vote_during_a_repair,
+            campaign_during_a_repair,
+            end_the_repair_at_first_contact,
+            forget_the_repair_at_a_restart,
+            lose_the_vote_with_the_log,
+            trust_acknowledgements_of_lost_entries,
+            apply_repaired_entries_twice,
+        )
+    ],
     Planted("forgotten vote", host=ForgetsItsVote),
     Planted("answer before fsync", host=AnswersBeforeTheSync),
     Planted("persisted before fsync", host=ReportsUnsyncedWrites),

@@ -63,6 +63,7 @@ def test_the_worlds_are_eventful() -> None:
     assert total("refused_count") > 500
     assert total("change_count") > 20
     assert total("snapshot_count") > 5
+    assert total("damage_count") > 10
     assert total("term") > 60
 
 

@@ -27,7 +27,7 @@ class GetClusterInfoRequest(_message.Message):
     def __init__(self, request_id: _Optional[str] = ...) -> None: ...
 
 class ClusterInfo(_message.Message):
-    __slots__ = ("server_id", "leader_address", "members", "cluster_id", "leader_id", "leader_service_address", "term", "commit_index", "applied_index", "host", "absence", "now", "version", "cluster_version_max", "cluster_version", "shards", "faults")
+    __slots__ = ("server_id", "leader_address", "members", "cluster_id", "leader_id", "leader_service_address", "term", "commit_index", "applied_index", "host", "absence", "log_damage", "now", "version", "cluster_version_max", "cluster_version", "shards", "faults")
     SERVER_ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -39,6 +39,7 @@ class ClusterInfo(_message.Message):
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
     ABSENCE_FIELD_NUMBER: _ClassVar[int]
+    LOG_DAMAGE_FIELD_NUMBER: _ClassVar[int]
     NOW_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_VERSION_MAX_FIELD_NUMBER: _ClassVar[int]
@@ -56,13 +57,14 @@ class ClusterInfo(_message.Message):
     applied_index: int
     host: HostStatus
     absence: str
+    log_damage: str
     now: _timestamp_pb2.Timestamp
     version: str
     cluster_version_max: int
     cluster_version: int
     shards: _containers.RepeatedCompositeFieldContainer[Shard]
     faults: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, server_id: _Optional[str] = ..., leader_address: _Optional[str] = ..., members: _Optional[_Iterable[_Union[Server, _Mapping]]] = ..., cluster_id: _Optional[str] = ..., leader_id: _Optional[str] = ..., leader_service_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., host: _Optional[_Union[HostStatus, _Mapping]] = ..., absence: _Optional[str] = ..., now: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., version: _Optional[str] = ..., cluster_version_max: _Optional[int] = ..., cluster_version: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., faults: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, server_id: _Optional[str] = ..., leader_address: _Optional[str] = ..., members: _Optional[_Iterable[_Union[Server, _Mapping]]] = ..., cluster_id: _Optional[str] = ..., leader_id: _Optional[str] = ..., leader_service_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., host: _Optional[_Union[HostStatus, _Mapping]] = ..., absence: _Optional[str] = ..., log_damage: _Optional[str] = ..., now: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., version: _Optional[str] = ..., cluster_version_max: _Optional[int] = ..., cluster_version: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., faults: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Shard(_message.Message):
     __slots__ = ("name", "leader_id", "member_ids", "listener_ids", "applied_index", "copies")

@@ -1,0 +1,210 @@
+"""The file in which a host records its watermarks, and opening a log store against that file.
+
+The file holds a checksum, a header, one record for each replica and the host's identity as JSON. It is
+overwritten in place. The part that changes comes first, so up to seven replicas need only one disk sector.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import struct
+from contextlib import suppress
+from pathlib import Path
+from zlib import crc32
+
+import structlog
+
+from raftcore.core.errors import Corrupt, DataLost, OnlyCopyDamaged
+from raftcore.core.types import NO_LOG, HardState, Index, LogEnd
+from raftcore.storage.base import HostIdentity, decode_identity, encode_identity
+from raftcore.storage.directory import PRIVATE, sync_directory
+from raftcore.storage.log_store import RocksLogStore
+from raftcore.storage.watermark import Watermark, Watermarks, reconcile
+
+log = structlog.get_logger()
+
+DAMAGED = "damaged"
+"""The subdirectory of a log store that holds its damaged files until the first start after the repair."""
+
+_CRC = struct.Struct("<I")
+_HEADER = struct.Struct("<QII")
+"""Generation, number of records, length of the identity."""
+_RECORD = struct.Struct("<8Q?")
+"""Shard, replica, term, vote, end of the log, repair target, whether the replica is the only voter."""
+
+
+class WatermarkFile:
+    """Reads and writes the watermark file. `sync` may run in another thread."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._descriptor: int | None = None
+        self._is_directory_synced = False
+        self._identity: HostIdentity | None = None
+        self._encoded_identity = b""
+
+    def read(self) -> Watermarks | None:
+        """Return the recorded watermarks, or None if the file is missing or damaged.
+
+        Raises:
+            OSError: The file exists but cannot be read.
+        """
+        try:
+            data = self.path.read_bytes()
+        except FileNotFoundError:
+            return None
+        watermarks = _decode(data)
+        if watermarks is None:
+            log.warning("log_watermark_damaged", path=str(self.path))
+        return watermarks
+
+    def write(self, watermarks: Watermarks) -> None:
+        """Record watermarks of writes that are synced, without waiting for the disk.
+
+        Raises:
+            OSError: The file cannot be written.
+        """
+        if watermarks.identity is None:
+            return
+        if watermarks.identity is not self._identity:
+            self._identity, self._encoded_identity = watermarks.identity, encode_identity(watermarks.identity)
+        if self._descriptor is None:
+            self.path.parent.mkdir(mode=PRIVATE, parents=True, exist_ok=True)
+            self._descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT, 0o600)
+        parts = [_HEADER.pack(watermarks.generation, len(watermarks.logs), len(self._encoded_identity))]
+        for replica, (state, end, target, is_sole_voter) in watermarks.logs.items():
+            parts.append(_RECORD.pack(*replica, state.term, state.vote, *end, *target, is_sole_voter))
+        parts.append(self._encoded_identity)
+        body = b"".join(parts)
+        os.pwrite(self._descriptor, _CRC.pack(crc32(body)) + body, 0)
+
+    def sync(self) -> None:
+        """Make the recorded watermarks survive a power cut.
+
+        Raises:
+            OSError: The disk failed.
+        """
+        if self._descriptor is None:
+            return
+        os.fdatasync(self._descriptor)
+        if not self._is_directory_synced:
+            sync_directory(self.path.parent)
+            self._is_directory_synced = True
+
+    def close(self) -> None:
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+            self._descriptor = None
+
+
+def open_log_store(path: Path, recorded: Watermarks | None, *, accept_loss: bool = False) -> RocksLogStore:
+    """Open a log store, keep what is intact of it, and start the repair of what it has lost.
+
+    Args:
+        path: The directory of the store.
+        recorded: The host's watermarks. Without them a loss cannot be measured, so any damage is an error.
+        accept_loss: Open the store even if no other replica can repair it. For disaster recovery.
+
+    Raises:
+        OnlyCopyDamaged: The only voter of a shard has lost entries, and ``accept_loss`` is false.
+        Corrupt: The store is damaged, and there are no watermarks.
+        StorageError: The store cannot be opened for another reason.
+    """
+    if recorded is None or recorded.identity is None:
+        return RocksLogStore(path)
+    irreplaceable = [
+        replica for replica, each in recorded.logs.items() if each.is_sole_voter and not accept_loss
+    ]
+    store = _salvage(path, may_discard=not irreplaceable)
+    try:
+        if not _is_same_host(store.identity(), recorded.identity):
+            return store
+        for (shard, node), repair in reconcile(store, recorded).items():
+            log.error(
+                "log_damaged",
+                shard=shard,
+                node=node,
+                last_index=store.bounds(shard, node)[1],
+                synced_index=recorded.logs[shard, node].end.last_index,
+                term=repair.hard_state.term,
+            )
+        damaged = {key: each for key, each in store.watermarks().logs.items() if each.repair_target != NO_LOG}
+        for replica in sorted(damaged.keys() & irreplaceable):
+            _, end, target, _ = damaged[replica]
+            raise OnlyCopyDamaged(
+                f"{path}: the log of shard {replica[0]} ends at entry {end.last_index}, but it was synced "
+                f"up to entry {target.last_index}, and no other peer can repair it"
+            )
+        if not damaged:
+            shutil.rmtree(path / DAMAGED, ignore_errors=True)
+    except BaseException:
+        store.close()
+        raise
+    return store
+
+
+def _is_same_host(found: HostIdentity | None, recorded: HostIdentity) -> bool:
+    """Return False if the watermarks describe another log, such as the one before a disaster recovery."""
+    if found is None:
+        return True
+    clusters = (recorded.cluster_id, *recorded.replaced_cluster_ids)
+    nodes = dict(recorded.replicas)
+    has_rejoined = any(node > nodes.get(shard, node) for shard, node in found.replicas)
+    return found.name == recorded.name and found.cluster_id in clusters and not has_rejoined
+
+
+def _salvage(path: Path, *, may_discard: bool) -> RocksLogStore:
+    """Open the whole store, or else its writes up to the first damaged record, or else an empty store."""
+    try:
+        return _open_verified(path, stop_at_damage=False)
+    except (Corrupt, DataLost) as error:
+        log.warning("log_unreadable", path=str(path), error=str(error))
+    _preserve_files(path)
+    try:
+        return _open_verified(path, stop_at_damage=True)
+    except (Corrupt, DataLost) as error:
+        if not may_discard:
+            raise OnlyCopyDamaged(f"{error}, and no other peer can repair the log") from error
+    for file in path.iterdir():
+        if file.is_file():
+            file.unlink()
+    return RocksLogStore(path)
+
+
+def _open_verified(path: Path, *, stop_at_damage: bool) -> RocksLogStore:
+    store = RocksLogStore(path, stop_at_damage=stop_at_damage)
+    try:
+        store.verify()
+    except BaseException:
+        store.close()
+        raise
+    return store
+
+
+def _preserve_files(path: Path) -> None:
+    """Hard-link the files of a damaged store into `DAMAGED`, before salvaging deletes them."""
+    place = path / DAMAGED
+    place.mkdir(mode=PRIVATE, exist_ok=True)
+    for file in path.iterdir():
+        # The suffix hides the file from tools that search the directory for RocksDB's files.
+        link = place / f"{file.name}.{DAMAGED}"
+        # Directories cannot be linked, and the links from an earlier attempt stay.
+        with suppress(OSError):
+            os.link(file, link)
+
+
+def _decode(data: bytes) -> Watermarks | None:
+    records_at = _CRC.size + _HEADER.size
+    if len(data) < records_at:
+        return None
+    generation, count, identity_bytes = _HEADER.unpack_from(data, _CRC.size)
+    identity_at = records_at + count * _RECORD.size
+    end = identity_at + identity_bytes
+    if len(data) < end or data[: _CRC.size] != _CRC.pack(crc32(data[_CRC.size : end])):
+        return None
+    logs = {}
+    for shard, node, term, vote, *ends, is_sole_voter in _RECORD.iter_unpack(data[records_at:identity_at]):
+        state = HardState(term, vote, Index(0))
+        logs[shard, node] = Watermark(state, LogEnd(*ends[:2]), LogEnd(*ends[2:]), is_sole_voter)
+    return Watermarks(generation, decode_identity(data[identity_at:end]), logs)

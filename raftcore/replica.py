@@ -277,8 +277,23 @@ class Replica:
     def snapshot_installed(self, meta: SnapshotMeta) -> None:
         """Log and state machine stand at ``meta.index`` now. What was being applied is void."""
         self.core.snapshot_installed(meta)
-        self._applier.installed(meta.index)
-        for entry in self._pending.covered_by_snapshot(meta.index):
+        self._skip_applying(meta.index)
+
+    def state_restored(self, index: Index) -> None:
+        """Continue after the state was replaced by one at ``index``, which is committed in the local log."""
+        require(
+            self.state.applied <= index <= min(self.state.commit, self.state.durable),
+            "a restored state is covered by the log and is not older than the one it replaces",
+            index=index,
+            applied=self.state.applied,
+            commit=self.state.commit,
+        )
+        self.state.log.fast_forward_applied(index)
+        self._skip_applying(index)
+
+    def _skip_applying(self, index: Index) -> None:
+        self._applier.installed(index)
+        for entry in self._pending.covered_by_snapshot(index):
             entry.fail(unknown_outcome)
         self._reads.release(self.state.applied)
 

@@ -85,6 +85,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         *sql_modules("scan errors context values catalog planner.requests"),
         "raftcore.core",
         "raftcore.sockets",
+        "raftcore.storage.verification",
         "raftcore.storage.kv",
         "z4sql.changefeed",
         "z4sql.tasks",
@@ -162,6 +163,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "z4sql/lean_imports.py": (),
     "z4sql/disks.py": (),
     "z4sql/config.py": (
+        "z4sql.times",
         "z4sql.urls",
         "z4sql.access.tls",
     ),

@@ -23,7 +23,7 @@ from typing import Any, Final, Protocol
 import structlog
 
 from raftcore.core.codec import encode_entry
-from raftcore.core.errors import RaftError
+from raftcore.core.errors import RaftError, StateDamaged
 from raftcore.core.types import Entry, Index
 from raftcore.sockets import socket_name
 
@@ -215,9 +215,9 @@ class ChangeFeed:
     def replaced(self, _index: Index) -> None:
         """Send the subscribers away: a snapshot took the place of the state that they follow.
 
-        They come again, and are given a checkpoint, for the log does not reach back to where they stand.
+        They reconnect and receive a new checkpoint, because theirs may share files with a damaged state.
         """
-        self._send_away()
+        self.renew()
 
     def _send_away(self) -> None:
         for subscriber in list(self._subscribers):
@@ -226,7 +226,7 @@ class ChangeFeed:
     def renew(self) -> None:
         """Have every copy begin again from a new checkpoint: the files of its own keep their space."""
         self._checkpoints.outdate()
-        self.replaced(Index(0))
+        self._send_away()
 
     async def _tell_contact(self) -> None:
         while True:
@@ -307,7 +307,11 @@ class ChangeFeed:
             about |= {"index": self._source.applied()}
             _send(writer, frame(FrameType.TAIL, json.dumps(about).encode()))
         else:
-            path, index = await self._checkpoints.make(self._source, hello)
+            try:
+                path, index = await self._checkpoints.make(self._source, hello)
+            except StateDamaged as error:
+                _send(writer, frame(FrameType.ABSENT, str(error).encode()))
+                raise
             about |= {"path": str(path), "index": index}
             _send(writer, frame(FrameType.CHECKPOINT, json.dumps(about).encode()))
             _log.info("checkpoint_made", index=index)
@@ -348,6 +352,7 @@ class _Checkpoints:
         self._directory = directory
         self._owners: dict[Path, _Owner] = {}
         self._outdated: set[str] = set()
+        self._renewals = 0
         self._numbers = count(1)
 
     def start(self, *, anew: bool) -> None:
@@ -365,7 +370,13 @@ class _Checkpoints:
         paths = (self._directory / str(number) for number in self._numbers)
         path = next(path for path in paths if not path.exists())
         try:
-            index = await source.checkpoint(path)
+            while True:
+                renewals = self._renewals
+                index = await source.checkpoint(path)
+                if renewals == self._renewals:
+                    break
+                # The state was replaced or rewritten while the checkpoint was being verified.
+                await asyncio.to_thread(shutil.rmtree, path)
         except BaseException:
             shutil.rmtree(path, ignore_errors=True)
             raise
@@ -374,6 +385,7 @@ class _Checkpoints:
 
     def outdate(self) -> None:
         """Whoever holds what was handed out so far is to be given another one."""
+        self._renewals += 1
         self._outdated = {str(path) for path in self._owners}
 
     def are_outdated(self, hello: Hello) -> bool:

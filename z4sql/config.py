@@ -7,6 +7,7 @@ import re
 import tomllib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
+from datetime import timedelta
 from difflib import get_close_matches
 from ipaddress import ip_address
 from pathlib import Path
@@ -14,6 +15,7 @@ from socket import AF_INET, AF_INET6, SOCK_DGRAM, gethostname, socket
 from typing import Final
 
 from z4sql.access.tls import TLS_CLIENTS, TlsFiles
+from z4sql.times import parse_duration
 from z4sql.urls import Redactor
 
 PREFIX: Final = "Z4_"
@@ -63,6 +65,8 @@ class Settings:
     """Bytes of all keys and values together."""
     disk_reserve: int | None = None
     """In bytes; None: by the size of the disk."""
+    scrub_interval: timedelta = timedelta(days=1)
+    rewrite_interval: timedelta = timedelta(days=7)
 
     @property
     def bind_host(self) -> str:
@@ -241,6 +245,10 @@ def parse_size(text: object) -> int:
     return int(number) * unit
 
 
+def _duration(text: object) -> timedelta:
+    return parse_duration(str(text))
+
+
 def _existing_file(text: object) -> Path:
     path = Path(str(text))
     try:
@@ -281,6 +289,8 @@ _READERS = {
     "faults": _boolean,
     "keys_max": parse_size,
     "disk_reserve": parse_size,
+    "scrub_interval": _duration,
+    "rewrite_interval": _duration,
 }
 
 _HELP = {
@@ -312,6 +322,8 @@ _HELP = {
     "metrics_host": "address that /metrics binds; without it loopback, or every address if insecure",
     "keys_max": "room for the keys and values of `z4t kv`, such as 4GiB (default 2GiB)",
     "disk_reserve": "room that is kept free on each disk, such as 2GB; without it by the size of the disk",
+    "scrub_interval": "time between checksum verifications of the state, or 0 for none (default: 1d)",
+    "rewrite_interval": "time between rewrites that erase deleted data from disk, or 0 (default: 7d)",
     "faults": "let `z4t fault` make this peer sick, for tests of applications",
 }
 

@@ -61,6 +61,8 @@ class HostWatch:
         self._unapplied = Gauge("z4_raft_unapplied_entries", "committed entries that wait for the state")
         self._stalled = Gauge("z4_raft_state_stalled", "1 while the state's store takes no more")
         self._repairing = Gauge("z4_raft_log_repairing", "1 while the log lacks entries that it had synced")
+        self._damaged = Gauge("z4_state_damaged_shards", "shards whose state is damaged on this peer")
+        self._restores = Counter("z4_state_restores_total", "damaged states restored from another peer")
         self._log_bytes = Gauge("z4_raft_log_bytes", "the log on the disk")
         self._snapshot_bytes = Gauge("z4_raft_snapshot_bytes", "snapshots on the disk")
         self._lag = Gauge("z4_raft_member_lag_entries", "entries that a member lacks", ["member"])
@@ -81,6 +83,8 @@ class HostWatch:
         for worker in ("turns", "applying", "flushing"):
             self._busy.labels(worker).set(getattr(shares, worker))
         self._stalls.inc(shares.stalls)
+        self._damaged.set(len(host.damage()))
+        self._restores.inc(shares.restores)
         for reason, count in shares.refused.items():
             self._refused.labels(reason).inc(count)
         self._syncs.add(shares.syncs_s)

@@ -303,6 +303,8 @@ class _FeedSource:
         self._in_touch_s = 0.0
 
     def absence(self) -> str:
+        if self._host.is_halted():
+            return "the state of this peer is damaged and has not been restored yet; query another peer"
         return self._host.absence
 
     def identity(self) -> tuple[str, int]:
@@ -372,6 +374,8 @@ class Peer:
                 version=NEWEST,
                 version_needed=self._state.cluster_version,
                 formation_wait_s=formation_wait_s,
+                scrub_interval_s=settings.scrub_interval.total_seconds(),
+                rewrite_interval_s=settings.rewrite_interval.total_seconds(),
                 clocks=clocks,
                 server_tls=security.peer_server_tls,
                 client_tls=security.peer_client_tls,

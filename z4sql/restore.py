@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import wraps
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final, ParamSpec, TypeVar
 
 from raftcore.cluster.registry import forgetting_hosts, shards_in
@@ -38,9 +39,10 @@ from raftcore.storage.base import HostIdentity, Seed
 from raftcore.storage.directory import PRIVATE, sync_directory, sync_tree
 from raftcore.storage.log_store import RocksLogStore
 from raftcore.storage.tables import MemoryTable
+from raftcore.storage.verification import verify_checkpoint
 from raftcore.storage.watermark_file import WatermarkFile, open_log_store
 from raftcore.transport.grpc_transport import GrpcTransport, GrpcTransportConfig
-from z4sql.backup import BackupInfo, read_backup
+from z4sql.backup import BackupInfo, BrokenBackup, read_backup
 from z4sql.shards import REGISTRY, TASKS, shard_of, store_of_keys
 from z4sql.tasks._pb import command_pb2 as command_pb
 from z4sql.tasks.commands import CommandBuilder, LifeCommands
@@ -189,6 +191,38 @@ def restore(file: Path, state_dir: Path, log_dir: Path, *, now_us: int, paused: 
         raise
 
 
+def verify_backup(source: BinaryIO) -> BackupInfo:
+    """Check the checksums of a backup file, and those of the RocksDB stores in it.
+
+    The stores are unpacked into a temporary directory, which needs as much space as the state.
+
+    Args:
+        source: The backup, which is read once.
+
+    Returns:
+        The description of the backup.
+
+    Raises:
+        BrokenBackup: If the backup is incomplete or damaged, or was taken from a damaged state.
+        OSError: If the backup cannot be read or unpacked.
+    """
+    with TemporaryDirectory(prefix="z4-verify-") as temporary:
+        copies = Path(temporary, "state")
+        info = read_backup(source, copies)
+        _verify_stores(copies, _taken_apart(copies))
+    return info
+
+
+def _verify_stores(copies: Path, shards: list[ShardId]) -> None:
+    """Raise `BrokenBackup` if the state was already damaged when the backup was taken."""
+    for shard in shards:
+        try:
+            verify_checkpoint(copies / str(shard))
+        except Corrupt as error:
+            cause = str(error).replace(f"{copies}/", "shard-")
+            raise BrokenBackup(f"contains a damaged state: {cause}") from error
+
+
 def _check_empty(directory: Path) -> None:
     """:raises CannotRecover: a peer has, or had, data there."""
     if directory.exists() and any(entry.name != _OF_THE_DISK for entry in directory.iterdir()):
@@ -225,6 +259,7 @@ def _put(source: BinaryIO, state_dir: Path, log: RocksLogStore, now_us: int, *, 
         info = read_backup(source, copies)
         _check_version(info)
         shards = _taken_apart(copies)
+        _verify_stores(copies, shards)
         seed, due = _prepared(copies / str(TASKS), info, now_us, paused=paused)
         sync_tree(copies)
         for shard in shards:

@@ -104,6 +104,8 @@ class PeerNow:
     """What is wrong with it because somebody wants it to be."""
     disk_trouble: str = ""
     """Why its disk is low, where that is not the free bytes."""
+    state_damage: str = ""
+    """The damaged shards and the first error. Empty if its state is intact."""
 
 
 def _quoted(text: str) -> str:
@@ -212,6 +214,9 @@ def of_peers(peers: Sequence[PeerNow], voters: Collection[str], now: datetime) -
             text = f"is silent since {format_instant(peer.silent_since)}: {means}"
             found.append(Trouble("peer", peer.name, text, 0))
             continue
+        if peer.state_damage:
+            text = f"has a damaged state, and needs a peer with an intact copy: {peer.state_damage}"
+            found.append(Trouble("peer", peer.name, text, 0))
         if peer.disk_is_low:
             text = f"has only {peer.disk_free_bytes / 1e6:,.0f} MB left on its disk"
             if peer.disk_trouble:

@@ -122,7 +122,9 @@ class Reconciler:
         """Go on until cancelled."""
         while True:
             is_done = True
-            if self._leads(FIRST_SHARD):
+            # A halted replica of the registry would look like an empty desired state.
+            is_halted = any(map(self._host.is_halted, (FIRST_SHARD, *self._everywhere)))
+            if self._leads(FIRST_SHARD) and not is_halted:
                 try:
                     async with self._changing:
                         is_done = await self._look()
@@ -302,7 +304,7 @@ class Reconciler:
                 lost[shard] = await self._lost(
                     created, self._membership(FIRST_SHARD), self._membership(shard)
                 )
-            else:
+            elif shard not in self._host.damage():
                 await self._ask_for_leadership(shard)
         await self._look_for_copies()
         observed = self._observe()

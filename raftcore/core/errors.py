@@ -18,7 +18,8 @@
     │   └── WouldRemoveLastVoter
     ├── StorageError           the log is not to be trusted further: the process must stop
     │   ├── Stalled            nothing was written: retry later
-    │   │   └── DiskFull       ...once there is room
+    │   │   ├── DiskFull       ...once there is room
+    │   │   └── StateDamaged   ...once the state is restored from another replica
     │   ├── StoreClosed        it was closed, or replaced: read anew
     │   ├── StoreInUse         another process has it open
     │   ├── OtherFormat        another version wrote it: it is whole, and that version reads it
@@ -120,6 +121,10 @@ class Stalled(StorageError):
 
 class DiskFull(Stalled):
     """There is no room for a write, or was none for one before it."""
+
+
+class StateDamaged(Stalled):
+    """The state of a replica is damaged, and cannot be used until it is restored from another replica."""
 
 
 class StoreClosed(StorageError):

@@ -1,15 +1,22 @@
-"""Log compaction: makes states durable, so that a restart replays little, and drops the entries they hold."""
+"""Log compaction: makes states durable, so that a restart replays little, and drops the entries they hold.
+
+Deleted data stays in RocksDB's files until they are merged, which may never happen in an idle store. A
+periodic rewrite of the log and of the states bounds that time.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
+from contextlib import suppress
+from pathlib import Path
 
 import structlog
 
 from raftcore.core.errors import Stalled
 from raftcore.core.progress import ProgressState
-from raftcore.core.types import Index
+from raftcore.core.types import Index, ShardId
 from raftcore.host.context import HostContext
 from raftcore.host.loop import TurnLoop
 from raftcore.host.runner import ReplicaRunner
@@ -20,6 +27,7 @@ log = structlog.get_logger()
 
 _TICK_S = 1.0
 _SAVING_RECLAIM_S = 5.0
+_REWRITE_RETRY_S = 600.0
 _PRESENT_ELECTION_TIMEOUTS = 10
 """A follower that was heard so recently is worth keeping entries for."""
 
@@ -34,11 +42,26 @@ class Compactor:
         self._dropped_bytes = 0
         self._reclaimed_s = 0.0
         self._reminders = Reminders()
+        self._rewrite_due_s = 0.0
+        self._rewrite_targets: dict[ShardId, Index] = {}
+        """During a rewrite, the last entry of each log that must be dropped."""
         self.is_saving = False
         """Whether space counts more than work: what no member lacks goes, and its space comes back soon."""
         self._task: asyncio.Task[None] | None = None
 
+    @property
+    def _rewrite_marker(self) -> Path:
+        """An empty file whose modification time lets the schedule of rewrites survive a restart."""
+        return self._context.config.snapshots / "rewritten"
+
     def start(self) -> None:
+        if interval_s := self._context.config.rewrite_interval_s:
+            try:
+                age_s = abs(time.time() - self._rewrite_marker.stat().st_mtime)
+            except OSError:
+                self._schedule_rewrite()
+            else:
+                self._rewrite_due_s = time.monotonic() + interval_s - age_s
         self._task = asyncio.create_task(self._run(), name="raft compaction")
 
     async def stop(self) -> None:
@@ -64,6 +87,8 @@ class Compactor:
                     await self._reclaim()
                     await self._reclaim_states()
                     self._reclaimed_s = time.monotonic()
+                if config.rewrite_interval_s and time.monotonic() >= self._rewrite_due_s:
+                    await self._rewrite()
                 await self._snapshots.expire()
             except Exception as error:
                 self._context.fail(error)
@@ -87,13 +112,14 @@ class Compactor:
 
     def _compact(self, runner: ReplicaRunner) -> None:
         """Cut the log below what the state holds durably and nobody needs."""
-        if not runner.durable or runner.stopped or runner.suspended:
+        if not runner.durable or runner.stopped or runner.suspended or runner.is_halted:
             return
         replica, sizes = runner.replica, runner.log_sizes
         former = replica.state.first_index
         first = self._first_needed(runner)
         dropped_bytes = sizes.above(Index(former - 1)) - sizes.above(Index(first - 1))
-        if first <= former or not self._is_worth_it(first - former, dropped_bytes):
+        is_wanted = runner.shard in self._rewrite_targets or self._is_worth_it(first - former, dropped_bytes)
+        if first <= former or not is_wanted:
             return
         try:
             self._context.store.compact(runner.shard, runner.node, first)
@@ -117,6 +143,7 @@ class Compactor:
     def _first_needed(self, runner: ReplicaRunner) -> Index:
         config, raft, sizes = self._context.config, runner.replica.state, runner.log_sizes
         trailing = max(runner.durable - config.trailing_entries, sizes.reaching(config.trailing_bytes))
+        trailing = max(trailing, self._rewrite_targets.get(runner.shard, 0))
         first = (runner.durable if self.is_saving else min(runner.durable, trailing)) + 1
         present_us = _PRESENT_ELECTION_TIMEOUTS * raft.config.election_timeout_us
         names = config.readers()
@@ -133,8 +160,50 @@ class Compactor:
         # During a log repair the state can be ahead of the log.
         return Index(max(min(first, raft.applied + 1), 1))
 
-    async def _reclaim(self) -> None:
-        """Rewrite the log's files without what was dropped, in a thread that nobody breaks off."""
+    async def _rewrite(self) -> None:
+        """Drop all applied entries from the logs, and rewrite the files of the log store and of the states.
+
+        If a follower still needs some of the entries, a later call continues the work.
+        """
+        runners = [each for each in self._context.runners.values() if each.find_damage() is None]
+        if self._context.config.scrub_interval_s and any(math.isinf(each.scrubbed_s) for each in runners):
+            # Rewriting a damaged state halts it. Wait for the first scrub, or every restart would do so.
+            return
+        targets = self._rewrite_targets
+        try:
+            for runner in runners:
+                if not runner.stopped and runner.durable < targets.get(runner.shard, math.inf):
+                    targets.setdefault(runner.shard, await runner.sync())
+                self._compact(runner)
+            if any(each.replica.state.first_index <= targets.get(each.shard, 0) for each in runners):
+                return
+            if not await self._reclaim():
+                raise Stalled("the log cannot be rewritten now")
+            for runner in runners:
+                await runner.rewrite()
+                self._notify_reclaimed(runner)
+        except Stalled as error:
+            log.warning("rewrite_postponed", error=str(error))
+            retry_s = min(_REWRITE_RETRY_S, self._context.config.rewrite_interval_s)
+            self._rewrite_due_s = time.monotonic() + retry_s
+        else:
+            log.info("files_rewritten")
+            self._schedule_rewrite()
+        finally:
+            self._loop.wake_applier()
+        targets.clear()
+
+    def _schedule_rewrite(self) -> None:
+        self._rewrite_due_s = time.monotonic() + self._context.config.rewrite_interval_s
+        with suppress(OSError):
+            self._rewrite_marker.touch()
+
+    def _notify_reclaimed(self, runner: ReplicaRunner) -> None:
+        for listener in self._loop.listeners(runner.shard).reclaim:
+            listener()
+
+    async def _reclaim(self) -> bool:
+        """Rewrite the log's files without the dropped entries. Return False if the disk is too full."""
         self._dropped_bytes = 0
         begun_s = time.monotonic()
         reclaiming = asyncio.ensure_future(asyncio.to_thread(self._context.store.reclaim))
@@ -142,11 +211,12 @@ class Compactor:
             await asyncio.shield(reclaiming)
         except Stalled as error:
             self._note("log_space_not_reclaimed", error)
-            return
+            return False
         except asyncio.CancelledError:
             await asyncio.wait([reclaiming])
             raise
         log.info("log_space_reclaimed", duration_ms=int(1000 * (time.monotonic() - begun_s)))
+        return True
 
     async def _reclaim_states(self) -> None:
         for runner in list(self._context.runners.values()):
@@ -157,5 +227,4 @@ class Compactor:
                 continue
             if reclaimed:
                 log.info("state_space_reclaimed", shard=runner.shard)
-                for listener in self._loop.listeners(runner.shard).reclaim:
-                    listener()
+                self._notify_reclaimed(runner)

@@ -79,6 +79,10 @@ class HostConfig:
     """How fast all snapshots together are sent."""
     snapshot_idle_s: float = 30.0
     """After how long a snapshot that nobody pulls is given up and removed."""
+    scrub_interval_s: float = 24 * 3600.0
+    """How often the checksums of each state are verified, in addition to once after startup. 0 is never."""
+    rewrite_interval_s: float = 0.0
+    """How often the log and the states are rewritten without deleted data. 0 is never."""
     clocks: HostClocks = field(default_factory=HostClocks)
     """What `raftcore.host.cluster_time` counts by; elections and timeouts go by the machine's own."""
     server_tls: SSLContext | None = None
@@ -126,6 +130,8 @@ class HostConfig:
                 "held_bytes_max",
                 "stop_timeout_s",
                 "formation_wait_s",
+                "scrub_interval_s",
+                "rewrite_interval_s",
             )
             if getattr(self, name) < 0
         ]

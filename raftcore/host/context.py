@@ -150,6 +150,14 @@ class HostContext:
         runner = self.runners.get(shard)
         return None if runner is None else runner.replica.status()
 
+    def require_repairable(self) -> None:
+        """Raise the error that halted a replica if the cluster has no other host to restore it from."""
+        first = self.runners.get(FIRST_SHARD)
+        if first is not None and [each.id for each in first.replica.state.membership.members] == [first.node]:
+            for runner in self.runners.values():
+                if runner.is_halted and runner.damage is not None:
+                    raise runner.damage
+
     def fail(self, error: BaseException) -> None:
         """End every call; answer, acknowledge and send nothing any more."""
         if self.fatal.done():

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import structlog
 
-from raftcore.core.errors import NotAccepted, OutcomeUnknown, ReadFailed
+from raftcore.core.errors import NotAccepted, NotLeader, OutcomeUnknown, ReadFailed
 from raftcore.core.types import Entry, Index, Member, Membership, NodeId, ShardId
 from raftcore.host.admission import HostAdmission
 from raftcore.host.batching import CommandBatcher
@@ -27,6 +27,7 @@ from raftcore.host.loop import TurnLoop
 from raftcore.host.machine import StateMachine
 from raftcore.host.members import Members, resolver
 from raftcore.host.metrics import HostReport, Shares, report_on
+from raftcore.host.repair import Damage, Repairer
 from raftcore.host.replicas import MachineFactory, Replicas
 from raftcore.host.shard_creation import CreatedShard, created_shards_in
 from raftcore.host.snapshots import Snapshots
@@ -54,6 +55,7 @@ class Host:
         self._replicas = Replicas(context, loop, self._snapshots, machine_factory)
         self._joining = Joining(context, self._replicas)
         self._compactor = Compactor(context, loop, self._snapshots)
+        self._repairer = Repairer(context, loop, self._snapshots)
         members = self._members(FIRST_SHARD)
         self._admission = HostAdmission(context, members)
         self._contacts = Contacts(context, loop, self._replicas, members)
@@ -90,6 +92,7 @@ class Host:
             await self._close()
             raise
         self._compactor.start()
+        self._repairer.start()
         self._joining.start(bootstrap)
         self._contacts.start()
         self._replicas.look_for_created_shards()
@@ -107,6 +110,7 @@ class Host:
         await self._contacts.stop()
         await self._admission.stop()
         await self._compactor.stop()
+        await self._repairer.stop()
         await self._close()
         log.info("host_stopped", name=self.config.name)
 
@@ -135,6 +139,8 @@ class Host:
         """
         try:
             runner = self._context.runner(shard)
+            if runner.is_halted:
+                raise NotLeader
             runner.replica.propose(command, done)
         except NotAccepted as error:
             self._context.saturation.refused[type(error).__name__] += 1
@@ -169,6 +175,8 @@ class Host:
         acknowledged before this call. :raises NotAccepted: at once.
         """
         runner = self._context.runner(shard)
+        if runner.is_halted:
+            raise NotLeader
         runner.replica.read(done)
         self._loop.wake(runner)
 
@@ -202,7 +210,22 @@ class Host:
         runner = self._context.runner(shard)
         if runner.suspended:
             raise ReadFailed("the state is being replaced by a snapshot")
+        if runner.is_halted:
+            raise ReadFailed(f"the state is damaged: {runner.damage}")
         return runner.machine
+
+    def damage(self) -> dict[ShardId, Damage]:
+        """Return the shards whose state is damaged on this host and has not been restored yet."""
+        return {
+            shard: Damage(str(runner.damage), runner.is_halted)
+            for shard, runner in self._context.runners.items()
+            if runner.damage is not None
+        }
+
+    def is_halted(self, shard: ShardId = FIRST_SHARD) -> bool:
+        """Return True if damage prevents this host from applying and reading the state of ``shard``."""
+        runner = self._context.runners.get(shard)
+        return runner is not None and runner.is_halted
 
     def created_shards(self, shard: ShardId = FIRST_SHARD) -> Sequence[CreatedShard]:
         """The shards that the state names here. :raises NotLeader: this host has no replica."""
@@ -214,12 +237,21 @@ class Host:
         return self._context.store.entries(shard, runner.node, lo, Index(runner.applied + 1), bytes_max)
 
     async def checkpoint(self, path: Path, shard: ShardId = FIRST_SHARD) -> Index:
-        """Copy the state to the new directory ``path``; returns its applied index."""
+        """Copy the state to the new directory ``path``, verify the copy, and return its applied index.
+
+        Raises:
+            NotLeader: If this host has no replica of the shard.
+            StateDamaged: If the state is damaged.
+            Stalled: If the state cannot be made durable now.
+            OSError: If the copy cannot be written or checked.
+        """
         runner = self._context.runner(shard)
         try:
-            return await runner.checkpoint(path)
+            index = await runner.link_state(path)
         finally:
             self._loop.wake_applier()
+        await runner.verify(path)
+        return index
 
     def save_space(self, *, saving: bool) -> None:
         """While ``saving``: keep no more log than members lack, and give back at once what was deleted."""

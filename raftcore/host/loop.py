@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 import structlog
 
-from raftcore.core.errors import RemoteError, Stalled
+from raftcore.core.errors import Corrupt, DataLost, RemoteError, Stalled
 from raftcore.core.messages import Append, Message
 from raftcore.core.ready import InstallSnapshot, LoadEntries, SnapshotWanted, WriteSet
 from raftcore.core.types import Entry, Index, Instant, Role, ShardId
@@ -374,14 +374,22 @@ class TurnLoop:
                         )
                     if entries:
                         self._look_for_created_shards(runner)
-                        for listener in self.listeners(runner.shard).apply:
-                            listener(entries)
+                        self._notify_applied(runner, entries)
         except Exception as error:
             context.fail(error)
             return
         context.saturation.applying_s += time.perf_counter() - begun_s
         if not self._turn_pending:
             self._take_turn()
+
+    def _notify_applied(self, runner: ReplicaRunner, entries: Sequence[Entry]) -> None:
+        try:
+            for listener in self.listeners(runner.shard).apply:
+                listener(entries)
+        except (Corrupt, DataLost) as error:
+            if runner.store is None or runner.store.damage is None:
+                raise
+            runner.note_damage(error, halt=True)
 
     def _look_for_created_shards(self, runner: ReplicaRunner) -> None:
         created_shards = created_shards_in(runner.machine)

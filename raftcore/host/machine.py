@@ -10,6 +10,7 @@ from typing import Protocol, runtime_checkable
 from raftcore.core.codec import decode_group
 from raftcore.core.errors import Stalled
 from raftcore.core.types import Entry, EntryKind, Index
+from raftcore.storage.kv import Store
 from raftcore.storage.tables import RocksTable
 
 
@@ -95,6 +96,19 @@ class ReclaimingMachine(Protocol):
 
 
 @runtime_checkable
+class StoreMachine(Protocol):
+    """A `StateMachine` whose state is one `Store`, and whose checkpoints are checkpoints of that store.
+
+    The host verifies the checkpoints of such a machine, scrubs its store and rewrites it periodically.
+    """
+
+    @property
+    def open_store(self) -> Store | None:
+        """The store, or None if it is closed or has not been created."""
+        ...
+
+
+@runtime_checkable
 class NewShardMachine(Protocol):
     """A `StateMachine` for shards that are created from another one: its log begins behind that one's."""
 
@@ -121,6 +135,11 @@ class TableMachine(ABC):
     def directory(self) -> Path:
         """See `DirectoryMachine`."""
         return self.table.directory
+
+    @property
+    def open_store(self) -> Store | None:
+        """See `StoreMachine`."""
+        return self.table.open_store
 
     @abstractmethod
     def command(self, data: bytes) -> bytes:

@@ -40,6 +40,8 @@ class Shares:
     """How long each snapshot took to be made for a peer."""
     refused: Mapping[str, int]
     """How many commands were not accepted, by the name of the error."""
+    restores: int = 0
+    """How many damaged states were restored."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -128,6 +130,7 @@ class Saturation:
         "_since_s",
         "applying_s",
         "refused",
+        "restores",
         "silence_us",
         "silences",
         "snapshots_s",
@@ -140,6 +143,7 @@ class Saturation:
         self.applying_s = 0.0
         self.stalls = 0
         self.silences = 0
+        self.restores = 0
         self.refused: Counter[str] = Counter()
         self.snapshots_s: deque[float] = deque(maxlen=_SNAPSHOTS_KEPT)
         self.silence_us = 0
@@ -171,10 +175,11 @@ class Saturation:
             syncs_s=syncs_s,
             snapshots_s=tuple(self.snapshots_s),
             refused=self.refused,
+            restores=self.restores,
         )
         self.refused = Counter()
         self.snapshots_s.clear()
         self.turns_s = self.applying_s = 0.0
-        self.stalls = self.silences = self.silence_us = 0
+        self.stalls = self.silences = self.silence_us = self.restores = 0
         self._since_s = now_s
         return shares

@@ -15,7 +15,7 @@ from dataclasses import replace
 
 import structlog
 
-from raftcore.core.errors import DiskFull, Stalled, StorageError, require
+from raftcore.core.errors import Corrupt, DataLost, DiskFull, Stalled, StorageError, require
 from raftcore.core.membership import encode_membership, everybody, is_voter
 from raftcore.core.messages import TimeoutNow
 from raftcore.core.raft import RaftCore
@@ -42,7 +42,7 @@ from raftcore.host.machine import NewShardMachine, StateMachine, TableMachine
 from raftcore.host.runner import ReplicaRunner
 from raftcore.host.shard_creation import CreatedShard, created_shards_in, is_due, with_replica
 from raftcore.host.snapshots import Snapshots
-from raftcore.host.states import check_state, remove_former_states
+from raftcore.host.states import check_state, open_state, remove_former_states
 from raftcore.replica import Replica
 from raftcore.storage.base import HostIdentity
 from raftcore.storage.log_store import RocksLogStore
@@ -95,6 +95,7 @@ class Replicas:
             for shard, node in identity.replicas:
                 await self._run(shard, node)
         self._loop.writer.record_recovered()
+        self._context.require_repairable()
 
     async def form(self) -> None:
         """Form a cluster of this host, unless it belongs to one or stops; durable on return.
@@ -312,10 +313,21 @@ class Replicas:
 
     async def _run(self, shard: ShardId, node: NodeId) -> ReplicaRunner:
         machine = self._check_state(shard, node)
-        applied = await asyncio.to_thread(machine.open)
-        if self._context.identity is not None:
-            applied = applied or begun(machine, self._context.identity, shard)
-        return await self._start(shard, node, machine, applied)
+        context = self._context
+        assert context.identity is not None
+        compacted = Index(context.store.bounds(shard, node)[0] - 1)
+        can_replay = compacted <= dict(context.identity.begun).get(shard, 0)
+        try:
+            applied = await asyncio.to_thread(
+                open_state, machine, Index(0) if can_replay else compacted, context.config.snapshots
+            )
+        except (Corrupt, DataLost) as error:
+            runner = await self._start(shard, node, machine, compacted)
+            # An installation that a crash had interrupted may have replaced the state.
+            if runner.applied == compacted:
+                runner.note_damage(error, halt=True)
+            return runner
+        return await self._start(shard, node, machine, applied or begun(machine, context.identity, shard))
 
     def _check_state(self, shard: ShardId, node: NodeId) -> StateMachine:
         """The machine of a replica, to be opened. Raises what `check_state` does."""

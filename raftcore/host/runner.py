@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -13,7 +14,7 @@ from typing import TypeVar
 
 import structlog
 
-from raftcore.core.errors import DiskFull, NotLeader, Stalled
+from raftcore.core.errors import Corrupt, DataLost, DiskFull, NotLeader, Stalled, StateDamaged, StorageError
 from raftcore.core.messages import Append, Message
 from raftcore.core.types import (
     Entry,
@@ -25,9 +26,11 @@ from raftcore.core.types import (
     ShardId,
     SnapshotMeta,
 )
-from raftcore.host.machine import ReclaimingMachine, StateMachine, syncs_while_applying
+from raftcore.host.machine import ReclaimingMachine, StateMachine, StoreMachine, syncs_while_applying
 from raftcore.host.shard_creation import CreatedShard
 from raftcore.replica import Replica
+from raftcore.storage.kv import Store
+from raftcore.storage.verification import verify_in_background
 
 log = structlog.get_logger()
 
@@ -104,6 +107,14 @@ class ReplicaRunner:
         """Whether the start of a log repair has been logged, and its end has not."""
         self.lacks_room = False
         """The machine waits for room on the disk."""
+        self.damage: StorageError | None = None
+        """The error that showed that the state is damaged. See `raftcore.host.repair`."""
+        self.is_halted = False
+        """Whether the damage prevents applying entries. The replica still votes and replicates its log."""
+        self.is_restoring = False
+        """Whether applying is paused because a copy of the state is being fetched from another replica."""
+        self.scrubbed_s = -math.inf if applied else time.monotonic()
+        """When the state was last verified, by `time.monotonic`. A state found on disk is due immediately."""
         self.created_shards: Sequence[CreatedShard] = ()
         """The shards that the state named when it was last looked at."""
         self.routes: dict[NodeId, str] = {}
@@ -129,7 +140,41 @@ class ReplicaRunner:
 
     @property
     def can_apply(self) -> bool:
-        return bool(self._queue) and not self._paused and not self.stalled and not self.stopped
+        return bool(self._queue) and not (
+            self._paused or self.stalled or self.stopped or self.is_halted or self.is_restoring
+        )
+
+    @property
+    def store(self) -> Store | None:
+        """The open store of a `StoreMachine`, or None."""
+        return self.machine.open_store if isinstance(self.machine, StoreMachine) else None
+
+    def note_damage(self, error: StorageError, *, halt: bool = False) -> None:
+        """Record that the state is damaged.
+
+        Args:
+            error: The error that revealed the damage.
+            halt: Whether to stop applying entries, because the state cannot be opened or written.
+        """
+        if self.damage is None or halt > self.is_halted:
+            log.error("state_damaged", shard=self.shard, halted=halt, error=str(error))
+            # A copy, because the traceback would keep iterators of the store open.
+            self.damage = type(error)(*error.args)
+        self.is_halted |= halt
+
+    def find_damage(self) -> StorageError | None:
+        """Return `damage`, after checking whether any reader of the store has hit a damaged block."""
+        if self.damage is None and (store := self.store) is not None and store.damage is not None:
+            self.note_damage(store.damage)
+        return self.damage
+
+    def require_intact(self) -> None:
+        """Raise `StateDamaged` if the state is known to be damaged."""
+        if self.find_damage() is not None:
+            raise self._damage_error()
+
+    def _damage_error(self) -> StateDamaged:
+        return StateDamaged(f"this peer's replica of shard {self.shard} is damaged: {self.damage}")
 
     def enqueue(self, entries: Sequence[Entry]) -> None:
         """Queue committed entries, which are durable here."""
@@ -241,9 +286,56 @@ class ReplicaRunner:
             finally:
                 self._paused = False
 
-    async def checkpoint(self, path: Path) -> Index:
-        """Copy the durable state to ``path``; returns its applied index."""
+    async def link_state(self, path: Path) -> Index:
+        """Copy the durable state to the new directory ``path`` by hard links, and return its applied index.
+
+        The copy must pass `verify` before it is used.
+
+        Raises:
+            StateDamaged: If the state is known to be damaged.
+            Stalled: If the state cannot be made durable now.
+        """
+        self.require_intact()
+        return await self._link_state(path)
+
+    async def verify(self, path: Path, *, is_scrub: bool = False) -> None:
+        """Verify the checksums of a copy from `link_state`. Entries are applied in the meantime.
+
+        Raises:
+            StateDamaged: If the copy, and therefore the state, is damaged.
+            Stalled: If the copy is damaged, but the state has been replaced since.
+            OSError: If the copy cannot be checked.
+        """
+        if not isinstance(self.machine, StoreMachine):
+            return
+        store = self.store
+        try:
+            await verify_in_background(path, is_scrub=is_scrub)
+        except Corrupt as error:
+            if store is None or store is not self.store:
+                raise Stalled("the state was replaced while a copy of it was verified") from error
+            self.note_damage(Corrupt(str(error).replace(str(path), str(store.path))))
+            raise self._damage_error() from error
+
+    async def scrub(self, path: Path) -> None:
+        """Verify the state on disk through a copy at ``path``, which the caller removes.
+
+        A state that was marked as damaged is intact again if it passes, for example because a compaction has
+        dropped the damaged block. The errors are those of `verify`.
+        """
+        store, damage = self.store, self.damage
+        if store is None:
+            return
+        await self._link_state(path)
+        await self.verify(path, is_scrub=True)
+        if damage is not None and damage is self.damage and not self.is_restoring:
+            self.damage = store.damage = None
+            log.info("state_intact_again", shard=self.shard)
+
+    async def _link_state(self, path: Path) -> Index:
         async with self._maintenance:
+            if self.stopped:
+                raise Stalled(f"the replica of shard {self.shard} has stopped")
             if syncs_while_applying(self.machine):
                 # What is left to sync while nothing is applied is then little.
                 await self.sync_held()
@@ -251,6 +343,9 @@ class ReplicaRunner:
             try:
                 await self.sync_held()
                 return self.machine.checkpoint(path)
+            except (Corrupt, DataLost) as error:
+                self.note_damage(error)
+                raise self._damage_error() from error
             finally:
                 self._paused = False
 
@@ -266,8 +361,14 @@ class ReplicaRunner:
 
     async def sync_held(self) -> Index:
         """As `sync`, for whoever holds the machine."""
+        if self.is_halted:
+            raise self._damage_error()
         applied_bytes = self.applied_bytes
-        index = await self._in_thread(self.machine.sync)
+        try:
+            index = await self._in_thread(self.machine.sync)
+        except (Corrupt, DataLost) as error:
+            self.note_damage(error, halt=True)
+            raise self._damage_error() from error
         self.applied_bytes -= applied_bytes
         return index
 
@@ -284,7 +385,26 @@ class ReplicaRunner:
             # On the loop, where others use the store too.
             machine.mend()
         async with self._maintenance:
-            return not self.stopped and await self._in_thread(machine.reclaim)
+            return not self.stopped and await self._compact_files(machine.reclaim)
+
+    async def rewrite(self) -> None:
+        """Rewrite the files of a `StoreMachine` without the values that were deleted.
+
+        Raises:
+            Stalled: If the disk has too little space, or the state is damaged.
+        """
+        async with self._maintenance:
+            if not self.stopped and (store := self.store) is not None:
+                await self._compact_files(store.rewrite)
+
+    async def _compact_files(self, work: Callable[[], T]) -> T:
+        # A compaction that reads a damaged block makes the store reject all further writes.
+        self.require_intact()
+        try:
+            return await self._in_thread(work)
+        except (Corrupt, DataLost) as error:
+            self.note_damage(error, halt=True)
+            raise self._damage_error() from error
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
         working = asyncio.get_running_loop().run_in_executor(self._thread, work)
@@ -297,13 +417,27 @@ class ReplicaRunner:
 
     def installed(self, meta: SnapshotMeta) -> None:
         """A snapshot has replaced the machine's state and the log."""
-        self._queue.clear()
-        self.lacks_room = False
-        self.applied = meta.index
-        self.applied_bytes = 0
-        self.durable, self.log_sizes = Index(0), LogSizes()
+        self._reset_state(meta.index)
+        self.log_sizes = LogSizes()
         self.replica.snapshot_installed(meta)
         self._tell_waiting()
+
+    def restored(self, index: Index) -> None:
+        """Continue with a state at ``index`` that has replaced the damaged one. The log is unchanged."""
+        self._reset_state(index)
+        self.replica.state_restored(index)
+        self._tell_waiting()
+
+    def _reset_state(self, index: Index) -> None:
+        if self.damage is not None:
+            log.info("state_restored", shard=self.shard, index=index)
+        self._queue.clear()
+        self.damage = None
+        self.lacks_room = self.is_halted = self.is_restoring = False
+        self.applied = index
+        self.applied_bytes = 0
+        self.durable = Index(0)
+        self.scrubbed_s = time.monotonic()
 
     async def stop(self, *, sync: bool) -> None:
         """End every call, and close the state, durable when ``sync`` and there is room."""
@@ -345,6 +479,8 @@ class ReplicaRunner:
             if not self._is_told:
                 self._is_told = True
                 log.warning("apply_stalled", shard=self.shard, error=str(error))
+        except (Corrupt, DataLost) as error:
+            self.note_damage(error, halt=True)
         if results and self._is_told:
             self._is_told = self.lacks_room = False
             log.info("apply_resumed", shard=self.shard)

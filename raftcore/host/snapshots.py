@@ -21,15 +21,16 @@ from zlib import crc32
 
 import structlog
 
-from raftcore.core.errors import BadFrame, DataLost, DiskFull, Stalled, require
+from raftcore.core.errors import BadFrame, Corrupt, DataLost, DiskFull, Stalled, require
 from raftcore.core.ready import InstallSnapshot, SnapshotWanted
-from raftcore.core.types import Index, NodeId, ShardId, SnapshotMeta
+from raftcore.core.types import Index, NodeId, Role, ShardId, SnapshotMeta
 from raftcore.host.context import HostContext
 from raftcore.host.loop import TurnLoop
-from raftcore.host.machine import StateMachine
+from raftcore.host.machine import StateMachine, StoreMachine
 from raftcore.host.metrics import SnapshotProgress
 from raftcore.host.runner import ReplicaRunner
 from raftcore.storage.directory import directory_bytes, sync_tree
+from raftcore.storage.verification import verify_in_background
 from raftcore.transport.base import PeerRefused, Unreachable
 from raftcore.transport.snapshot_stream import CHUNK_BYTES, SnapshotPull
 
@@ -48,6 +49,8 @@ _SYNC_AFTER_BYTES = 16 << 20
 _FREE_SHARE = 1.05
 """How much must be free on the disk, as a share of what is still to come."""
 _FILES = "files"
+_MAX_RESTORE_FAILURES = 3
+"""After this many failed transfers, a restore gives up its source so that another one can be tried."""
 
 _Result = TypeVar("_Result")
 
@@ -231,10 +234,19 @@ class OutgoingSnapshots:
 
     def provide(self, runner: ReplicaRunner, peer: NodeId) -> None:
         """Find or make a snapshot for ``peer``, and tell the replica."""
+        if self.offer(runner, peer, Index(runner.replica.state.first_index - 1)) is None:
+            self.start_making(runner).peers.add(peer)
+
+    def offer(self, runner: ReplicaRunner, peer: NodeId, min_index: Index) -> SnapshotMeta | None:
+        """Let ``peer`` pull an existing snapshot that includes ``min_index``. Return None without one."""
         for made in self._made:
-            if made.runner is runner and made.meta.index + 1 >= runner.replica.state.first_index:
+            if made.runner is runner and made.meta.index >= min_index and runner.damage is None:
                 self._offer(made, peer)
-                return
+                return made.meta
+        return None
+
+    def start_making(self, runner: ReplicaRunner) -> _Making:
+        """Start to create a snapshot, unless one is already being created for the shard."""
         making = self._making.get(runner.shard)
         if making is None:
             self._begun_count += 1
@@ -242,7 +254,7 @@ class OutgoingSnapshots:
             making.task = asyncio.create_task(
                 self._make(runner, making), name=f"snapshot of shard {runner.shard}"
             )
-        making.peers.add(peer)
+        return making
 
     def log_in_use(self, shard: ShardId, but_for: Collection[NodeId] = ()) -> list[tuple[Index, int]]:
         """For each snapshot on its way: its index, and how many bytes of log to keep behind that.
@@ -284,9 +296,11 @@ class OutgoingSnapshots:
         return sum(each.done_bytes for each in self.progress(shard) if each.node == peer)
 
     async def drop(self, runner: ReplicaRunner) -> None:
-        """Remove the snapshots of a replica that leaves."""
+        """Remove the snapshots of a replica that leaves or is damaged."""
         await self._cancel_making(runner.shard)
         for made in [made for made in self._made if made.runner is runner]:
+            for peer in list(made.transfers):
+                self.pulled(made.meta.id, peer, ok=False)
             await self._remove(made)
 
     async def expire(self) -> None:
@@ -308,14 +322,20 @@ class OutgoingSnapshots:
 
     async def chunks(self, id: str, node: NodeId, path: str, offset: int) -> AsyncIterator[bytes]:
         made = self._find(id, node)
-        if made.manifest.file(path) is None or offset < 0:
+        listed = made.manifest.file(path)
+        if listed is None or offset < 0:
             raise PeerRefused(f"snapshot {id} has no file {path!r} to be read from {offset}")
+        crc = 0
         with (made.directory / path).open("rb") as file:
             file.seek(offset)
             while data := await asyncio.to_thread(file.read, CHUNK_BYTES):
                 await self._throttle(len(data))
                 self._find(id, node).transfers[node].sent_bytes += len(data)
+                crc = crc32(data, crc)
                 yield data
+        if offset == 0 and crc != listed.crc:
+            # The snapshot shares its files with the state. Without this, the peer would retry indefinitely.
+            made.runner.note_damage(Corrupt(f"{path} changed after snapshot {id} was verified"))
 
     def pulled(self, id: str, node: NodeId, ok: bool) -> None:
         for made in self._made:
@@ -333,11 +353,12 @@ class OutgoingSnapshots:
         made: _Checkpoint | None = None
         begun_s = time.monotonic()
         try:
-            index = await runner.checkpoint(directory)
+            index = await runner.link_state(directory)
             self._loop.wake_applier()
             # At once: what is compacted while the files are summed up could not be described any more.
             meta = self._context.store.describe(runner.shard, runner.node, index, id)
             manifest = await asyncio.to_thread(Manifest.of, directory)
+            await runner.verify(directory)
             made = _Checkpoint(runner, meta, directory, manifest, time.monotonic())
             self._context.saturation.snapshots_s.append(time.monotonic() - begun_s)
             self._made.append(made)
@@ -372,7 +393,8 @@ class OutgoingSnapshots:
         self._loop.wake()
 
     async def _remove(self, made: _Checkpoint) -> None:
-        self._made.remove(made)
+        if made in self._made:
+            self._made.remove(made)
         await asyncio.to_thread(shutil.rmtree, made.directory, ignore_errors=True)
 
     def _find(self, id: str, node: NodeId) -> _Checkpoint:
@@ -424,6 +446,14 @@ class IncomingSnapshots:
         self._pulls[runner.shard] = _Pull(
             self._context, self._loop, runner, request, self._place(runner.shard, runner.node), former=former
         )
+
+    def restore(self, runner: ReplicaRunner, source: NodeId, meta: SnapshotMeta) -> _Restore:
+        """Start to replace a damaged state, but not the log, by a snapshot that ``source`` has offered."""
+        former, place = self._pulls.get(runner.shard), self._place(runner.shard, runner.node)
+        self._pulls[runner.shard] = restore = _Restore(
+            self._context, self._loop, runner, InstallSnapshot(source, meta), place, former=former
+        )
+        return restore
 
     async def abandon(self, shard: ShardId) -> None:
         """End the pull of a shard; an installation under way comes to its end first."""
@@ -501,6 +531,7 @@ class _Pull:
         self._files = place / request.meta.id / _FILES
         self._manifest: Manifest | None = None
         self._received_bytes = 0
+        self._failures = 0
         self._installing = False
         self._task = asyncio.create_task(self._run(former), name=f"pull of {request.meta.id}")
 
@@ -546,6 +577,7 @@ class _Pull:
                 return
             except (Unreachable, PeerRefused, BadFrame, OSError) as error:
                 log.warning("snapshot_pull_broken", id=self._meta.id, source=address, error=str(error))
+                self._failures += 1
             if self._received_bytes > received_bytes:
                 retry_s = _RETRY_FIRST_S
             await asyncio.sleep(retry_s)
@@ -564,7 +596,19 @@ class _Pull:
         await asyncio.to_thread(self._prepare, manifest)
         for file in manifest.files:
             await self._pull_file(pull, file)
+        if isinstance(self._runner.machine, StoreMachine):
+            await self._verify(pull)
         await asyncio.to_thread(sync_tree, self._files)
+
+    async def _verify(self, pull: SnapshotPull) -> None:
+        """Raise `BadFrame` if the received store is damaged. A sender of release 0.2.0 does not check."""
+        try:
+            await verify_in_background(self._files)
+        except Corrupt as error:
+            await asyncio.to_thread(shutil.rmtree, self._files, ignore_errors=True)
+            self._received_bytes = 0
+            await pull.pulled(self._meta.id, self._runner.node, ok=False)
+            raise BadFrame(f"snapshot {self._meta.id} is damaged: {error}") from error
 
     def _prepare(self, manifest: Manifest) -> None:
         """Make room. :raises OSError: there is none."""
@@ -645,6 +689,48 @@ class _Pull:
                 await asyncio.sleep(self._context.config.write_retry_ms / 1000)
         await self._loop.writer.durable()
         return written
+
+
+class _Restore(_Pull):
+    """A snapshot that replaces a damaged state, and leaves the log, the term and the vote unchanged.
+
+    The state is replaced only after the local log holds the snapshot's last entry, durably and committed. The
+    log then fits both the old and the new state, so a crash at any point needs no recovery step.
+    """
+
+    @property
+    def _is_wanted(self) -> bool:
+        runner = self._runner
+        return runner.is_restoring and not runner.stopped and self._failures < _MAX_RESTORE_FAILURES
+
+    @property
+    def _can_install(self) -> bool:
+        raft = self._runner.replica.state
+        return raft.role is not Role.LEADER and min(raft.commit, raft.durable) >= self._meta.index
+
+    async def _pull_with_retries(self) -> None:
+        await super()._pull_with_retries()
+        while self._is_wanted and not self._can_install:  # noqa: ASYNC110 - the log has no such event
+            await asyncio.sleep(_RETRY_FIRST_S)
+
+    async def _install(self) -> None:
+        runner, meta = self._runner, self._meta
+        async with runner.held():
+            with suppress(Stalled):
+                await runner.sync_held()
+            if not await self._loop.suspend(runner):
+                return
+            try:
+                if not (self._is_wanted and self._can_install):
+                    return
+                applied = await asyncio.to_thread(runner.machine.install, self._files)
+                require(applied == meta.index, "a snapshot is what it says", applied=applied, meta=meta)
+                runner.restored(applied)
+            finally:
+                self._loop.resume(runner)
+        self._loop.state_replaced(runner)
+        await asyncio.to_thread(shutil.rmtree, self._place / meta.id, ignore_errors=True)
+        await self._tell_installed()
 
 
 def _append(file: BinaryIO, data: bytes, crc: int, *, sync: bool) -> int:

@@ -6,14 +6,15 @@ replicas left is removed only once it is known that log and state belong togethe
 
 from __future__ import annotations
 
+import os
 import shutil
 from pathlib import Path
 
-from raftcore.core.errors import DataLost, StorageError
+from raftcore.core.errors import Corrupt, DataLost, StorageError
 from raftcore.core.types import Index, NodeId, ShardId
 from raftcore.host.machine import DirectoryMachine, StateMachine
 from raftcore.storage.base import HostIdentity
-from raftcore.storage.directory import sync_directory
+from raftcore.storage.directory import replace_directory, sync_directory
 from raftcore.storage.log_store import RocksLogStore
 
 
@@ -56,6 +57,44 @@ def check_state(
         "directories of two hosts mixed up? Nothing was changed: start each with its own log and state. If "
         "one of these is lost, and the other hosts have a majority, move both away, and start again"
     )
+
+
+def open_state(machine: StateMachine, min_applied: Index, scratch: Path) -> Index:
+    """Open a state and return its applied index. Blocks the calling thread.
+
+    If its MANIFEST is truncated, RocksDB opens an older version of a store and deletes the newer files. Hard
+    links preserve these files until it is known that the log can replay what the state lacks.
+
+    Args:
+        machine: The closed state machine.
+        min_applied: The last entry that the log cannot replay, or 0 if it can replay all entries.
+        scratch: A directory on the file system of the state.
+
+    Raises:
+        Corrupt: If the state is damaged. The machine is closed and its files are unchanged.
+        DataLost: Likewise, if a file is missing or the state is older than ``min_applied``.
+    """
+    links = scratch / "opening"
+    shutil.rmtree(links, ignore_errors=True)
+    directory = machine.directory if min_applied and isinstance(machine, DirectoryMachine) else None
+    try:
+        if directory is not None:
+            shutil.copytree(directory, links, copy_function=os.link)
+    except OSError:
+        # A peer must be able to start on a full disk.
+        directory = None
+    try:
+        applied = machine.open()
+        if applied < min_applied:
+            raise DataLost(f"the state has applied {applied}, but the log starts after entry {min_applied}")
+    except (Corrupt, DataLost):
+        machine.close()
+        if directory is not None:
+            replace_directory(links, directory)
+        raise
+    finally:
+        shutil.rmtree(links, ignore_errors=True)
+    return applied
 
 
 def remove_former_states(machine: StateMachine, shard: ShardId, node: NodeId) -> None:

@@ -18,8 +18,10 @@ from typing import Any, TypeVar
 from rocksdict import (
     AccessType,
     BlockBasedOptions,
+    BottommostLevelCompaction,
     Cache,
     Checkpoint,
+    CompactOptions,
     DbClosedError,
     DBCompactionStyle,
     DBCompressionType,
@@ -37,6 +39,8 @@ from raftcore.core.errors import Corrupt, DataLost, DiskFull, Stalled, StorageEr
 
 Item = tuple[bytes, bytes]
 _Row = TypeVar("_Row")
+_Origin = tuple["Store", Any, int]
+"""The store of a scan, its database, and the sequence number at which the scan started."""
 
 _LOCK_PAUSE_S = 0.01
 _REOPEN_PATIENCE_S = 2.0
@@ -68,6 +72,8 @@ _RUN_SIZE_RATIO_PERCENT = 20
 """How much larger than all newer ones together a run may be to be merged with them."""
 _RECLAIMED_SHARE_MIN = 0.1
 _OPENING_BYTES = 512 << 10
+_VERIFY_STEP_ROWS = 256
+_VERIFY_READAHEAD_BYTES = 1 << 20
 _GARBAGE_PERCENT_MAX = 100
 """Of the oldest run: when all newer ones together are larger, all are merged and what was deleted goes."""
 
@@ -83,6 +89,8 @@ class StoreOptions:
     """False for data that is written in order and deleted in order: merging it by itself is wasted work."""
     stop_at_damage: bool = False
     """Whether opening drops the write-ahead log from its first damaged record on, instead of failing."""
+    direct_reads: bool = False
+    """Whether reads bypass the page cache of the operating system."""
 
 
 class Batch:
@@ -150,11 +158,12 @@ class StoreCursor:
     To move it costs half of a `Scan`. At the end, or in front of the first item, it gives None.
     """
 
-    __slots__ = ("_iterator", "_options")
+    __slots__ = ("_iterator", "_options", "_store")
 
-    def __init__(self, database: Any) -> None:
+    def __init__(self, store: Store) -> None:
+        self._store = store
         self._options = ReadOptions()
-        self._iterator = database.iter(self._options)
+        self._iterator = store._database.iter(self._options)
 
     def seek(self, key: bytes) -> Item | None:
         """The first item at ``key`` or behind. :raises StorageError: as all other steps."""
@@ -177,7 +186,7 @@ class StoreCursor:
                 return self._iterator.key(), self._iterator.value()
             self._iterator.status()
         except Exception as error:
-            raise storage_error(error) from error
+            raise self._store._note_error(error) from error
         return None
 
 
@@ -188,10 +197,11 @@ class StoreSnapshot:
     same moment, without a write between, is as consistent.
     """
 
-    __slots__ = ("_source",)
+    __slots__ = ("_source", "_store")
 
-    def __init__(self, source: Any) -> None:
-        self._source = source
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._source = store._database.snapshot()
 
     def get(self, key: bytes) -> bytes | None:
         """The value of ``key``, or None. :raises StorageError: when it cannot be read."""
@@ -200,7 +210,7 @@ class StoreSnapshot:
         except Exception as error:
             if "key not found" in str(error):
                 return None
-            raise storage_error(error) from error
+            raise self._store._note_error(error) from error
         return value
 
 
@@ -215,7 +225,7 @@ class Store:
         "_short_since_s",
         "_wal",
         "_write_options",
-        "is_damaged",
+        "damage",
         "path",
     )
 
@@ -230,8 +240,8 @@ class Store:
         """No flush is tried before: the last one found no room."""
         self._short_since_s: float | None = None
         """Since when there has been no room for what is in memory."""
-        self.is_damaged = False
-        """Whoever reads what was not written may say so here, for the store's owner."""
+        self.damage: StorageError | None = None
+        """The first `Corrupt` or `DataLost` error that an operation raised, for the owner of the store."""
         self._write_options = WriteOptions()
         # A stalled write would sleep inside RocksDB with the GIL held, and heartbeats with it.
         self._write_options.no_slowdown = True
@@ -260,6 +270,9 @@ class Store:
         """
         path, options = Path(path), options or StoreOptions()
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
+        if not (path / "CURRENT").exists() and any(path.glob("*.sst")):
+            # RocksDB would create an empty store, and delete the table files.
+            raise DataLost(f"{path / 'CURRENT'} is missing")
         deadline_s = time.monotonic() + patience_s
         while True:
             opened = _open_options(options, path, create=not read_only)
@@ -271,6 +284,14 @@ class Store:
                 if "lock hold by current process" not in str(error) or time.monotonic() >= deadline_s:
                     raise storage_error(error, opening=_damaged_file(path, error)) from error
             time.sleep(_LOCK_PAUSE_S)
+
+    def _note_error(self, error: Exception) -> StorageError:
+        """Return the typed form of an exception of the binding, and record it if it indicates damage."""
+        problem = storage_error(error)
+        if self.damage is None and isinstance(problem, Corrupt | DataLost):
+            # A copy, because the traceback of the raised error would keep iterators and their files open.
+            self.damage = type(problem)(*problem.args)
+        return problem
 
     def reopen(self) -> None:
         """Close and open: RocksDB does not write or merge as before once it had no room.
@@ -291,14 +312,14 @@ class Store:
         try:
             self._database.cancel_all_background(False)
         except Exception as error:
-            raise storage_error(error) from error
+            raise self._note_error(error) from error
 
     def get(self, key: bytes) -> bytes | None:
         """The value of ``key``, or None."""
         try:
             value: bytes | None = self._get(key)
         except Exception as error:
-            raise storage_error(error) from error
+            raise self._note_error(error) from error
         return value
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
@@ -306,7 +327,7 @@ class Store:
         try:
             values: list[bytes | None] = self._get(list(keys))
         except Exception as error:
-            raise storage_error(error) from error
+            raise self._note_error(error) from error
         return values
 
     def write(self, batch: Batch) -> None:
@@ -317,7 +338,7 @@ class Store:
         try:
             self._database.write(batch._batch, self._write_options)
         except Exception as error:
-            raise storage_error(error) from error
+            raise self._note_error(error) from error
         self._flush_at_s = 0.0
 
     def sync_wal(self) -> None:
@@ -328,7 +349,7 @@ class Store:
         try:
             self._database.flush_wal(True)
         except Exception as error:
-            raise storage_error(error) from error
+            raise self._note_error(error) from error
 
     def flush(self) -> None:
         """Write everything in memory to files and fsync them. Releases the GIL.
@@ -342,7 +363,7 @@ class Store:
         try:
             self._database.flush()
         except Exception as error:
-            problem = storage_error(error)
+            problem = self._note_error(error)
             if isinstance(problem, DiskFull):
                 self._flush_at_s = time.monotonic() + _RECOVERY_S
             raise problem from error
@@ -367,14 +388,14 @@ class Store:
         try:
             self._database.compact_range(lo, hi)
         except Exception as error:
-            raise storage_error(error) from error
+            raise self._note_error(error) from error
 
     def deleted_share(self) -> float:
         """Which part of the rows on disk is deleted, 0 to 1: `compact` gives their space back."""
         try:
             told = str(self._database.property_value("rocksdb.aggregated-table-properties"))
         except Exception as error:
-            raise storage_error(error) from error
+            raise self._note_error(error) from error
         counted = {name: int(count) for name, count in re.findall(r"# (entries|deletions)=(\d+)", told)}
         deletions = counted.get("deletions", 0)
         return min(1.0, deletions / max(1, counted.get("entries", 0) - deletions))
@@ -402,6 +423,55 @@ class Store:
         self.compact(b"", b"\xff")
         return True
 
+    def rewrite(self) -> None:
+        """Rewrite all table files, so that they contain no deleted or overwritten value. Releases the GIL.
+
+        Raises:
+            Stalled: If the compaction failed, for example because the disk has no space for a second copy.
+            StorageError: If the store cannot be read or written.
+        """
+        self._check_room(self.property_int("rocksdb.total-sst-files-size") or 0)
+        options = CompactOptions()
+        options.set_exclusive_manual_compaction(False)
+        options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+        errors = self.property_int("rocksdb.background-errors")
+        try:
+            self._database.compact_range(b"", b"\xff", options)
+        except Exception as error:
+            raise self._note_error(error) from error
+        # The binding drops the status of a compaction. After a corruption, the next flush returns it.
+        if self.property_int("rocksdb.background-errors") != errors:
+            self.flush()
+            raise Stalled(f"{self.path}: the compaction failed; see the file LOG in this directory")
+
+    def read_blocks(self) -> Iterator[None]:
+        """Read every data block of a checkpoint, which makes RocksDB verify the block checksums.
+
+        The generator yields after every few rows, so that the caller can pace it.
+
+        Raises:
+            Corrupt: If a checksum does not match.
+            DataLost: If the MANIFEST does not list a table file. RocksDB ignores a damaged last record of
+                the MANIFEST, and would present an older state.
+        """
+        options = ReadOptions()
+        options.set_readahead_size(_VERIFY_READAHEAD_BYTES)
+        try:
+            listed = {Path(file["name"]).name for file in self._database.live_files()}
+            rows = self._database.iter(options)
+            rows.seek_to_first()
+            while rows.valid():
+                for _ in range(_VERIFY_STEP_ROWS):
+                    rows.next()
+                    if not rows.valid():
+                        break
+                yield
+            rows.status()
+        except Exception as error:
+            raise self._note_error(error) from error
+        if unlisted := sorted({file.name for file in self.path.glob("*.sst")} - listed):
+            raise DataLost(f"{self.path}: the MANIFEST is incomplete and does not list {unlisted[0]}")
+
     def _check_room(self, needed_bytes: int) -> None:
         """:raises DiskFull:"""
         free_bytes = shutil.disk_usage(self.path).free
@@ -411,39 +481,41 @@ class Store:
     def checkpoint(self, path: Path | str) -> None:
         """Make ``path``, which must not exist, a copy by hard links; flushes first, without the GIL."""
         self.flush()
+        # RocksDB reports a missing target directory like a missing file of the store.
+        Path(path).parent.mkdir(parents=True, exist_ok=True)
         try:
             Checkpoint(self._database).create_checkpoint(str(path))
         except Exception as error:
-            raise storage_error(error) from error
+            raise self._note_error(error) from error
 
     def snapshot(self) -> StoreSnapshot:
         """Point reads as of now."""
         try:
-            return StoreSnapshot(self._database.snapshot())
+            return StoreSnapshot(self)
         except Exception as error:
-            raise storage_error(error) from error
+            raise self._note_error(error) from error
 
     def scan(self, lo: bytes, hi: bytes, *, backwards: bool = False) -> Scan:
         """Items with ``lo <= key < hi``. :raises StorageError: also at the end, when it came too early."""
-        return Scan(_items(self._database, lo, hi, backwards))
+        return Scan(_items(self, lo, hi, backwards))
 
     def keys(self, lo: bytes, hi: bytes, *, backwards: bool = False) -> Keys:
         """As `scan`, keys only."""
-        return Keys(_keys(self._database, lo, hi, backwards))
+        return Keys(_keys(self, lo, hi, backwards))
 
     def cursor(self) -> StoreCursor:
         """To look at many places of the store as of now."""
         try:
-            return StoreCursor(self._database)
+            return StoreCursor(self)
         except Exception as error:
-            raise storage_error(error) from error
+            raise self._note_error(error) from error
 
     def property_int(self, name: str) -> int | None:
         """One of RocksDB's integer properties ("rocksdb.estimate-num-keys"), None when it has none such."""
         try:
             value: int | None = self._database.property_int_value(name)
         except Exception as error:
-            raise storage_error(error) from error
+            raise self._note_error(error) from error
         return value
 
     def close(self) -> None:
@@ -453,7 +525,8 @@ class Store:
         except DbClosedError:
             return
         except Exception as error:
-            if not isinstance(problem := storage_error(error), DiskFull):
+            # A damaged store cannot flush, but it must close so that it can be replaced.
+            if not isinstance(problem := storage_error(error), DiskFull) and self.damage is None:
                 raise problem from error
 
 
@@ -487,17 +560,18 @@ def _damaged_file(path: Path, error: Exception) -> Path:
     return path / named[-1] if named else path
 
 
-def _items(source: Any, lo: bytes, hi: bytes, backwards: bool) -> Generator[Item, None, None]:
-    options = _up_to(hi)
+def _items(store: Store, lo: bytes, hi: bytes, backwards: bool) -> Generator[Item, None, None]:
+    options, source = _up_to(hi), store._database
     try:
+        sequence = source.latest_sequence_number()
         rows = source.items(backwards=backwards, from_key=None if backwards else lo, read_opt=options)
     except Exception as error:
-        raise storage_error(error) from error
-    return _walk_items(rows, options, source, lo, hi, backwards=backwards)
+        raise store._note_error(error) from error
+    return _walk_items(rows, options, (store, source, sequence), lo, hi, backwards=backwards)
 
 
 def _walk_items(
-    rows: Iterator[Item], options: Any, source: Any, lo: bytes, hi: bytes, *, backwards: bool
+    rows: Iterator[Item], options: Any, origin: _Origin, lo: bytes, hi: bytes, *, backwards: bool
 ) -> Generator[Item, None, None]:
     last: bytes | None = None
     try:
@@ -506,23 +580,24 @@ def _walk_items(
             if backwards and last < lo:
                 return
             yield item
-        _require_end(source, lo, hi, last, backwards)
+        _require_end(origin, lo, hi, last, backwards)
     finally:
         # The binding lets options die first: its iterator then reads freed bounds, and ends early.
         del rows, options
 
 
-def _keys(source: Any, lo: bytes, hi: bytes, backwards: bool) -> Generator[bytes, None, None]:
-    options = _up_to(hi)
+def _keys(store: Store, lo: bytes, hi: bytes, backwards: bool) -> Generator[bytes, None, None]:
+    options, source = _up_to(hi), store._database
     try:
+        sequence = source.latest_sequence_number()
         rows = source.keys(backwards=backwards, from_key=None if backwards else lo, read_opt=options)
     except Exception as error:
-        raise storage_error(error) from error
-    return _walk_keys(rows, options, source, lo, hi, backwards=backwards)
+        raise store._note_error(error) from error
+    return _walk_keys(rows, options, (store, source, sequence), lo, hi, backwards=backwards)
 
 
 def _walk_keys(
-    rows: Iterator[bytes], options: Any, source: Any, lo: bytes, hi: bytes, *, backwards: bool
+    rows: Iterator[bytes], options: Any, origin: _Origin, lo: bytes, hi: bytes, *, backwards: bool
 ) -> Generator[bytes, None, None]:
     key: bytes | None = None
     try:
@@ -530,16 +605,19 @@ def _walk_keys(
             if backwards and key < lo:
                 return
             yield key
-        _require_end(source, lo, hi, key, backwards)
+        _require_end(origin, lo, hi, key, backwards)
     finally:
         del rows, options
 
 
-def _require_end(source: Any, lo: bytes, hi: bytes, last: bytes | None, backwards: bool) -> None:
-    """Ask RocksDB why the walk ended: the binding's iterators stop at a damaged block as at an end.
+def _require_end(origin: _Origin, lo: bytes, hi: bytes, last: bytes | None, backwards: bool) -> None:
+    """Raise `StorageError` if a scan stopped before the end of its range.
 
-    They never raise themselves.
+    The binding's iterators treat a read error as the end of the data. A second iterator therefore continues
+    from the last key and reports RocksDB's status. It may find rows that were written after the scan started,
+    and a damaged block can follow those rows.
     """
+    store, source, sequence = origin
     options = _up_to(last if backwards and last is not None else hi)
     try:
         probe = source.iter(options)
@@ -547,12 +625,19 @@ def _require_end(source: Any, lo: bytes, hi: bytes, last: bytes | None, backward
             probe.seek_to_last()
         else:
             probe.seek(lo if last is None else last + b"\0")
-        if not probe.valid():
-            probe.status()
+        has_skipped_rows = probe.valid() and source.latest_sequence_number() == sequence
+        while not has_skipped_rows and probe.valid():
+            if backwards:
+                probe.prev()
+            else:
+                probe.next()
+        probe.status()
     except Exception as error:
-        raise storage_error(error) from error
+        raise store._note_error(error) from error
     finally:
         del options
+    if has_skipped_rows:
+        raise StorageError(f"{store.path}: a read error interrupted a scan")
 
 
 def _up_to(hi: bytes) -> Any:
@@ -585,6 +670,7 @@ def _open_options(options: StoreOptions, path: Path, *, create: bool) -> Any:
         else DBRecoveryMode.tolerate_corrupted_tail_records()
     )
     opened.set_paranoid_checks(True)
+    opened.set_use_direct_reads(options.direct_reads)
     opened.set_block_based_table_factory(table)
     opened.set_compression_type(DBCompressionType.lz4() if options.compressed else DBCompressionType.none())
     opened.set_write_buffer_size(_write_buffer_bytes(path))

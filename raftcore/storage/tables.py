@@ -39,6 +39,11 @@ class RocksTable:
         if self._place.exists():
             self._store = Store.open(self._place, wal=False)
 
+    @property
+    def open_store(self) -> Store | None:
+        """The store, or None if the table is closed or has never had a row."""
+        return self._store
+
     def get(self, key: bytes) -> bytes | None:
         if key in self._changed:
             return self._changed[key]

@@ -36,6 +36,9 @@ class Follower:
     def created_shards(self) -> Any:
         return ()
 
+    def damage(self) -> Any:
+        return {}
+
     def save_space(self, *, saving: bool) -> None: ...
 
     def hold_log(self, *, held: bool) -> None:

@@ -109,12 +109,12 @@ class Admin:
             faults=self._faults(),
         )
         status, reader = self._host.status(), self._reader()
-        if status is None or reader is None:
+        if status is None or (reader is None and not self._host.is_halted()):
             info.absence = self._host.absence
             return info.SerializeToString()
         info.log_damage = self._host.log_damage
         info.term, info.commit_index, info.applied_index = status.term, status.commit, status.applied
-        info.cluster_version = self._builder.cluster_version()
+        info.cluster_version = 0 if reader is None else self._builder.cluster_version()
         set_instant(info.now, self._clock_us())
         reading = self._reading()
         if reading is not None:
@@ -136,7 +136,7 @@ class Admin:
             server.tags.extend(hosts.get(member.name, HostRecord()).tags)
             server.draining = member.name in draining
             server.clock_ahead_ms = self._host.time.differing.get(member.name, 0) // 1000
-            addresses = reader.member(member.name)
+            addresses = None if reader is None else reader.member(member.name)
             if addresses is not None:
                 server.service_address = addresses.service_address
                 server.sql_address = addresses.sql_address

@@ -18,7 +18,7 @@ import grpc
 from grpc import StatusCode
 
 from raftcore.cluster.registry import Registry
-from raftcore.core.errors import NotLeader, RaftError, ReadFailed
+from raftcore.core.errors import NotLeader, RaftError, ReadFailed, StateDamaged
 from raftcore.core.types import Index, ShardId
 from raftcore.host.host import Host
 from raftcore.host.machine import StateMachine
@@ -85,6 +85,7 @@ class Backups:
                 if only in (0, shard) and self._has_state(shard):
                     copies[shard] = copy.with_name(f"{copy.name}-{shard}")
                     await self._host.checkpoint(copies[shard], shard)
+            self._require_intact(only)
             # A copy that has nothing may be of an empty store, or on its way here: then it is not current.
             there = copies.keys() | current
             lacking = [shard for shard in created if shard not in there]
@@ -118,6 +119,12 @@ class Backups:
         finally:
             for directory in copies.values():
                 await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
+
+    def _require_intact(self, only: ShardId) -> None:
+        """Raise `StateDamaged` if a requested shard is damaged, because a halted one would look empty."""
+        for shard, damage in self._host.damage().items():
+            if only in (0, shard):
+                raise StateDamaged(f"this peer's replica of shard {shard} is damaged: {damage.error}")
 
     async def _catch_up(self) -> set[ShardId]:
         """Have all that was acknowledged before; of which other shards this peer has that now.

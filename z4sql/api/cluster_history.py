@@ -213,4 +213,4 @@ def _now(name: str, peer: _Peer) -> PeerNow:
         return PeerNow(name, clock_ahead=clock_ahead, faults=faults)
     ends = report.certificate_ends_at.ToDatetime(UTC) if report.HasField("certificate_ends_at") else None
     free_bytes, is_low, trouble = report.disk_free_bytes, report.disk_is_low, report.disk_trouble
-    return PeerNow(name, None, free_bytes, is_low, ends, clock_ahead, faults, trouble)
+    return PeerNow(name, None, free_bytes, is_low, ends, clock_ahead, faults, trouble, report.state_damage)

@@ -32,6 +32,7 @@ from raftcore.core.errors import (
     PayloadTooLarge,
     RaftError,
     ReadFailed,
+    StateDamaged,
 )
 from z4sql.tasks.errors import QuotaExceeded
 
@@ -242,6 +243,13 @@ def from_raft(error: RaftError) -> CallError:
                 StatusCode.UNAVAILABLE,
                 f"{error}; nothing was done, retry",
                 reason="NOT_ACCEPTED",
+                retry_ms=_RETRY_PAUSE_MS,
+            )
+        case StateDamaged():
+            return CallError(
+                StatusCode.UNAVAILABLE,
+                f"{error}; use another peer, or retry after this peer has restored itself",
+                reason="STATE_DAMAGED",
                 retry_ms=_RETRY_PAUSE_MS,
             )
         case OutcomeUnknown():

@@ -37,6 +37,8 @@ class Readiness(StrEnum):
     """Its log has lost synced entries, and it does not vote until a leader has sent them again."""
     LEADERLESS = "leaderless"
     READY = "ready"
+    DAMAGED = "damaged"
+    """It cannot apply entries until it has restored its state from another peer."""
     DRAINING = "draining"
     STOPPING = "stopping"
     REMOVED = "removed"
@@ -161,6 +163,8 @@ class Health:
             return Readiness.REMOVED if self._host.is_removed else Readiness.JOINING, self._host.absence
         if damage := self._host.log_damage:
             return Readiness.REPAIRING, damage
+        if self._host.is_halted():
+            return Readiness.DAMAGED, "this peer is waiting for an intact copy of the state from another peer"
         if status.leader_member is None:
             return Readiness.LEADERLESS, "this peer knows no leader"
         if self._is_draining():

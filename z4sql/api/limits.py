@@ -91,6 +91,7 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     "MemberReport": {
         "member_id": _NAME,
         "disk_trouble": _TEXT,
+        "state_damage": _TEXT,
         "faults": Limit(1_024, 1_000),
         "state": _TOKEN,
     },

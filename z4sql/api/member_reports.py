@@ -51,6 +51,7 @@ _FLOOR: Final = 4
 """One part of the reserve in so many is left to what has to be written whatever happens."""
 _SLACK: Final = 16
 """A disk that was low is well again with so much more than its reserve: one part of that in so many."""
+_MAX_DAMAGE_BYTES: Final = 250
 _MB: Final = 1_000_000
 
 _log = structlog.get_logger()
@@ -214,6 +215,7 @@ class MemberReports:
             state=self._state(),
             faults=self._faults(),
             sql_is_away=self._sql_is_away(),
+            state_damage=self._describe_damage(),
         )
         if ends_us := self._certificate_ends_us():
             set_instant(report.certificate_ends_at, ends_us)
@@ -243,6 +245,13 @@ class MemberReports:
             self._note(one)
         can_spare = said.others_have_room and all(self._heirs(store) for _, store in self._stores())
         self._spared_s = time.monotonic() if can_spare else -math.inf
+
+    def _describe_damage(self) -> str:
+        if not (damage := self._host.damage()):
+            return ""
+        names = ", ".join(NAMES.get(shard, f"shard {shard}") for shard in damage)
+        text = f"{names}: {next(iter(damage.values())).error}"
+        return text.encode()[:_MAX_DAMAGE_BYTES].decode(errors="ignore")
 
     def _note(self, report: pb.MemberReport) -> None:
         self._told[report.member_id] = (time.monotonic(), report)

@@ -379,7 +379,8 @@ def may_tell(context: Context, namespace: str) -> bool:
 def opened(reader: TaskReader | None) -> TaskReader:
     """:raises CallError: when this peer holds no state yet."""
     if reader is None:
-        raise CallError(StatusCode.UNAVAILABLE, "this peer is not a member of a cluster yet", retry_ms=500)
+        message = "this peer is not a member of a cluster yet, or is restoring its state from another peer"
+        raise CallError(StatusCode.UNAVAILABLE, message, retry_ms=500)
     return reader
 
 

@@ -63,10 +63,10 @@ def _backup(options: argparse.Namespace) -> None:
 
 
 def _verified(file: str) -> BackupInfo:
-    from z4sql.backup import read_backup
+    from z4sql.restore import verify_backup
 
     with _path(file).open("rb") as source:
-        return read_backup(source)
+        return verify_backup(source)
 
 
 def _path(file: str) -> Path:

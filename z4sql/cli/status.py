@@ -38,19 +38,29 @@ def add(commands: Commands) -> None:
         commands,
         "status",
         _status,
-        "show members and namespaces: 0 all is well, 1 a peer or a shard's leader is missing, or a disk low",
+        "show members and namespaces; exit with 1 if a peer or leader is missing, damaged or low on disk",
     )
     add_command(commands, "members", _members, "show who leads, votes or reads, and how each peer stands")
 
 
 def _status(options: argparse.Namespace) -> int:
+    from z4sql.client import Z4Error
+
     with connected(options) as client:
         info = _known_of_members(options, client)
         # A peer that is waiting for a repair may have no state to list namespaces from.
         is_waiting = not info.leader_id and bool(_repairing(info))
-        namespaces = [] if is_waiting else sorted(client.namespaces.list(), key=_urgency)
+        try:
+            namespaces = [] if is_waiting else sorted(client.namespaces.list(), key=_urgency)
+        except Z4Error:
+            # A damaged peer may be unable to list the namespaces, and its damage must still be shown.
+            if not any(member.report.state_damage for member in info.members):
+                raise
+            namespaces = []
     unwell = [
-        member.id for member in info.members if member.silent_ms > _SILENT_MS or member.report.disk_is_low
+        member.id
+        for member in info.members
+        if member.silent_ms > _SILENT_MS or member.report.disk_is_low or member.report.state_damage
     ]
     if options.output == "json":
         print_json(
@@ -91,7 +101,7 @@ def _known_of_members(options: argparse.Namespace, client: Client) -> pb.Cluster
             "retry, or ask another peer with -t",
             UNAVAILABLE,
         )
-    if info.leader_id not in ("", info.server_id):
+    if info.leader_id not in ("", info.server_id) and info.leader_service_address:
         options.endpoints = info.leader_service_address
         try:
             with connected(options) as leader:
@@ -162,6 +172,9 @@ def _print_members(info: pb.ClusterInfo, now: datetime) -> None:
     for member in info.members:
         if member.report.faults:
             print(f"{member.id} IS MADE SICK: {', '.join(member.report.faults)}; `z4t fault none` ends it\n")
+        if member.report.state_damage:
+            print(f"{member.id} IS DAMAGED: {member.report.state_damage}")
+            print("It restores itself as soon as it can reach a peer with an intact copy.\n")
     for name in _repairing(info):
         print(f"{name} IS REPAIRING ITS LOG: it has lost synced entries, so check its disk.")
         print("It does not vote until a leader, elected by the other peers, has sent them again.\n")
@@ -262,6 +275,7 @@ def _member_json(info: pb.ClusterInfo, member: pb.Server) -> dict[str, object]:
         "disk_free_bytes": member.report.disk_free_bytes or (0 if member.report.disk_is_low else None),
         "disk_is_low": member.report.disk_is_low,
         "disk_trouble": member.report.disk_trouble or None,
+        "state_damage": member.report.state_damage or None,
         "certificate_ends_at": ends_at and ends_at.isoformat(),
         "clock_ahead_ms": member.clock_ahead_ms,
         "version": member.version,

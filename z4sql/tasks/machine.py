@@ -166,6 +166,11 @@ class TaskMachine:
         return self._store is not None
 
     @property
+    def open_store(self) -> Store | None:
+        """See `raftcore.host.machine.StoreMachine`."""
+        return self._store
+
+    @property
     def cluster_version(self) -> int:
         """That of the newest command applied: a new cluster begins with the newest that its founder knows."""
         return max(self.command_version or NEWEST, OLDEST)

@@ -72,6 +72,21 @@ groups:
           summary: "{{ $labels.instance }} cannot write files of its state"
           action: "Look at the disk, `dmesg` first. When it is well, restart the peer; else replace it by another."
 
+      - alert: Z4StateDamaged
+        expr: z4_state_damaged_shards > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has a damaged state and has not restored it from another peer"
+          action: "Run `z4t status`, and start any peer that is down. If no peer has an intact copy, restore a backup."
+
+      - alert: Z4StateRestored
+        expr: increase(z4_state_restores_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} found its state damaged and restored it from another peer"
+          action: "Check the disk with `dmesg` and `smartctl`, and replace it if it is failing."
+
       - alert: Z4DiskSlow
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(z4_raft_log_fsync_seconds_bucket[5m]))) > 0.1
         for: 10m

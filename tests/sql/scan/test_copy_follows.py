@@ -377,6 +377,19 @@ class TestTheNextProcess:
                     assert TaskReader(view.store).count("later") == 5
                     assert self.found(view) == 0
 
+    async def test_copy_is_replaced_without_a_query_when_its_checksums_fail(self, tmp_path: Path) -> None:
+        async with self.left(tmp_path) as (_, path):
+            file = max(path.glob("*.sst"), key=lambda each: each.stat().st_size)
+            data = bytearray(file.read_bytes())
+            data[len(data) // 2] ^= 1
+            # The peer shares the file through a hard link, and must stay intact.
+            file.unlink()
+            file.write_bytes(data)
+            async with self.copy(tmp_path) as copy:
+                await until(lambda: not path.exists())
+                with copy.acquire() as view:
+                    assert TaskReader(view.store).count("later") == 5
+
     async def test_begins_anew_where_a_query_found_damage(self, tmp_path: Path) -> None:
         async with self.left(tmp_path) as (_, path):
             for file in path.glob("*.sst"):
@@ -395,8 +408,7 @@ class TestTheNextProcess:
                     everything = ScanRequest((TimeRange("many", INSTANT_MIN, INSTANT_MAX),), ("metadata",))
                     with pytest.raises(SqlError, match="1030|engine"):
                         list(source.scan(everything))
-                await until(lambda: not (tmp_path / "copy").exists())
-            async with self.copy(tmp_path) as copy:
+                await until(lambda: not path.exists())
                 with copy.acquire() as view:
                     assert view.store.path != path
                     assert self.found(view) == 0

@@ -311,7 +311,7 @@ class BackupFile(_message.Message):
     def __init__(self, name: _Optional[str] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class MemberReport(_message.Message):
-    __slots__ = ("member_id", "disk_free_bytes", "disk_reserve_bytes", "disk_is_low", "disk_trouble", "sql_is_away", "certificate_ends_at", "faults", "state")
+    __slots__ = ("member_id", "disk_free_bytes", "disk_reserve_bytes", "disk_is_low", "disk_trouble", "sql_is_away", "certificate_ends_at", "faults", "state", "state_damage")
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     DISK_FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
     DISK_RESERVE_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -321,6 +321,7 @@ class MemberReport(_message.Message):
     CERTIFICATE_ENDS_AT_FIELD_NUMBER: _ClassVar[int]
     FAULTS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
+    STATE_DAMAGE_FIELD_NUMBER: _ClassVar[int]
     member_id: str
     disk_free_bytes: int
     disk_reserve_bytes: int
@@ -330,7 +331,8 @@ class MemberReport(_message.Message):
     certificate_ends_at: _timestamp_pb2.Timestamp
     faults: _containers.RepeatedScalarFieldContainer[str]
     state: str
-    def __init__(self, member_id: _Optional[str] = ..., disk_free_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., disk_is_low: _Optional[bool] = ..., disk_trouble: _Optional[str] = ..., sql_is_away: _Optional[bool] = ..., certificate_ends_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., faults: _Optional[_Iterable[str]] = ..., state: _Optional[str] = ...) -> None: ...
+    state_damage: str
+    def __init__(self, member_id: _Optional[str] = ..., disk_free_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., disk_is_low: _Optional[bool] = ..., disk_trouble: _Optional[str] = ..., sql_is_away: _Optional[bool] = ..., certificate_ends_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., faults: _Optional[_Iterable[str]] = ..., state: _Optional[str] = ..., state_damage: _Optional[str] = ...) -> None: ...
 
 class MemberReportAnswer(_message.Message):
     __slots__ = ("others_have_room", "low")

@@ -25,9 +25,10 @@ from typing import Final
 import structlog
 
 from raftcore.core.codec import decode_entries
-from raftcore.core.errors import RaftError, Stalled, StorageError
+from raftcore.core.errors import Corrupt, RaftError, Stalled, StorageError
 from raftcore.core.types import Entry
 from raftcore.sockets import socket_name
+from raftcore.storage.verification import verify_in_background
 from z4sql.changefeed import (
     APPLIED,
     CONTACT,
@@ -165,16 +166,22 @@ class FollowerCopy:
         try:
             yield CopyView(generation.machine.store, generation.segments)
         finally:
-            with self._lock:
-                generation.readers -= 1
-                unused = generation.replaced and generation.readers == 0
-            if unused:
+            if self._release(generation) is not None:
                 self._dispose(generation)
+
+    def _release(self, generation: _Generation) -> _Generation | None:
+        """Count one reader less. Return the generation if it is replaced and has no readers left."""
+        with self._lock:
+            generation.readers -= 1
+            return generation if generation.replaced and generation.readers == 0 else None
 
     async def run(self) -> None:
         """Follow the peer until cancelled."""
+        scrub: asyncio.Task[None] | None = None
         try:
             await self._take_over()
+            if self._generation is not None:
+                scrub = asyncio.create_task(self._scrub(self._generation))
             while True:
                 try:
                     await self._follow()
@@ -187,6 +194,9 @@ class FollowerCopy:
                 self._pause_s = min(self._pause_s * 2, _PAUSE_MAX_S)
         finally:
             self._disconnected()
+            if scrub is not None:
+                scrub.cancel()
+                await asyncio.wait([scrub])
             self._withdraw_damaged()
             if self._generation is not None:
                 self._generation.stays = self._generation.is_named and not self._generation.failed
@@ -288,7 +298,8 @@ class FollowerCopy:
                 elif kind is FrameType.CONTACT:
                     (silence_ms,) = decode_numbers(CONTACT, body)
                     self._silence = _Silence(silence_ms / 1000, time.monotonic())
-                    self._withdraw_damaged()
+                    if self._withdraw_damaged():
+                        raise FeedBroken("the copy is damaged")
                 elif kind in (FrameType.READ_INDEX, FrameType.ROWS):
                     (number,) = decode_numbers(READ, body[: READ.size])
                     asked = self._asked.get(number)
@@ -380,7 +391,7 @@ class FollowerCopy:
 
     def _name_ready(self, generation: _Generation) -> None:
         """Tell the next process of the copy once it may be read."""
-        is_good = generation.is_ready and not generation.machine.store.is_damaged
+        is_good = generation.is_ready and generation.machine.store.damage is None
         if self._note is None or generation.is_named or not is_good:
             return
         about = {
@@ -397,15 +408,35 @@ class FollowerCopy:
             _log.warning("copy_not_named", reason=str(error))
         generation.is_named = True
 
-    def _withdraw_damaged(self) -> None:
-        """The next process begins anew where queries found the copy damaged."""
+    def _withdraw_damaged(self) -> bool:
+        """Give up the copy if a read has found it damaged, and return whether that happened."""
         generation = self._generation
-        if generation is None or not generation.is_named or not generation.machine.store.is_damaged:
-            return
-        assert self._note is not None
-        self._note.unlink(missing_ok=True)
-        generation.is_named = False
-        _log.warning("copy_damaged", path=str(generation.path))
+        if generation is None or (damage := generation.machine.store.damage) is None:
+            return False
+        if generation.is_named:
+            assert self._note is not None
+            self._note.unlink(missing_ok=True)
+        generation.is_named, generation.failed = False, True
+        _log.warning("copy_damaged", path=str(generation.path), error=str(damage))
+        return True
+
+    async def _scrub(self, generation: _Generation) -> None:
+        """Verify the checksums of a copy that a former process left. Queries continue in the meantime."""
+        store, path = generation.machine.store, generation.path / "scrub"
+        with self._lock:
+            generation.readers += 1
+        try:
+            await asyncio.to_thread(shutil.rmtree, path, ignore_errors=True)
+            await asyncio.to_thread(store.flush)
+            store.checkpoint(path)
+            await verify_in_background(path, is_scrub=True)
+        except Corrupt as error:
+            store.damage = error
+        except (StorageError, OSError) as error:
+            _log.info("copy_not_scrubbed", reason=str(error))
+        finally:
+            await asyncio.to_thread(shutil.rmtree, path, ignore_errors=True)
+            self._dispose_later(self._release(generation))
 
     def _dispose_later(self, unused: _Generation | None) -> None:
         """Closing flushes: a thread does it, and queries go on."""

@@ -15,7 +15,7 @@ from typing import Any, Final
 import numpy as np
 import pyarrow as pa
 
-from raftcore.core.errors import Corrupt, DataLost, RaftError, require
+from raftcore.core.errors import RaftError, require
 from raftcore.storage.kv import Keys, Scan, Store, StoreCursor
 from z4sql.sql.catalog.z4_tables import LANES_MAX
 from z4sql.sql.errors import mysql_error
@@ -85,8 +85,6 @@ class TaskSource:
         try:
             yield
         except RaftError as error:
-            if isinstance(error, Corrupt | DataLost):
-                self._store.is_damaged = True
             raise mysql_error(1030, error) from error
 
     def told(self, batches: Generator[pa.RecordBatch, None, None]) -> Generator[pa.RecordBatch, None, None]:

@@ -99,7 +99,8 @@ async def report_on(
     return HostReport(
         first_index=raft.first_index,
         last_index=raft.last_index,
-        unapplied=raft.commit - runner.applied,
+        # During a log repair the state can be ahead of the commit index.
+        unapplied=max(0, raft.commit - runner.applied),
         stalled=runner.stalled,
         followers=_follower_lags(raft),
         snapshots=tuple(snapshots),

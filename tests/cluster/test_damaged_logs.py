@@ -40,7 +40,7 @@ def lost_file(log: Path, _: int) -> None:
 
 
 def lost_manifest(log: Path, _: int) -> None:
-    for file in (log / "CURRENT", *log.glob("MANIFEST-*")):
+    for file in log.glob("MANIFEST-*"):
         file.unlink()
 
 
@@ -88,6 +88,9 @@ def test_damaged_follower_and_lagging_peer_wait_for_the_leader(
         earlier_bytes = newest_wal(damaged.directory / "peer").stat().st_size
         write(cluster, [leader, damaged], 20)
         leader.kill()
+        if damage is lost_manifest:
+            # A clean stop makes the state durable, so it will be ahead of the log.
+            damaged.stop()
         damaged.kill()
         damage(damaged.directory / "peer", earlier_bytes)
         lagging.start()

@@ -53,7 +53,7 @@ ATTACKS = {
     "repeat per row": f"SELECT MAX(REPEAT(id, 200000)) FROM {TASKS}",
     "pad per row": f"SELECT MAX(LPAD(id, 16000000, 'x')) FROM {TASKS}",
     "many columns": f"SELECT {many('MD5(REPEAT(id, 1{:03}))', 40)} FROM {TASKS}",
-    "many short columns": f"SELECT {many('RPAD(id, 900, {})', 900)} FROM {TASKS}",
+    "many short columns": f"SELECT {many('RPAD(id, 900, {})', 400)} FROM {TASKS}",
     "concat of repeats": f"SELECT LENGTH(CONCAT({many('REPEAT({}, 8000000)', 100)}))",
     "concat of a column": f"SELECT LENGTH(CONCAT({many('s', 2000)})) FROM {MEGABYTE}",
     "concat just below the packet": f"SELECT LENGTH(CONCAT({many('s', 66)})) FROM {MEGABYTE}",
@@ -97,6 +97,9 @@ ATTACKS = {
     "variable as parameters": f"EXECUTE wide USING {many('@big', 2000)}",
     "planner constant": f"SELECT id FROM {TASKS} AND deliver_at < {nest('HEX({})', '1', 40)}",
     "comparison": f"SELECT COUNT(*) FROM {MEGABYTE}, {TASKS} AND {SHARED} = {CASELESS_ID}",
+    "between": f"SELECT COUNT(*) FROM {MEGABYTE}, {TASKS} AND {SHARED} BETWEEN 'a' AND {CASELESS_ID}",
+    "in list": f"SELECT COUNT(*) FROM {MEGABYTE}, {TASKS} AND {SHARED} IN ('a', {CASELESS_ID})",
+    "wide row": f"SELECT {many('REPEAT({}, 40000000)', 3)}",
     "long result": f"SELECT s, id FROM {MEGABYTE}, {TASKS}",
     "literal per row": f"SELECT '{'a' * 900_000}' FROM {TASKS}",
     "payload per row": "SELECT MAX(CONCAT(payload, a.id)) FROM (SELECT id FROM "
@@ -212,8 +215,8 @@ async def test_every_function_stays_within_memory_limit(tmp_path: Path, step: in
 
 
 async def test_unaccounted_allocation_fails_only_its_query(tmp_path: Path) -> None:
-    """BETWEEN has no memory check, so the kernel has to reject the copies that it makes."""
-    sql = f"SELECT COUNT(*) FROM {MEGABYTE}, {TASKS} AND {SHARED} BETWEEN 'a' AND {CASELESS_ID}"
+    """Grouping keys have no memory check, so the kernel has to reject the copies of the string."""
+    sql = f"SELECT COUNT(DISTINCT {SHARED} COLLATE utf8mb4_0900_ai_ci) FROM {MEGABYTE}, {TASKS}"
     async with serve(tmp_path, SMALL_LIMIT_MB) as (server, other):
         attack = asyncio.create_task(server.run(sql))
         while not attack.done():

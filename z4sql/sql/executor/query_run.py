@@ -25,7 +25,7 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import RunningQuery
 from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, TimedOut, mysql_error
 from z4sql.sql.executor.result import size_bytes
-from z4sql.sql.memory import stopping
+from z4sql.sql.memory import reserve, stopping
 from z4sql.sql.planner.requests import ScanRequest, TableSource
 from z4sql.sql.scan.column_cache import Dependencies
 from z4sql.sql.scan.limits import QueryLimits
@@ -36,7 +36,8 @@ _HANDED_OVER_MAX: Final = 2
 _STOP_TIMEOUT_S: Final = 0.2
 """For a thread to end once it was told; the engine answers between batches, and not while it binds."""
 _POLL_S: Final = 0.1
-_ENCODED_BYTES_MAX: Final = 16 << 20
+_ENCODED_BYTES_MAX: Final = 4 << 20
+_ENCODING_COPIES: Final = 4
 
 _log = structlog.get_logger()
 
@@ -206,7 +207,9 @@ class QueryRun:
 
     def _require_sendable(self, batch: pa.RecordBatch) -> None:
         """:raises SqlError: the result grows too large, or has numbers that MySQL does not have."""
-        self._sent_bytes += size_bytes(batch)
+        batch_bytes = size_bytes(batch)
+        reserve(_ENCODING_COPIES * batch_bytes)
+        self._sent_bytes += batch_bytes
         self._require_finite(batch)
         if self._result_bytes_max and self._sent_bytes > self._result_bytes_max:
             raise LimitExceeded(

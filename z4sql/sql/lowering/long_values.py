@@ -134,7 +134,7 @@ def compares_huge_values(node: exp.Expression, operands: Sequence[Sized]) -> boo
     """Return whether ``node`` is a comparison that may copy very long strings to apply their collation."""
     return (
         any(one.size_bytes >= _HUGE_BYTES for one in operands)
-        and isinstance(node, (*COMPARISONS, exp.Like))
+        and isinstance(node, (*COMPARISONS, exp.Like, exp.Between, exp.In))
         and node.find(exp.Query) is None
     )
 

@@ -375,13 +375,14 @@ def _lex(text: str, modes: Set[str]) -> tuple[list[Token], list[str]]:
     while (found := match(text, at)) is not None and (kind := found.lastgroup) is not None:
         value, (start, at) = found[kind], found.span(kind)
         match kind:
-            case "word" | "number" if behind == start and before in _BEFORE_NAMES:
-                type_ = T.VAR
             case "word":
-                type_ = KEYWORDS.get(value.upper(), T.VAR)
+                is_name = behind == start and before in _BEFORE_NAMES
+                type_ = T.VAR if is_name else KEYWORDS.get(value.upper(), T.VAR)
                 value = "FLOAT" if real_as_float and type_ is UNUSED and value.upper() == "REAL" else value
             case "symbol":
                 type_ = CONCAT if value == "||" and "PIPES_AS_CONCAT" in modes else _SYMBOLS[value]
+            case "number" if before in _BEFORE_NAMES and behind == start:
+                type_ = T.VAR
             case "number" if value[0] == "." and before in _BEFORE_DOTS and behind == start:
                 # t.1 is a column.
                 type_, value, at = T.DOT, ".", start + 1

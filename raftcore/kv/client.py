@@ -46,6 +46,8 @@ class KvClient:
         self._timeout_s = timeout_s
         self._attempt_s = attempt_s
         self._address = self._endpoints[0]
+        self._cluster_id = ""
+        """The cluster that responded first. Nodes of other clusters reject this client's later requests."""
         self._channels: dict[str, Any] = {}
 
     async def __aenter__(self) -> KvClient:
@@ -101,7 +103,11 @@ class KvClient:
         return await self._write(pb.Command(batch=batch, request_id=request_id))
 
     async def keep_lease(self, name: bytes, ttl_ms: int) -> int:
-        """Begin the lease, or keep it for another ``ttl_ms``; its number, which changes when it had ended."""
+        """Start or renew a lease, and return its number. A new number means that the lease had expired.
+
+        This call does not watch the lease. The holder may rely on it only for `ttl_ms` from the time at
+        which it made this call, measured on its own clock.
+        """
         return (await self._write(pb.Command(lease=pb.Lease(name=name, ttl_ms=ttl_ms)))).version
 
     async def end_lease(self, name: bytes) -> bool:
@@ -144,8 +150,10 @@ class KvClient:
                 WATCH, pb.WatchRequest.SerializeToString, pb.Answer.FromString
             )
             try:
-                async for answer in call(pb.WatchRequest(from_index=from_index, prefix=prefix)):
-                    changes = _checked(answer).changes
+                async for answer in call(
+                    pb.WatchRequest(from_index=from_index, prefix=prefix, cluster_id=self._cluster_id)
+                ):
+                    changes = self._checked(answer).changes
                     for change in changes.changes:
                         if change.kind == "begin":
                             # A state that breaks off is told from its beginning again.
@@ -170,6 +178,7 @@ class KvClient:
         changes_members = request.HasField("change")
         may_be_done, problem = False, "no node was asked"
         while (remaining_s := deadline_s - loop.time()) > 0:
+            request.cluster_id = self._cluster_id
             attempt_s = remaining_s if changes_members else min(self._attempt_s, remaining_s)
             try:
                 return await self._attempt(self._address, request, attempt_s)
@@ -197,7 +206,14 @@ class KvClient:
 
     async def _attempt(self, address: str, request: pb.Request, timeout_s: float) -> pb.Answer:
         call = self._channel(address).unary_unary(CALL, pb.Request.SerializeToString, pb.Answer.FromString)
-        return _checked(await call(request, timeout=timeout_s))
+        return self._checked(await call(request, timeout=timeout_s))
+
+    def _checked(self, answer: pb.Answer) -> pb.Answer:
+        """Record the cluster of the first response, and raise the error that `answer` reports, if any."""
+        self._cluster_id = self._cluster_id or answer.cluster_id
+        if answer.HasField("failure"):
+            raise error_of(answer.failure)
+        return answer
 
     def _channel(self, address: str) -> Any:
         if address not in self._channels:
@@ -209,12 +225,6 @@ class KvClient:
         known = self._address in self._endpoints
         at = self._endpoints.index(self._address) + 1 if known else secrets.randbelow(len(self._endpoints))
         self._address = self._endpoints[at % len(self._endpoints)]
-
-
-def _checked(answer: pb.Answer) -> pb.Answer:
-    if answer.HasField("failure"):
-        raise error_of(answer.failure)
-    return answer
 
 
 def _never_left(error: grpc.aio.AioRpcError) -> bool:

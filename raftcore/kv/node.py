@@ -15,7 +15,7 @@ import grpc
 import raftcore.application as raft
 from raftcore.application import RaftError
 from raftcore.kv._pb import kv_pb2 as pb
-from raftcore.kv.errors import BadRequest, failure
+from raftcore.kv.errors import BadRequest, Unavailable, failure
 from raftcore.kv.shard import STORE_BYTES_MAX, KvShard
 
 
@@ -41,6 +41,18 @@ class KvNode:
     async def stop(self) -> None:
         await self.store.stop()
         await self.host.stop()
+
+    def check_cluster(self, cluster_id: str) -> None:
+        """Reject a request that is intended for another cluster.
+
+        Raises:
+            Unavailable: `cluster_id` is not empty and is not the ID of this node's cluster.
+        """
+        if cluster_id not in ("", self.host.cluster_id):
+            raise Unavailable(
+                f"the request is for cluster {cluster_id[:64]!r}, but this node belongs to cluster "
+                f"{self.host.cluster_id!r}"
+            )
 
     async def answer(self, request: pb.Request, timeout_s: float) -> pb.Answer:
         """Do what a client asks. :raises KvError: :raises OutcomeUnknown: see `raftcore.kv.errors`."""
@@ -110,15 +122,19 @@ def service(node: KvNode) -> Any:
         # An answer that says what failed is to arrive before the caller gives up.
         timeout_s = _TIMEOUT_S if remaining_s is None else 0.9 * remaining_s
         try:
-            return await node.answer(request, timeout_s)
+            node.check_cluster(request.cluster_id)
+            answer = await node.answer(request, timeout_s)
         except RaftError as error:
-            return pb.Answer(failure=failure(error))
+            answer = pb.Answer(failure=failure(error))
+        answer.cluster_id = node.host.cluster_id
+        return answer
 
     async def watch(request: pb.WatchRequest, _context: Any) -> AsyncIterator[pb.Answer]:
         try:
+            node.check_cluster(request.cluster_id)
             async with aclosing(node.store.watch(request.prefix, request.from_index, _TIMEOUT_S)) as watching:
                 async for changes in watching:
-                    yield pb.Answer(changes=changes)
+                    yield pb.Answer(changes=changes, cluster_id=node.host.cluster_id)
         except RaftError as error:
             yield pb.Answer(failure=failure(error))
 

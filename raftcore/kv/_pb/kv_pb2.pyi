@@ -7,34 +7,38 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Request(_message.Message):
-    __slots__ = ("write", "get", "scan", "change", "info")
+    __slots__ = ("write", "get", "scan", "change", "info", "cluster_id")
     WRITE_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
     SCAN_FIELD_NUMBER: _ClassVar[int]
     CHANGE_FIELD_NUMBER: _ClassVar[int]
     INFO_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     write: Command
     get: Get
     scan: Scan
     change: ChangeMembers
     info: AskInfo
-    def __init__(self, write: _Optional[_Union[Command, _Mapping]] = ..., get: _Optional[_Union[Get, _Mapping]] = ..., scan: _Optional[_Union[Scan, _Mapping]] = ..., change: _Optional[_Union[ChangeMembers, _Mapping]] = ..., info: _Optional[_Union[AskInfo, _Mapping]] = ...) -> None: ...
+    cluster_id: str
+    def __init__(self, write: _Optional[_Union[Command, _Mapping]] = ..., get: _Optional[_Union[Get, _Mapping]] = ..., scan: _Optional[_Union[Scan, _Mapping]] = ..., change: _Optional[_Union[ChangeMembers, _Mapping]] = ..., info: _Optional[_Union[AskInfo, _Mapping]] = ..., cluster_id: _Optional[str] = ...) -> None: ...
 
 class Answer(_message.Message):
-    __slots__ = ("result", "items", "info", "done", "changes", "failure")
+    __slots__ = ("result", "items", "info", "done", "changes", "failure", "cluster_id")
     RESULT_FIELD_NUMBER: _ClassVar[int]
     ITEMS_FIELD_NUMBER: _ClassVar[int]
     INFO_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     CHANGES_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     result: WriteResult
     items: Items
     info: Info
     done: Done
     changes: Changes
     failure: Failure
-    def __init__(self, result: _Optional[_Union[WriteResult, _Mapping]] = ..., items: _Optional[_Union[Items, _Mapping]] = ..., info: _Optional[_Union[Info, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., changes: _Optional[_Union[Changes, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ...) -> None: ...
+    cluster_id: str
+    def __init__(self, result: _Optional[_Union[WriteResult, _Mapping]] = ..., items: _Optional[_Union[Items, _Mapping]] = ..., info: _Optional[_Union[Info, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., changes: _Optional[_Union[Changes, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., cluster_id: _Optional[str] = ...) -> None: ...
 
 class Command(_message.Message):
     __slots__ = ("stamp_us", "request_id", "scope_request_id", "set", "delete", "sweep", "batch", "lease", "end_lease")
@@ -197,12 +201,14 @@ class Items(_message.Message):
     def __init__(self, items: _Optional[_Iterable[_Union[Item, _Mapping]]] = ..., more: _Optional[bool] = ..., index: _Optional[int] = ...) -> None: ...
 
 class WatchRequest(_message.Message):
-    __slots__ = ("from_index", "prefix")
+    __slots__ = ("from_index", "prefix", "cluster_id")
     FROM_INDEX_FIELD_NUMBER: _ClassVar[int]
     PREFIX_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     from_index: int
     prefix: bytes
-    def __init__(self, from_index: _Optional[int] = ..., prefix: _Optional[bytes] = ...) -> None: ...
+    cluster_id: str
+    def __init__(self, from_index: _Optional[int] = ..., prefix: _Optional[bytes] = ..., cluster_id: _Optional[str] = ...) -> None: ...
 
 class Change(_message.Message):
     __slots__ = ("index", "version", "kind", "key", "value")

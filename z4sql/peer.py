@@ -625,6 +625,7 @@ class Peer:
         await self._metrics_server.start()
         # Probes are answered while the state is opened, which may take its time.
         methods.refusal = opening
+        methods.cluster_id = lambda: self.host.cluster_id
         self._services.set_serving(False)
         await server.start()
         with _using("peer_port", of=CannotListen):

@@ -798,7 +798,7 @@ async def test_calls_to_other_peers_follow_a_replaced_authority(tmp_path: Path) 
     own = TlsFiles(*(tmp_path / name for name in ("peer.crt", "peer.key", "ca.crt")))
     for file in (own.certificate, own.key, own.authority):
         shutil.copy(tmp_path / "former" / file.name, file)
-    host = SimpleNamespace(on_role_change=lambda _: None)
+    host = SimpleNamespace(cluster_id="", on_role_change=lambda _: None)
     leadership = Leadership(host, lambda _: "", lambda: 0, Dialer(own))
     theirs = TlsFiles(*(tmp_path / "new" / name for name in ("peer.crt", "peer.key", "ca.crt")))
     server = grpc.aio.server()

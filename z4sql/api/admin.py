@@ -87,6 +87,7 @@ class Admin:
     def register(self, methods: Methods) -> None:
         methods.unary("/z4.Admin/CheckHealth", self.check_health)
         methods.unary("/z4.Admin/GetClusterInfo", self.get_cluster_info)
+        methods.unary("/z4.Admin/GetClusterId", self.get_cluster_id)
         methods.unary("/z4.Admin/AddClusterMember", self.add_member)
         methods.unary("/z4.Admin/RemoveClusterMember", self.remove_member)
         methods.unary("/z4.Admin/MoveLeader", self.move_leader)
@@ -99,8 +100,16 @@ class Admin:
             raise CallError(StatusCode.INTERNAL, "peer has no leader", reason=NO_LEADER)
         return b""
 
-    async def get_cluster_info(self, data: bytes, _context: Context) -> bytes:
-        parse(pb.GetClusterInfoRequest, data)
+    async def get_cluster_id(self, _data: bytes, _context: Context) -> bytes:
+        return pb.ClusterId(
+            cluster_id=self._host.cluster_id, former_cluster_ids=self._host.former_cluster_ids
+        ).SerializeToString()
+
+    async def get_cluster_info(self, data: bytes, context: Context) -> bytes:
+        if parse(pb.GetClusterInfoRequest, data).from_leader:
+            forwarded = await self._passed_on("GetClusterInfo", data, context)
+            if forwarded is not None:
+                return forwarded
         info = pb.ClusterInfo(
             server_id=self._name,
             cluster_id=self._host.cluster_id,

@@ -51,7 +51,12 @@ _POLL_S: Final = 0.5
 _ALL: Final = "\0"
 """Stands for every namespace: none has this name. Behind a prefix: for every key that begins with it."""
 _NAMESPACE: Final[Callable[[Message], str]] = attrgetter("namespace")
-_OPEN: Final = ("/grpc.health.v1.Health/", "/grpc.reflection.", "/z4.Admin/CheckHealth")
+_OPEN: Final = (
+    "/grpc.health.v1.Health/",
+    "/grpc.reflection.",
+    "/z4.Admin/CheckHealth",
+    "/z4.Admin/GetClusterId",
+)
 
 Metadata = Iterable[tuple[str, str | bytes]]
 Named = Callable[[bytes], Sequence[str]]

@@ -25,7 +25,7 @@ from raftcore.transport.authentication import PeerAuthenticator
 from z4sql.access.tls import TlsFiles, channel_credentials
 from z4sql.api.errors import OUTCOME_UNKNOWN, CallError, from_raft, no_leader, old_members
 from z4sql.api.guard import AUTHORIZATION, FORWARDED, NAMESPACE_KEYS, Metadata
-from z4sql.api.methods import CallHeaders, Context
+from z4sql.api.methods import CLUSTER_ID, CallHeaders, Context
 
 T = TypeVar("T")
 
@@ -141,7 +141,7 @@ class Leadership:
             self._channels.clear()
         channel = self._channels.get(address)
         if channel is None:
-            channel = self._channels[address] = self._dialer.dial(address)
+            channel = self._channels[address] = self._dialer.dial(address, self._host.cluster_id)
         return channel
 
     def _end(self, channel: grpc.aio.Channel) -> None:
@@ -421,7 +421,7 @@ class Dialer:
         self._tls = tls
         self._mark = None if tls is None else tls.mark()
         self._credentials = None if tls is None else channel_credentials(tls)
-        self._interceptors = (_UnaryToken(token), _StreamToken(token))
+        self._token = token
         self.authenticator: PeerAuthenticator | None = None
         """If set, only the certificates of peers that have authenticated on the peer port are trusted.
 
@@ -449,23 +449,25 @@ class Dialer:
             return None
         return frozenset(peers.certificates.values())
 
-    def dial(self, address: str) -> grpc.aio.Channel:
+    def dial(self, address: str, cluster_id: str = "") -> grpc.aio.Channel:
+        """Open a channel. If `cluster_id` is given, a peer of another cluster rejects its calls."""
+        interceptors = (_UnaryToken(self._token, cluster_id), _StreamToken(self._token, cluster_id))
         if self._credentials is None:
-            return grpc.aio.insecure_channel(address, options=_CHANNEL, interceptors=self._interceptors)
+            return grpc.aio.insecure_channel(address, options=_CHANNEL, interceptors=interceptors)
         return grpc.aio.secure_channel(
-            address, self._credentials, options=_CHANNEL, interceptors=self._interceptors
+            address, self._credentials, options=_CHANNEL, interceptors=interceptors
         )
 
 
 class _Token:
-    def __init__(self, token: Callable[[], str]) -> None:
+    def __init__(self, token: Callable[[], str], cluster_id: str) -> None:
         self._token = token
+        self._cluster = ((CLUSTER_ID, cluster_id),) if cluster_id else ()
 
     def _with_token(self, details: Any) -> Any:
-        token = self._token()
-        if not token:
-            return details
-        metadata = (*(details.metadata or ()), (AUTHORIZATION, f"Bearer {token}"))
+        metadata = (*(details.metadata or ()), *self._cluster)
+        if token := self._token():
+            metadata = (*metadata, (AUTHORIZATION, f"Bearer {token}"))
         return details._replace(metadata=metadata)
 
 

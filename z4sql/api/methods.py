@@ -70,6 +70,8 @@ MAX_OPEN_CALLS = 10_000
 A follower forwards the calls of all users over one connection, which has this many streams.
 """
 _SHARE_RETRY_MS: Final = 500
+CLUSTER_ID: Final = "z4-cluster-id"
+"""The request header that names the cluster for which a call is intended."""
 _OPENING_RETRY_MS: Final = 100
 _REMOVED_RETRY_MS: Final = 1_000
 _BROKEN_OFF: Final = CallError(StatusCode.CANCELLED, "the call was broken off")
@@ -122,6 +124,8 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         """What every call is answered while there is nothing to carry it out on."""
         self.fault: Callable[[str, CallHeaders], CallError | None] = lambda _path, _headers: None
         """What a call of a path is answered instead, because somebody wants this peer to be sick."""
+        self.cluster_id: Callable[[], str] = lambda: ""
+        """Returns the ID of this peer's cluster, or an empty string while it has none."""
         self._streaming: dict[asyncio.Task[object], tuple[str, CallHeaders]] = {}
         self._handlers: dict[str, grpc.RpcMethodHandler] = {}
         self._unary: dict[str, UnaryHandler] = {}
@@ -150,14 +154,31 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
 
         Empty at methods that are open to strangers. :raises CallError: who may not call at all.
         """
-        if self._guard is None:
-            return EVERYBODY
         try:
+            self.check_cluster(metadata)
+            if self._guard is None:
+                return EVERYBODY
             admitted = self._guard.admit(path, metadata, address)
             return "" if admitted is None else admitted.user_name
         except CallError as refusal:
             self._on_ended(path, refusal.code.name)
             raise
+
+    def check_cluster(self, metadata: Metadata) -> None:
+        """Reject a call that is intended for another cluster.
+
+        Raises:
+            CallError: The header `z4-cluster-id` is present and does not name this peer's cluster.
+        """
+        for key, value in metadata:
+            if key == CLUSTER_ID and value != (own := self.cluster_id()):
+                raise self.refusal() or CallError(
+                    StatusCode.UNAVAILABLE,
+                    f"the call is for cluster {value[:64]!r}, but this peer belongs to "
+                    f"{f'cluster {own!r}' if own else 'no cluster'}. Nothing was done; check the address.",
+                    reason="WRONG_CLUSTER",
+                    field=CLUSTER_ID,
+                )
 
     def unary(self, path: str, handler: UnaryHandler) -> None:
         async def answered(data: bytes, context: Context) -> bytes:
@@ -213,6 +234,8 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
 
             try:
                 self._check_open(path, headers)
+                # The listener skips `admit` for a request that arrives in one piece.
+                self.check_cluster(headers.invocation_metadata() or ())
                 if self._guard is not None:
                     admitted = self._guard.admit(path, headers.invocation_metadata() or (), headers.peer())
                     if admitted is not None:

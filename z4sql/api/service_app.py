@@ -144,9 +144,13 @@ async def _defect(_request: Request, _error: Exception) -> Response:
 
 
 def _while_open(methods: Methods, answer: Respond) -> Respond:
-    """``answer``, unless this peer refuses all calls."""
+    """Wrap `answer` so that it fails if the peer rejects all calls or the request is for another cluster."""
 
     async def respond(request: Request) -> Response:
+        try:
+            methods.check_cluster(request.headers.items())
+        except CallError as error:
+            return error_response(error)
         refusal = methods.refusal()
         return await answer(request) if refusal is None else error_response(refusal)
 

@@ -21,10 +21,20 @@ class CheckHealthRequest(_message.Message):
     def __init__(self, request_id: _Optional[str] = ...) -> None: ...
 
 class GetClusterInfoRequest(_message.Message):
-    __slots__ = ("request_id",)
+    __slots__ = ("request_id", "from_leader")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    FROM_LEADER_FIELD_NUMBER: _ClassVar[int]
     request_id: str
-    def __init__(self, request_id: _Optional[str] = ...) -> None: ...
+    from_leader: bool
+    def __init__(self, request_id: _Optional[str] = ..., from_leader: _Optional[bool] = ...) -> None: ...
+
+class ClusterId(_message.Message):
+    __slots__ = ("cluster_id", "former_cluster_ids")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    FORMER_CLUSTER_IDS_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    former_cluster_ids: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, cluster_id: _Optional[str] = ..., former_cluster_ids: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ClusterInfo(_message.Message):
     __slots__ = ("server_id", "leader_address", "members", "cluster_id", "leader_id", "leader_service_address", "term", "commit_index", "applied_index", "host", "absence", "log_damage", "now", "version", "cluster_version_max", "cluster_version", "shards", "faults")

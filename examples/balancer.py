@@ -64,7 +64,7 @@ class Balancer:
         """One batch after the other, each with all that came meanwhile."""
         async with client.keys.lease(f"balancer/{self.name}", ttl=timedelta(seconds=3)) as lease:
             while True:
-                if lease.lost.is_set():  # This process stood still for so long that its flows ended.
+                if lease.lost.is_set():  # The lease may have expired, and this balancer's flows with it.
                     lease.lost.clear()
                     self.waiting = {**self.own, **self.waiting}
                 batch = {flow: self.waiting.pop(flow) for flow in list(self.waiting)[:BATCH]}

@@ -4,19 +4,28 @@
 #     examples/worker.sh NAMESPACE COMMAND [ARGUMENT...]
 #
 # The command reads the payload. Exit code 0: the task is done, and keeps what was printed; 75: not now; any other:
-# it is tried again later. Z4 is the address of a peer, Z4_TOKEN a token if one is needed. Takes curl and jq.
-namespace=$1 calls=0 output=$(mktemp)
+# it is tried again later. The command receives SIGTERM if its lease cannot be confirmed.
+# Z4 is the address of a peer, Z4_TOKEN a token if one is needed. Takes curl and jq.
+namespace=$1 calls=0 output=$(mktemp) pid=$(mktemp)
 shift
 session=$(head -c 16 /dev/urandom | base64)
-trap 'rm -f "$output"' EXIT
+trap 'rm -f "$output" "$pid"' EXIT
 trap 'exit 0' TERM INT
 
 call() {
-	curl --silent --show-error --fail --max-time 40 --header 'content-type: application/json' \
+	curl --silent --show-error --fail --max-time "${max_time:-40}" --header 'content-type: application/json' \
 		--header "authorization: Bearer ${Z4_TOKEN:-none}" --data "$2" "${Z4:-http://localhost:6355}/z4.Queue/$1"
 }
 settle() { # KIND FIELDS
 	call Settle "$(jq -n --arg n "$namespace" --arg t "$token" "{namespaces: [\$n], $1: [{lease_token: \$t} + $2]}")"
+}
+keep() { # Extends the lease of 60 s, and stops the command 45 s after the last confirmed extension was sent.
+	sent=$(date +%s) max_time=5
+	while sleep 1 && now=$(date +%s) && [ $((now - sent)) -lt 45 ]; do
+		[ $((now - sent)) -ge 20 ] || continue
+		[ -n "$(settle extensions '{}' | jq -r '.settled[0].leaseUntil // empty')" ] && sent=$now
+	done
+	kill "$(cat "$pid")"
 }
 
 while true; do
@@ -25,9 +34,10 @@ while true; do
 		'{namespaces: [$n], lease_ms: 60000, wait_ms: 30000, session: $s, session_call: $c}')") || { sleep 1; continue; }
 	token=$(printf '%s' "$answer" | jq -r '.deliveries[0].leaseToken // empty')
 	[ -n "$token" ] || continue
-	while sleep 20; do settle extensions '{}'; done >/dev/null & # the lease lasts as long as the command runs
+	keep >/dev/null &
 	keeping=$!
-	printf '%s' "$answer" | jq -r '.deliveries[0].task.payload' | base64 -d | "$@" >"$output"
+	printf '%s' "$answer" | jq -r '.deliveries[0].task.payload' | base64 -d |
+		sh -c 'echo $$ >"$0" && exec "$@"' "$pid" "$@" >"$output"
 	code=$?
 	kill $keeping
 	case $code in

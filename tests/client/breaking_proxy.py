@@ -11,9 +11,14 @@ from z4sql.client import AsyncClient
 class BreakingProxy:
     """Passes bytes between clients and the peer, and breaks off when told to."""
 
-    def __init__(self, target: str) -> None:
-        self._host, _, port = target.rpartition(":")
-        self._port = int(port)
+    def __init__(self, target: str, address: str = "127.0.0.1:0") -> None:
+        self.target = target
+        """Where new connections are forwarded."""
+        self.drops = False
+        """Whether everything is dropped in both directions, including the end of a connection."""
+        self.received = bytearray()
+        """All bytes that clients have sent."""
+        self._address = address
         self._pairs: set[asyncio.StreamWriter] = set()
         self._server: asyncio.Server | None = None
         self.deaf = False
@@ -22,7 +27,7 @@ class BreakingProxy:
         """Whoever connects is turned away."""
 
     async def __aenter__(self) -> BreakingProxy:
-        self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
+        self._server = await asyncio.start_server(self._serve, *self._address.split(":"))
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -33,7 +38,7 @@ class BreakingProxy:
     @property
     def address(self) -> str:
         assert self._server is not None
-        return f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
+        return "{}:{}".format(*self._server.sockets[0].getsockname())
 
     def cut(self) -> None:
         for writer in list(self._pairs):
@@ -44,7 +49,11 @@ class BreakingProxy:
         if self.shut:
             writer.transport.abort()
             return
-        there_reader, there_writer = await asyncio.open_connection(self._host, self._port)
+        try:
+            there_reader, there_writer = await asyncio.open_connection(*self.target.split(":"))
+        except OSError:
+            writer.transport.abort()
+            return
         self._pairs |= {writer, there_writer}
         with contextlib.suppress(OSError):
             await asyncio.gather(
@@ -53,16 +62,19 @@ class BreakingProxy:
 
     async def _pass(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, back: bool) -> None:
         while data := await reader.read(1 << 16):
-            if back and self.deaf:
+            if not back:
+                self.received += data
+            if self.drops or (back and self.deaf):
                 continue
             writer.write(data)
-        writer.close()
+        if not self.drops:
+            writer.close()
 
 
-def pin(client: AsyncClient, proxy: BreakingProxy) -> None:
-    """Keep ``client`` from the addresses that peers tell: the proxy stands for none of them."""
+def pin(client: AsyncClient, proxy: BreakingProxy | str) -> None:
+    """Send all calls of `client` to one address, without probing it."""
 
     async def only_there(_: float) -> str:
-        return proxy.address
+        return proxy if isinstance(proxy, str) else proxy.address
 
     client._connection._find_leader = only_there  # type: ignore[method-assign]

@@ -218,6 +218,7 @@ async def test_a_program_can_end_while_a_stream_of_a_consumer_breaks(monkeypatch
     with socket.socket() as unheard:
         unheard.bind(("127.0.0.1", 0))
         async with AsyncClient(f"127.0.0.1:{unheard.getsockname()[1]}") as client:
+            pin(client, f"127.0.0.1:{unheard.getsockname()[1]}")
             running = asyncio.create_task(client.consume("x")._run())
             async with asyncio.timeout(20):
                 await breaks.wait()

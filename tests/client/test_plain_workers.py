@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import signal
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.client.breaking_proxy import BreakingProxy
 from z4sql.client import Client, NewTask, NotDone
 from z4sql.testing import TestCluster
 
@@ -145,3 +147,46 @@ def test_a_worker_of_some_lines_of_shell(cluster: TestCluster, tmp_path: Path) -
     finally:
         os.killpg(worker.pid, signal.SIGKILL)
         worker.wait()
+
+
+async def test_typescript_worker_aborts_a_handler_before_a_rival_receives_its_task(
+    cluster: TestCluster, package: Path
+) -> None:
+    program = """
+        import { Worker } from "z4-worker";
+        await new Worker(process.argv[1], { log: () => undefined }).handler("cut-off", (task, signal) => {
+            console.log("started");
+            signal.addEventListener("abort", () => console.log(Date.now()));
+            return new Promise(() => undefined);
+        }, { leaseMs: 4000, concurrency: 1 }).run();
+    """
+    async with BreakingProxy(cluster.address) as proxy, cluster.async_client() as rival, asyncio.timeout(90):
+        await rival.create("cut-off")
+        words = ["node", "--input-type=module", "--eval", program, proxy.address]
+        worker = await asyncio.create_subprocess_exec(*words, cwd=package, stdout=subprocess.PIPE)
+        try:
+            assert worker.stdout is not None
+            assert await worker.stdout.readline() == b"started\n"
+            proxy.drops = True
+            async with rival.consume("cut-off") as deliveries:
+                await anext(deliveries)
+                received_ms = time.time() * 1000
+            assert int(await worker.stdout.readline()) <= received_ms
+        finally:
+            worker.kill()
+            await worker.wait()
+
+
+@pytest.mark.long
+def test_typescript_worker_rejects_endpoints_of_two_clusters(cluster: TestCluster, package: Path) -> None:
+    program = """
+        import { Worker } from "z4-worker";
+        const worker = new Worker(process.argv.slice(1), { log: () => undefined });
+        const error = await worker.handler("mixed", () => undefined).run().catch((error) => error);
+        console.log(error.code, error.message);
+    """
+    with TestCluster() as other:
+        run = ["node", "--input-type=module", "--eval", program, cluster.address, other.address]
+        said = subprocess.run(run, cwd=package, capture_output=True, text=True, timeout=60, check=True)
+        assert said.stdout.startswith("cluster_mismatch"), said
+        assert all(one.client.cluster_info().cluster_id in said.stdout for one in (cluster, other))

@@ -15,6 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.client.breaking_proxy import pin
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.client import AsyncClient, Client, Closed, InvalidTask, NewTask, OutcomeUnknown, Tls, Unavailable
 from z4sql.client.async_client import Batcher, Created, cut
@@ -283,17 +284,24 @@ def test_closing_a_client_ends_its_calls_with_its_own_errors() -> None:
 
     async def ended() -> list[object]:
         silent = await asyncio.start_server(lambda _reader, _writer: None, "127.0.0.1", 0)
-        client = AsyncClient(f"127.0.0.1:{silent.sockets[0].getsockname()[1]}")
-        calls = [client.get("n", "t"), client.cancel("n", "t"), client.namespaces.pause("n")]
+        address = f"127.0.0.1:{silent.sockets[0].getsockname()[1]}"
+        client, probing = AsyncClient(address), AsyncClient(address)
+        pin(client, address)
+        calls = [
+            client.get("n", "t"),
+            client.cancel("n", "t"),
+            client.namespaces.pause("n"),
+            probing.cancel("n", "t"),
+        ]
         asked = [asyncio.ensure_future(call) for call in calls]
-        # By then nobody has said who leads, and they are sent.
-        await asyncio.wait(asked, timeout=3)
+        await asyncio.wait(asked, timeout=1)
         await client.close()
+        await probing.close()
         answers = await asyncio.gather(*asked, return_exceptions=True)
         silent.close()
         return [type(answer) for answer in answers]
 
-    assert asyncio.run(ended()) == [Closed, OutcomeUnknown, OutcomeUnknown]
+    assert asyncio.run(ended()) == [Closed, OutcomeUnknown, OutcomeUnknown, Closed]
 
 
 def test_tasks_are_cut_into_commands_by_their_number_and_by_their_size() -> None:

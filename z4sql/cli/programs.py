@@ -8,10 +8,11 @@ import json
 import os
 import signal
 import sys
+from datetime import timedelta
 from typing import Final
 
 from z4sql.client import Delivery, Task
-from z4sql.client.consumer import Keeping
+from z4sql.client.consumer import INTERRUPTED, Keeping
 from z4sql.client.handlers import DaemonThreads
 from z4sql.client.tracing import traceparent_of
 from z4sql.times import format_instant
@@ -40,7 +41,7 @@ class Programs:
     async def handle(self, delivery: Delivery) -> None:
         """Run it for one task and say how it went; the lease lasts as long as the program runs."""
         running = asyncio.create_task(self._run(delivery.task))
-        keeping = Keeping(delivery, running.cancel)
+        keeping = Keeping(delivery, lambda _is_certain: running.cancelling() or running.cancel())
         try:
             await asyncio.wait([running])
         except asyncio.CancelledError:
@@ -50,8 +51,8 @@ class Programs:
         finally:
             keeping.stop()
         if running.cancelled():
-            # Said in vain, the lease is lost; but the consumer may take another task.
-            await delivery.nack("the lease was lost")
+            # If the lease is still valid, the interruption must not cost the task an attempt.
+            await delivery.snooze(timedelta(0), INTERRUPTED)
             return
         try:
             code, last_line = running.result()

@@ -7,6 +7,7 @@ from z4sql.client.consumer import Consumer, Delivery, Outcome
 from z4sql.client.errors import (
     AccessDenied,
     Closed,
+    ClusterMismatch,
     Conflict,
     Dead,
     InvalidTask,
@@ -25,6 +26,7 @@ from z4sql.client.errors import (
     Z4Error,
 )
 from z4sql.client.keys import KeptLease, Key, KeyChange, Mirror
+from z4sql.client.lease_loss import is_lease_lost
 from z4sql.client.model import ConnectedConsumer, Limit, Namespace, NewTask, Task, TaskEvent
 from z4sql.client.quotas import Quota
 from z4sql.client.schedules import Schedule
@@ -38,6 +40,7 @@ __all__ = [
     "BlockingDelivery",
     "Client",
     "Closed",
+    "ClusterMismatch",
     "Conflict",
     "ConnectedConsumer",
     "Consumer",
@@ -73,4 +76,5 @@ __all__ = [
     "Worker",
     "Z4Error",
     "current_traceparent",
+    "is_lease_lost",
 ]

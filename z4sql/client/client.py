@@ -378,6 +378,8 @@ class BlockingDelivery(_Blocking[Delivery]):
     def __init__(self, delivery: Delivery, thread: _LoopThread) -> None:
         super().__init__(delivery, thread)
         self.task = delivery.task
+        self.lost = delivery.lost
+        """See `Delivery.lost`. Use `lost.is_set()`; `lost.wait()` is for asyncio only."""
 
     ack = _waits(Delivery.ack)
     nack = _waits(Delivery.nack)

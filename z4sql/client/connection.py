@@ -6,9 +6,9 @@ import _thread
 import asyncio
 import ipaddress
 import json
+import math
 import os
 import select
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -24,8 +24,10 @@ from google.rpc.status_pb2 import Status
 from grpc import StatusCode
 
 from z4sql.api._pb import z4_pb2 as pb
+from z4sql.client.discovery import Discovery, ProbeResult
 from z4sql.client.errors import (
     Closed,
+    ClusterMismatch,
     OutcomeUnknown,
     Overloaded,
     Unavailable,
@@ -86,13 +88,15 @@ _NEVER_SENT = ("failed to connect to all addresses", "errors resolving")
 """gRPC's words when there was no connection to send on."""
 _UNKNOWN = "the connection failed amid the call: look, or retry with the same request_id"
 _UNKNOWN_CLOSED = "the client was closed amid the call: look, or retry with the same request_id"
-_PROBE_TIMEOUT_S = 1.0
+_GET_CLUSTER_ID = "/z4.Admin/GetClusterId"
+_GET_CLUSTER_INFO = "/z4.Admin/GetClusterInfo"
+_PROBE_TIMEOUT_S = 10.0
+_PROBE_GRACE_S = 1.0
+"""How long a search waits for further endpoints and verified addresses after its first probe has ended."""
 _TRY_FIRST_S = 3.0
 _PAUSE_FIRST_S = 0.02
 _PAUSE_MAX_S = 0.5
 _PAUSE_HUNG_UP_S = 0.1
-_REFUSING_S = 3.0
-"""Longer than an election takes: who refuses calls until then, and leads on, is reached by way of others."""
 
 
 def _said(error: grpc.aio.AioRpcError) -> str:
@@ -109,6 +113,11 @@ def _read_reason(error: grpc.aio.AioRpcError) -> str:
         if key == _DETAILS_KEY and any(detail.Unpack(info) for detail in Status.FromString(value).details):
             return str(info.reason)
     return ""
+
+
+def is_leader_change(error: grpc.aio.AioRpcError) -> bool:
+    """Return True if a peer closed a stream because the leader stopped or was replaced."""
+    return _read_reason(error) in ("LEADERSHIP_MOVED", "STOPPING")
 
 
 def _may_be_done(error: grpc.aio.AioRpcError) -> bool:
@@ -154,21 +163,46 @@ class ClusterConnection:
         self._access = access
         self._tls_mark = None if access.tls is None else access.tls.mark()
         self._credentials = None if access.tls is None else access.tls.credentials()
-        self._given = frozenset(endpoints)
-        self._endpoints = list(dict.fromkeys(endpoints))
-        self._beyond_reach: set[str] = set()
-        """Addresses of leaders that this client cannot use, behind a port mapping for example."""
-        self._refusing = "", 0.0
-        """Who took no call when it was asked last, and since when, by `time.monotonic`."""
-        self._named = ""
-        """Who leads, as a peer said last."""
+        self._discovery = Discovery(endpoints)
+        self._probes: dict[str, asyncio.Task[ProbeResult | Z4Error]] = {}
+        """The probes in flight by address. A slow probe outlives the search that started it."""
+        self._probe_error: Z4Error | None = None
+        """Why the most recent probe of an endpoint failed."""
+        self._mismatch = ""
+        """The error message while the endpoints belong to different clusters."""
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop to which the channels belong."""
         self._current: str | None = None
         self._finding: asyncio.Task[None] | None = None
+        self._found = asyncio.Event()
+        """Set when the current search has a result. The search then continues in the background."""
         self._closed = False
         self._process = os.getpid()
+
+    @property
+    def cluster_id(self) -> str:
+        """Return the ID of the client's cluster, or an empty string until an endpoint has reported one."""
+        return self._discovery.cluster_id
+
+    @property
+    def current(self) -> str | None:
+        """Return the address that calls are sent to, or None if the next call has to search for one."""
+        channel = self._channels.get(self._current or "")
+        # gRPC reconnects silently, and another cluster may be listening at the address by then.
+        if channel is None or channel.get_state() is not grpc.ChannelConnectivity.READY:
+            return None
+        return self._current
+
+    @property
+    def verified_leader(self) -> str | None:
+        """Return the current address if it is the leader's, otherwise None."""
+        return self.current if self._current == self._discovery.leader else None
+
+    @property
+    def search_problem(self) -> str:
+        """Return why the most recent search found no address."""
+        return self._discovery.problem or str(self._probe_error or "")
 
     async def close(self) -> None:
         """End all calls; nothing can be called any more."""
@@ -201,6 +235,7 @@ class ClusterConnection:
             )
         self._loop, self._finding = loop, None
         self._channels.clear()
+        self._probes = {}
 
     async def call(
         self,
@@ -228,13 +263,22 @@ class ClusterConnection:
         tried = False
         problem: Z4Error = self.unanswered(timeout_s)
         while (left_s := deadline - loop.time()) > 0:
-            endpoint = self._current or await self._find_leader(left_s)
-            if (left_s := deadline - loop.time()) <= 0:
-                break
             try:
-                answer = await self._try(endpoint, path, data, response, min(left_s, try_s))
-                self._refusing = "", 0.0
-                return answer
+                endpoint = self.current or await self._find_leader(left_s)
+                if endpoint is None:
+                    problem = OutcomeUnknown(_UNKNOWN) if tried else self._search_error(timeout_s)
+                    wait_s, pause_s = pause_s, min(pause_s * 2, _PAUSE_MAX_S)
+                elif (left_s := deadline - loop.time()) <= 0:
+                    break
+                else:
+                    metadata = self._access.metadata(endpoint, self.cluster_id)
+                    answer = await self._try(
+                        endpoint, path, data, response, min(left_s, try_s), metadata=metadata
+                    )
+                    self._discovery.on_call_succeeded()
+                    return answer
+            except (ClusterMismatch, Closed) as error:
+                raise OutcomeUnknown(f"{_UNKNOWN} ({error})") if tried else error from None
             except asyncio.CancelledError:
                 # gRPC's word for a channel that was closed amid the call, too.
                 task = asyncio.current_task()
@@ -249,24 +293,37 @@ class ClusterConnection:
                 problem = self._problem(error, timeout_s, tried=tried)
                 if error.code() not in _TRY_AGAIN or (tried and patient):
                     raise problem from None
-                self._current = None
+                self.lost(endpoint or "", error.code(), reached=False)
                 try_s *= 2
-                if error.code() is StatusCode.UNAVAILABLE:
-                    self._refused(endpoint)
                 wait_s, pause_s = pause_s, min(pause_s * 2, _PAUSE_MAX_S)
             # Outside of the except clause: there the exception would keep its channel alive.
             await asyncio.sleep(min(wait_s, max(0.0, deadline - loop.time())))
         raise problem
 
-    async def _try(self, endpoint: str, path: str, data: bytes, response: type[R], timeout_s: float) -> R:
+    async def _try(
+        self,
+        endpoint: str,
+        path: str,
+        data: bytes,
+        response: type[R],
+        timeout_s: float,
+        *,
+        metadata: Metadata | None = None,
+    ) -> R:
         """:raises grpc.aio.AioRpcError:"""
         method = self._channel(endpoint).unary_unary(path, response_deserializer=response.FromString)
-        answer: R = await method(data, timeout=timeout_s, metadata=self._access.metadata(endpoint))
+        answer: R = await method(data, timeout=timeout_s, metadata=metadata)
         return answer
+
+    def _search_error(self, timeout_s: float) -> Z4Error:
+        """Return the error for a call that found no address. A peer's own explanation takes precedence."""
+        if isinstance(self._probe_error, Unavailable) and not self._discovery.problem:
+            return Unavailable(str(self._probe_error))
+        return self.unanswered(timeout_s, self.search_problem)
 
     def unanswered(self, timeout_s: float, reason: str = "") -> Unavailable:
         """That no peer answered, and what can be done about it."""
-        peers = ", ".join(sorted(self._given))
+        peers = ", ".join(sorted(self._discovery.endpoints))
         return Unavailable(
             f"no peer of {peers} answered within {timeout_s:g} s{reason and f' ({reason})'}: "
             "check the endpoints, TLS, and whether the peers run"
@@ -287,18 +344,27 @@ class ClusterConnection:
             return problem
         return self.unanswered(timeout_s, error.details() or code.name)
 
-    async def leader(self, timeout_s: float) -> str:
-        """The leader's address, or that of some peer that answers, as far as ``timeout_s`` lets find it."""
-        return self._current or await self._find_leader(timeout_s)
+    async def leader(self, timeout_s: float) -> str | None:
+        """Return the current address, or search for one for at most `timeout_s`. See `_find_leader`."""
+        return self.current or await self._find_leader(timeout_s)
 
-    async def look_again(self) -> str:
-        """Ask all peers who leads; that, as `leader`."""
-        return await self._find_leader(_PROBE_TIMEOUT_S)
+    async def look_again(self) -> str | None:
+        """Search for the leader even if the current address has not failed. See `_find_leader`."""
+        return await self._find_leader(2 * _PROBE_GRACE_S)
+
+    async def ping(self, endpoint: str) -> bool:
+        """Return True if the peer at `endpoint` responds. Streams to that peer use the same connection."""
+        try:
+            await self._try(endpoint, _GET_CLUSTER_ID, b"", pb.ClusterId, _PROBE_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            # Release 0.2.0 does not know the call.
+            return error.code() is StatusCode.UNIMPLEMENTED
+        return True
 
     def stream(self, endpoint: str, path: str, response: type[R]) -> grpc.aio.StreamStreamCall:
         """A stream of messages in both directions; requests are given serialized."""
         return self._channel(endpoint).stream_stream(path, response_deserializer=response.FromString)(
-            metadata=self._access.metadata(endpoint)
+            metadata=self._access.metadata(endpoint, self.cluster_id)
         )
 
     def lost(self, endpoint: str, code: StatusCode, *, reached: bool) -> bool:
@@ -314,16 +380,8 @@ class ClusterConnection:
         if self._current == endpoint:
             self._current = None
         if not reached and code is StatusCode.UNAVAILABLE:
-            self._refused(endpoint)
+            self._discovery.on_call_rejected(endpoint)
         return True
-
-    def _refused(self, endpoint: str) -> None:
-        """It took no call. One that the user gave may only be about to start, or no leader any more."""
-        if endpoint != self._refusing[0]:
-            self._refusing = endpoint, time.monotonic()
-        leads_on = endpoint == self._named and time.monotonic() - self._refusing[1] > _REFUSING_S
-        if leads_on or endpoint not in self._given:
-            self._beyond_reach.add(endpoint)
 
     def _channel(self, endpoint: str) -> grpc.aio.Channel:
         if self._closed:
@@ -338,18 +396,119 @@ class ClusterConnection:
             self._channels[endpoint] = channel
         return channel
 
-    async def _find_leader(self, timeout_s: float) -> str:
-        """The leader's address when anybody knows it, else some endpoint that answers, else the first.
+    async def _find_leader(self, timeout_s: float) -> str | None:
+        """Search for the leader's address or, failing that, for the address of another peer of the cluster.
 
-        :raises Closed:
+        Returns:
+            The address, or None if no peer of the cluster responded within `timeout_s`.
+
+        Raises:
+            Closed: The client is closed.
+            ClusterMismatch: The endpoints belong to different clusters.
         """
         if self._closed:
             raise Closed
         self.enter_loop()
-        if self._finding is None or self._finding.done():
-            self._finding = asyncio.create_task(self._probe(min(timeout_s, _PROBE_TIMEOUT_S)))
-        await asyncio.wait([self._finding])
-        return self._current or self._endpoints[0]
+        if self._finding is None or self._finding.done() or self._found.is_set():
+            if self._finding is not None:
+                self._finding.cancel()
+            found = self._found = asyncio.Event()
+            self._finding = asyncio.create_task(self._search(found))
+            self._finding.add_done_callback(lambda _: found.set())
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._found.wait()
+        except TimeoutError:
+            return None
+        if self._mismatch:
+            raise ClusterMismatch(self._mismatch)
+        return self._current
+
+    async def _search(self, found: asyncio.Event) -> None:
+        """Probe all addresses, and set `found` as soon as `_current` holds the result.
+
+        The search never waits for an advertised address that is not verified. If the leader responds at such
+        an address later, subsequent calls go there.
+        """
+        await self._renew_credentials()
+        loop, discovery = asyncio.get_running_loop(), self._discovery
+        results: dict[str, ProbeResult] = {}
+        probed: set[str] = set()
+        grace_end_s = math.inf
+        while not self._closed:
+            for address in discovery.addresses:
+                if address not in probed and address not in self._probes:
+                    self._probes[address] = asyncio.create_task(self._probe(address))
+                probed.add(address)
+            if not self._probes:
+                return
+            wait_s = _PROBE_TIMEOUT_S if found.is_set() else min(grace_end_s - loop.time(), _PROBE_TIMEOUT_S)
+            await asyncio.wait(self._probes.values(), timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+            self._collect_probes(results)
+            if not self._mismatch:
+                # After a mismatch, a slow endpoint must not look like the end of the problem.
+                grace_end_s = min(grace_end_s, loop.time() + _PROBE_GRACE_S)
+            is_waiting = loop.time() < grace_end_s and not found.is_set()
+            awaited = discovery.trusted(self._probes) if is_waiting else set()
+            try:
+                choice = discovery.choose(results, awaited)
+            except ClusterMismatch as error:
+                self._current, self._mismatch = None, str(error)
+                return
+            if not awaited or (choice is not None and not self._mismatch):
+                self._current, self._mismatch = choice, ""
+                found.set()
+
+    def _collect_probes(self, results: dict[str, ProbeResult]) -> None:
+        """Move the responses of finished probes to `results`."""
+        for address in [address for address, probe in self._probes.items() if probe.done()]:
+            probe = self._probes.pop(address)
+            if probe.cancelled():
+                # Its channel was closed.
+                continue
+            result = probe.result()
+            if isinstance(result, ProbeResult):
+                results[address] = result
+                continue
+            self._discovery.on_probe_failed(address)
+            if address in self._discovery.endpoints:
+                self._probe_error = result
+
+    async def _probe(self, address: str) -> ProbeResult | Z4Error:
+        """Query the cluster at `address`. An advertised address receives the token only once it is verified.
+
+        Returns:
+            The response. Otherwise, `Unavailable` with the peer's reason or `Z4Error` with gRPC's reason.
+        """
+        try:
+            identity = await self._query(address, _GET_CLUSTER_ID, pb.ClusterId, None)
+            is_verified = identity.cluster_id and identity.cluster_id == self.cluster_id
+            is_trusted = is_verified or address in self._discovery.endpoints
+            info = pb.ClusterInfo()
+            if is_trusted or not identity.cluster_id:
+                # Release 0.2.0 reports its cluster ID only in this call.
+                metadata = self._access.metadata(address) if is_trusted else None
+                info = await self._query(address, _GET_CLUSTER_INFO, pb.ClusterInfo, metadata)
+        except grpc.aio.AioRpcError as error:
+            return (
+                Unavailable(_said(error)) if _said(error) else Z4Error(error.details() or error.code().name)
+            )
+        except Closed:
+            return Closed()
+        return ProbeResult(info.cluster_id or identity.cluster_id, identity.former_cluster_ids, info)
+
+    async def _query(self, address: str, path: str, response: type[R], metadata: Metadata | None) -> R:
+        """Send one probe. Return an empty message if the peer does not know the call or denies it.
+
+        Raises:
+            grpc.aio.AioRpcError: The peer is unreachable or unavailable.
+        """
+        try:
+            return await self._try(address, path, b"", response, _PROBE_TIMEOUT_S, metadata=metadata)
+        except grpc.aio.AioRpcError as error:
+            if error.code() in _TRY_AGAIN:
+                raise
+            return response()
 
     async def _renew_credentials(self) -> None:
         """Take up TLS files that were replaced; what cannot be used leaves the former ones in force."""
@@ -364,51 +523,6 @@ class ClusterConnection:
                 await self.hang_up()
         except (OSError, ValueError):
             return
-
-    async def _probe(self, timeout_s: float) -> None:
-        await self._renew_credentials()
-        data = pb.GetClusterInfoRequest().SerializeToString()
-
-        async def ask(endpoint: str) -> tuple[str, pb.ClusterInfo | None]:
-            method = self._channel(endpoint).unary_unary(
-                "/z4.Admin/GetClusterInfo", response_deserializer=pb.ClusterInfo.FromString
-            )
-            metadata = self._access.metadata(endpoint)
-            try:
-                return endpoint, await method(data, timeout=timeout_s, metadata=metadata)
-            except grpc.aio.AioRpcError as error:
-                # Whoever refuses to tell is there, and passes calls on.
-                return endpoint, None if error.code() in _TRY_AGAIN else pb.ClusterInfo()
-
-        fallback: str | None = None
-        probes = [asyncio.ensure_future(ask(endpoint)) for endpoint in self._endpoints]
-        try:
-            for probe in asyncio.as_completed(probes):
-                endpoint, info = await probe
-                if info is None:
-                    continue
-                leader = self._named = info.leader_service_address
-                if leader:
-                    self._learn(info)
-                if leader and leader not in self._beyond_reach:
-                    self._current = leader
-                    self._beyond_reach -= self._given
-                    return
-                # Any peer takes any call; it passes it on to a leader that this client does not reach.
-                if endpoint not in self._beyond_reach:
-                    fallback = fallback or endpoint
-        finally:
-            for task in probes:
-                task.cancel()
-        if fallback is None:
-            self._beyond_reach.clear()
-        self._current = fallback
-
-    def _learn(self, info: pb.ClusterInfo) -> None:
-        """Remember peers that the user did not name, so that the cluster may move on."""
-        for server in info.members:
-            if server.service_address and server.service_address not in self._endpoints:
-                self._endpoints.append(server.service_address)
 
 
 Metadata = tuple[tuple[str, str], ...]
@@ -478,12 +592,13 @@ class Access:
         if str(self.token) and self.tls is None and not _is_loopback(endpoint):
             raise ValueError(f"a token for {endpoint} needs TLS: give tls=Tls(ca_file=...)")
 
-    def metadata(self, endpoint: str) -> Metadata | None:
-        """What goes with each call."""
+    def metadata(self, endpoint: str, cluster_id: str = "") -> Metadata | None:
+        """Return the headers for a call to `endpoint`. Peers outside `cluster_id`, if given, reject it."""
+        headers: Metadata = (("z4-cluster-id", cluster_id),) if cluster_id else ()
         token = str(self.token)
-        if not token or (self.tls is None and not _is_loopback(endpoint)):
-            return None
-        return (("authorization", f"Bearer {token}"),)
+        if token and (self.tls is not None or _is_loopback(endpoint)):
+            headers = (*headers, ("authorization", f"Bearer {token}"))
+        return headers or None
 
     def dial_blocking(self, endpoint: str) -> grpc.Channel:
         """A channel for threads."""

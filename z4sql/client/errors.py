@@ -15,6 +15,7 @@
     ├── QuotaExceeded       nothing was done, and a retry fails until tasks are deleted or the quota is raised
     ├── Unfinished          the task that was waited for is not finished yet: wait again
     ├── NotDone             the task that was waited for ended otherwise than done: see `state`
+    ├── ClusterMismatch     the endpoints belong to different clusters
     ├── Closed              the client was closed; what was under way then may have been done
     └── OutcomeUnknown      may or may not have been done: retry with the same request_id
 
@@ -104,6 +105,10 @@ class NotDone(Z4Error):
         super().__init__(f"the task is {state}{last_error and f': {last_error}'}")
         self.state = state
         self.last_error = last_error
+
+
+class ClusterMismatch(Z4Error):
+    """The endpoints belong to different clusters. The message names each endpoint and its cluster."""
 
 
 class Closed(Z4Error):

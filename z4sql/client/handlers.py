@@ -64,6 +64,9 @@ class HandlerRun:
         self._kill = kill
         self._running: asyncio.Task[tuple[object, BaseException | None]] | None = None
         self._is_cancelled = False
+        self._is_async = threads is None
+        self.is_interrupted = False
+        """Whether the handler was stopped because its lease may have ended."""
         call = partial(handler, task)
         if threads is None:
             self._begin_async(call)
@@ -83,6 +86,17 @@ class HandlerRun:
             self._kill()
         elif not self.ended.done():
             self.ended.set_result(asyncio.CancelledError())
+
+    def on_lease_lost(self, is_certain: bool) -> None:
+        """Stop the handler, once.
+
+        A thread cannot be stopped. Its result is still awaited unless the loss `is_certain`, because the task
+        would otherwise be released to another worker while the thread is running.
+        """
+        can_stop = self._is_async or self._running is not None or self._kill is not None
+        if not self.is_interrupted and (is_certain or can_stop):
+            self.is_interrupted = True
+            self.cancel()
 
     def _run_in_thread(self, call: Callable[[], Any]) -> None:
         self._span = HandlerSpan(self._task, self._context)

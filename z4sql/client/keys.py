@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import secrets
 import socket
@@ -28,6 +29,7 @@ import grpc
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.client.connection import ClusterConnection
 from z4sql.client.errors import AccessDenied, InvalidTask, NotFound, Unavailable, Z4Error, error_of
+from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
 from z4sql.client.model import message_of, milliseconds
 
 _TTL_S_MAX: Final = 366 * 86_400
@@ -161,8 +163,10 @@ class AsyncKeys:
             request.after = page.keys[-1].key
 
     async def keep_lease(self, name: str, ttl: timedelta) -> int:
-        """Begin the lease, or keep it for another ``ttl``. Its number: another one than before tells that it
-        had ended, and its keys with it.
+        """Start or renew a lease, and return its number. A new number means that the lease had expired.
+
+        This call does not watch the lease. The holder may rely on it only for `ttl` from the time at which it
+        made this call, measured on its own clock. `lease` renews and watches a lease automatically.
         """
         request = message_of(pb.KeepLeaseRequest, name=name, ttl_ms=_ttl_ms(ttl), shard=self._shard)
         kept = await self._connection.call("/z4.KeyValue/KeepLease", request, pb.KeyLease, self._timeout_s)
@@ -179,7 +183,7 @@ class AsyncKeys:
 
     def lease(self, name: str = "", *, ttl: timedelta = timedelta(seconds=10)) -> KeptLease:
         """A lease that is kept while its context is open: ``async with client.keys.lease() as lease: ...``"""
-        return KeptLease(self, name, ttl)
+        return KeptLease(self, self._connection, name, ttl)
 
     async def watch(self, prefix: str = "") -> AsyncIterator[KeyChange]:
         """The keys that begin with ``prefix``, then each change once and in order, whoever leads.
@@ -203,7 +207,7 @@ class AsyncKeys:
         pause_s = _PAUSE_FIRST_S
         first_until_s: float | None = asyncio.get_running_loop().time() + self._timeout_s
         while True:
-            endpoint = await self._connection.leader(self._timeout_s)
+            endpoint = await self._find_peer(first_until_s)
             call = self._connection.stream(endpoint, "/z4.KeyValue/WatchKeys", pb.WatchKeysResponse)
             reached = False
             try:
@@ -236,6 +240,17 @@ class AsyncKeys:
             pause_s = _PAUSE_FIRST_S if reached else min(pause_s * 2, _PAUSE_MAX_S)
             await asyncio.sleep(pause_s)
 
+    async def _find_peer(self, deadline_s: float | None) -> str:
+        """Wait for an address of the cluster until `deadline_s` on the loop's clock, or forever if None."""
+        try:
+            async with asyncio.timeout_at(deadline_s):
+                while True:
+                    if (endpoint := await self._connection.leader(self._timeout_s)) is not None:
+                        return endpoint
+                    await asyncio.sleep(_PAUSE_MAX_S / 2)
+        except TimeoutError:
+            raise self._connection.unanswered(self._timeout_s, self._connection.search_problem) from None
+
     async def _write(
         self, method: str, request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.WriteKeysRequest
     ) -> pb.KeysWritten:
@@ -243,20 +258,32 @@ class AsyncKeys:
 
 
 class KeptLease:
-    """Made by `AsyncKeys.lease`: kept three times in each of its times, until its context ends it."""
+    """A key lease that is renewed three times per TTL while its context is open. See `AsyncKeys.lease`."""
 
-    def __init__(self, keys: AsyncKeys, name: str, ttl: timedelta) -> None:
+    def __init__(self, keys: AsyncKeys, connection: ClusterConnection, name: str, ttl: timedelta) -> None:
         self.name = name or f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(4)}"
-        self.lost = asyncio.Event()
-        """Set when it had ended, since nobody could keep it: its keys are gone, and are to be set again."""
+        self.lost = LeaseLoss(math.inf)
+        """Set when the lease has ended or may have ended, before another client can acquire its keys.
+
+        That is the case once 90% of the TTL has passed since the last confirmed renewal was sent. Renewals
+        continue. To resume, call `lost.clear()` and set or acquire the keys again.
+        """
+        self._connection = connection
         self._keys = keys
         self._ttl = ttl
-        self._number = 0
+        self._identity = "", 0
+        """The cluster ID and the lease's number. Both stay the same for as long as the lease lasts."""
+        self._sent_s = 0.0
+        """When the last confirmed renewal was sent, by `lease_clock_s`."""
         self._keeping: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
         """:raises Z4Error: the cluster did not grant it."""
-        self._number = await self._keys.keep_lease(self.name, self._ttl)
+        await self._renew()
+        if self.lost.remaining_s() < self._ttl.total_seconds() / 2:
+            # The first call was slow, for example because it waited for an election.
+            await self._renew()
+        self.lost.clear()
         self._keeping = asyncio.create_task(self._keep(), name=f"z4 lease {self.name}")
         return self
 
@@ -273,18 +300,30 @@ class KeptLease:
             await self._keys.end_lease(self.name)
 
     async def _keep(self) -> None:
+        interval_s = self._ttl.total_seconds() / 3
         while True:
-            await asyncio.sleep(self._ttl.total_seconds() / 3)
+            await asyncio.sleep(max(self._sent_s + interval_s - lease_clock_s(), _PAUSE_FIRST_S))
             try:
-                number = await self._keys.keep_lease(self.name, self._ttl)
-            except AccessDenied:
-                self.lost.set()
-            except Z4Error:
-                continue  # The time of a lease stands still while nobody leads.
-            else:
-                if number != self._number:
-                    self._number = number
+                await self._renew()
+            except Z4Error as error:
+                if isinstance(error, AccessDenied):
                     self.lost.set()
+                await asyncio.sleep(min(interval_s, _PAUSE_MAX_S))
+
+    async def _renew(self) -> None:
+        """Renew the lease once and move the deadline of `lost`.
+
+        Raises:
+            Z4Error: The renewal was not confirmed.
+        """
+        sent_s = lease_clock_s()
+        number = await self._keys.keep_lease(self.name, self._ttl)
+        identity = self._connection.cluster_id, number
+        if self.lost.is_set() or identity != self._identity:
+            # A deadline that has passed stays reported until the holder clears the event.
+            self.lost.set()
+        self._identity, self._sent_s = identity, sent_s
+        self.lost.deadline_s = sent_s + self._ttl.total_seconds() * SAFE_FRACTION
 
 
 class Mirror(Mapping[str, bytes]):

@@ -22,9 +22,10 @@ from typing import Final, TypeVar
 
 from z4sql.client.async_client import AsyncClient
 from z4sql.client.connection import Tls, TokenFile, check_threads
-from z4sql.client.consumer import CREDIT_MAX, Consumer, Delivery, Keeping, Outcome
+from z4sql.client.consumer import CREDIT_MAX, INTERRUPTED, Consumer, Delivery, Keeping, Outcome
 from z4sql.client.errors import Dead, NotFound, Retry, Snooze, Z4Error, error_text
 from z4sql.client.handlers import DaemonThreads, HandlerRun, handler_loop, heeded, pause_of, result_of
+from z4sql.client.lease_loss import current_lease_loss
 from z4sql.client.model import Task
 from z4sql.client.processes import HandlerProcesses, ProcessCall, check_forks
 from z4sql.client.worker_log import log
@@ -393,15 +394,17 @@ class _Crew:
         if self._processes is not None:
             function = call = ProcessCall(self._processes, self._function)
             kill = call.kill
+        context = self._context.copy()
+        context.run(current_lease_loss.set, delivery.lost)
         handling = HandlerRun(
             function,
             delivery.task,
             loop=self._handlers,
             threads=self._threads,
-            context=self._context.copy(),
+            context=context,
             kill=kill,
         )
-        keeping = Keeping(delivery, handling.cancel)
+        keeping = Keeping(delivery, handling.on_lease_lost)
         try:
             await asyncio.wait([handling.ended])
             keeping.stop()
@@ -444,6 +447,10 @@ async def _settle(delivery: Delivery, handled: HandlerRun) -> None:
         if outcome is not Outcome.DONE:
             log.warning("ack_%s task=%s", outcome.value, delivery.task.id)
         return
+    if handled.is_interrupted:
+        # If the lease is still valid, the interruption must not cost the task an attempt.
+        await delivery.snooze(timedelta(0), INTERRUPTED)
+        return
     errors = _leaves(error)
     verdict = next((one for kind in (Dead, Retry, Snooze) for one in errors if isinstance(one, kind)), None)
     match verdict:
@@ -454,7 +461,6 @@ async def _settle(delivery: Delivery, handled: HandlerRun) -> None:
         case Snooze():
             await delivery.snooze(pause_of(verdict), error_text(verdict))
         case _ if isinstance(error, asyncio.CancelledError):
-            # Because the lease was lost, then this changes nothing; or by itself: it failed.
             await delivery.nack(_CANCELLED)
         case _:
             log.warning("handler_failed task=%s", delivery.task.id, exc_info=error)

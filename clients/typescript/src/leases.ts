@@ -25,6 +25,8 @@ interface Settlement {
 
 interface Waiting {
   saying: Saying;
+  /** The cluster that granted the lease. In another cluster, its token may name another task. */
+  clusterId: string;
   answered: (settlement: Settlement) => void;
   failed: (error: unknown) => void;
 }
@@ -39,9 +41,9 @@ export class Leases {
   ) {}
 
   /** Resolves when it is durable, or refused. */
-  say(saying: Saying): Promise<Settlement> {
+  say(saying: Saying, clusterId: string): Promise<Settlement> {
     return new Promise((answered, failed) => {
-      this.waiting.push({ saying, answered, failed });
+      this.waiting.push({ saying, clusterId, answered, failed });
       if (!this.calling) void this.settle();
     });
   }
@@ -50,22 +52,30 @@ export class Leases {
     this.calling = true;
     await null; // so that what is said in this turn goes together
     while (this.waiting.length) {
-      const some = this.waiting.splice(0, 1000),
-        request: Record<string, unknown> = { namespaces: [this.namespace] };
-      for (const { saying } of some) {
-        const { kind, ...fields } = saying;
-        ((request[kind] ??= []) as object[]).push(fields);
-      }
+      const some = this.waiting.splice(0, 1000);
+      let sent = some;
+      const request = () => {
+        const message: Record<string, unknown> = { namespaces: [this.namespace] };
+        sent = some.filter(({ clusterId }) => !clusterId || clusterId === this.cluster.id);
+        for (const { saying } of sent) {
+          const { kind, ...fields } = saying;
+          ((message[kind] ??= []) as object[]).push(fields);
+        }
+        return message;
+      };
       try {
-        const { settled } = await this.cluster.call<{ settled: Settlement[] }>("Queue/Settle", () => request, {
+        const { settled } = await this.cluster.call<{ settled: Settlement[] }>("Queue/Settle", request, {
           timeoutMs: SETTLE_TIMEOUT_MS,
           untilMs: performance.now() + PATIENCE_MS,
         });
         const answers = new Map(settled.map((one) => [one.leaseToken, one]));
-        for (const { saying, answered } of some)
+        for (const { saying, answered } of sent)
           answered(
             answers.get(saying.leaseToken) ?? { leaseToken: saying.leaseToken, status: 2, message: "no answer" },
           );
+        // A promise ignores a second result, so this affects only the leases that were not sent.
+        for (const { saying, answered } of some)
+          answered({ leaseToken: saying.leaseToken, status: 9, message: "the cluster was replaced" });
       } catch (error) {
         for (const { failed } of some) failed(error);
       }

@@ -2,6 +2,7 @@
 
 import { Cluster, pause } from "./cluster.js";
 import { Dead, Refused, Retry, Snooze } from "./errors.js";
+import { LeaseDeadline } from "./lease-deadline.js";
 import { Leases } from "./leases.js";
 import type { Saying } from "./leases.js";
 import { RESULT_BYTES_MAX, base64, taskOf } from "./task.js";
@@ -15,9 +16,17 @@ const WAIT_MS = 10_000,
   ERROR_CHARACTERS_MAX = 2_000,
   /** After this part of a lease it is extended: two more tries fit into what is left. */
   EXTEND_AT = 1 / 3,
+  RETRY_MS = 20,
   LATE_MS = 1_000;
 
-/** `signal` aborts when the task is not this worker's any more, or the worker has to end. */
+const INTERRUPTED = {
+  kind: "nacks",
+  snooze: true,
+  delayMs: "0",
+  error: "the handler was stopped because its lease could not be confirmed",
+} as const;
+
+/** `signal` aborts when the lease has ended or may have ended, or when the worker has to stop. */
 export type Handler = (task: Task, signal: AbortSignal) => Result | Promise<Result>;
 
 export interface HandlerOptions {
@@ -94,6 +103,8 @@ interface Signals {
 interface Delivery {
   task: TaskMessage;
   leaseToken: string;
+  /** The cluster that granted the lease. */
+  clusterId: string;
 }
 
 /** A task that this worker has: its handler runs, or it is being said how that went. */
@@ -108,7 +119,7 @@ interface Held {
 /** One handler, and what runs of it. */
 class Crew {
   private readonly leases: Leases;
-  private readonly held = new Map<string, Held>();
+  private readonly held = new Map<Delivery, Held>();
   private readonly session = base64(crypto.getRandomValues(new Uint8Array(16)));
   private calls = 0;
   private reached = false;
@@ -149,11 +160,10 @@ class Crew {
     await this.allSettled(this.options.graceMs);
     for (const { losing } of this.held.values()) losing.abort();
     await this.allSettled(LATE_MS);
-    for (const [leaseToken, { keeping }] of this.held) {
+    for (const [{ leaseToken, clusterId }, { keeping }] of this.held) {
       keeping.abort();
-      await this.leases
-        .say({ kind: "nacks", leaseToken, delayMs: "0", error: "given back: the worker stopped before it was done" })
-        .catch(() => undefined);
+      const error = "given back: the worker stopped before it was done";
+      await this.leases.say({ kind: "nacks", leaseToken, delayMs: "0", error }, clusterId).catch(() => undefined);
     }
   }
 
@@ -165,16 +175,21 @@ class Crew {
   }
 
   private async lease(tasksMax: number, signal?: AbortSignal): Promise<Delivery[]> {
-    const request = () => ({
-      namespaces: [this.namespace],
-      consumer: this.options.name,
-      leaseMs: this.leaseMs,
-      tasksMax,
-      waitMs: tasksMax ? WAIT_MS : 0,
-      session: this.session,
-      sessionCall: ++this.calls,
-      ...(this.held.size && { held: [...this.held.keys()] }),
-    });
+    let clusterId = "";
+    const request = () => {
+      clusterId = this.cluster.id;
+      const held = [...this.held.keys()].filter((one) => !one.clusterId || one.clusterId === clusterId);
+      return {
+        namespaces: [this.namespace],
+        consumer: this.options.name,
+        leaseMs: this.leaseMs,
+        tasksMax,
+        waitMs: tasksMax ? WAIT_MS : 0,
+        session: this.session,
+        sessionCall: ++this.calls,
+        ...(held.length && { held: held.map((one) => one.leaseToken) }),
+      };
+    };
     const { deliveries } = await this.cluster.call<{ deliveries: Delivery[] }>("Queue/Lease", request, {
       timeoutMs: WAIT_MS + SILENCE_MS,
       // Once it was there, a cluster is waited for.
@@ -182,27 +197,35 @@ class Crew {
       ...(signal && { signal }),
     });
     this.reached = true;
-    return deliveries;
+    return deliveries.map((delivery) => ({ ...delivery, clusterId }));
   }
 
-  private begin({ task, leaseToken }: Delivery): void {
-    const losing = new AbortController(),
+  private begin(delivery: Delivery): void {
+    const { task, leaseToken, clusterId } = delivery,
+      losing = new AbortController(),
       keeping = new AbortController();
     this.busy++;
-    void this.keep(leaseToken, Date.parse(task.leaseUntil) - Date.parse(task.lastRetry), losing, keeping.signal);
+    const deadline = new LeaseDeadline(Date.parse(task.leaseUntil) - Date.parse(task.lastRetry), keeping.signal);
+    deadline.signal.addEventListener("abort", () => {
+      this.options.log(`lease_unconfirmed task=${task.id}: the lease may have expired`);
+      losing.abort();
+    });
+    void this.keep(delivery, deadline, losing, keeping.signal);
     const settled = this.handle(task, losing.signal)
       .then((saying) => {
         keeping.abort();
         this.busy--;
         this.freed();
-        return this.leases.say({ leaseToken, ...saying });
+        // If the lease is still valid, the interruption must not cost the task an attempt.
+        const isInterrupted = deadline.signal.aborted && saying.kind === "nacks";
+        return this.leases.say({ leaseToken, ...(isInterrupted ? INTERRUPTED : saying) }, clusterId);
       })
       .then(({ status, message }) => {
         if (status) this.options.log(`not_settled task=${task.id}: ${message}`);
       })
       .catch((error) => this.options.log(`settling_failed task=${task.id}: ${textOf(error)}`))
-      .finally(() => this.held.delete(leaseToken));
-    this.held.set(leaseToken, { settled, losing, keeping });
+      .finally(() => this.held.delete(delivery));
+    this.held.set(delivery, { settled, losing, keeping });
   }
 
   /** Run the handler; what is to be said of the task. */
@@ -221,15 +244,17 @@ class Crew {
 
   /** Extend a lease until `signal` aborts. When it had ended all the same, `losing` does. */
   private async keep(
-    leaseToken: string,
-    lengthMs: number,
+    { leaseToken, clusterId }: Delivery,
+    deadline: LeaseDeadline,
     losing: AbortController,
     signal: AbortSignal,
   ): Promise<void> {
     for (;;) {
-      await pause(lengthMs * EXTEND_AT, signal);
+      await pause(Math.max(deadline.lengthMs * EXTEND_AT - deadline.elapsedMs(), RETRY_MS), signal);
       if (signal.aborted) return;
-      const answer = await this.leases.say({ kind: "extensions", leaseToken }).catch(() => undefined);
+      const sent = LeaseDeadline.now(),
+        answer = await this.leases.say({ kind: "extensions", leaseToken }, clusterId).catch(() => undefined);
+      if (answer && !answer.status) deadline.confirm(sent);
       if (answer?.status && !signal.aborted) {
         this.options.log(`lease_lost token=${leaseToken}: ${answer.message}`);
         losing.abort();

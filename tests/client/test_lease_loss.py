@@ -1,0 +1,219 @@
+"""A holder that is cut off learns from its own clock that its lease may be lost, before a rival gets it."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import os
+import sys
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from tests.client.breaking_proxy import BreakingProxy
+from z4sql.client import AsyncClient, Outcome, PreconditionFailed, Snooze, Task, Worker, is_lease_lost
+from z4sql.testing import TestCluster
+
+SHORT, LONG = timedelta(seconds=2), timedelta(minutes=5)
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[TestCluster]:
+    with TestCluster(timeout_s=60) as started:
+        yield started
+
+
+@pytest.fixture
+async def rival(cluster: TestCluster) -> AsyncIterator[AsyncClient]:
+    async with cluster.async_client() as client:
+        yield client
+
+
+@pytest.fixture
+async def proxy(cluster: TestCluster) -> AsyncIterator[BreakingProxy]:
+    async with BreakingProxy(cluster.address) as started:
+        yield started
+
+
+@pytest.fixture(autouse=True)
+def hide_advertised_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a holder would bypass the proxy once that fails."""
+    monkeypatch.setattr("z4sql.client.discovery.Discovery.addresses", property(lambda self: self.endpoints))
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(90):
+        while not condition():
+            await asyncio.sleep(0.01)
+
+
+@asynccontextmanager
+async def running(worker: Worker) -> AsyncIterator[None]:
+    work = asyncio.create_task(asyncio.to_thread(worker.run))
+    try:
+        yield
+    finally:
+        worker.stop()
+        await work
+
+
+async def test_key_lease_is_lost_before_a_rival_acquires_the_lock(
+    rival: AsyncClient, proxy: BreakingProxy
+) -> None:
+    async with AsyncClient(proxy.address, timeout_s=60) as holder, holder.keys.lease(ttl=SHORT) as lease:
+        await holder.keys.set("lock", "holder", lease=lease.name, expected_version=0)
+        waiting = asyncio.create_task(lease.lost.wait())
+        proxy.drops = True
+        async with asyncio.timeout(90):
+            while True:
+                with suppress(PreconditionFailed):
+                    await rival.keys.set("lock", "rival", expected_version=0)
+                    break
+                await asyncio.sleep(0.01)
+        assert lease.lost.is_set() and waiting.done()
+        proxy.drops = False
+        proxy.cut()
+        await until(lambda: lease.lost.remaining_s() > 0)
+        assert lease.lost.is_set(), "a renewal must not hide the loss"
+        lease.lost.clear()
+        await until(lambda: not lease.lost.is_set() or lease.lost.clear())
+
+
+@pytest.mark.parametrize(
+    ("lease", "fault"),
+    [(SHORT, "drop"), (LONG, "reset"), pytest.param(LONG, "drop", marks=pytest.mark.long)],
+    ids=["expires", "stream-breaks", "connection-times-out"],
+)
+async def test_delivery_is_lost_before_a_rival_receives_the_task(
+    rival: AsyncClient, proxy: BreakingProxy, lease: timedelta, fault: str
+) -> None:
+    """The leader releases the tasks of a disconnected consumer long before a long lease would expire."""
+    namespace = f"consumer-{lease.seconds}-{fault}"
+    await rival.create(namespace)
+    async with (
+        AsyncClient(proxy.address, timeout_s=60) as holder,
+        holder.consume(namespace, lease=lease) as held,
+    ):
+        delivery = await anext(held)
+        await delivery.extend()
+        assert lease is SHORT or not delivery.lost.is_set()
+        proxy.drops, proxy.shut = fault == "drop", fault == "reset"
+        if proxy.shut:
+            proxy.cut()
+        hanging = asyncio.create_task(delivery.extend())
+        async with rival.consume(namespace) as taken, asyncio.timeout(90):
+            second = await anext(taken)
+            assert delivery.lost.is_set()
+            await second.ack()
+        proxy.drops = proxy.shut = False
+        proxy.cut()
+        assert await hanging is Outcome.STALE
+        assert delivery.lost.is_set()
+
+
+async def test_async_and_thread_handlers_stop_while_the_worker_is_cut_off(
+    rival: AsyncClient, proxy: BreakingProxy
+) -> None:
+    worker = Worker(proxy.address, timeout_s=60, grace_s=0)
+    started: set[str] = set()
+    stopped: set[str] = set()
+
+    @worker.handler("kind.async", lease=SHORT)
+    async def run_async(task: Task) -> None:
+        started.add(task.namespace)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            stopped.add(task.namespace)
+
+    @worker.handler("kind.thread", lease=SHORT)
+    def run_thread(task: Task) -> None:
+        started.add(task.namespace)
+        while not is_lease_lost():
+            time.sleep(0.01)
+        stopped.add(task.namespace)
+        raise Snooze(0)
+
+    for name in ("kind.async", "kind.thread"):
+        await rival.create(name)
+    async with running(worker):
+        await until(lambda: len(started) == 2)
+        proxy.drops = True
+        await until(lambda: len(stopped) == 2)
+        proxy.drops = False
+        proxy.cut()
+
+
+PROCESS_WORKER = """
+import os, sys, time
+from datetime import timedelta
+from z4sql.client import Worker
+worker = Worker(sys.argv[1])
+@worker.handler(sys.argv[2], lease=timedelta(seconds=5), process=True)
+def run(task):
+    with open("pid", "w") as file:
+        print(os.getpid(), file=file)
+    time.sleep(600)
+worker.run()
+"""
+HIDE = """
+from z4sql.client.discovery import Discovery
+Discovery.addresses = property(lambda self: self.endpoints)
+"""
+CONSUME = """
+import sys
+from z4sql.cli import z4t
+program = "echo $$ > pid; exec sleep 600"
+z4t.main(["-t", sys.argv[1], "consume", sys.argv[2], "--lease", "5s", "--exec", program])
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("program", [PROCESS_WORKER, CONSUME], ids=["worker", "z4t-consume"])
+async def test_process_is_stopped_before_a_rival_receives_its_task(
+    rival: AsyncClient, proxy: BreakingProxy, tmp_path: Path, program: str
+) -> None:
+    namespace, file = tmp_path.name, tmp_path / "pid"
+    await rival.create(namespace)
+    words = [sys.executable, "-c", HIDE + program, proxy.address, namespace]
+    holder = await asyncio.create_subprocess_exec(*words, cwd=tmp_path)
+    try:
+        await until(lambda: file.exists() and file.read_text())
+        proxy.drops = True
+        async with rival.consume(namespace) as taken, asyncio.timeout(90):
+            await anext(taken)
+            with pytest.raises(ProcessLookupError):
+                os.kill(int(file.read_text()), 0)
+    finally:
+        holder.kill()
+        await holder.wait()
+
+
+@pytest.mark.long
+async def test_connected_worker_keeps_its_leases_across_a_stall_and_a_reconnect(
+    rival: AsyncClient, proxy: BreakingProxy
+) -> None:
+    """The leader extends the leases of a worker whose interpreter lock is held, so no handler is stopped."""
+    worker = Worker(proxy.address, timeout_s=60)
+    calls: list[int] = []
+
+    @worker.handler("stalled", lease=timedelta(seconds=4))
+    @worker.handler("quiet", lease=LONG)
+    async def handle(task: Task) -> None:
+        calls.append(task.attempts)
+        await asyncio.sleep(20)
+
+    ids = {name: await rival.create(name) for name in ("stalled", "quiet")}
+    async with running(worker):
+        await until(lambda: len(calls) == 2)
+        await asyncio.sleep(0.5)
+        ctypes.PyDLL(None).sleep(6)
+        await asyncio.sleep(2)
+        proxy.cut()
+        for name, task_id in ids.items():
+            await rival.wait(name, task_id, timeout_s=90)
+    assert calls == [1, 1]

@@ -1,0 +1,164 @@
+"""Decides which cluster a client belongs to, and which of that cluster's addresses it calls.
+
+An address that a peer advertises may lead somewhere else on the client's machine, for example when the client
+connects through an SSH tunnel or a mapped port. The client therefore calls an address only after the expected
+cluster has responded there. This module performs no I/O; `ClusterConnection` sends the probes.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from z4sql.api._pb import z4_pb2 as pb
+from z4sql.client.errors import ClusterMismatch
+
+_REJECTING_S: Final = 3.0
+"""Longer than an election. A leader that rejects calls for this long is called through a follower."""
+
+
+@dataclass(slots=True, frozen=True)
+class ProbeResult:
+    """The response from one address."""
+
+    cluster_id: str
+    """Empty if the peer belongs to no cluster, or runs release 0.2.0 and rejected the caller."""
+    former_cluster_ids: Sequence[str]
+    """The clusters that this cluster was restored or recovered from."""
+    info: pb.ClusterInfo
+    """Empty if the address belongs to another cluster or the caller lacks the `read` role."""
+
+
+def check_one_cluster(cluster_ids: Mapping[str, str]) -> None:
+    """Check that endpoints belong to one cluster.
+
+    Args:
+        cluster_ids: The cluster ID by endpoint. Empty IDs are ignored.
+
+    Raises:
+        ClusterMismatch: The endpoints belong to more than one cluster.
+    """
+    if len(set(cluster_ids.values()) - {""}) > 1:
+        owners = ", ".join(
+            f"{name} to cluster {found}" for name, found in sorted(cluster_ids.items()) if found
+        )
+        raise ClusterMismatch(
+            f"the endpoints belong to different clusters ({owners}). Pass the endpoints of one cluster only."
+        )
+
+
+class Discovery:
+    """The cluster ID and the addresses that a client knows."""
+
+    def __init__(self, endpoints: Sequence[str]) -> None:
+        self.endpoints = tuple(dict.fromkeys(endpoints))
+        """The addresses that the user gave."""
+        self.cluster_id = ""
+        """The client's cluster. Empty until an endpoint has reported one."""
+        self.problem = ""
+        """Why the last call of `choose` rejected a peer that responded. Empty if it rejected none."""
+        self.leader = ""
+        """The address at which a leader was chosen most recently."""
+        self._advertised: set[str] = set()
+        self._verified: set[str] = set()
+        """Addresses at which the client's cluster responded to the most recent probe."""
+        self._avoided: set[str] = set()
+        """Addresses that respond to probes but reject other calls."""
+        self._rejecting = "", 0.0
+        """The address that rejected the most recent call, and since when, by `time.monotonic`."""
+
+    @property
+    def addresses(self) -> list[str]:
+        """Return all addresses to probe."""
+        return [*self.endpoints, *self._advertised.difference(self.endpoints)]
+
+    def trusted(self, addresses: Iterable[str]) -> set[str]:
+        """Return the subset of `addresses` that is worth waiting for: endpoints and verified addresses."""
+        return {one for one in addresses if one in self.endpoints or one in self._verified}
+
+    def on_probe_failed(self, address: str) -> None:
+        """Stop waiting for an advertised address until it has responded again."""
+        self._verified.discard(address)
+
+    def on_call_succeeded(self) -> None:
+        """Reset the time for which calls have been rejected."""
+        self._rejecting = "", 0.0
+
+    def on_call_rejected(self, address: str) -> None:
+        """Avoid a leader that keeps rejecting calls. A brief rejection is normal during an election."""
+        if address != self._rejecting[0]:
+            self._rejecting = address, time.monotonic()
+        is_persistent = address == self.leader and time.monotonic() - self._rejecting[1] > _REJECTING_S
+        if is_persistent or address not in self.endpoints:
+            self._avoided.add(address)
+
+    def choose(self, results: Mapping[str, ProbeResult], awaited: Collection[str]) -> str | None:
+        """Choose the address to call: the leader's if it is verified, otherwise that of another peer.
+
+        Args:
+            results: The responses so far by address, in order of arrival.
+            awaited: The addresses whose responses the caller is still willing to wait for.
+
+        Returns:
+            The address, or None if there is none or the caller should wait for `awaited`.
+
+        Raises:
+            ClusterMismatch: The endpoints belong to more than one cluster.
+        """
+        self.problem = ""
+        given = {address: result for address, result in results.items() if address in self.endpoints}
+        check_one_cluster({address: result.cluster_id for address, result in given.items()})
+        members = self._find_members(results)
+        if not members:
+            if awaited:
+                return None
+            self._adopt(given)
+            members = self._find_members(results)
+        self._verified = self._verified.difference(results).union(members)
+        if not members:
+            # A peer without a cluster can still explain why it has none.
+            return next((address for address, result in given.items() if not result.cluster_id), None)
+        return self._choose_member(members, awaited)
+
+    def _find_members(self, results: Mapping[str, ProbeResult]) -> dict[str, pb.ClusterInfo]:
+        return {
+            address: result.info
+            for address, result in results.items()
+            if result.cluster_id and result.cluster_id == self.cluster_id
+        }
+
+    def _adopt(self, given: Mapping[str, ProbeResult]) -> None:
+        """Adopt the endpoints' cluster, unless it may be an unrelated one that took over some of them."""
+        for address, result in given.items():
+            if not result.cluster_id:
+                continue
+            is_restored = self.cluster_id in result.former_cluster_ids
+            if not self.cluster_id or is_restored or len(given) == len(self.endpoints):
+                self.cluster_id = result.cluster_id
+                self._advertised.clear()
+                self._verified.clear()
+            else:
+                self.problem = f"{address} now belongs to cluster {result.cluster_id}, not {self.cluster_id}"
+            return
+
+    def _choose_member(self, members: Mapping[str, pb.ClusterInfo], awaited: Collection[str]) -> str | None:
+        for info in members.values():
+            self._advertised.update(one.service_address for one in info.members if one.service_address)
+        for address, info in members.items():
+            # The leader is recognized by name, because a tunnel may lead to it under another address.
+            if info.leader_id and info.leader_id == info.server_id and address not in self._avoided:
+                self.leader = address
+                self._avoided.clear()
+                return address
+        leaders = {info.leader_service_address for info in members.values()} - {""}
+        if awaited and (not leaders or not leaders.isdisjoint(awaited)):
+            return None
+        # Every peer forwards calls to the leader.
+        usable = [address for address in members if address not in self._avoided]
+        if not usable:
+            if awaited:
+                return None
+            self._avoided.clear()
+        return max(usable or members, key=lambda address: bool(members[address].leader_id))

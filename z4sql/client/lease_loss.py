@@ -1,0 +1,73 @@
+"""Tells the holder of a lease, from the holder's own clock, that the lease may have expired."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
+from typing import Final, Literal
+
+SAFE_FRACTION: Final = 0.9
+"""The part of a lease that its holder relies on. The rest covers clock drift and the time to react."""
+_POLL_S: Final = 0.1
+"""Timers stop while the machine is suspended, and a deadline can move closer, so waiters check this often."""
+
+if sys.platform == "linux":
+    lease_clock_s = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
+    """Return monotonic seconds that include the time for which the machine was suspended."""
+elif sys.platform == "darwin":
+    lease_clock_s = partial(time.clock_gettime, time.CLOCK_MONOTONIC)
+else:
+    lease_clock_s = time.monotonic
+
+
+class LeaseLoss(asyncio.Event):
+    """An event that is set when a lease has ended or may have ended.
+
+    `is_set` reads the clock, so it is correct in any thread and while the event loop is blocked.
+    """
+
+    def __init__(self, deadline_s: float, session: LeaseLoss | None = None) -> None:
+        """Create the event.
+
+        Args:
+            deadline_s: The time on `lease_clock_s` until which the lease is known to be valid.
+            session: The loss of the consumer's session, which also ends this lease.
+        """
+        super().__init__()
+        self.deadline_s = deadline_s
+        self._session = session
+
+    def remaining_s(self) -> float:
+        """Return the seconds until the deadline, which are negative once it has passed."""
+        if self._session is None:
+            return self.deadline_s - lease_clock_s()
+        return min(self.deadline_s, self._session.deadline_s) - lease_clock_s()
+
+    def is_set(self) -> bool:
+        """Return True if the holder must assume that another client can have the lease."""
+        return super().is_set() or self.remaining_s() <= 0
+
+    async def wait(self) -> Literal[True]:
+        """Wait until `is_set` returns True."""
+        while not self.is_set():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(self.remaining_s(), _POLL_S)):
+                    return await super().wait()
+        return True
+
+
+current_lease_loss: ContextVar[LeaseLoss | None] = ContextVar("current_lease_loss", default=None)
+
+
+def is_lease_lost() -> bool:
+    """Return True if the lease of the running handler's task has ended or may have ended.
+
+    A handler that runs in a thread cannot be cancelled, so it should call this function between steps and
+    raise `Snooze` if the result is True. The result is False outside a handler.
+    """
+    loss = current_lease_loss.get()
+    return loss is not None and loss.is_set()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
+from tests.cli.test_members import answering
 from tests.cluster.idle_process import within
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.cli import members
@@ -80,23 +81,12 @@ def test_a_member_that_cannot_tell_its_state_is_asked_once(
     assert asked.count("CheckState") == 1 and "internal error 7" in capsys.readouterr().err
 
 
-def test_a_member_that_lost_its_membership_is_not_waited_for(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_member_that_lost_its_membership_is_not_waited_for(capsys: pytest.CaptureFixture[str]) -> None:
     """Its data was moved away, say, and nobody has added it again."""
-    there = pb.ClusterInfo(server_id="peer1")
-    for name in ("peer1", "peer2"):
-        there.members.add(id=name, service_address=name)
     lost = pb.ClusterInfo(server_id="peer2", absence="it waits to be added to a cluster")
-
-    def call(address: str, method: str, *_: object) -> bytes:
-        if method == "CheckState":
-            assert address == "peer1"
-            return pb.CheckStateResponse(server_id="peer1", applied_index=9).SerializeToString()
-        return (lost if address == "peer2" else there).SerializeToString()
-
-    monkeypatch.setattr(members, "_call_member", call)
-    with within(_TIMEOUT_S):
-        assert check("peer1", 60) == NOT_COMPARED
-    said = capsys.readouterr().err
-    assert "not compared: peer2 is a member of no cluster now: it waits to be added to a cluster" in said
+    with answering({"GetClusterInfo": lost.SerializeToString()}) as emptied:
+        there = pb.ClusterInfo(server_id="peer1", cluster_id="ours")
+        there.members.add(id="peer2", service_address=emptied)
+        with answering({"GetClusterInfo": there.SerializeToString()}) as target, within(_TIMEOUT_S):
+            assert check(target, 60) == NOT_COMPARED
+    assert "not compared: peer2 is a member of no cluster now" in capsys.readouterr().err

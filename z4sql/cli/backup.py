@@ -118,7 +118,7 @@ def _received(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo
             for data in call(
                 pb.BackupRequest().SerializeToString(),
                 timeout=options.timeout_s,
-                metadata=shown.metadata(peer),
+                metadata=shown.metadata(peer, options.cluster_id),
             )
         )
         told = next(parts).info

@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from functools import cache
@@ -17,6 +18,7 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NoReturn
 
+from z4sql.cli.terminal import data_stdout
 from z4sql.times import format_duration, parse_duration, parse_instant
 from z4sql.urls import Redactor
 from z4sql.versions import RELEASE
@@ -74,6 +76,8 @@ def common_flags(*, suppress: bool) -> argparse.ArgumentParser:
         return argparse.SUPPRESS if suppress else value
 
     flags = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    # `asked` stores what it learns about the endpoints here.
+    flags.set_defaults(cluster_id="", silent_endpoints=frozenset())
     group = flags.add_argument_group("connection and output")
     group.add_argument(
         *("-t", "--endpoint"),
@@ -172,7 +176,7 @@ def output_file(name: str, not_text: str = "") -> Iterator[BinaryIO]:
     if name == "-":
         if not_text and sys.stdout.isatty():
             raise CommandError(f"{not_text} is no text for a terminal: name a file, or use a pipe", USAGE)
-        yield sys.stdout.buffer
+        yield data_stdout()
         sys.stdout.buffer.flush()
         return
     # What links lead to is replaced, and never the link. A pipe or a device takes it as it comes, and may
@@ -267,9 +271,16 @@ def _is_leaderless(info: pb.ClusterInfo, shard: str) -> bool:
 
 
 def asked(options: argparse.Namespace) -> tuple[str, pb.ClusterInfo | None]:
-    """As `answering`, with what that peer says of the cluster; None when it does not tell us.
+    """Choose an endpoint as `answering` does.
 
-    :raises CommandError:
+    The first call waits for all endpoints, checks that they belong to one cluster, and stores its ID in
+    `options.cluster_id`. Later calls accept only that cluster.
+
+    Returns:
+        The endpoint and its view of the cluster. The view is None if the user may not read it.
+
+    Raises:
+        CommandError: No endpoint responds, or the endpoints belong to different clusters.
     """
     found, shown = endpoints(options), access(options)
     import grpc
@@ -277,26 +288,87 @@ def asked(options: argparse.Namespace) -> tuple[str, pb.ClusterInfo | None]:
     from z4sql.api._pb import z4_pb2 as pb
 
     timeout_s = min(options.timeout_s or ANSWER_TIMEOUT_S, ANSWER_TIMEOUT_S)
-    leaderless: list[tuple[str, pb.ClusterInfo | None]] = []
-    problems: list[str] = []
+    views: dict[str, pb.ClusterInfo | None] = {}
+    problems: dict[str, str] = {}
     asked_at = datetime.now(UTC)
     for one, call in ask_each(found, shown, timeout_s):
         if call.code() is grpc.StatusCode.OK:
-            info = pb.ClusterInfo.FromString(call.result())
+            info = views[one] = pb.ClusterInfo.FromString(call.result())
             if info.HasField("now") and (problem := clock_problem(asked_at, info.now.ToDatetime(UTC))):
                 _report_once(problem)
-            if info.leader_address:
+            if info.leader_address and options.cluster_id and info.cluster_id == options.cluster_id:
+                options.silent_endpoints -= {one}
                 return one, info
-            leaderless.append((one, info))
         elif problem := silence(one, call):
-            problems.append(problem)
+            problems[one] = problem
         elif _is_removed(call):
-            problems.append(call.details())
+            problems[one] = call.details()
         else:
-            leaderless.append((one, None))
-    if leaderless:
-        return max(leaderless, key=lambda one: one[1] is not None and len(one[1].members))
-    raise CommandError("; ".join([*_own_certificate_problem(options), *problems]), UNAVAILABLE)
+            views[one] = None
+    if not views:
+        raise CommandError("; ".join([*_own_certificate_problem(options), *problems.values()]), UNAVAILABLE)
+    options.silent_endpoints = frozenset(found).difference(views, problems)
+    _pin_cluster(options, views)
+    return max(views.items(), key=lambda one: _rank(one[1]))
+
+
+def _rank(info: pb.ClusterInfo | None) -> tuple[bool, bool, int]:
+    """Prefer a peer that knows a leader, then the leader itself, then the peer that knows more members."""
+    if info is None:
+        return False, False, 0
+    return bool(info.leader_address), info.leader_id == info.server_id, len(info.members)
+
+
+def _pin_cluster(options: argparse.Namespace, views: Mapping[str, pb.ClusterInfo | None]) -> None:
+    """Store the ID of the endpoints' cluster in `options`.
+
+    Raises:
+        CommandError: The endpoints belong to different clusters, or no longer to the stored one.
+    """
+    from z4sql.client.discovery import check_one_cluster
+    from z4sql.client.errors import ClusterMismatch
+
+    cluster_ids = {one: info.cluster_id for one, info in views.items() if info is not None}
+    denied = [one for one, info in views.items() if info is None]
+    cluster_ids |= identify_each(denied, access(options), ANSWER_TIMEOUT_S)[0]
+    try:
+        check_one_cluster(cluster_ids)
+    except ClusterMismatch as error:
+        raise CommandError(str(error), USAGE) from None
+    for one, cluster_id in cluster_ids.items():
+        options.cluster_id = options.cluster_id or cluster_id
+        if cluster_id not in ("", options.cluster_id):
+            raise CommandError(f"{one} now belongs to cluster {cluster_id}, not {options.cluster_id}")
+
+
+def identify_each(
+    addresses: Sequence[str], shown: Access, timeout_s: float
+) -> tuple[dict[str, str], dict[str, str]]:
+    """Query the cluster ID at all addresses concurrently, without sending the token.
+
+    Returns:
+        The cluster ID by address, which is empty for a peer without a cluster, and the reason for each
+        address that reported no ID.
+    """
+    import grpc
+
+    from z4sql.api._pb import z4_pb2 as pb
+
+    anonymous = replace(shown, token="")
+    cluster_ids: dict[str, str] = {}
+    problems = {one: f"no answer from {one} in time: is the peer well?" for one in addresses}
+    # Release 0.2.0 reports its cluster ID only in the second call.
+    for method, response in (("GetClusterId", pb.ClusterId), ("GetClusterInfo", pb.ClusterInfo)):
+        calls, addresses = list(ask_each(addresses, anonymous, timeout_s, method)), []
+        for one, call in calls:
+            if call.code() is grpc.StatusCode.OK:
+                cluster_ids[one] = response.FromString(call.result()).cluster_id
+                del problems[one]
+                continue
+            problems[one] = silence(one, call) or f"cannot verify the cluster at {one}: {call.details()}"
+            if call.code() is grpc.StatusCode.UNIMPLEMENTED:
+                addresses.append(one)
+    return cluster_ids, problems
 
 
 def _own_certificate_problem(options: argparse.Namespace) -> Iterator[str]:
@@ -327,7 +399,9 @@ def _is_removed(call: Any) -> bool:
     return CallError.as_said(call).reason == REMOVED
 
 
-def ask_each(addresses: Sequence[str], shown: Access, timeout_s: float) -> Iterator[tuple[str, Any]]:
+def ask_each(
+    addresses: Sequence[str], shown: Access, timeout_s: float, method: str = "GetClusterInfo"
+) -> Iterator[tuple[str, Any]]:
     """Ask all at once who is in the cluster; each address with its call, as they end.
 
     Once one has answered, the others have little time left: who is paused would be waited for each time.
@@ -338,7 +412,7 @@ def ask_each(addresses: Sequence[str], shown: Access, timeout_s: float) -> Itera
     left_s: float | None = None
     with ExitStack() as stack:
         for one in addresses:
-            ask = stack.enter_context(shown.dial_blocking(one)).unary_unary("/z4.Admin/GetClusterInfo")
+            ask = stack.enter_context(shown.dial_blocking(one)).unary_unary(f"/z4.Admin/{method}")
             call = ask.future(b"", timeout=timeout_s, metadata=shown.metadata(one))
             call.add_done_callback(lambda call, one=one: ended.put((one, call)))
         for _ in addresses:
@@ -360,12 +434,17 @@ def _why_leaderless(options: argparse.Namespace, info: pb.ClusterInfo, shard: st
     if info.leader_address:
         what = f"the shard {shard!r} has no leader"
         voters = {one for each in info.shards if each.name == shard for one in each.member_ids}
-    places = {one.service_address: one.id for one in info.members if one.service_address and one.id in voters}
-    asked = dict(ask_each(list(places), access(options), _PROBE_TIMEOUT_S))
-    answered = {one for one, call in asked.items() if not silence(one, call)}
+    others = (one for one in info.members if one.id in voters and one.id != info.server_id)
+    places = {one.service_address: one.id for one in others if one.service_address}
+    cluster_ids, _ = identify_each(list(places), access(options), _PROBE_TIMEOUT_S)
+    answered = {one for one, found in cluster_ids.items() if found in ("", info.cluster_id)}
     silent = sorted(f"{places[one]} ({one})" for one in places.keys() - answered)
-    emptied = sorted(f"{places[one]} ({one})" for one in answered if has_no_data(asked[one]))
-    repairing = sorted(f"{places[one]} ({one})" for one in answered if _is_repairing(asked[one]))
+    emptied = sorted(f"{places[one]} ({one})" for one in answered if not cluster_ids[one])
+    verified = [one for one in answered if cluster_ids[one] == info.cluster_id]
+    calls = ask_each(verified, access(options), _PROBE_TIMEOUT_S)
+    repairing = sorted(f"{places[one]} ({one})" for one, call in calls if _is_repairing(call))
+    if info.log_damage:
+        repairing += [f"{one.id} ({one.service_address})" for one in info.members if one.id == info.server_id]
     if not silent and not emptied and not repairing:
         return f"{what}, and nothing was done: all members answer; retry, or look at their logs"
     lacking = []
@@ -388,15 +467,6 @@ def _is_repairing(call: Any) -> bool:
     from z4sql.api._pb import z4_pb2 as pb
 
     return call.code() is grpc.StatusCode.OK and bool(pb.ClusterInfo.FromString(call.result()).log_damage)
-
-
-def has_no_data(call: Any) -> bool:
-    """Whether a member that `ask_each` asked is one no more by what it knows itself: its disk was lost."""
-    import grpc
-
-    from z4sql.api._pb import z4_pb2 as pb
-
-    return call.code() is grpc.StatusCode.OK and bool(pb.ClusterInfo.FromString(call.result()).absence)
 
 
 def reached(options: argparse.Namespace, *, led: bool = False, shard: str = TASKS) -> list[str]:
@@ -438,7 +508,8 @@ def silence(address: str, call: Any) -> str:
 @contextmanager
 def connected(options: argparse.Namespace, *, led: bool = False, shard: str = TASKS) -> Iterator[Client]:
     """A client of the cluster; ``led``: for what takes a leader. :raises CommandError: as `reached`."""
-    found = reached(options, led=led, shard=shard)
+    # The client would wait again for the endpoints that have just been silent.
+    found = [one for one in reached(options, led=led, shard=shard) if one not in options.silent_endpoints]
     shown = access(options)
     from z4sql.client import Client
 
@@ -639,6 +710,7 @@ def code_of(error: Exception) -> int:
     """The exit code for an error of the client."""
     from z4sql.client import (
         AccessDenied,
+        ClusterMismatch,
         Conflict,
         InvalidTask,
         NotFound,
@@ -650,7 +722,7 @@ def code_of(error: Exception) -> int:
     )
 
     match error:
-        case InvalidTask():
+        case InvalidTask() | ClusterMismatch():
             return USAGE
         case NotFound():
             return NOT_FOUND

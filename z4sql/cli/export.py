@@ -6,6 +6,7 @@ import argparse
 import csv
 import io
 import json
+import re
 import sys
 from collections.abc import Callable, Sequence
 from itertools import islice
@@ -34,6 +35,8 @@ _CSV_COLUMNS: Final = (
     *("payload_base64", "result", "result_base64"),
 )
 """The names of `task_json`."""
+_FORMULA: Final = re.compile(r"[=+@\t\r]|-(?!\d*\.?\d+\Z)", re.ASCII)
+"""The start of a cell that a spreadsheet would evaluate. The console's CSV download uses the same rule."""
 
 
 class TaskWriter(Protocol):
@@ -109,10 +112,14 @@ class _Csv:
         for task in tasks:
             shown = task_json(task)
             shown["metadata"] = json.dumps(shown["metadata"], ensure_ascii=False)
-            self._writer.writerow(shown)
+            self._writer.writerow({name: _quote_formula(value) for name, value in shown.items()})
 
     def close(self) -> None:
         self._text.detach()
+
+
+def _quote_formula(value: object) -> object:
+    return f"'{value}" if isinstance(value, str) and _FORMULA.match(value) else value
 
 
 def _parquet(file: IO[bytes]) -> TaskWriter:

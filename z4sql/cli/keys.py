@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from z4sql.cli.command import FAILED, OK, Commands, add_command, connected, duration, positive, print_json
 from z4sql.cli.output import bytes_json, clean
+from z4sql.cli.terminal import data_stdout
 
 if TYPE_CHECKING:
     from z4sql.client import Key, KeyChange
@@ -99,7 +100,7 @@ def _print(options: argparse.Namespace, found: Key | None) -> int:
     if options.output == "json":
         print_json(_shown(found))
     else:
-        sys.stdout.buffer.write(found.value + b"\n")
+        data_stdout().write(found.value + b"\n")
         sys.stdout.flush()
     return OK
 

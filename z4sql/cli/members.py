@@ -19,6 +19,7 @@ from z4sql.cli.command import (
     add_command,
     answering,
     asked,
+    identify_each,
     leading,
     print_json,
     silence,
@@ -216,7 +217,8 @@ def call_admin(
         except CommandError as problem:
             raise CommandError(unknown, problem.code) if unknown else problem from None
         try:
-            data = _called(chosen, method, request.SerializeToString(), options.timeout_s or timeout_s, shown)
+            peer = _Peer(chosen, options.cluster_id, shown)
+            data = peer.call(method, request.SerializeToString(), options.timeout_s or timeout_s)
             answer.ParseFromString(data)
             return
         except grpc.RpcError as error:
@@ -235,11 +237,20 @@ def call_admin(
         time.sleep(_PAUSE_S)
 
 
-def _called(address: str, method: str, request: bytes, timeout_s: float | None, shown: Access) -> bytes:
-    with shown.dial_blocking(address) as channel:
-        call = channel.unary_unary(f"/z4.Admin/{method}")
-        answer: bytes = call(request, timeout=timeout_s, metadata=shown.metadata(address))
-        return answer
+@dataclass(slots=True, frozen=True)
+class _Peer:
+    """An address, and the cluster that must respond there. An empty `cluster_id` accepts any cluster."""
+
+    address: str
+    cluster_id: str
+    access: Access
+
+    def call(self, method: str, request: bytes, timeout_s: float | None) -> bytes:
+        with self.access.dial_blocking(self.address) as channel:
+            call = channel.unary_unary(f"/z4.Admin/{method}")
+            metadata = self.access.metadata(self.address, self.cluster_id)
+            answer: bytes = call(request, timeout=timeout_s, metadata=metadata)
+            return answer
 
 
 _PAUSE_S = 0.2
@@ -348,18 +359,19 @@ def table(answers: Sequence[MemberState]) -> str:
 def _ask_all(target: str, deadline: float, access: Access) -> list[MemberState]:
     from z4sql.api._pb import z4_pb2 as pb
 
-    info = pb.ClusterInfo.FromString(
-        _call_member(
-            target, "GetClusterInfo", pb.GetClusterInfoRequest().SerializeToString(), deadline, access
-        )
-    )
+    info = pb.ClusterInfo.FromString(_call_member(_Peer(target, "", access), "GetClusterInfo", b"", deadline))
+    own = _Peer(target, info.cluster_id, access)
     request = pb.CheckStateRequest(applied_index=info.applied_index).SerializeToString()
     if not info.members:
-        return _ask(info.server_id, target, request, deadline, access)
+        return _ask(info.server_id, own, request, deadline)
     having = {shard.name: {*shard.member_ids, *shard.listener_ids} for shard in info.shards if shard.copies}
     with ThreadPoolExecutor(len(info.members)) as threads:
         asked = [
-            threads.submit(_ask, member.id, member.service_address, request, deadline, access)
+            threads.submit(_ask, member.id, own, request, deadline)
+            if member.id == info.server_id
+            else threads.submit(
+                _ask_advertised, member.id, replace(own, address=member.service_address), request, deadline
+            )
             for member in info.members
         ]
         states = sorted((state for one in asked for state in one.result()), key=lambda state: state.shard)
@@ -371,16 +383,33 @@ def _ask_all(target: str, deadline: float, access: Access) -> list[MemberState]:
     ]
 
 
-def _ask(member: str, address: str, request: bytes, deadline: float, access: Access) -> list[MemberState]:
+def _ask_advertised(member: str, peer: _Peer, request: bytes, deadline: float) -> list[MemberState]:
+    """Verify that the member's advertised address leads to its cluster, then request its state hashes."""
+    if not peer.address:
+        return [MemberState(member, problem=f"{member} has not registered its address")]
+    timeout_s = max(0.1, min(ANSWER_TIMEOUT_S, deadline - time.monotonic()))
+    cluster_ids, problems = identify_each([peer.address], peer.access, timeout_s)
+    found = cluster_ids.get(peer.address)
+    if found == peer.cluster_id:
+        return _ask(member, peer, request, deadline)
+    if found is None:
+        problem = f"{member}: {problems[peer.address]}"
+    elif found:
+        problem = f"{member}: {peer.address} belongs to cluster {found}, not {peer.cluster_id}"
+    else:
+        problem = f"{member} is a member of no cluster now: it has no data"
+    return [MemberState(member, problem=problem, is_away=True)]
+
+
+def _ask(member: str, peer: _Peer, request: bytes, deadline: float) -> list[MemberState]:
     import grpc
 
     from z4sql.api._pb import z4_pb2 as pb
 
-    if not address:
-        return [MemberState(member, problem=f"{member} has not registered its address")]
+    address = peer.address
     try:
         soon = min(deadline, time.monotonic() + ANSWER_TIMEOUT_S)
-        info = pb.ClusterInfo.FromString(_call_member(address, "GetClusterInfo", b"", soon, access))
+        info = pb.ClusterInfo.FromString(_call_member(peer, "GetClusterInfo", b"", soon))
         if info.absence:
             problem = f"{member} is a member of no cluster now: {info.absence}"
             return [MemberState(member, problem=problem, is_away=True)]
@@ -388,9 +417,7 @@ def _ask(member: str, address: str, request: bytes, deadline: float, access: Acc
         if why := silence(address, error):
             return [MemberState(member, problem=f"{member}: {why}", is_away=True)]
     try:
-        answer = pb.CheckStateResponse.FromString(
-            _call_member(address, "CheckState", request, deadline, access)
-        )
+        answer = pb.CheckStateResponse.FromString(_call_member(peer, "CheckState", request, deadline))
     except grpc.RpcError as error:
         details = silence(address, error) or " ".join((error.details() or error.code().name).split())
         may_pass = error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
@@ -401,6 +428,6 @@ def _ask(member: str, address: str, request: bytes, deadline: float, access: Acc
     return states
 
 
-def _call_member(address: str, method: str, request: bytes, deadline: float, access: Access) -> bytes:
+def _call_member(peer: _Peer, method: str, request: bytes, deadline: float) -> bytes:
     timeout_s = max(0.1, min(_CALL_TIMEOUT_S, deadline - time.monotonic()))
-    return _called(address, method, request, timeout_s, access)
+    return peer.call(method, request, timeout_s)

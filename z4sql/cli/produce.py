@@ -64,6 +64,7 @@ FIELDS: Final = (
     "unique_for",
     "on_existing",
 )
+_FINISHED: Final = ("done", "dead", "canceled", "expired")
 _OF_STORED_TASKS: Final = frozenset(
     {
         *("id", "state", "created_at", "attempts", "last_attempt_at", "next_attempt_at", "lease_owner"),
@@ -86,11 +87,21 @@ def add(commands: Commands) -> None:
         metavar="PREFIX",
         help="request id PREFIX:LINE for lines without one: a repeated run creates nothing twice",
     )
+    parser.add_argument(
+        "--allow-finished",
+        action="store_true",
+        help="also create tasks whose state is done, dead, canceled or expired, so that they run again "
+        "(default: reject their lines)",
+    )
     parser.add_argument("--dry-run", action="store_true", help="check the lines, create nothing")
 
 
-def read_line(text: bytes, namespace: str | None, now: datetime) -> NewTask:
-    """The task of one line. :raises ValueError: naming the field that is wrong."""
+def read_line(text: bytes, namespace: str | None, now: datetime, *, allow_finished: bool = False) -> NewTask:
+    """Parse one line into a task.
+
+    Raises:
+        ValueError: A field is invalid, or the line holds a finished task and `allow_finished` is False.
+    """
     from z4sql.client import NewTask
 
     try:
@@ -104,6 +115,11 @@ def read_line(text: bytes, namespace: str | None, now: datetime) -> NewTask:
             near = get_close_matches(name, FIELDS, n=1)
             hint = f"did you mean {near[0]!r}?" if near else f"known: {', '.join(FIELDS)}"
             raise ValueError(f"unknown field {name!r}; {hint}")
+    if not allow_finished and (state := str(given.get("state")).lower()) in _FINISHED:
+        raise ValueError(
+            f"state: the task is {state} and would run again. Export with --state scheduled,leased, or pass "
+            "--allow-finished."
+        )
     name = given.get("namespace") or namespace
     if not name:
         raise ValueError("namespace: is required, in the line or with -ns")
@@ -296,7 +312,7 @@ class _Producer:
             return None
         now = datetime.now(UTC)
         try:
-            task = read_line(text, self._namespace, now)
+            task = read_line(text, self._namespace, now, allow_finished=self._options.allow_finished)
         except (ValueError, RecursionError) as problem:
             too_deep = isinstance(problem, RecursionError)
             self._fail(number, "is nested too deeply" if too_deep else str(problem))

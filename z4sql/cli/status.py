@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
 from z4sql.cli.command import (
+    ANSWER_TIMEOUT_S,
     FAILED,
     OK,
     UNAVAILABLE,
@@ -14,11 +15,14 @@ from z4sql.cli.command import (
     Commands,
     access,
     add_command,
+    answering,
     ask_each,
     connected,
-    has_no_data,
+    identify_each,
     print_json,
+    report,
 )
+from z4sql.cli.members import call_admin
 from z4sql.cli.output import pause_text, print_table
 from z4sql.times import format_duration
 
@@ -102,14 +106,32 @@ def _known_of_members(options: argparse.Namespace, client: Client) -> pb.Cluster
             UNAVAILABLE,
         )
     if info.leader_id not in ("", info.server_id) and info.leader_service_address:
-        options.endpoints = info.leader_service_address
-        try:
-            with connected(options) as leader:
-                info = leader.cluster_info()
-        except CommandError:
-            info.leader_id = ""
+        info = _view_of_leader(options, info)
     _ask_the_silent(options, info)
     return info
+
+
+def _view_of_leader(options: argparse.Namespace, info: pb.ClusterInfo) -> pb.ClusterInfo:
+    """Request the leader's view through an endpoint. If the leader fails, return `info` without a leader."""
+    import grpc
+
+    from z4sql.api._pb import z4_pb2 as pb
+
+    view, request = pb.ClusterInfo(), pb.GetClusterInfoRequest(from_leader=True)
+    try:
+        call_admin(options, "GetClusterInfo", request, view, ANSWER_TIMEOUT_S, target=answering(options))
+        if view.leader_id not in ("", view.server_id):
+            # A follower that runs release 0.2.0 does not forward the call.
+            address = view.leader_service_address
+            cluster_ids, _ = identify_each([address], access(options), _SILENT_ANSWER_S)
+            if cluster_ids.get(address) == view.cluster_id:
+                call_admin(options, "GetClusterInfo", request, view, ANSWER_TIMEOUT_S, target=address)
+            else:
+                report(f"cannot verify the leader at {address}; showing the view of {view.server_id}")
+    except (CommandError, grpc.RpcError):
+        info.leader_id = ""
+        return info
+    return view
 
 
 def _ask_the_silent(options: argparse.Namespace, info: pb.ClusterInfo) -> None:
@@ -124,15 +146,20 @@ def _ask_the_silent(options: argparse.Namespace, info: pb.ClusterInfo) -> None:
         if each.service_address
         and (each.silent_ms > _SILENT_MS or (not info.leader_id and each.id != info.server_id))
     }
-    for address, call in ask_each(list(silent), access(options), _SILENT_ANSWER_S):
+    cluster_ids, _ = identify_each(list(silent), access(options), _SILENT_ANSWER_S)
+    for address, cluster_id in cluster_ids.items():
+        if not cluster_id:
+            silent[address].report.state = "without data"
+    verified = [address for address, cluster_id in cluster_ids.items() if cluster_id == info.cluster_id]
+    for address, call in ask_each(verified, access(options), _SILENT_ANSWER_S):
         if call.code() is grpc.StatusCode.OK:
-            state = "without data" if has_no_data(call) else silent[address].report.state or "alive"
+            view = pb.ClusterInfo.FromString(call.result())
+            state = "without data" if view.absence else silent[address].report.state or "alive"
             silent[address].report.state = state
-            own = pb.ClusterInfo.FromString(call.result())
-            for member in own.members:
+            for member in view.members:
                 if member.id == silent[address].id and member.HasField("report"):
                     silent[address].report.CopyFrom(member.report)
-            if own.log_damage:
+            if view.log_damage:
                 silent[address].report.state = _REPAIRING
 
 

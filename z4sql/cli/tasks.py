@@ -39,6 +39,7 @@ from z4sql.cli.output import (
     task_pairs,
     task_row,
 )
+from z4sql.cli.terminal import data_stdout
 from z4sql.explanation import explain
 
 if TYPE_CHECKING:
@@ -232,7 +233,8 @@ def _wait(options: argparse.Namespace) -> None:
             if options.output == "json":
                 print_json({"id": task_id, **bytes_json("result", result)}, lines=True)
             elif result:
-                print(result.decode(errors="replace").removesuffix("\n"), flush=True)
+                data_stdout().write(result.removesuffix(b"\n") + b"\n")
+                sys.stdout.flush()
 
 
 def _explain(options: argparse.Namespace) -> None:

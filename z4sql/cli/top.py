@@ -27,6 +27,8 @@ from z4sql.cli.command import (
     print_json,
     reached,
 )
+from z4sql.cli.output import clean
+from z4sql.cli.terminal import unescaped_stdout
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:
@@ -71,7 +73,7 @@ def _top(options: argparse.Namespace) -> int:
         return OK
     from rich.console import Console
 
-    console = Console()
+    console = Console(file=unescaped_stdout())
     if options.once or not sys.stdout.isatty():
         console.print(_page(told))
         return OK
@@ -116,7 +118,9 @@ def _overview(options: argparse.Namespace, shown: Access) -> Told:
         context = ssl.create_default_context(cafile=shown.tls.ca_file)
         connection = HTTPSConnection(host.strip("[]"), int(port), timeout=ANSWER_TIMEOUT_S, context=context)
     try:
-        connection.request("GET", "/v1/overview", headers=dict(shown.metadata(address) or ()))
+        connection.request(
+            "GET", "/v1/overview", headers=dict(shown.metadata(address, options.cluster_id) or ())
+        )
         response = connection.getresponse()
         answer = json.loads(response.read())
     except (OSError, HTTPException, ValueError) as problem:
@@ -134,6 +138,7 @@ def _page(told: Told, problem: str = "") -> Group:
     from rich.console import Group
     from rich.text import Text
 
+    told, problem = _clean_strings(told), clean(problem)
     now = datetime.fromisoformat(told["at"])
     lines = [Text(f"z4  {now:%Y-%m-%d %H:%M:%S} UTC", "bold"), _numbers(told)]
     if problem:
@@ -151,6 +156,15 @@ def _page(told: Told, problem: str = "") -> Group:
     if told["errors"]:
         parts += [Text(), _errors(told, now)]
     return Group(*parts)
+
+
+def _clean_strings(value: Any) -> Any:
+    """Escape the control characters in all strings of a JSON value."""
+    if isinstance(value, Mapping):
+        return {name: _clean_strings(item) for name, item in value.items()}
+    if isinstance(value, list):
+        return [_clean_strings(item) for item in value]
+    return clean(value) if isinstance(value, str) else value
 
 
 def _numbers(told: Told) -> Text:

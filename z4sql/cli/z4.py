@@ -29,6 +29,7 @@ with Without("rich"):
     )
 from z4sql.cli import archive, backup, push
 from z4sql.cli.command import CommandError, Parser, PrintVersion, common_flags, endpoints, redact_stderr
+from z4sql.cli.terminal import escaped_output
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -98,9 +99,11 @@ def _run(arguments: Sequence[str] | None) -> int:
         case "recover":
             return backup.recover(options)
         case "push":
-            return push.run(options)
+            with escaped_output():
+                return push.run(options)
         case "archive":
-            return archive.run(options)
+            with escaped_output():
+                return archive.run(options)
         case "access":
             return _access(options)
         case _:

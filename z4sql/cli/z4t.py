@@ -14,18 +14,19 @@ import sys
 from collections.abc import Sequence
 
 from z4sql.cli.command import FAILED, INTERRUPTED, OK, Parser, PrintVersion, common_flags, redact_stderr
+from z4sql.cli.terminal import escaped_output
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code."""
-    with redact_stderr(arguments):
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        # JSON is UTF-8 whatever the terminal's language, and nothing a user stored may fail to be printed.
+        sys.stdout.reconfigure(encoding="utf-8")
+    with redact_stderr(arguments), escaped_output():
         return _run(arguments)
 
 
 def _run(arguments: Sequence[str] | None) -> int:
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        # JSON is UTF-8 whatever the terminal's language, and nothing a user stored may fail to be printed.
-        sys.stdout.reconfigure(encoding="utf-8")
     try:
         options, rest = make_parser().parse_known_args(arguments)
         if rest:

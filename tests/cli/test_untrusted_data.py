@@ -1,0 +1,92 @@
+"""Stored data cannot control a terminal or a spreadsheet, and an export does not rerun finished tasks."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.cli.called import called
+from z4sql.cli import z4t
+from z4sql.cli.terminal import escape_controls
+from z4sql.testing import TestCluster
+
+HOSTILE = "\x1b]0;title\x07\x9b2J\x7f\r\u202e"
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[TestCluster]:
+    with TestCluster(timeout_s=60) as started:
+        yield started
+
+
+class Terminal(io.BytesIO):
+    def isatty(self) -> bool:
+        return True
+
+
+def test_escaping_preserves_json() -> None:
+    text = "".join(map(chr, range(0x2100)))
+    assert json.loads(escape_controls(json.dumps(text, ensure_ascii=False))) == text
+
+
+def test_no_command_sends_control_characters_to_a_terminal(
+    cluster: TestCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = cluster.client
+    done, dead = (
+        client.create("hostile", payload=HOSTILE.encode(), metadata={"a": HOSTILE}) for _ in range(2)
+    )
+    with client.consume("hostile", limit=2) as deliveries:
+        for delivery in deliveries:
+            delivery.ack(HOSTILE) if delivery.task.id == done else delivery.dead(HOSTILE)
+    client.create("hostile", metadata={"a": HOSTILE})
+    client.keys.set("hostile", HOSTILE)
+    monkeypatch.setenv("Z4_ENDPOINT", cluster.address)
+    monkeypatch.setenv("TERM", "dumb")
+    for command in (
+        *(f"task {verb} hostile {one}" for verb in ("get", "wait") for one in (done, dead)),
+        f"task get hostile {dead} -o json",
+        "task list hostile --state dead",
+        *(f"export hostile --format {name}" for name in ("csv", "jsonl")),
+        "consume hostile --count 1",
+        "kv get hostile",
+        "kv scan hostile -o json",
+        "kv watch hostile --count 1",
+        "top --once",
+    ):
+        screen = io.TextIOWrapper(Terminal(), encoding="utf-8", write_through=True)
+        with monkeypatch.context() as patch:
+            patch.setattr(sys, "stdout", screen)
+            patch.setattr(sys, "stderr", screen)
+            z4t.main(command.split())
+        text = screen.buffer.getvalue().decode().replace("\r\n", "\n")
+        assert "title" in text, (command, text)
+        assert not set(text) & set("\x1b\x07\x9b\x7f\r\u202e"), (command, text)
+    for command in ("kv get hostile", f"task wait hostile {done}"):
+        assert called("z4t", *command.split()).stdout == f"{HOSTILE}\n", "a pipe receives the stored bytes"
+
+
+def test_csv_export_quotes_formulas(cluster: TestCluster) -> None:
+    formulas, harmless = ["=1+1", "+1", "@A1", "-1+1", "\t=1", "-1\n"], ["-1", "-.5", "a=1"]
+    for text in (*formulas, *harmless):
+        cluster.client.create("cells", payload=text.encode())
+    exported = called("z4t", "-t", cluster.address, "export", "cells", "--format", "csv").stdout
+    cells = {row["payload"] for row in csv.DictReader(io.StringIO(exported, newline=""))}
+    assert cells == {*(f"'{text}" for text in formulas), *harmless}
+
+
+def test_produce_rejects_finished_tasks_unless_they_are_allowed(cluster: TestCluster, tmp_path: Path) -> None:
+    states = ("scheduled", "leased", "done", "dead", "canceled", "expired")
+    file = tmp_path / "export.jsonl"
+    file.write_text("".join(json.dumps({"state": state, "payload": state}) + "\n" for state in states))
+    for namespace, flags, expected in (("open", [], states[:2]), ("all", ["--allow-finished"], states)):
+        result = called("z4t", "-t", cluster.address, "produce", file, "-ns", namespace, *flags)
+        assert bool(result.returncode) == (expected != states)
+        created = cluster.client.list(namespace, with_payload=True)
+        assert {task.payload.decode() for task in created} == set(expected)

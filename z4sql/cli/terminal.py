@@ -1,0 +1,62 @@
+"""Prevents stored data, such as a payload or an error text, from sending commands to the user's terminal."""
+
+from __future__ import annotations
+
+import io
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from typing import Any, BinaryIO, Final, TextIO, cast
+
+_CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]|\r(?!\n)")
+"""Control characters other than tabs and line ends, and the characters that override text direction."""
+
+
+def escape_controls(text: str) -> str:
+    """Replace control characters with escapes such as `\\u001b`. JSON text keeps its meaning."""
+    return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+
+
+class _EscapingText:
+    """A text stream that escapes control characters."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self.unescaped = stream
+
+    def write(self, text: str) -> int:
+        self.unescaped.write(escape_controls(text))
+        return len(text)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.unescaped, name)
+
+
+class _EscapingBytes(io.RawIOBase):
+    """A binary stream that prints its data as escaped text. Each write must hold whole characters."""
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: Any) -> int:
+        sys.stdout.write(escape_controls(bytes(data).decode(errors="replace")))
+        sys.stdout.flush()
+        return len(data)
+
+
+@contextmanager
+def escaped_output() -> Iterator[None]:
+    """Escape control characters in all text that is written to stdout and stderr, including pipes."""
+    stdout, stderr = (cast("TextIO", one and _EscapingText(one)) for one in (sys.stdout, sys.stderr))
+    with redirect_stdout(stdout), redirect_stderr(stderr):
+        yield
+
+
+def unescaped_stdout() -> TextIO:
+    """Return stdout for a command that draws with control sequences and escapes its data itself."""
+    return getattr(sys.stdout, "unescaped", sys.stdout)
+
+
+def data_stdout() -> BinaryIO:
+    """Return stdout for stored bytes. They are escaped for a terminal, and unchanged for a file or a pipe."""
+    return cast("BinaryIO", _EscapingBytes()) if sys.stdout.isatty() else sys.stdout.buffer

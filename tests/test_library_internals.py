@@ -17,7 +17,16 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-LIBRARIES_WITH_USED_INTERNALS = ("duckdb", "h11", "mysql-mimic", "ngh2", "rocksdict", "sqlglot", "uvicorn")
+LIBRARIES_WITH_USED_INTERNALS = (
+    "cronsim",
+    "duckdb",
+    "h11",
+    "mysql-mimic",
+    "ngh2",
+    "rocksdict",
+    "sqlglot",
+    "uvicorn",
+)
 
 
 def describe_change(library: str, missing: object, user: str) -> str:

@@ -20,6 +20,7 @@ from raftcore.kv._pb import kv_pb2 as kv
 from tests.api.test_http import Answer, ask
 from tests.cli.called import called
 from tests.delivery.streams import wait_for
+from tests.tasks.task_log import TaskLog
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.errors import CallError
 from z4sql.api.key_stores import KeyStores
@@ -326,7 +327,7 @@ async def test_a_watch_that_is_passed_on_to_a_dead_peer_ends_as_unavailable() ->
     (dead,) = free_port_numbers(1)
     async with Dialer().dial(f"127.0.0.1:{dead}") as channel:
         stores = cast(KeyStores, SimpleNamespace(others=lambda _shard: [channel]))
-        keys = KeyValue(stores, lambda _shard: None)
+        keys = KeyValue(stores, lambda _shard: None, TaskLog().builder)
         for _ in range(20):
             with pytest.raises(CallError) as refused:
                 await keys._watch_elsewhere(KEYS, b"", LocalCall((), None))

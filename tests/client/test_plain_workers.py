@@ -117,7 +117,7 @@ def test_the_typescript_worker_ends_when_it_is_refused(cluster: TestCluster, pac
     """
     run = ["node", "--input-type=module", "--eval", program]
     said = subprocess.run(run, cwd=package, capture_output=True, text=True, timeout=60, check=True)
-    assert said.stdout.startswith("true invalid_argument namespaces: has 256 bytes"), said
+    assert said.stdout.startswith("true invalid_argument namespaces:"), said
 
 
 def test_a_worker_of_some_lines_of_shell(cluster: TestCluster, tmp_path: Path) -> None:

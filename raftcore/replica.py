@@ -162,14 +162,12 @@ class Replica:
         self._reads = ReadTable(limits.undecided_wait_us, limits.reads_max)
         self._applier = Applier(core.state, limits.apply_bytes_max)
         self._stopped = False
-        self._has_untimed_read = False
 
     # -- time and messages
 
     def observe(self, now: Instant) -> None:
         """Set the time; fires nothing."""
         self._now = now
-        self._has_untimed_read = False
         self.core.observe(now)
 
     def expire(self) -> None:
@@ -228,7 +226,6 @@ class Replica:
         if self._stopped:
             raise ReadFailed("the replica stopped")
         self._reads.arrive(done)
-        self._has_untimed_read = True
 
     def transfer_leadership(self, target: NodeId) -> None:
         """Hand leadership to ``target``. :raises NotLeader: :raises MembershipError: as the core does."""
@@ -308,7 +305,7 @@ class Replica:
         self._settle_leadership()
         if self._queue:
             self._propose_queued()
-        self._reads.ask(self._read_core, self._now)
+        self._reads.ask(self.core.read, self._now)
         ready = self.core.ready()
         turn = None if ready is None else self._route(ready)
         entries, load = self._applier.take()
@@ -355,10 +352,6 @@ class Replica:
         skipped = entries[: self.state.recovered_applied - entries[0].index + 1]
         self.applied(skipped[-1].index, ())
         return entries[len(skipped) :]
-
-    def _read_core(self) -> int:
-        """A lease that held before a read came may be over by then. Thesis §6.4.1."""
-        return self.core.read(may_use_lease=not self._has_untimed_read)
 
     def _settle_leadership(self) -> None:
         leading = self.state.role is _LEADER

@@ -165,12 +165,7 @@ def _answer_vote(raft: RaftState, message: Vote) -> None:
     if message.term > raft.term:
         return  # It was not heeded.
     can_vote = raft.vote == message.src or (raft.vote == NO_NODE and raft.leader == NO_NODE)
-    granted = (
-        message.term == raft.term
-        and can_vote
-        and _may_endorse(raft, message)
-        and (message.transfer or not _is_promised(raft, message.src))
-    )
+    granted = message.term == raft.term and can_vote and _may_endorse(raft, message)
     reply = VoteReply(*raft.route_to(message.src), granted)
     if granted:
         raft.vote = message.src
@@ -192,21 +187,9 @@ def _hears_leader(raft: RaftState, message: PreVote | Vote) -> bool:
     """
     if raft.role is Role.LEADER:
         return True
-    return _is_promised(raft, message.src) or (
+    return (
         raft.leader not in (NO_NODE, message.src)
         and raft.now - raft.leader_contact < raft.config.election_timeout_us
-    )
-
-
-def _is_promised(raft: RaftState, candidate: NodeId) -> bool:
-    """Whether a vote for ``candidate`` would break the promise that a leader's lease rests on. Thesis §6.4.1.
-
-    Unlike `_hears_leader` it outlives the leader's term: a higher term may be heard of before the lease ends.
-    """
-    return (
-        raft.config.lease_reads
-        and candidate != raft.promised_to
-        and raft.now - raft.promised_at < raft.config.election_timeout_us
     )
 
 

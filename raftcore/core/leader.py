@@ -32,7 +32,7 @@ from raftcore.core.messages import (
     TimeoutNow,
 )
 from raftcore.core.progress import Inflights, Progress, ProgressState
-from raftcore.core.reads import LOCAL, Lease, PendingRead, ReadQueue
+from raftcore.core.reads import LOCAL, PendingRead, ReadQueue
 from raftcore.core.ready import LoadEntries, ReadConfirmed, SnapshotWanted
 from raftcore.core.state import RaftState
 from raftcore.core.types import (
@@ -65,7 +65,6 @@ class Leader:
         """Lead the term that was won; its first entry commits what earlier terms left. Thesis §3.6.2."""
         self.reads = ReadQueue(raft.config.pending_reads_max)
         self._raft = raft
-        self._lease = Lease(raft.config) if raft.config.lease_reads else None
         self._first_own = Index(raft.log.last + 1)
         self._heartbeat_deadline = Instant(raft.now + raft.config.heartbeat_interval_us)
         self._transfer_target = NO_NODE
@@ -112,8 +111,6 @@ class Leader:
             # Thesis §6.2: clients of a leader that reaches no quorum must look for another one.
             return Role.FOLLOWER
         self._heartbeat_deadline = Instant(now + raft.config.heartbeat_interval_us)
-        if self._lease is not None:
-            self.reads.advance()
         self._send_heartbeats()
         self._hand_over_when_ready()
         return None
@@ -305,8 +302,6 @@ class Leader:
         """Each carries the commit index only as far as the peer is known to have the log. Thesis §3.5."""
         raft = self._raft
         commit, position = raft.log.commit, self.reads.position
-        if self._lease is not None:
-            self._lease.sent(position, raft.now)
         for peer, progress in raft.progress.items():
             raft.out.messages.append(Heartbeat(*raft.route_to(peer), min(progress.match, commit), position))
 
@@ -343,8 +338,6 @@ class Leader:
         if target == raft.node:
             self._transfer_target = NO_NODE
             return
-        if self._lease is not None:
-            self._lease.void()
         self._transfer_target = target
         self._transfer_deadline = Instant(raft.now + raft.config.election_timeout_us)
         self._hand_over_when_ready()
@@ -484,17 +477,12 @@ class Leader:
 
     # Reads
 
-    def read(self, read: PendingRead, *, may_use_lease: bool = True) -> None:
-        """By lease, or with the next round, once the commit index is known. Thesis §6.4."""
+    def read(self, read: PendingRead) -> None:
+        """Confirm a read with the next round of heartbeats, once the commit index is known. Thesis §6.4."""
         if not self._has_committed():
             self.reads.park(read)
-        elif may_use_lease and self._holds_lease():
-            self._answer_read(read, self._raft.log.commit)
         else:
             self.reads.add(read, self._raft.log.commit)
-
-    def _holds_lease(self) -> bool:
-        return self._lease is not None and self._lease.holds(self._confirmed_position(), self._raft.now)
 
     def _confirmed_position(self) -> int:
         """The read position that a quorum has echoed. Thesis §6.4."""

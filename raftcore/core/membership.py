@@ -147,29 +147,6 @@ class Changer:
         check_membership(changed)
         return changed
 
-    def enter_joint(self, changes: Sequence[ConfigChange]) -> Membership:
-        """Any changes, under both majorities until `leave_joint`. Thesis §4.3. Raises as `simple` does."""
-        self._require_settled()
-        require(
-            sum(isinstance(change, AddLearner) for change in changes) <= 1,
-            "one entry adds at most one replica: its index is the id",
-        )
-        changed = self._current
-        for change in changes:
-            changed = self._apply(changed, change)
-        outgoing = self._current.voters
-        joint = self._directory_of(
-            Membership(
-                voters=changed.voters,
-                outgoing=outgoing,
-                learners=changed.learners - outgoing,
-                learners_next=changed.learners & outgoing,
-                members=changed.members,
-            )
-        )
-        check_membership(joint)
-        return joint
-
     def leave_joint(self) -> Membership:
         """Drop the outgoing majority; those who wait to become learners do. Thesis §4.3."""
         current = self._current

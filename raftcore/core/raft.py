@@ -89,9 +89,7 @@ class RaftCore:
         state = self.state
         if not self._has_started:
             self._has_started = True
-            state.now = now
-            # A replica that starts has forgotten whom it promised not to depose. Thesis §6.4.1.
-            state.promised_at = now
+            state.now = state.started_at = now
             state.draw_election_timer()
         elif now > state.now:
             state.now = now
@@ -118,9 +116,6 @@ class RaftCore:
 
     def step(self, message: Message) -> None:
         """Take in one message; a stale one changes nothing.
-
-        With ``lease_reads``, whatever is handed in came before the last ``observe``: a promise to a leader
-        counts from then. Thesis §6.4.1.
 
         :raises WrongReplica: when it is for another replica or shard.
         :raises Diverged: when it conflicts with this replica's committed entries; the shard must stop.
@@ -270,11 +265,8 @@ class RaftCore:
         """
         self._leading().transfer(target)
 
-    def read(self, *, may_use_lease: bool = True) -> int:
+    def read(self) -> int:
         """Begin a linearizable read; its id comes back in ``Ready.reads`` or ``Ready.failed_reads``.
-
-        ``may_use_lease`` is false when the read may have come after the last ``observe``: that the lease held
-        at that instant says nothing then. Thesis §6.4.1.
 
         :raises NotLeader: no leader is known.
         :raises Busy: too many reads are pending.
@@ -286,7 +278,7 @@ class RaftCore:
             raise Busy("too many reads are pending")
         self._next_read += 1
         if isinstance(role, Leader):
-            role.read(PendingRead(LOCAL, self._next_read), may_use_lease=may_use_lease)
+            role.read(PendingRead(LOCAL, self._next_read))
         else:
             forwarded.add(self._next_read)
         return self._next_read

@@ -66,12 +66,10 @@ class RaftState:
         """It was told that the cluster goes on without it."""
 
         self.now = Instant(0)
+        self.started_at = Instant(0)
         self.election_deadline = Instant(0)
         self.leader_contact = Instant(0)
         """When the leader was last heard; 0: not since the start."""
-        self.promised_at = Instant(0)
-        self.promised_to = NO_NODE
-        """The leader that it does not help to depose for an election timeout. Thesis §6.4.1."""
 
         # The first ids are drawn so that a late reply to an earlier life of this replica means nothing now.
         self.forwarded_reads = ForwardedReads(rng.getrandbits(31) << 31, config.pending_reads_max)
@@ -141,9 +139,8 @@ class RaftState:
         self.election_deadline = Instant(self.now + self._election_wait_us)
 
     def hear_leader(self) -> None:
-        """The leader is there: nobody else is to be elected for a while. Thesis §3.4, §6.4.1."""
-        self.leader_contact = self.promised_at = self.now
-        self.promised_to = self.leader
+        """The leader is there: nobody else is to be elected for a while. Thesis §3.4."""
+        self.leader_contact = self.now
         self.restart_election_timer()
 
     # Messages

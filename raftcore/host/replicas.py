@@ -478,7 +478,7 @@ def check_removed(name: str, raft: RaftState) -> None:
     is_member = raft.node in everybody(raft.membership)
     if not is_member and 0 < raft.membership_index <= raft.commit:
         return
-    silence_us = raft.now - raft.promised_at
+    silence_us = raft.now - max(raft.started_at, raft.leader_contact)
     if raft.leader != NO_NODE or silence_us < _SILENT_ELECTION_TIMEOUTS * raft.config.election_timeout_us:
         if raft.last_index or raft.leader != NO_NODE:
             raise PeerRefused(f"{name} still hears its leader, as replica {raft.node}: remove it first")

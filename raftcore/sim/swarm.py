@@ -15,7 +15,6 @@ ELECTION_TIMEOUT_US = 200_000
 HEARTBEAT_INTERVAL_US = 60_000
 CLOCK_RATES_PPM = (850_000, 1_180_000)
 """Where clocks are skewed: microseconds that a host's clock counts in a second, at least and at most."""
-_DRIFT_PPM_MAX = CLOCK_RATES_PPM[1] * 1_000_000 // CLOCK_RATES_PPM[0] - 999_999
 
 
 @dataclass(slots=True)
@@ -98,7 +97,7 @@ class Swarm:
     command_interval_us: int
 
 
-def choose(rng: Random, duration_us: int, *, lease_reads: bool, damages_logs: bool = False) -> Swarm:
+def choose(rng: Random, duration_us: int, *, damages_logs: bool = False) -> Swarm:
     """The world of a seed whose generator is ``rng``."""
 
     def perhaps(chance: float) -> bool:
@@ -144,8 +143,6 @@ def choose(rng: Random, duration_us: int, *, lease_reads: bool, damages_logs: bo
         tail_bytes_max=rng.choice((1, 300, 3_000)) if small else 64 << 20,
         committed_bytes_max=rng.choice((1, 300, 3_000)) if small else 8 << 20,
         promote_lag_max=rng.choice((1, 20)),
-        lease_reads=lease_reads,
-        clock_drift_ppm_max=_DRIFT_PPM_MAX,
     )
     limits = ReplicaLimits(
         queued_commands_max=20 if small else 100_000,

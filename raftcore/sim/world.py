@@ -80,8 +80,7 @@ class World:
         for name in without:
             value = getattr(self.swarm.faults, name)
             setattr(self.swarm.faults, name, type(value)(0))
-        reads = "lease" if self.swarm.core.lease_reads else "quorum"
-        self.faults_text = f"voters={self.swarm.voter_count}, reads={reads}, {self.swarm.faults}"
+        self.faults_text = f"voters={self.swarm.voter_count}, {self.swarm.faults}"
         self.trace = Trace(echo)
         self.hosts: dict[NodeId, SimHost] = {}
         self.invariants = Invariants(self.hosts, self._committed)
@@ -103,7 +102,7 @@ class World:
     def choose(self, duration_us: int) -> Swarm:
         """What this seed has chosen; a test's world may choose otherwise."""
         damages_logs = self.damages_logs and self.seed % 2 == 0
-        return choose(self.rng, duration_us, lease_reads=self.seed % 3 == 0, damages_logs=damages_logs)
+        return choose(self.rng, duration_us, damages_logs=damages_logs)
 
     # -- running
 

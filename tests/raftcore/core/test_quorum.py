@@ -94,49 +94,18 @@ changes = st.one_of(
 )
 
 
-@given(memberships(joint=False), changes)
-def test_a_simple_change_is_a_joint_one_that_was_left(base: Membership, change: ConfigChange) -> None:
-    changer = Changer(base, Index(13))
-    try:
-        simple = changer.simple(change)
-    except MembershipError as refused:
-        try:
-            changer.enter_joint([change])
-        except type(refused):
-            return
-        raise AssertionError("one way refuses what the other accepts") from refused
-    joint = changer.enter_joint([change])
-    check_membership(joint)
-    assert Changer(joint, Index(14)).leave_joint() == simple
-    assert len(simple.voters ^ base.voters) <= 1
-
-
 @given(memberships(joint=False), st.lists(changes, max_size=5))
 def test_any_chain_of_changes_keeps_the_rules(base: Membership, chain: list[ConfigChange]) -> None:
     membership = base
     for index, change in enumerate(chain, 13):
         try:
-            membership = Changer(membership, Index(index)).simple(change)
+            changed = Changer(membership, Index(index)).simple(change)
         except MembershipError:
             continue
+        assert len(changed.voters ^ membership.voters) <= 1
+        membership = changed
         check_membership(membership)
         assert max(everybody(membership)) <= index
-
-
-@given(memberships(joint=False), st.lists(changes, max_size=5))
-def test_old_and_new_majorities_overlap_in_every_joint_step(
-    base: Membership, chain: list[ConfigChange]
-) -> None:
-    adds = [change for change in chain if isinstance(change, AddLearner)][:1]
-    chain = adds + [change for change in chain if not isinstance(change, AddLearner)]
-    try:
-        joint = Changer(base, Index(13)).enter_joint(chain)
-    except MembershipError:
-        return
-    assert joint.outgoing == base.voters
-    left = Changer(joint, Index(14)).leave_joint()
-    assert left.voters == joint.voters and not left.outgoing
-    assert {member.id for member in left.members} == everybody(left)
 
 
 steps = st.lists(

@@ -15,40 +15,16 @@ from raftcore.sim.world import World
 _POLL_US = 200
 
 
-class LeadersAreCutOff(World):
-    """The leader loses the others, and finds them again: what leases have to stand."""
-
-    def choose(self, duration_us: int) -> Swarm:
-        """Three voters with leases, skewed clocks and a quick network."""
-        chosen = swarm.choose(self.rng, duration_us, lease_reads=True)
-        faults = swarm.Faults(
-            delay_us=200,
-            sync_us=50,
-            clock_skew=True,
-            partition_interval_us=150_000,
-            pause_interval_us=chosen.faults.pause_interval_us,
-            crash_interval_us=chosen.faults.crash_interval_us and 1_000_000,
-        )
-        return replace(chosen, voter_count=3, faults=faults, command_interval_us=4_000)
-
-    def _partition(self) -> None:
-        leaders = [node for node, host in self.hosts.items() if host.leads]
-        if len(leaders) != 1 or self.rng.random() < 0.3:
-            self.network.heal()
-        else:
-            self.network.separate({leaders[0]}, self.hosts)
-
-
 class LeadersStandStill(World):
     """The leader stands still, or is cut off, until another leads; the old one is read when it wakes.
 
-    No lease: whatever it answers then, a quorum must have confirmed. Answers to what it sent before it stood
+    Whatever it answers then, a quorum must have confirmed. Answers to what it sent before it stood
     still are waiting for it when it wakes.
     """
 
     def choose(self, duration_us: int) -> Swarm:
         """Three voters that read by quorum, on a quick network."""
-        chosen = swarm.choose(self.rng, duration_us, lease_reads=False)
+        chosen = swarm.choose(self.rng, duration_us)
         faults = swarm.Faults(
             delay_us=self.rng.choice((200, 1_000, 5_000)),
             sync_us=50,
@@ -105,7 +81,7 @@ class LeadersChangeMembers(World):
 
     def choose(self, duration_us: int) -> Swarm:
         """Four voters, and an operator who adds as many as are removed."""
-        chosen = swarm.choose(self.rng, duration_us, lease_reads=False)
+        chosen = swarm.choose(self.rng, duration_us)
         faults = swarm.Faults(
             delay_us=1_000, sync_us=50, partition_interval_us=700_000, membership_interval_us=50_000
         )
@@ -140,7 +116,7 @@ class CommandsPileUp(World):
 
     def choose(self, duration_us: int) -> Swarm:
         """One command a round, three voters, no other fault."""
-        chosen = swarm.choose(self.rng, duration_us, lease_reads=False)
+        chosen = swarm.choose(self.rng, duration_us)
         limits = replace(
             chosen.limits, queued_commands_max=100_000, group_commands_max=1, rounds_in_flight_max=1
         )

@@ -125,7 +125,7 @@ def count_the_leaders_unsynced_log(patch: pytest.MonkeyPatch) -> None:
 def read_without_confirmation(patch: pytest.MonkeyPatch) -> None:
     """A deposed leader answers from its old state; it waits for its own commit, and asks nobody."""
 
-    def read(self: Leader, read: PendingRead, *, may_use_lease: bool = True) -> None:
+    def read(self: Leader, read: PendingRead) -> None:
         if self._has_committed():
             self._answer_read(read, self._raft.log.commit)
         else:
@@ -269,7 +269,7 @@ def apply_before_durable(patch: pytest.MonkeyPatch) -> None:
 def read_before_the_first_own_commit(patch: pytest.MonkeyPatch) -> None:
     """etcd #7331: a new leader does not know yet what is committed."""
 
-    def read(self: Leader, read: PendingRead, *, may_use_lease: bool = True) -> None:
+    def read(self: Leader, read: PendingRead) -> None:
         self.reads.add(read, self._raft.log.commit)
 
     patch.setattr(Leader, "read", read)

@@ -25,7 +25,7 @@ class SomebodyIsAway(ParentWorld):
 
     def choose(self, duration_us: int) -> Swarm:
         """Three voters, and hosts that keep little of their logs."""
-        chosen = swarm.choose(self.rng, duration_us, lease_reads=False)
+        chosen = swarm.choose(self.rng, duration_us)
         faults = swarm.Faults(delay_us=300, sync_us=50, compaction_interval_us=5_000)
         return replace(chosen, voter_count=3, faults=faults, command_interval_us=5_000)
 

@@ -13,7 +13,7 @@ MYSQL := $(if $(Z4_REFERENCE_SERVER),,.mysql/mysqld)
 PYTEST_PARALLEL := $(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder --timeout 300
 
 .PHONY: help setup upgrade-deps demo test test-fast test-long coverage lint sim sql-corpus test-clients \
-	test-console fuzz bench bench-reads bench-queues bench-consensus bench-backups screenshots proto \
+	test-console fuzz bench bench-reads bench-queues bench-consensus bench-backups bench-stalls screenshots proto \
 	compose_up compose_down clean
 
 ## List the targets.
@@ -137,6 +137,10 @@ bench-queues: $(STAMP)
 ## Benchmark backup and restore, and their effect on creates.
 bench-backups: $(STAMP)
 	$(BIN)/python -m tests.bench.backups $(ARGS)
+
+## Measure the longest iteration of the event loop under the most expensive calls.
+bench-stalls: $(STAMP)
+	$(BIN)/python -m tests.bench.stalls $(ARGS)
 
 ## Regenerate the protobuf code.
 proto: $(STAMP)

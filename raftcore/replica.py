@@ -126,6 +126,8 @@ class ReplicaLimits:
     queued_commands_max: int = 100_000
     group_bytes_max: int = 1 << 20
     group_commands_max: int = 10_000
+    max_group_cost_us: int = 50_000
+    """The estimated time to apply one entry, which cannot be interrupted. A single command may exceed it."""
     rounds_in_flight_max: int = 1
     unapplied_bytes_max: int = 64 << 20
     """How much of the own entries may wait to be applied before commands are held back."""
@@ -194,8 +196,10 @@ class Replica:
 
     # -- client calls
 
-    def propose(self, command: bytes, done: Done) -> None:
+    def propose(self, command: bytes, done: Done, cost_us: int = 0) -> None:
         """Queue a command. When this raises, ``done`` is never called; otherwise exactly once.
+
+        ``cost_us`` is the estimated time to apply the command; see `ReplicaLimits.max_group_cost_us`.
 
         :raises NotLeader: :raises Busy: :raises PayloadTooLarge: at once, where it is known at once.
         """
@@ -203,7 +207,7 @@ class Replica:
             raise NotLeader(self.state.leader)
         if len(command) > self._limits.command_bytes_max:
             raise PayloadTooLarge(f"{len(command)} bytes; the limit is {self._limits.command_bytes_max}")
-        self._queue.push(command, done)
+        self._queue.push(command, done, cost_us)
 
     def change_membership(self, change: ConfigChange, based_on: Index, done: ChangeDone) -> None:
         """Propose a change to the membership made by the entry at ``based_on``.
@@ -369,7 +373,9 @@ class Replica:
             and rounds < limits.rounds_in_flight_max
             and pending.own_bytes < limits.unapplied_bytes_max
         ):
-            group = self._queue.peek_group(limits.group_bytes_max, limits.group_commands_max)
+            group = self._queue.peek_group(
+                limits.group_bytes_max, limits.group_commands_max, limits.max_group_cost_us
+            )
             try:
                 data = encode_group(group)
                 id = self.core.propose(data)
@@ -559,12 +565,13 @@ class CommandQueue:
         self._commands_max = commands_max
         self._commands: deque[bytes] = deque()
         self._dones: deque[Done] = deque()
+        self._costs_us: deque[int] = deque()
         self._bytes = 0
 
     def __len__(self) -> int:
         return len(self._commands)
 
-    def push(self, command: bytes, done: Done) -> None:
+    def push(self, command: bytes, done: Done, cost_us: int) -> None:
         """:raises Busy: when a bound is full. A command larger than the bound fits into an empty queue."""
         size = self._bytes + len(command)
         if self._commands and (size > self._bytes_max or len(self._commands) >= self._commands_max):
@@ -572,16 +579,16 @@ class CommandQueue:
         self._bytes = size
         self._commands.append(command)
         self._dones.append(done)
+        self._costs_us.append(cost_us)
 
-    def peek_group(self, bytes_max: int, commands_max: int) -> list[bytes]:
-        """The commands of the next entry: as many as the bounds allow, at least one."""
-        if self._bytes <= bytes_max and len(self._commands) <= commands_max:
-            return list(self._commands)
+    def peek_group(self, bytes_max: int, commands_max: int, max_cost_us: int) -> list[bytes]:
+        """Return the commands of the next entry: as many as the bounds allow, and at least one."""
         group: list[bytes] = []
-        size = 0
-        for command in self._commands:
+        size = total_us = 0
+        for command, cost_us in zip(self._commands, self._costs_us, strict=True):
             size += len(command)
-            if group and (size > bytes_max or len(group) >= commands_max):
+            total_us += cost_us
+            if group and (size > bytes_max or len(group) >= commands_max or total_us > max_cost_us):
                 break
             group.append(command)
         return group
@@ -591,9 +598,12 @@ class CommandQueue:
         if count == len(self._commands):
             dones = self._dones
             self._commands, self._dones, self._bytes = deque(), deque(), 0
+            self._costs_us.clear()
             return dones
         pop = self._commands.popleft
         self._bytes -= sum(len(pop()) for _ in range(count))
+        for _ in range(count):
+            self._costs_us.popleft()
         pop_done = self._dones.popleft
         return [pop_done() for _ in range(count)]
 

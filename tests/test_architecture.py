@@ -33,8 +33,9 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "raftcore/core": ("raftcore.core",),
     "raftcore/replica.py": ("raftcore.core",),
     "raftcore/storage": ("raftcore.core", "raftcore.storage"),
+    "raftcore/pacer.py": (),
     "raftcore/sockets.py": (),
-    "raftcore/http2": ("raftcore.http2", "raftcore.sockets"),
+    "raftcore/http2": ("raftcore.http2", "raftcore.pacer", "raftcore.sockets"),
     "raftcore/transport": (
         "raftcore.core",
         "raftcore.http2",
@@ -51,7 +52,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "raftcore.storage",
         "raftcore.transport.base",
     ),
-    "raftcore/kv": ("raftcore.application", "raftcore.kv"),
+    "raftcore/kv": ("raftcore.application", "raftcore.kv", "raftcore.pacer"),
     "raftcore/cluster": ("raftcore.application", "raftcore.cluster", "raftcore.kv"),
     "z4sql/__init__.py": (),
     "z4sql/versions.py": (),
@@ -116,6 +117,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "z4sql/sql/__main__.py": (*sql_modules("process"), "z4sql.access.tls", "z4sql.lean_imports"),
     "z4sql/sql/supervisor.py": (),
     "z4sql/delivery": (
+        "raftcore.pacer",
         "raftcore.core",
         "raftcore.storage.kv",
         "z4sql.tasks",

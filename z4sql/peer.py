@@ -123,7 +123,8 @@ def run(
     allow_open_files()
     # What was imported stays, and calls leave few cycles: the collector's usual pace costs 8 % of a call.
     gc.freeze()
-    gc.set_threshold(50_000, 20, 100)
+    # The second number bounds the objects that one collection of the middle generation visits, and its pause.
+    gc.set_threshold(50_000, 3, 100)
     try:
         return uvloop.run(
             _serve(settings, read_settings or (lambda: settings), clocks or HostClocks(), formation_wait_s)

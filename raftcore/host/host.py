@@ -141,7 +141,7 @@ class Host:
             runner = self._context.runner(shard)
             if runner.is_halted:
                 raise NotLeader
-            runner.replica.propose(command, done)
+            runner.replica.propose(command, done, runner.estimate_cost_us(command))
         except NotAccepted as error:
             self._context.saturation.refused[type(error).__name__] += 1
             raise

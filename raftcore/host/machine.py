@@ -109,6 +109,18 @@ class StoreMachine(Protocol):
 
 
 @runtime_checkable
+class CostedMachine(Protocol):
+    """A `StateMachine` whose commands can take much longer to apply than their size suggests.
+
+    The host uses the estimates to bound the work in one entry and in one call of ``apply``.
+    """
+
+    def estimate_cost_us(self, command: bytes, /) -> int:
+        """Return the estimated time to apply a command, in microseconds. Must not raise or read the state."""
+        ...
+
+
+@runtime_checkable
 class NewShardMachine(Protocol):
     """A `StateMachine` for shards that are created from another one: its log begins behind that one's."""
 

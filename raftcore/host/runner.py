@@ -14,10 +14,12 @@ from typing import TypeVar
 
 import structlog
 
+from raftcore.core.codec import decode_group
 from raftcore.core.errors import Corrupt, DataLost, DiskFull, NotLeader, Stalled, StateDamaged, StorageError
 from raftcore.core.messages import Append, Message
 from raftcore.core.types import (
     Entry,
+    EntryKind,
     Index,
     Instant,
     Member,
@@ -26,7 +28,13 @@ from raftcore.core.types import (
     ShardId,
     SnapshotMeta,
 )
-from raftcore.host.machine import ReclaimingMachine, StateMachine, StoreMachine, syncs_while_applying
+from raftcore.host.machine import (
+    CostedMachine,
+    ReclaimingMachine,
+    StateMachine,
+    StoreMachine,
+    syncs_while_applying,
+)
 from raftcore.host.shard_creation import CreatedShard
 from raftcore.replica import Replica
 from raftcore.storage.kv import Store
@@ -41,6 +49,8 @@ DEFERRED_MAX = 256
 """How many messages wait for a suspended replica; more are dropped, and their senders repeat them."""
 
 _MARK_BYTES = 1 << 20
+_MAX_CHUNK_COST_US = 20_000
+"""The estimated time of one call of the state machine. A single entry may exceed it."""
 
 
 class LogSizes:
@@ -91,6 +101,9 @@ class ReplicaRunner:
         self.node = node
         self.replica = replica
         self.machine = machine
+        self.estimate_cost_us: Callable[[bytes], int] = (
+            machine.estimate_cost_us if isinstance(machine, CostedMachine) else lambda _command: 0
+        )
         self.applied = applied
         self.stopped = False
         self.suspended = False
@@ -460,14 +473,21 @@ class ReplicaRunner:
                 self.machine.close()
 
     def _take_chunk(self, chunk_bytes: int) -> list[Entry]:
+        """Remove the entries for one call of the state machine, bounded by size and by estimated cost."""
         queue = self._queue
         chunk = [queue.popleft()]
-        size = len(chunk[0].data)
-        while queue and size + len(queue[0].data) <= chunk_bytes:
-            entry = queue.popleft()
-            size += len(entry.data)
-            chunk.append(entry)
+        size, cost_us = len(chunk[0].data), None
+        while queue and (size := size + len(queue[0].data)) <= chunk_bytes:
+            if cost_us is None:
+                cost_us = self._estimate_entry_us(chunk[0])
+            if (cost_us := cost_us + self._estimate_entry_us(queue[0])) > _MAX_CHUNK_COST_US:
+                break
+            chunk.append(queue.popleft())
         return chunk
+
+    def _estimate_entry_us(self, entry: Entry) -> int:
+        commands = decode_group(entry.data) if entry.kind == EntryKind.COMMANDS else ()
+        return sum([self.estimate_cost_us(bytes(command)) for command in commands])
 
     def _apply_chunk(self, chunk: list[Entry]) -> list[tuple[Entry, Sequence[bytes]]]:
         """What of ``chunk`` the machine took; the rest goes back."""

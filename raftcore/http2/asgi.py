@@ -152,7 +152,7 @@ class Request:
         _wake(self._arrival)
         _wake(self._room)
         if self._task is not None and not self._complete:
-            self._task.cancel()
+            self._connection.scheduler.cancellations.submit(self._task.cancel)
         unread_bytes = sum(map(len, self._body))
         self._body.clear()
         return unread_bytes

@@ -24,6 +24,8 @@ INCOMPLETE_BYTES_MAX = 512 << 20
 """Of all messages of this process whose ends, or those of their requests, have not come yet."""
 _PROGRESS_BYTES: Final = 64 << 10
 _UNPACKED_AT_ONCE_BYTES: Final = 256 << 10
+_ORDINARY_RATIO: Final = 8
+"""Small messages up to this compression ratio are inflated on the loop, which is cheaper than the thread."""
 _UNPACKING_S_MAX: Final = 1.0
 """For the first of those that wait to be unpacked: while it takes longer, no more may wait."""
 MAX_QUOTED_CHARACTERS: Final = 200
@@ -121,7 +123,7 @@ class Messages:
                 return
             data = bytes(self._rest)
             self._rest.clear()
-        at, size = 0, len(data)
+        at, size, inflated_bytes = 0, len(data), 0
         while size - at >= 5:
             length = int.from_bytes(data[at + 1 : at + 5], "big")
             if length > self._bytes_max:
@@ -131,19 +133,26 @@ class Messages:
                 self._needed = 5 + length
                 break
             message = data[at + 5 : end]
-            self.whole.append(self._inflated(message) if data[at] else message)
+            if data[at]:
+                # A few kilobytes can hold hundreds of messages that each inflate to the limit.
+                inflated = self._inflated(message, _UNPACKED_AT_ONCE_BYTES - inflated_bytes)
+                inflated_bytes += len(inflated) if isinstance(inflated, bytes) else _UNPACKED_AT_ONCE_BYTES
+                self.whole.append(inflated)
+            else:
+                self.whole.append(message)
             at = end
         else:
             self._needed = 5
         if at < size:
             self._rest += data[at:]
 
-    def _inflated(self, message: bytes) -> bytes | Packed:
+    def _inflated(self, message: bytes, budget_bytes: int) -> bytes | Packed:
         if self._encoding not in (b"gzip", b"deflate"):
             named = self._encoding[:MAX_QUOTED_CHARACTERS].decode("latin-1")
             raise CallEnded(StatusCode.UNIMPLEMENTED, f"compressed as {named!r}: use gzip or deflate")
         inflater = zlib.decompressobj(_EITHER_HEADER)
-        begun = _next(inflater, message, min(self._bytes_max, _UNPACKED_AT_ONCE_BYTES))
+        allowed_bytes = min(max(budget_bytes, _ORDINARY_RATIO * len(message), 1), _UNPACKED_AT_ONCE_BYTES)
+        begun = _next(inflater, message, min(self._bytes_max, allowed_bytes))
         return begun if inflater.eof else Packed(message, self._bytes_max)
 
 

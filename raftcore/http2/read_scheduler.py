@@ -15,6 +15,8 @@ from itertools import count
 from time import perf_counter, thread_time
 from typing import Any, Final, Generic, Protocol, TypeVar
 
+from raftcore.pacer import Pacer
+
 T = TypeVar("T")
 
 _KNOWN_S: Final = 0.008
@@ -35,6 +37,7 @@ _TURNS_A_RANK: Final = 32
 """So many turns later who took twice as much goes before newcomers: nobody waits for ever."""
 _LITTLE_S: Final = 0.0005
 """Those who took less lately go first: a first call over HTTP/2 takes no more."""
+_CANCELLATIONS_PER_TURN: Final = 64
 
 
 class Share:
@@ -104,6 +107,8 @@ class ReadScheduler:
         """Of known callers the calls under way that wait, the longest first; the numbers of their places."""
         self._charged_s = 0.0
         self._is_planned = False
+        self.cancellations = Pacer(_CANCELLATIONS_PER_TURN)
+        """Cancels the calls of clients that are gone. One connection can carry thousands."""
         self.is_ending = False
         """The server cancels what is under way: calls that have not begun do so first, to say that."""
 

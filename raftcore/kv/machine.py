@@ -33,6 +33,8 @@ ANSWER_BYTES_MAX = 2 << 20
 """How many bytes of keys and values one answer holds, to one item or entry: gRPC's clients take 4 MiB."""
 SWEEP_LIMIT = 1_000
 """Keys that one command removes at most because they ended: the log never waits long for it."""
+_KEY_COST_US = 50
+"""The estimated time to change one key, in microseconds."""
 _LATEST_US = (1 << 64) - 1
 
 
@@ -75,6 +77,17 @@ class KvMachine(TableMachine):
     def save(self) -> None:
         self._at.applied = self.applied
         self.table.put(b"p", self._at.SerializeToString())
+
+    def estimate_cost_us(self, data: bytes) -> int:
+        """See `raftcore.host.machine.CostedMachine`."""
+        command = pb.Command.FromString(data)
+        match command.WhichOneof("operation"):
+            case "batch":
+                return _KEY_COST_US * (len(command.batch.operations) + len(command.batch.conditions))
+            case "sweep" | "end_lease":
+                return _KEY_COST_US * SWEEP_LIMIT
+            case _:
+                return _KEY_COST_US
 
     def command(self, data: bytes) -> bytes:
         """An encoded `Command`'s encoded `WriteResult`. :raises DecodeError: the log is damaged: halt."""

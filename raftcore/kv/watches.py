@@ -7,53 +7,85 @@ alone. Who falls back, or begins further back, reads what the machine still has 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterator
+from bisect import bisect_left, bisect_right
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import accumulate
+from operator import itemgetter
 
 from raftcore.application import RaftError
 from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.errors import Unavailable
 from raftcore.kv.machine import KvMachine
+from raftcore.pacer import Pacer
 
 _CHANGES = 1_000
 """So many are told at once; of the entry in which they are reached, all."""
 _WAITING_MAX = 10_000
 _WAITING_BYTES_MAX = 4 << 20
 """Whoever has more changes before it, or more bytes of them, reads them again from the machine."""
+WAKEUPS_PER_ITERATION = 128
+"""The number of watchers that are woken in one iteration of the event loop."""
 _PROGRESS_S = 15.0
 """How often a watcher that is told nothing hears how far it has got."""
+
+
+@dataclass
+class _Portion:
+    """The changes of one batch that match a prefix. All watchers with the same matches share one message."""
+
+    index: int
+    changes: list[tuple[int, bytes]]
+    """The position in the batch and the encoding of each change, ordered by key."""
+    size_bytes: int
+
+    @cached_property
+    def message(self) -> pb.Changes:
+        """Built by the first watcher that reads it, so that applying an entry does not pay for it."""
+        message = pb.Changes(index=self.index)
+        for _, data in sorted(self.changes):
+            message.changes.add().MergeFromString(data)
+        return message
 
 
 class _Inbox:
     """What is new for one watcher."""
 
     def __init__(self) -> None:
-        self.changes: list[pb.Change] = []
-        self.size_bytes = 0
+        self.portions: list[_Portion] = []
+        self.count = self.size_bytes = 0
         self.is_lost = False
         """Not all that is new is in it."""
         self.has_news = asyncio.Event()
         self.end = ""
         """Why nothing more will come."""
 
-    def add(self, change: pb.Change) -> None:
+    def add(self, portion: _Portion) -> None:
         if self.is_lost:
             return
-        self.changes.append(change)
-        self.size_bytes += len(change.key) + len(change.value)
-        if len(self.changes) > _WAITING_MAX or self.size_bytes > _WAITING_BYTES_MAX:
+        self.portions.append(portion)
+        self.count += len(portion.changes)
+        self.size_bytes += portion.size_bytes
+        if self.count > _WAITING_MAX or self.size_bytes > _WAITING_BYTES_MAX:
             self.lose()
-        self.has_news.set()
 
     def lose(self) -> None:
         self.is_lost = True
-        self.changes.clear()
-        self.has_news.set()
+        self.portions.clear()
 
-    def take(self) -> list[pb.Change]:
-        """What has come since the last time."""
-        changes, self.changes, self.size_bytes = self.changes, [], 0
-        return changes
+    def take(self, index: int) -> pb.Changes:
+        """Remove and return the waiting changes. The watcher has seen everything else up to ``index``."""
+        portions, self.portions, self.count, self.size_bytes = self.portions, [], 0, 0
+        if len(portions) == 1:
+            return portions[0].message
+        merged = pb.Changes()
+        for portion in portions:
+            merged.MergeFrom(portion.message)
+        merged.index = index
+        return merged
 
     async def wait(self) -> None:
         """:raises Unavailable: `Watches.end` was called."""
@@ -76,8 +108,9 @@ class Watches:
         """Changes up to here are in the inboxes."""
         self._inboxes: dict[bytes, set[_Inbox]] = {}
         """By prefix."""
-        self._lengths: list[int] = []
-        """Of the prefixes, each once."""
+        self._lengths: Counter[int] = Counter()
+        """The number of watchers for each prefix length."""
+        self._wakeups = Pacer(WAKEUPS_PER_ITERATION)
 
     def tell(self, _applied: object = None) -> None:
         """Hand out what is new. To be called after entries were applied, or the state was replaced."""
@@ -91,28 +124,46 @@ class Watches:
             if found.index <= self._index:
                 return
             self._index = found.index
-            for change in found.changes:
-                for length in self._lengths:
-                    if length <= len(change.key):
-                        for inbox in self._inboxes.get(change.key[:length], ()):
-                            inbox.add(change)
+            self._distribute(found)
         self._index = state.applied
         for inboxes in self._inboxes.values():
             for inbox in inboxes:
                 inbox.lose()
+                self._wakeups.submit(inbox.has_news.set)
+
+    def _distribute(self, batch: pb.Changes) -> None:
+        """Add a batch to the inboxes. The work grows with changes plus watchers, not with their product."""
+        rows = sorted((one.key, at, one.SerializeToString()) for at, one in enumerate(batch.changes))
+        keys, changes = [row[0] for row in rows], [row[1:] for row in rows]
+        offsets = [0, *accumulate(len(data) for _, data in changes)]
+        prefixes: Iterable[bytes] = self._inboxes
+        if len(keys) * len(self._lengths) < len(self._inboxes):
+            prefixes = {key[:length] for key in keys for length in self._lengths} & self._inboxes.keys()
+        portions: dict[tuple[int, int], _Portion] = {}
+        for prefix in prefixes:
+            lo = bisect_left(keys, prefix)
+            if lo == len(keys) or not keys[lo].startswith(prefix):
+                continue
+            hi = bisect_right(keys, prefix, lo, key=itemgetter(slice(len(prefix))))
+            if (lo, hi) not in portions:
+                portions[lo, hi] = _Portion(batch.index, changes[lo:hi], offsets[hi] - offsets[lo])
+            for inbox in self._inboxes[prefix]:
+                if not (inbox.portions or inbox.is_lost):
+                    self._wakeups.submit(inbox.has_news.set)
+                inbox.add(portions[lo, hi])
 
     def end(self, reason: str) -> None:
         """End every watch that waits for news with `Unavailable`."""
         for inboxes in self._inboxes.values():
             for inbox in inboxes:
                 inbox.end = reason
-                inbox.has_news.set()
+                self._wakeups.submit(inbox.has_news.set)
 
     async def watch(self, prefix: bytes, from_index: int) -> AsyncGenerator[pb.Changes, None]:
         """See `WatchRequest`. ``from_index`` 0: from the state on. It never ends by itself.
 
         While the state is told, page by page, changes of keys that were told already come between the pages:
-        at ``ready`` all of it is as of one index.
+        at ``ready`` all of it is as of one index. Watchers share messages, so callers must not modify them.
 
         :raises RaftError: there is no state to be read, or `end` was called.
         """
@@ -154,7 +205,7 @@ class Watches:
                         await inbox.wait()
                         if not inbox.is_lost:
                             index = self._index
-                            yield pb.Changes(index=index, changes=inbox.take())
+                            yield inbox.take(index)
 
     @contextmanager
     def _joined(self, prefix: bytes, index: int) -> Iterator[_Inbox]:
@@ -163,11 +214,13 @@ class Watches:
         self._index = index
         inbox = _Inbox()
         self._inboxes.setdefault(prefix, set()).add(inbox)
-        self._lengths = sorted({len(each) for each in self._inboxes})
+        self._lengths[len(prefix)] += 1
         try:
             yield inbox
         finally:
             self._inboxes[prefix].discard(inbox)
             if not self._inboxes[prefix]:
                 del self._inboxes[prefix]
-                self._lengths = sorted({len(each) for each in self._inboxes})
+            self._lengths[len(prefix)] -= 1
+            if not self._lengths[len(prefix)]:
+                del self._lengths[len(prefix)]

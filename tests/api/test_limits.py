@@ -15,12 +15,13 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from grpc import StatusCode
 
-from tests.api.plain_calls import call, create
+from tests.api.plain_calls import call, create, create_in_batches
 from z4sql.api._pb import z4_pb2 as pb
-from z4sql.api.errors import CallError
+from z4sql.api.errors import TOO_LARGE, CallError
 from z4sql.api.json_messages import MEMBERS_MAX
 from z4sql.api.limits import LIMITS, Limit
 from z4sql.api.messages import parse
+from z4sql.api.namespaces import MAX_ATOMIC_MATCHES
 from z4sql.cli.local_cluster import LocalCluster, free_ports
 
 METHODS = [method for service in pb.DESCRIPTOR.services_by_name.values() for method in service.methods]
@@ -262,3 +263,29 @@ def test_long_url_or_header_gets_a_short_error(address: str, target: str, header
         assert len(response.read()) < 5_000
     finally:
         connection.close()
+
+
+def test_batch_with_too_much_metadata_is_rejected_before_it_is_encoded(channel: grpc.Channel) -> None:
+    task = pb.CreateTaskRequest(namespace="limits", metadata={"key": "\x01" * 16_000})
+    with pytest.raises(grpc.RpcError) as rejected:
+        call(channel, "Collection/CreateTasks", pb.CreateTasksRequest(tasks=[task] * 300))
+    error = CallError.as_said(rejected.value)
+    assert (error.reason, error.field) == (TOO_LARGE, "metadata")
+
+
+def test_pattern_with_many_matches_is_applied_in_steps(channel: grpc.Channel) -> None:
+    def get_applied_index() -> int:
+        return pb.ClusterInfo.FromString(call(channel, "Admin/GetClusterInfo", b"")).applied_index
+
+    names = [f"many.{number}" for number in range(MAX_ATOMIC_MATCHES + 1)]
+    create_in_batches(channel, [pb.CreateTaskRequest(namespace=name) for name in (*names, "man")])
+    call(channel, "Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace="many.1*", attempts_max=5))
+    before = get_applied_index()
+    call(channel, "Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace="many.*", attempts_max=7))
+    assert get_applied_index() - before >= 3
+    listed, request = [], pb.ListNamespacesRequest(page_size=600)
+    while not listed or request.page_token:
+        page = pb.ListNamespacesResponse.FromString(call(channel, "Admin/ListNamespaces", request))
+        listed += page.namespaces
+        request.page_token = page.next_page_token
+    assert [one.id for one in listed if one.attempts_max == 7] == sorted([*names, "many.*", "many.1*"])

@@ -36,7 +36,7 @@ def test_a_request_of_more_fields_than_any_needs_is_refused_before_it_is_read(
 ) -> None:
     """Sixteen thousand compressed bytes can hold eight million empty tasks."""
     with pytest.raises(CallError, match="split it"):
-        parse(kind, field * 300_000)
+        parse(kind, field * 600_000)
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ def test_a_request_of_more_fields_than_any_needs_is_refused_before_it_is_read(
 )
 def test_nested_fields_are_counted_before_decoding(kind: type[Message], tags: bytes) -> None:
     """``tags`` lead from a list or map outward to the request."""
-    data = (tags[:1] + b"\x00") * 300_000
+    data = (tags[:1] + b"\x00") * 600_000
     for tag in tags[1:]:
         data = bytes((tag,)) + varint(len(data)) + data
     with pytest.raises(CallError) as rejected:
@@ -57,7 +57,7 @@ def test_nested_fields_are_counted_before_decoding(kind: type[Message], tags: by
     assert rejected.value.reason == MALFORMED
 
 
-@pytest.mark.parametrize("end", [b"\xff" * 600_000, b"\x12", b"\x12\x7f"])
+@pytest.mark.parametrize("end", [b"\xff" * 1_200_000, b"\x12", b"\x12\x7f"])
 def test_what_is_no_message_is_refused_for_that(end: bytes) -> None:
     with pytest.raises(CallError, match="not a valid"):
         parse(pb.CreateTasksRequest, b"\x12\x00" * 15_000 + b"\x0a\x7f" + b"x" * 127 + end)

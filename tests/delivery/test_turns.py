@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from raftcore.storage.kv import Store
 from tests.delivery.world import World, run
+from z4sql.delivery import due_queue
 from z4sql.delivery.consumer import Claim, Consumer
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.model import NewTask
-from z4sql.tasks.namespaces import NamespaceSettings, SettingsChange
-from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.namespaces import SettingsChange, namespaces_in
 
 BACKLOG = 150
 
@@ -99,14 +101,13 @@ def test_plain_calls_by_a_pattern_do_not_look_through_all_namespaces_each_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looks = 0
-    namespaces = TaskReader.namespaces
 
-    def looking(reader: TaskReader) -> dict[str, NamespaceSettings]:
+    def looking(store: Store) -> Iterator[bytes]:
         nonlocal looks
         looks += 1
-        return namespaces(reader)
+        return namespaces_in(store)
 
-    monkeypatch.setattr(TaskReader, "namespaces", looking)
+    monkeypatch.setattr(due_queue, "namespaces_in", looking)
 
     async def play() -> None:
         world = World(tmp_path / "state", 5)

@@ -95,15 +95,14 @@ class Archives:
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
         response = pb.ReadFinishedResponse(after=request.after)
-        size, day = 0, None
+        day = None
         for one in found:
             its_day = (one.task.finished_at_us or 0) // _DAY_US
-            if size >= PAGE_BYTES or (day is not None and its_day != day):
+            if day is not None and its_day != day:
                 end = None
                 break
             response.tasks.append(task_message(one.task))
             response.after, day = one.position, its_day
-            size += len(one.task.payload)
         if end is not None:
             response.after, response.is_end = end, True
         return response.SerializeToString()

@@ -10,6 +10,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
@@ -24,6 +25,7 @@ from z4sql.api.methods import Context, Guarded
 from z4sql.urls import strip_credentials
 
 _GATHER_S: Final = 1.0
+_EVENTS_PER_ITERATION: Final = 200
 _UNKNOWN: Final = frozenset({StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED, StatusCode.INTERNAL})
 """Ends of calls that may have been carried out."""
 
@@ -224,17 +226,19 @@ class AuditLog:
         caller = _caller(context)
         return lambda namespace: self._gather(caller, "create", namespace, 1)
 
-    def flush(self) -> None:
-        """Tell what was gathered."""
-        gathered, self._gathered = self._gathered, Counter()
-        for (caller, action, namespace, details), count in gathered.items():
-            _tell(caller, _Act(action, namespace, count, dict(details)))
+    def flush(self, max_events: int | None = None) -> None:
+        """Log the gathered events. Those beyond ``max_events`` follow in later iterations of the loop."""
+        for key in list(islice(self._gathered, max_events)):
+            caller, action, namespace, details = key
+            _tell(caller, _Act(action, namespace, self._gathered.pop(key), dict(details)))
+        if self._gathered:
+            asyncio.get_running_loop().call_soon(self.flush, max_events)
 
     def _gather(
         self, caller: _Caller, action: str, namespace: str | None, count: int, **details: object
     ) -> None:
         if not self._gathered:
-            asyncio.get_running_loop().call_later(_GATHER_S, self.flush)
+            asyncio.get_running_loop().call_later(_GATHER_S, self.flush, _EVENTS_PER_ITERATION)
         self._gathered[caller, action, namespace, tuple(details.items())] += count
 
 

@@ -85,8 +85,6 @@ _STREAM_BATCHES: Final = 8
 PAGE_SIZE: Final = 100
 PAGE_SIZE_MAX: Final = 1_000
 PAYLOADS_PER_PAGE_MAX: Final = 64
-PAGE_BYTES: Final = 2 << 20
-"""A page that holds payloads ends behind the task that reaches it."""
 _NAMED_IN_ONE_GO: Final = 250
 WAIT_MS_MAX: Final = 60_000
 """For a call that waits: proxies give up on longer ones."""
@@ -600,14 +598,7 @@ class TaskChanges:
         except InvalidTask as problem:
             field = "page_token" if problem.field == "task_id" else problem.field
             raise invalid(field, problem.problem) from None
-        response = pb.ListTasksResponse(next_page_token=page.after or "")
-        size = 0
-        for before, task in zip((None, *page.tasks), page.tasks, strict=False):
-            if before is not None and size >= PAGE_BYTES:
-                response.next_page_token = format_id(*unpack_place(before.place[-SUFFIX_BYTES:]))
-                break
-            response.tasks.append(task_message(task))
-            size += len(task.payload)
+        response = pb.ListTasksResponse(tasks=map(task_message, page.tasks), next_page_token=page.after or "")
         return response.SerializeToString()
 
     async def change_task(self, data: bytes, context: Context) -> bytes:

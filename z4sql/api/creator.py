@@ -29,11 +29,12 @@ from z4sql.api.errors import (
     unique_key_held,
 )
 from z4sql.api.leader import Forwarding, LeaderAnswer
+from z4sql.api.limits import MAX_BATCH_METADATA_BYTES
 from z4sql.api.messages import instant_us, parse, set_instant, varint
 from z4sql.tasks.commands import CommandBuilder, CreateCommand, KeyHeld, Refusal
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
 from z4sql.tasks.keys import parse_id
-from z4sql.tasks.model import PAYLOAD_BYTES_MAX, NewTask, check_sizes
+from z4sql.tasks.model import METADATA_BYTES_MAX, METADATA_PAIRS_MAX, PAYLOAD_BYTES_MAX, NewTask, check_sizes
 
 COMMAND_TASKS_MAX: Final = 1_000
 GATHERED_TASKS_MAX: Final = 256
@@ -137,9 +138,9 @@ class Creator:
 
         :raises CallError: when it is refused at once; ``done`` is not called then.
         """
+        if len(data) > _TASK_BYTES_MAX:
+            raise _too_large(request)
         if not self._forwarding.leads:
-            if len(data) > _TASK_BYTES_MAX:
-                raise _too_large(request)
             return self._forwarder.add(data, done)
         self._check_room()
         self._batch.add(pipelined=pipelined)
@@ -214,7 +215,7 @@ class Creator:
                 ):
                     raise
         request = parse(pb.CreateTasksRequest, data)
-        _check_batch(request)
+        _check_batch(request, len(data))
         if not request.request_id:
             # So that it can be sent to the leader twice. Equal batches are different ones all the same.
             request.request_id = uuid.uuid4().hex
@@ -234,7 +235,7 @@ class Creator:
     def _lead(self, data: bytes) -> asyncio.Future[BatchAnswer]:
         """Propose an encoded CreateTasksRequest on this peer."""
         request = parse(pb.CreateTasksRequest, data)
-        _check_batch(request)
+        _check_batch(request, len(data))
         self._check_room()
         future: asyncio.Future[BatchAnswer] = asyncio.get_running_loop().create_future()
         command = self._builder.create_tasks(
@@ -261,6 +262,11 @@ class Creator:
 
 def _too_large(request: pb.CreateTaskRequest) -> CallError:
     """What is too large about a request."""
+    if (
+        len(request.metadata) <= METADATA_PAIRS_MAX
+        and (size := _measure_metadata(request)) > METADATA_BYTES_MAX
+    ):
+        return invalid("metadata", f"has at least {size} bytes; the limit is {METADATA_BYTES_MAX}")
     try:
         check_sizes(new_task(request))
     except InvalidTask as problem:
@@ -268,10 +274,26 @@ def _too_large(request: pb.CreateTaskRequest) -> CallError:
     return CallError(StatusCode.INVALID_ARGUMENT, "the request is too large", reason=TOO_LARGE)
 
 
-def _check_batch(request: pb.CreateTasksRequest) -> None:
-    """Raise `CallError` if the batch is empty."""
+def _measure_metadata(request: pb.CreateTaskRequest) -> int:
+    """Return the characters in a task's metadata. Encoding it as JSON can make it six times as large."""
+    metadata = request.metadata
+    return sum([len(name) + len(metadata[name]) for name in metadata])
+
+
+def _check_batch(request: pb.CreateTasksRequest, size_bytes: int) -> None:
+    """Raise `CallError` if the batch is empty, or has more metadata than can be encoded without a stall."""
     if not request.tasks:
         raise invalid("tasks", "is empty")
+    if (
+        size_bytes > MAX_BATCH_METADATA_BYTES
+        and sum(map(_measure_metadata, request.tasks)) > MAX_BATCH_METADATA_BYTES
+    ):
+        raise CallError(
+            StatusCode.INVALID_ARGUMENT,
+            f"metadata: a batch may have at most {MAX_BATCH_METADATA_BYTES} bytes of it; split the batch",
+            reason=TOO_LARGE,
+            field="metadata",
+        )
 
 
 def _after_a_try(done: Done) -> Done:

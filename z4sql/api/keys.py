@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from itertools import count
 from typing import Final
@@ -38,6 +38,7 @@ from z4sql.api.key_stores import KeyStores
 from z4sql.api.leader import is_forwarded, time_left
 from z4sql.api.messages import parse
 from z4sql.api.methods import Context, Methods
+from z4sql.api.watch_responses import WatchResponses
 from z4sql.tasks.commands import CommandBuilder
 
 KEY_CHANGED: Final = "KEY_CHANGED"
@@ -51,8 +52,6 @@ _FOR_LEADER: Final = "leader"
 """A call that was forwarded so may be forwarded once more, to the leader that its receiver knows."""
 _TRY_S: Final = 2.0
 """For one peer to answer, while there is time to ask another."""
-_MESSAGE_BYTES: Final = 1 << 20
-"""With a change more it is less than the 4 MiB that clients take, unless they are told otherwise."""
 
 Answer = Callable[[KvShard, float], Awaitable[Message]]
 """What a store answers within some seconds."""
@@ -70,6 +69,7 @@ class KeyValue:
         """``check_room`` raises `CallError` while a store can keep no more."""
         self._stores = stores
         self._builder = builder
+        self._watch_responses = WatchResponses()
         self._check_room = check_room
 
     def register(self, methods: Methods) -> None:
@@ -171,12 +171,11 @@ class KeyValue:
         store = self._stores.identity(shard)
         from_index = request.from_index if request.store in (0, store) else 0
         watched = self._stores.of(shard).watch(prefix, from_index, time_left(context))
-        named = pb.WatchKeysResponse(store=store).SerializeToString()
         try:
             async with aclosing(watched) as watching:
                 async for told in watching:
-                    for part in _parts(told):
-                        await context.write(named + part.SerializeToString())
+                    for response in self._watch_responses.encode(told, store):
+                        await self._watch_responses.write(response, context)
         except RaftError as error:
             raise _refused(error) from None
 
@@ -190,7 +189,7 @@ class KeyValue:
             with suppress(asyncio.InvalidStateError):  # It has ended: why is told where it is read.
                 await call.write(data)
             while (told := await call.read()) is not grpc.aio.EOF:
-                await context.write(told)
+                await self._watch_responses.write(told, context)
             await call.code()
         except grpc.aio.AioRpcError as error:
             raise CallError.passed_on(error) from None
@@ -390,19 +389,3 @@ def _key(item: kv.Item) -> pb.Key:
         lease=item.lease.decode(),
         ttl_ms=item.ttl_ms,
     )
-
-
-def _parts(told: kv.Changes) -> Iterator[kv.Changes]:
-    """``told`` in messages that every client takes; only the last says that all up to an index was told."""
-    if told.ByteSize() <= 2 * _MESSAGE_BYTES:
-        yield told
-        return
-    part, size_bytes = kv.Changes(), 0
-    for change in told.changes:
-        if size_bytes >= _MESSAGE_BYTES:
-            yield part
-            part, size_bytes = kv.Changes(), 0
-        part.changes.append(change)
-        size_bytes += change.ByteSize()
-    part.index = told.index
-    yield part

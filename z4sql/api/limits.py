@@ -29,6 +29,8 @@ from z4sql.tasks.schedules import MAX_CRON_LENGTH
 
 MAX_BATCH_TASKS: Final = 1_000
 """Tasks in one `CreateTasksRequest`. A batch is one command, which every peer applies without yielding."""
+MAX_BATCH_METADATA_BYTES: Final = 4 << 20
+"""Metadata of all tasks in one `CreateTasksRequest`, together."""
 MAX_SETTLEMENTS: Final = 10_000
 """Acks, nacks and extensions in one message, together."""
 

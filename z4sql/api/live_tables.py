@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import islice
 from typing import Final
 
 import grpc
@@ -33,6 +34,7 @@ _APPLIED_TIMEOUT_S: Final = 0.5
 """For a member to say what it has applied; one that is down must not hold the table back."""
 _PATH: Final = "/z4.Admin/GetRows"
 _TABLES: Final = ("members", "consumers", "leases")
+_MAX_CONSUMER_ROWS: Final = 20_000
 _LEASES_MAX: Final = 5_000
 _LEASES_IN_ONE_GO: Final = 250
 """Then others have their turn: the leader reads these while it delivers."""
@@ -75,7 +77,7 @@ class LiveTables:
         if request.table not in _TABLES:
             known = ", ".join(_TABLES)
             raise CallError(StatusCode.INVALID_ARGUMENT, f"table: must be one of {known}", field="table")
-        rows = await self._own_rows(request.table)
+        rows = await self._own_rows(request.table, request.namespace)
         if request.namespace:
             rows = [row for row in rows if row.get("namespace") == request.namespace]
         return pb.GetRowsResponse(rows=json.dumps(rows)).SerializeToString()
@@ -114,12 +116,12 @@ class LiveTables:
             return None
         return pb.ClusterInfo.FromString(answer).applied_index
 
-    async def _own_rows(self, table: str) -> list[Row]:
+    async def _own_rows(self, table: str, namespace: str) -> list[Row]:
         match table:
             case "members":
                 return self._member_rows()
             case "consumers":
-                return self._consumer_rows()
+                return list(islice(self._consumer_rows(namespace), _MAX_CONSUMER_ROWS))
             case _:
                 return await self._lease_rows()
 
@@ -158,8 +160,9 @@ class LiveTables:
             )
         return rows
 
-    def _consumer_rows(self) -> list[Row]:
-        return [
+    def _consumer_rows(self, wanted: str) -> Iterable[Row]:
+        """Yield a row per consumer and namespace. Consumers with the most namespaces come last."""
+        return (
             {
                 "name": consumer.name,
                 "namespace": namespace,
@@ -167,9 +170,9 @@ class LiveTables:
                 "leases": len(consumer.held),
                 "draining": consumer.draining,
             }
-            for consumer in self._dispatcher.consumers
-            for namespace in (*consumer.namespaces, *consumer.namespaces.patterns)
-        ]
+            for consumer in sorted(self._dispatcher.consumers, key=lambda one: len(one.served))
+            for namespace in consumer.namespaces.select(wanted)
+        )
 
     async def _lease_rows(self) -> list[Row]:
         rows: list[Row] = []

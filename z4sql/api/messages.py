@@ -40,7 +40,7 @@ M = TypeVar("M", bound=Message)
 _STATES: Final = tuple(b"\x52" + bytes((len(name),)) + name.encode() for name in STATE_NAMES)
 _MAX_FIELDS: Final = 100_000
 """Fields of a request on the wire, including nested ones. The largest valid batch has about 80,000."""
-_MAX_UNCOUNTED_BYTES: Final = 512 << 10
+_MAX_UNCOUNTED_BYTES: Final = 1 << 20
 """Size up to which a request decodes within milliseconds, whatever it contains."""
 _MAX_FLAT_BYTES: Final = 8
 """Size up to which a nested message counts as one field."""

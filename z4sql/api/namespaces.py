@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import Final
 
+from grpc import StatusCode
+
 from z4sql.api._pb import z4_pb2 as pb
-from z4sql.api.errors import CallError, invalid, no_namespace, old_members, reused
-from z4sql.api.leader import Forwarding, time_left
+from z4sql.api.collection import RANGE_TIMEOUT_S
+from z4sql.api.errors import OUTCOME_UNKNOWN, CallError, invalid, no_namespace, old_members, reused
+from z4sql.api.leader import TIMEOUT_S, Forwarding, time_left
 from z4sql.api.messages import instant_us, namespace_message, parse, set_instant
 from z4sql.api.methods import Context, Methods, may_tell, opened, refuse_pattern
 from z4sql.tasks.archives import position_us
@@ -18,7 +23,7 @@ from z4sql.tasks.commands import CommandBuilder, settings_outcome
 from z4sql.tasks.errors import InvalidTask, RequestIdReused
 from z4sql.tasks.lanes import group_lane, limit_key_lane
 from z4sql.tasks.model import checked_name
-from z4sql.tasks.namespaces import NamespaceSettings, SettingsChange
+from z4sql.tasks.namespaces import ANY, NamespaceSettings, SettingsChange
 from z4sql.tasks.quotas import NO_LIMIT, Quota
 from z4sql.tasks.reader import TaskReader
 
@@ -26,6 +31,10 @@ PAGE_SIZE: Final = 100
 PAGE_SIZE_MAX: Final = 1_000
 _MEASURING_S: Final = 1.0
 """How long SetQuota measures existing tasks before it leaves the rest to the leader's background job."""
+MAX_ATOMIC_MATCHES: Final = 1_000
+"""The number of namespaces that one command changes. A pattern with more matches is applied in steps."""
+_NAMES_PER_STEP: Final = 2_000
+_MESSAGES_PER_STEP: Final = 50
 _SETTINGS: Final = tuple(name for name in SettingsChange.__slots__ if name != "paused_until_us")
 """They have the same names in requests."""
 
@@ -70,25 +79,62 @@ class Namespaces:
         return settings
 
     async def update(self, data: bytes, context: Context) -> bytes:
+        """Change the settings of a namespace, or of a pattern and all namespaces that it matches."""
         request = parse(pb.UpdateNamespaceRequest, data)
-        change = _change(request)
-
-        def make() -> bytes:
-            try:
-                return self._builder.set_namespace(request.namespace, change, request.request_id)
-            except InvalidTask as problem:
-                raise invalid(problem.field, problem.problem) from None
-
-        passed = await self._forwarding.unary("/z4.Admin/UpdateNamespace", data, context)
+        name, change = request.namespace, _change(request)
+        is_pattern = name.endswith(ANY)
+        timeout_s = RANGE_TIMEOUT_S if is_pattern else TIMEOUT_S
+        passed = await self._forwarding.unary("/z4.Admin/UpdateNamespace", data, context, timeout_s)
         if passed is not None:
             return passed.data
+        needs_steps = (
+            is_pattern
+            and self._builder.cluster_version() >= 4
+            and len(await self._find_matches(name)) > MAX_ATOMIC_MATCHES
+        )
+        # The pattern goes first, so that namespaces created during the steps inherit the new settings.
+        settings = await self._set(name, change, context, request.request_id, [name] if needs_steps else [])
+        if needs_steps:
+            await self._set_in_steps(name, change, context)
+        return self._message(name, settings).SerializeToString()
+
+    async def _set(
+        self, name: str, change: SettingsChange, context: Context, request_id: str, targets: Sequence[str]
+    ) -> NamespaceSettings:
         try:
-            settings = settings_outcome(await self._forwarding.carry_out(make, time_left(context)))
+            command = partial(self._builder.set_namespace, name, change, request_id, targets)
+            return settings_outcome(await self._forwarding.carry_out(command, time_left(context)))
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
         except RequestIdReused:
             raise reused() from None
-        return self._message(request.namespace, settings).SerializeToString()
+
+    async def _set_in_steps(self, pattern: str, change: SettingsChange, context: Context) -> None:
+        names = await self._find_matches(pattern)
+        for at in range(0, len(names), MAX_ATOMIC_MATCHES):
+            try:
+                await self._set(pattern, change, context, "", names[at : at + MAX_ATOMIC_MATCHES])
+            except CallError as error:
+                progress = f"the pattern and at least {at} of its {len(names)} namespaces were changed"
+                if error.field:
+                    raise invalid(error.field, f"{error.message.partition(': ')[2]}; {progress}") from None
+                raise CallError(
+                    StatusCode.DEADLINE_EXCEEDED,
+                    f"update interrupted ({error.reason}): {progress}. It is safe to retry.",
+                    reason=OUTCOME_UNKNOWN,
+                ) from None
+
+    async def _find_matches(self, pattern: str) -> list[str]:
+        prefix = pattern.removesuffix(ANY)
+        return [name async for names in self._scan_names() for name in names if name.startswith(prefix)]
+
+    async def _scan_names(self) -> AsyncIterator[list[str]]:
+        """Yield the names of all namespaces, one batch per loop iteration."""
+        after = ""
+        while names := opened(self._reader()).namespace_names(after, _NAMES_PER_STEP):
+            yield names
+            after = names[-1]
+            await asyncio.sleep(0)
 
     async def set_limit(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.SetLimitRequest, data)
@@ -193,11 +239,16 @@ class Namespaces:
         if request.page_size > PAGE_SIZE_MAX:
             raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
         limit = request.page_size or PAGE_SIZE
-        found = opened(self._reader()).namespaces()
-        names = sorted(name for name in found if name > request.page_token and may_tell(context, name))
-        response = pb.ListNamespacesResponse(
-            namespaces=[self._message(name, found[name]) for name in names[:limit]]
-        )
+        names: Sequence[str] = ()
+        async for some in self._scan_names():
+            visible = [name for name in some if name > request.page_token and may_tell(context, name)]
+            names = sorted([*names, *visible])[: limit + 1]
+        response = pb.ListNamespacesResponse()
+        for count, name in enumerate(names[:limit], 1):
+            if (settings := opened(self._reader()).settings(name)) is not None:
+                response.namespaces.append(self._message(name, settings))
+            if count % _MESSAGES_PER_STEP == 0:
+                await asyncio.sleep(0)
         if len(names) > limit:
             response.next_page_token = names[limit - 1]
         return response.SerializeToString()

@@ -252,7 +252,8 @@ class Overview:
         troubles += await asyncio.to_thread(_find_late_schedules, reader, grant, self._now_us())
         troubles = [*self._of_peers(), *sorted(troubles, key=lambda trouble: -trouble.tasks)]
         concerned = {name: trouble.kind for trouble in reversed(troubles) for name in trouble.namespaces}
-        listed = sorted(spaces, key=lambda one: (one.name not in concerned, one.paused, -one.size))[:_LISTED]
+        # The sort is stable, and `spaces` has the largest first.
+        listed = sorted(spaces, key=lambda one: (one.name not in concerned, one.paused))[:_LISTED]
         oldest = min(waiting, key=lambda one: one.oldest, default=None)
         with_dead = max(spaces, key=lambda one: one.tasks[State.DEAD], default=None)
         told = {

@@ -9,9 +9,10 @@ before that.
 from __future__ import annotations
 
 import asyncio
+import time
 import uuid
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final, assert_never
 
 import structlog
@@ -36,7 +37,7 @@ from z4sql.delivery.consumer import (
     Consumer,
     Delivery,
 )
-from z4sql.delivery.dispatcher import Dispatcher, NotLeading
+from z4sql.delivery.dispatcher import SLICE_S, Dispatcher, NotLeading
 from z4sql.delivery.leases import Settled, TaskLease
 from z4sql.delivery.sessions import SessionTakenOver
 from z4sql.tasks.errors import InvalidTask
@@ -52,6 +53,7 @@ UNANSWERED_MAX: Final = 20_000
 """Settlements that may be under way or unread; then the consumer is not read from."""
 SESSION_BYTES_MIN: Final = 16
 SESSION_BYTES_MAX: Final = 64
+_BEGUN_PER_STEP: Final = 500
 _DELAY_MS_MAX: Final = 366 * 86_400_000
 _STALE: Final = "the lease had ended before"
 _NACKS: Final = {"dead": SettleKind.DEAD, "release": SettleKind.RELEASE, "snooze": SettleKind.SNOOZE}
@@ -284,7 +286,7 @@ class ConsumeStream:
         try:
             started = pb.ConsumeStarted(consumer=consumer.name, leader_service_address=self._own_address)
             await self._context.write(pb.ConsumeResponse(started=started).SerializeToString())
-            self._take_in(consumer, request)
+            await self._take_in(consumer, request)
             self._end.ends_with(call_task(self._read(consumer)))
             await self._write(consumer)
             broken = False
@@ -298,39 +300,71 @@ class ConsumeStream:
             request = parse(pb.ConsumeRequest, data)
             if request.HasField("start"):
                 raise invalid("start", "only the first message may carry it")
-            self._take_in(consumer, request)
+            await self._take_in(consumer, request)
             await self._room.wait()
 
-    def _take_in(self, consumer: Consumer, request: pb.ConsumeRequest) -> None:
-        if consumer.closed:
-            return
+    async def _take_in(self, consumer: Consumer, request: pb.ConsumeRequest) -> None:
+        """Process one message of the consumer, yielding to the event loop whenever `SLICE_S` has passed."""
         if len(request.acks) + len(request.nacks) + len(request.extensions) > MAX_SETTLEMENTS:
             raise invalid("acks", f"a message settles at most {MAX_SETTLEMENTS} leases; send several")
-        if acks := [ack.lease_token for ack in request.acks if not ack.result]:
+        held = consumer.held  # It is empty once the consumer is closed.
+        acks = [token for ack in request.acks if (token := ack.lease_token) in held and not ack.result]
+        if acks:
             self._asked(len(acks))
             consumer.acknowledge(acks, self._on_acknowledged)
-        for ack in request.acks if len(acks) < len(request.acks) else ():
-            if len(ack.result) > RESULT_BYTES_MAX:
-                problem = f"result: has {len(ack.result)} bytes; the limit is {RESULT_BYTES_MAX}"
-                self._refuse(ack.lease_token, problem)
-            elif ack.result:
-                self._settle(consumer, ack.lease_token, SettleKind.ACK, result=ack.result)
-        for nack in request.nacks:
-            self._nack(consumer, nack)
-        for extension in request.extensions:
-            lease_ms = extension.lease_ms
-            if lease_ms and not LEASE_MS_MIN <= lease_ms <= LEASE_MS_MAX:
-                self._refuse(
-                    extension.lease_token, f"lease_ms: must lie between {LEASE_MS_MIN} and {LEASE_MS_MAX}"
-                )
-            else:
-                self._settle(consumer, extension.lease_token, SettleKind.EXTEND, lease_ms=lease_ms)
-        if request.begun:
-            consumer.begin(request.begun)
+        yield_at_s = time.perf_counter() + SLICE_S
+        for _ in self._settle_others(consumer, request, has_acks=len(acks) < len(request.acks)):
+            if time.perf_counter() >= yield_at_s:
+                await asyncio.sleep(0)
+                yield_at_s = time.perf_counter() + SLICE_S
+            if consumer.closed:
+                return
         if request.drain:
             consumer.draining = True
         if request.credit:
             consumer.add_credit(request.credit)
+
+    def _settle_others(
+        self, consumer: Consumer, request: pb.ConsumeRequest, *, has_acks: bool
+    ) -> Iterator[None]:
+        """Process all but the plain acks of the consumer's own leases, and yield before each item.
+
+        An item can take milliseconds, because a token that the leader does not know is looked up in the log.
+        """
+        held = consumer.held
+        for ack in (
+            [one for one in request.acks if one.result or one.lease_token not in held] if has_acks else ()
+        ):
+            yield
+            self._ack(consumer, ack)
+        for nack in request.nacks:
+            yield
+            self._nack(consumer, nack)
+        for extension in request.extensions:
+            yield
+            self._extend(consumer, extension)
+        for at in range(0, len(request.begun), _BEGUN_PER_STEP):
+            yield
+            consumer.begin(request.begun[at : at + _BEGUN_PER_STEP])
+
+    def _ack(self, consumer: Consumer, ack: pb.Ack) -> None:
+        if len(ack.result) > RESULT_BYTES_MAX:
+            problem = f"result: has {len(ack.result)} bytes; the limit is {RESULT_BYTES_MAX}"
+            self._refuse(ack.lease_token, problem)
+        elif ack.result:
+            self._settle(consumer, ack.lease_token, SettleKind.ACK, result=ack.result)
+        else:
+            self._asked(1)
+            consumer.acknowledge((ack.lease_token,), self._on_acknowledged)
+
+    def _extend(self, consumer: Consumer, extension: pb.Extension) -> None:
+        lease_ms = extension.lease_ms
+        if lease_ms and not LEASE_MS_MIN <= lease_ms <= LEASE_MS_MAX:
+            self._refuse(
+                extension.lease_token, f"lease_ms: must lie between {LEASE_MS_MIN} and {LEASE_MS_MAX}"
+            )
+        else:
+            self._settle(consumer, extension.lease_token, SettleKind.EXTEND, lease_ms=lease_ms)
 
     def _nack(self, consumer: Consumer, nack: pb.Nack) -> None:
         kinds = [kind for name, kind in _NACKS.items() if getattr(nack, name)]

@@ -94,6 +94,12 @@ class Subscription:
             namespace in self._names or namespace.startswith(self._beginnings)
         )
 
+    def select(self, wanted: str) -> Sequence[str]:
+        """Return the known names and the patterns. If ``wanted`` is not empty, return at most that one."""
+        if not wanted:
+            return (*self._names, *self.patterns)
+        return (wanted,) if wanted in self._names or wanted in self.patterns else ()
+
     def take_in(self, namespace: str) -> bool:
         """A namespace is there that a pattern may mean; whether one does, and nobody told of it before."""
         is_new = namespace not in self._names and namespace.startswith(self._beginnings)

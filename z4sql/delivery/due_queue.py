@@ -6,12 +6,15 @@ import asyncio
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from heapq import heappop, heappush, nsmallest
+from itertools import islice
 from typing import Final
 
 from raftcore.core.codec import decode_group
 from raftcore.core.errors import NotAccepted, RaftError
 from raftcore.core.types import Entry, EntryKind
+from raftcore.pacer import Pacer
 from z4sql.delivery.consumer import Consumer, Subscription
 from z4sql.delivery.context import DeliveryContext
 from z4sql.delivery.leases import LeaseTable, TaskLease
@@ -32,7 +35,7 @@ from z4sql.tasks.keys import (
 )
 from z4sql.tasks.lanes import EXPIRING, Lane, Limits
 from z4sql.tasks.lifecycle import SettleKind, lease_outcome
-from z4sql.tasks.namespaces import NamespaceSettings, meant_by
+from z4sql.tasks.namespaces import NamespaceSettings, meant_by, namespaces_in
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FLAG_BY_CLOCK, State, read_header
 
@@ -48,6 +51,12 @@ _SLICE_S: Final = 0.004
 MARKS_MAX: Final = 4096
 _PATTERNS_MAX: Final = 8
 """Lists of patterns for which the namespaces that they mean are remembered."""
+JOINS_PER_ITERATION: Final = 1_000
+"""The number of times that a consumer is added to a queue in one loop iteration."""
+_LEAVES_PER_JOIN: Final = 8
+"""The number of removals from a queue that take as long as one addition."""
+_MAX_COMPARED_QUEUES: Final = 128
+"""The number of waiting queues among which a consumer's credit is divided."""
 _BACK = frozenset(SettleKind) - {SettleKind.ACK, SettleKind.DEAD, SettleKind.LEASE_EXPIRED_DEAD}
 _COMMANDS = int(EntryKind.COMMANDS)
 
@@ -66,6 +75,9 @@ class DueQueues:
         """By patterns, the namespaces that are there: plain calls ask for the same ones again and again."""
         self._idle: dict[Consumer, None] = {}
         """Those who have not wanted a task yet, and stand in no queue: some only settle leases."""
+        self._offered: set[bytes] = set()
+        """Namespaces, as in keys, that were already offered to all consumers with patterns."""
+        self._joins = Pacer(JOINS_PER_ITERATION)
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, DueQueue] = {}
         self._by_part: dict[bytes, DueQueue] = {}
@@ -90,19 +102,43 @@ class DueQueues:
         known = self._known.get(patterns)
         if known is None:
             known = Subscription(patterns)
-            for namespace in self.context.reader.namespaces():
-                known.take_in(namespace)
+            parts = list(namespaces_in(self.context.store))
+            for part in parts:
+                known.take_in(part[1:].decode())
+            # The new subscription lacks namespaces that do not exist, so they must be offered again.
+            self._offered.intersection_update(parts)
             if len(self._known) == _PATTERNS_MAX:
                 del self._known[next(iter(self._known))]
             self._known[patterns] = known
         return known
 
-    def _serve(self, namespace: str, consumer: Consumer) -> None:
-        if namespace not in self._queues:
-            queue = self._queues[namespace] = DueQueue(self, namespace)
-            self._by_part[namespace_part(namespace.encode())] = queue
-        self._queues[namespace].consumers[consumer] = None
-        consumer.served[namespace] = 0
+    def _join_soon(self, consumer: Consumer, namespaces: Sequence[str]) -> None:
+        for at in range(0, len(namespaces), JOINS_PER_ITERATION):
+            # Many consumers can share one short list.
+            some = (
+                namespaces
+                if len(namespaces) <= JOINS_PER_ITERATION
+                else namespaces[at : at + JOINS_PER_ITERATION]
+            )
+            self._joins.submit(partial(self._join, consumer, some), len(some))
+
+    def _join(self, consumer: Consumer, namespaces: Sequence[str]) -> None:
+        """Add a consumer to the queues of those ``namespaces`` that it subscribes to."""
+        if self.context.ended or consumer not in self.consumers:
+            return
+        for namespace in namespaces:
+            consumer.namespaces.take_in(namespace)
+            if consumer in self._idle or namespace not in consumer.namespaces:
+                continue
+            queue = self._queues.get(namespace)
+            if queue is None:
+                queue = self._queues[namespace] = DueQueue(self, namespace)
+                self._by_part[namespace_part(namespace.encode())] = queue
+            if consumer not in queue.consumers:
+                queue.consumers[consumer] = None
+                consumer.served[namespace] = 0
+                if consumer.wants and not queue.asleep:
+                    queue.look()
 
     def remove(self, consumer: Consumer) -> None:
         """Deliver nothing more to it."""
@@ -110,8 +146,16 @@ class DueQueues:
         self._by_pattern.pop(consumer, None)
         if consumer in self._idle:
             del self._idle[consumer]
-            return
-        for namespace in consumer.namespaces:
+        elif consumer.namespaces.patterns:
+            # A closed consumer wants no tasks, so it can stay in the queues for a while.
+            self._joins.submit(
+                partial(self._leave_queues, consumer), len(consumer.served) // _LEAVES_PER_JOIN
+            )
+        else:
+            self._leave_queues(consumer)
+
+    def _leave_queues(self, consumer: Consumer) -> None:
+        for namespace in consumer.served:
             queue = self._queues.get(namespace)
             if queue is not None:
                 queue.consumers.pop(consumer, None)
@@ -125,16 +169,21 @@ class DueQueues:
         """It wants tasks now."""
         if self.context.ended or consumer.closed:
             return
+        queues = self._queues
         if consumer in self._idle:
             del self._idle[consumer]
-            for namespace in consumer.namespaces:
-                self._serve(namespace, consumer)
-        queues = [queue for namespace in consumer.namespaces if not (queue := self._queues[namespace]).asleep]
-        if consumer.claim.by_calls:
-            # Each call is a consumer that had nothing yet: so whoever gave something last stands behind.
-            queues.sort(key=lambda queue: queue.latest_round)
-        for queue in queues:
-            queue.look()
+            namespaces = list(consumer.namespaces)
+            if consumer.claim.by_calls:
+                # Each call is a new consumer, so the queue that delivered most recently goes last.
+                namespaces.sort(key=lambda name: queues[name].latest_round if name in queues else 0)
+            if consumer.namespaces.patterns:
+                self._join_soon(consumer, namespaces)
+            else:
+                self._join(consumer, namespaces)
+            return
+        for namespace in consumer.namespaces:
+            if (queue := queues.get(namespace)) is not None and not queue.asleep:
+                queue.look()
 
     def share(self, queue: DueQueue, consumer: Consumer) -> int:
         """How much of a consumer's credit ``queue`` may take now, while others of its namespaces are in line.
@@ -143,7 +192,8 @@ class DueQueues:
         no more than the consumer takes at once.
         """
         wants, served = consumer.wants, consumer.served
-        others = [served[other.namespace] for other in self._scheduled if other.namespace in served]
+        waiting = islice(self._scheduled, _MAX_COMPARED_QUEUES)
+        others = [served[other.namespace] for other in waiting if other.namespace in served]
         if not wants or not others:
             return wants
         mine = served[queue.namespace] = max(served[queue.namespace], min(others) - consumer.credit_most)
@@ -176,13 +226,8 @@ class DueQueues:
         found = arrivals(entries, self.context.reader, self.context.clock.steps())
         if found.settings:
             self._known.clear()  # Some may be gone.
-        for part in found.found if self._by_pattern or self._known else ():
-            namespace = part[1:].decode()
-            for known in self._known.values():
-                known.take_in(namespace)
-            for consumer in self._by_pattern:
-                if consumer.namespaces.take_in(namespace) and consumer not in self._idle:
-                    self._serve(namespace, consumer)
+        if self._by_pattern or self._known:
+            self._offer([part for part in found.found if part not in self._offered])
         for part, cursor in found.times.items():
             self.context.due.times_arrived(part[1:], cursor)
         for part in found.settings:
@@ -193,6 +238,18 @@ class DueQueues:
             if queue is not None:
                 queue.arrived(arrival.cursor, arrival.times)
         return found
+
+    def _offer(self, parts: Sequence[bytes]) -> None:
+        """Offer namespaces that may be new to the consumers with patterns."""
+        if not parts:
+            return
+        self._offered.update(parts)
+        namespaces = [part[1:].decode() for part in parts]
+        for known in self._known.values():
+            for namespace in namespaces:
+                known.take_in(namespace)
+        for consumer in self._by_pattern:
+            self._join_soon(consumer, namespaces)
 
     def levels_arrived(self, levels: Mapping[bytes, bytes]) -> None:
         """Something came to stand under these levels of the due index, behind a cursor each."""

@@ -12,12 +12,14 @@ import random
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import groupby, islice
 from typing import Final, NamedTuple, Protocol
 
 from raftcore.core.codec import decode_group
 from raftcore.core.errors import NotAccepted, RaftError
 from raftcore.core.types import Entry, EntryKind, Index
+from raftcore.pacer import Pacer
 from z4sql.delivery.context import DeliveryContext, DeliveryObserver, Entries, Propose, namespace_of
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
@@ -45,6 +47,8 @@ COMMANDS_IN_FLIGHT_MAX: Final = 4
 SPACING_S: Final = 0.005
 """While one command is on its way the next one gathers what comes: the log costs by the command."""
 _RETRY_S: Final = 0.02
+RETURNS_PER_ITERATION: Final = 1_000
+"""The number of leases that are given back in one loop iteration."""
 
 Done = Callable[[Settlement, SettleOutcome], None]
 
@@ -119,6 +123,7 @@ class LeaseTable:
         self._leases: dict[int, TaskLease] = {}
         self._settlements = SettlementBatcher(context.propose, context.commands, context.observer)
         self._log = LeaseLog(context.entries, context.reader, context.applied_index)
+        self._returns = Pacer(RETURNS_PER_ITERATION)
         self._acked_s: list[float] = []
         self._expiring: dict[bytes, int] = {}
         """Places and times of what expired and is not in a command yet."""
@@ -245,13 +250,18 @@ class LeaseTable:
 
     def give_back(self, lease: TaskLease) -> None:
         """Its consumer will not settle it. An attempt counts if the task was sent."""
+        self._forget(lease)
+        self._returns.submit(partial(self._return_task, lease))
+
+    def _return_task(self, lease: TaskLease) -> None:
+        if self._context.ended:
+            return
         kind, at_us, error = SettleKind.RELEASE, self._due_again_us(lease), ""
         if lease.sent:
             kind, at_us = SettleKind.NACK, self._context.clock.stamp_us()
             error = "the consumer left without an answer"
             if lease.attempts >= self._context.settings(namespace_of(lease.place)).attempts_max:
                 kind = SettleKind.DEAD
-        self._forget(lease)
         ended = self._begin_to_end(lease.place, lease.until_us)
         self._settlements.add(Settlement(lease.place, lease.token, kind, at_us, error), ended)
 
@@ -269,6 +279,7 @@ class LeaseTable:
 
     async def settled(self) -> None:
         """Wait until no settlement is on its way."""
+        await self._returns.wait_until_idle()
         await self._settlements.drained()
 
     def forget_lost(self, ended_before_us: int) -> None:
@@ -308,7 +319,7 @@ class LeaseTable:
 
     def _run_out(self, due: Due, settings: NamespaceSettings, now_us: int) -> None:
         """The time of a lease is over."""
-        task = self._context.reader.task_at(due.place)
+        task = self._context.reader.task_at(due.place, with_payload=False)
         if task is None or task.lease_token != due.lease_token:
             return
         token = due.lease_token

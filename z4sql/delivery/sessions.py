@@ -27,7 +27,8 @@ RETURN_TO_LEADER_S: Final = 30.0
 """For one to find a new leader. If the machine of the former one went silent, only keepalives tell."""
 ENTRIES_MAX: Final = 10_000
 """How far back the log is read: what was on its way to a consumer was leased lately."""
-_READ_BYTES: Final = 1 << 20
+_READ_BYTES: Final = 128 << 10
+"""The size of the entries that are read in one loop iteration. They can hold 3,000 leases."""
 
 _log = structlog.get_logger()
 

@@ -383,10 +383,13 @@ class CommandBuilder:
         etags = [etag(record).hex() for record in records] if with_etags else ()
         return CreateCommand(data, tasks, accepted, invalid, prefixes, etags=etags, clock_us=clock_us)
 
-    def set_namespace(self, namespace: str, change: SettingsChange, request_id: str = "") -> bytes:
+    def set_namespace(
+        self, namespace: str, change: SettingsChange, request_id: str = "", targets: Sequence[str] = ()
+    ) -> bytes:
         """Settings of a namespace, which comes into being if it is new; see `settings_outcome`.
 
-        Idempotent under ``request_id`` when given.
+        Idempotent under ``request_id`` when given. ``targets`` restricts a pattern to these names, and needs
+        cluster version 4.
 
         :raises InvalidTask: naming the setting that is out of its limits.
         """
@@ -396,6 +399,7 @@ class CommandBuilder:
         scope = _request_scope(self.cluster_version(), [namespace_part(namespace.encode())])
         command = pb.SetNamespace(namespace=namespace, **change.given())  # type: ignore[arg-type]  # by name
         asked = command.SerializeToString(deterministic=True) if request_id else b""
+        command.targets.extend(targets)
         return pb.Command(
             version=self.cluster_version(),
             stamp_us=self.stamp_us(),

@@ -684,14 +684,20 @@ class LaneTable:
         if starts_per_second is not None:
             lane.starts_per_second = starts_per_second or None
 
-    def forget(self, part: bytes) -> None:
-        """A namespace without tasks is deleted, and the limits of its keys with it."""
-        names = {lane.name for lane in lanes_in(self._store, part)}
+    def forget(self, part: bytes, max_count: int | None) -> bool:
+        """Delete the limits of up to ``max_count`` stored keys of an empty namespace, or of all if None.
+
+        Returns:
+            True if no keys remain.
+        """
+        names = {lane.name for lane in islice(lanes_in(self._store, part), max_count)}
+        is_complete = max_count is None or len(names) < max_count
         names |= {lane.name for lane in self._changed if lane.part == part}
         for name in sorted(names):
             lane = self._touch(part, name)
             lane.running_max = lane.starts_per_second = None
             lane.next_start_us = 0
+        return is_complete
 
     def refresh(self, key: bytes) -> None:
         """Put a lane right: its limits may have changed, or nothing is left of it."""

@@ -40,6 +40,7 @@ from z4sql.tasks.commands import (
     item_outcomes,
     settings_result,
 )
+from z4sql.tasks.costs import estimate_cost_us
 from z4sql.tasks.errors import InvalidTask, NewerCommand, QuotaExceeded
 from z4sql.tasks.keys import (
     AT_TIME,
@@ -95,8 +96,9 @@ _OVER_QUOTA = frozenset({ItemOutcome.OVER_QUOTA})
 _COMMANDS = int(EntryKind.COMMANDS)
 _LOOKING_UP = frozenset({"lease", "settle", "change_task", "change_tasks", "retire", "set_quota"})
 """Commands that look tasks up; and so do creates of tasks with unique keys."""
+_NOT_SETTINGS = ("namespace", "targets")
 _FORGOTTEN_AT_ONCE_MAX = 1_000
-"""Unique keys that one deletion of a namespace forgets."""
+"""The number of unique keys, and of limit keys, that one command deletes with a namespace."""
 _UNWRITTEN_BYTES_MAX = 16 << 20
 """Changed tasks held in memory before they are written, at the end of an entry."""
 
@@ -132,6 +134,7 @@ class TaskMachine:
     """
 
     syncs_while_applying = True
+    estimate_cost_us = staticmethod(estimate_cost_us)
 
     def __init__(
         self, path: Path, *, with_due_index: bool = True, observer: ChangeObserver | None = None
@@ -312,6 +315,7 @@ class _Slice:
         "_created",
         "_created_shards",
         "_entry",
+        "_has_expired",
         "_index",
         "_lanes",
         "_looked_up",
@@ -385,11 +389,14 @@ class _Slice:
                 # Measuring reads many key ranges, and each read filters all unwritten tasks.
                 or "set_quota" in kinds
                 or self._tasks.unwritten_bytes > _UNWRITTEN_BYTES_MAX
+                # Deleting a namespace walks its stored lanes in steps.
+                or "delete_namespace" in kinds
                 or self._requests.due(max(self._clock_us, newest_us))
             ):
                 self.write()
                 self._begin()
             self._looked_up = looked_up
+            self._has_expired = False
             self._made = 0
             first = sequence_of(entry.index, 0)
             for command, kind in zip(commands, kinds, strict=True):
@@ -438,7 +445,7 @@ class _Slice:
         self._cluster_version = max(self._cluster_version, command.version)
         self._namespaces.heeds_patterns = self._cluster_version >= 3
         if self._requests.due(clock_us):
-            self._requests.expire(self._batch, clock_us, len(command.create_tasks.requests))
+            self._expire_requests(command)
         now = self._lanes.now = ClusterMoment(clock_us, clock_us + self._clock.offset_us)
         match kind:
             case "create_tasks":
@@ -528,6 +535,18 @@ class _Slice:
         key = requests.command_key(command.request_id, command.request_scope)
         self._requests.remember(self._batch, key, self._clock_us, command.fingerprint, result)
 
+    def _expire_requests(self, command: pb.Command) -> None:
+        """Delete expired request IDs and unique keys, faster than ``command`` can add new ones."""
+        create = command.create_tasks
+        if self._has_expired and self._cluster_version >= 4:
+            # The minimum applies once per entry, because an entry can hold a thousand small commands.
+            added = 1 + len(create.requests) + len(create.unique_tasks) + len(command.settle.places)
+            count = requests.EXPIRED_PER_REQUEST * added
+        else:
+            count = max(requests.EXPIRED_PER_COMMAND_MIN, requests.EXPIRED_PER_REQUEST * len(create.requests))
+        self._has_expired = True
+        self._requests.expire(self._batch, self._clock_us, count)
+
     def _create_shard(self, wanted: pb.CreateShard) -> None:
         if any(created.shard == wanted.shard for created in self._created_shards):
             return
@@ -550,10 +569,13 @@ class _Slice:
 
     def _set_namespace(self, command: pb.Command, now: ClusterMoment) -> bytes:
         message = command.set_namespace
-        change = {field.name: value for field, value in message.ListFields() if field.name != "namespace"}
+        change = {
+            field.name: value for field, value in message.ListFields() if field.name not in _NOT_SETTINGS
+        }
         name = namespace_part(message.namespace.encode())
+        targets = [namespace_part(target.encode()) for target in message.targets]
         try:
-            return settings_result(self._namespaces.change(self._batch, name, change, now))
+            return settings_result(self._namespaces.change(self._batch, name, change, now, targets))
         except InvalidTask as problem:
             return settings_result(problem)
 
@@ -566,7 +588,8 @@ class _Slice:
             return b"\0"
         if not self._requests.clear(self._batch, UNIQUE + part, _FORGOTTEN_AT_ONCE_MAX):
             return b"\0"
-        self._lanes.forget(part)
+        if not self._lanes.forget(part, _FORGOTTEN_AT_ONCE_MAX if self._cluster_version >= 4 else None):
+            return b"\0"
         self._tasks.archives.forget(part)
         self._counters.forget(self._batch, part)
         self._namespaces.forget(self._batch, part)

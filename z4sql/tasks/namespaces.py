@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterator, Mapping, Set
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Final
@@ -16,7 +16,7 @@ from typing import Final
 from raftcore.storage.kv import Batch, Store
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.keys import NAMESPACE, namespace_part
+from z4sql.tasks.keys import NAMESPACE
 from z4sql.tasks.model import DELIVER_AT_MAX_US, out_of_range
 
 
@@ -164,13 +164,15 @@ def merged(settings: NamespaceSettings, change: Mapping[str, object], now_us: in
 
 ANY: Final = "*"
 """Ends a pattern: ``mail.*`` means all namespaces that begin with ``mail.``"""
+_ANY_BYTES: Final = ANY.encode()
 
 
 def meant_by(name: bytes, namespaces: Collection[bytes]) -> list[bytes]:
     """Those of ``namespaces`` that a name or a pattern means. All are as they stand in keys."""
     found = [name] if name in namespaces else []
-    if name.endswith(ANY.encode()):
-        found += sorted(one for one in namespaces if one != name and one[1:].startswith(name[1:-1]))
+    if name.endswith(_ANY_BYTES):
+        prefix = name[1:-1]
+        found += sorted([one for one in namespaces if one.startswith(prefix, 1) and one != name])
     return found
 
 
@@ -224,6 +226,8 @@ class NamespaceTable:
     def __init__(self) -> None:
         self._store: Store
         self._known: set[bytes] = set()
+        self._pattern_sizes: set[int] = set()
+        """The sizes of all patterns seen. Only prefixes of these sizes can match a new namespace."""
         self.limited: dict[bytes, NamespaceSettings] = {}
         """Settings of the namespaces that have limits."""
         self.heeds_patterns = True
@@ -237,7 +241,7 @@ class NamespaceTable:
         self._unwritten.clear()
         self.limited.clear()
         for key, value in store.scan(NAMESPACE, _END):
-            self._known.add(key[1:])
+            self._add_name(key[1:])
             if _LIMIT_NAMED.search(value):
                 self.limited[key[1:]] = decode_settings(value)
 
@@ -249,28 +253,42 @@ class NamespaceTable:
     def _new(self, name: bytes, stamp_us: int) -> NamespaceSettings:
         """The settings of the longest pattern that means the namespace, or the cluster's defaults."""
         settings = None
-        for end in range(min(len(name), 255), 0, -1) if self.heeds_patterns else ():
-            pattern = namespace_part(name[1:end] + ANY.encode())
+        for size in sorted(self._pattern_sizes, reverse=True) if self.heeds_patterns else ():
+            pattern = b"%c%b*" % (size, name[1:size])
             if pattern in self._known and pattern != name:
                 settings = self._settings(pattern)
                 break
         return replace(settings or NamespaceSettings(), created_at_us=stamp_us)
 
     def change(
-        self, batch: Batch, name: bytes, change: Mapping[str, object], now: ClusterMoment
+        self,
+        batch: Batch,
+        name: bytes,
+        change: Mapping[str, object],
+        now: ClusterMoment,
+        targets: Sequence[bytes] = (),
     ) -> NamespaceSettings:
-        """Merge ``change`` into the settings of a namespace, which may be new; of a pattern, of all it means.
+        """Merge ``change`` into the settings of a namespace or pattern, which may be new, and of its matches.
 
-        :raises InvalidTask: when they would contradict each other; nothing is changed.
+        If ``targets`` is given, it replaces the matches. Targets that were deleted meanwhile are skipped.
+
+        Returns:
+            The settings of ``name``.
+
+        Raises:
+            InvalidTask: If the settings of any namespace would contradict each other. Nothing is changed.
         """
-        names = meant_by(name, self._known | {name}) if self.heeds_patterns else [name]
+        if targets:
+            names = [one for one in targets if one == name or one in self._known]
+        else:
+            names = [name, *meant_by(name, self._known)] if self.heeds_patterns else [name]
         changed = {
             one: merged(self._settings(one) or self._new(one, now.count_us), change, now.clock_us)
             for one in names
         }
         for one, settings in changed.items():
             self._put(batch, one, settings)
-        return changed[name]
+        return self._settings(name) or NamespaceSettings()
 
     def forget(self, batch: Batch, name: bytes) -> None:
         """A namespace is there no more."""
@@ -283,6 +301,11 @@ class NamespaceTable:
         """What was changed is in the store."""
         self._unwritten.clear()
 
+    def _add_name(self, name: bytes) -> None:
+        self._known.add(name)
+        if name.endswith(_ANY_BYTES):
+            self._pattern_sizes.add(name[0])
+
     def _settings(self, name: bytes) -> NamespaceSettings | None:
         if name in self._unwritten:
             return self._unwritten[name]
@@ -291,7 +314,7 @@ class NamespaceTable:
 
     def _put(self, batch: Batch, name: bytes, settings: NamespaceSettings) -> None:
         batch.put(NAMESPACE + name, encode_settings(settings))
-        self._known.add(name)
+        self._add_name(name)
         self._unwritten[name] = settings
         if settings.has_limits:
             self.limited[name] = settings

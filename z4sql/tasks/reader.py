@@ -62,6 +62,10 @@ POSITION = struct.Struct("<QQq")
 
 EXAMINED_MAX = 10_000
 """Tasks that are looked at for one page."""
+PAGE_BYTES = 2 << 20
+"""A page ends with the task that reaches this size."""
+_ELEMENT_BYTES = 128
+"""The size that a metadata pair or an event adds to a page. Converting one takes microseconds."""
 
 _INSTANT_MAX = (1 << 63) - 1
 _HASHED_IN_ONE_GO = 64
@@ -147,7 +151,8 @@ class TaskReader:
 
         ``after`` is that of the page before: a place, which stays good when the task there is gone. Only
         tasks in one of ``states``; at most `EXAMINED_MAX` are looked at for one page, so that it can hold few
-        or none and yet have a next one. Payloads are left empty unless ``with_payload``.
+        or none and yet have a next one. A page also ends at `PAGE_BYTES`. Payloads are left empty unless
+        ``with_payload``.
 
         :raises InvalidTask: when the namespace or ``after`` cannot exist.
         """
@@ -158,14 +163,16 @@ class TaskReader:
         tasks: list[Task] = []
         clock = self.clock()
         last: bytes | None = None
+        size = 0
         scan = self._store.scan(lo, hi)
         try:
             for examined, (key, record) in enumerate(scan):
-                if len(tasks) >= limit or examined >= EXAMINED_MAX:
+                if len(tasks) >= limit or examined >= EXAMINED_MAX or size >= PAGE_BYTES:
                     return Page(tasks, format_id(*unpack_place(last)) if last is not None else None)
                 last = key[-SUFFIX_BYTES:]
                 if record[1] in states:
                     tasks.append(self._decode(key[1:], record, clock, with_payload=with_payload))
+                    size += _weigh(tasks[-1])
         finally:
             scan.close()
         return Page(tasks, None)
@@ -175,7 +182,7 @@ class TaskReader:
         return archive_of(self._store, namespace_part(checked_namespace(namespace)))
 
     def finishes(self, namespace: str, after: bytes, limit: int) -> tuple[list[FinishedTask], bytes | None]:
-        """The next ``limit`` tasks that finished behind a position, as they did.
+        """The next ``limit`` tasks that finished behind a position, as they did; fewer at `PAGE_BYTES`.
 
         And, when there are no more, the position behind all that has finished. None finishes any more in
         front of it: later commands have later stamps.
@@ -186,14 +193,18 @@ class TaskReader:
         _, _, newest_us = self.applied()
         end = time_bytes(newest_us)
         clock = self.clock()
-        found = []
+        found: list[FinishedTask] = []
+        size = 0
         for position, lies_at, data in finishes(self._store, part, after=after, until=end, limit=limit):
+            if size >= PAGE_BYTES:
+                return found, None
             record = Record(data)
             payload = record.payload
             if record.apart:
                 # Of a task that was redriven it is that of today.
                 payload = self._store.get(PAYLOAD + id_place_of(lies_at, record)) or b""
             found.append(FinishedTask(position, Task.from_record(lies_at, data, payload, clock)))
+            size += _weigh(found[-1].task)
         return found, None if len(found) == limit else max(after, end)
 
     def count(self, namespace: str, from_us: int = 0, to_us: int = _INSTANT_MAX) -> int:
@@ -239,6 +250,11 @@ class TaskReader:
         for key, value in self._store.scan(NAMESPACE, bytes([NAMESPACE[0] + 1])):
             found[key[2:].decode()] = decode_settings(value)
         return found
+
+    def namespace_names(self, after: str, limit: int) -> list[str]:
+        """Return up to ``limit`` names of namespaces and patterns that follow ``after``, shortest first."""
+        keys = self._store.keys(NAMESPACE + namespace_part(after.encode()) + b"\0", bytes([NAMESPACE[0] + 1]))
+        return [key[2:].decode() for key in islice(keys, limit)]
 
     def member(self, name: str) -> MemberAddresses | None:
         """Where a peer's listeners are; None when it has not registered."""
@@ -344,6 +360,13 @@ class TaskReader:
     def _decode(self, place: bytes, record: bytes, clock: ClockSteps, *, with_payload: bool = True) -> Task:
         payload = self.payload_of(place, record) if with_payload else b""
         return Task.from_record(place, record, payload, clock)
+
+
+def _weigh(task: Task) -> int:
+    """Return the size that a task adds to a page."""
+    texts = sum(map(len, task.metadata)) + sum(map(len, task.metadata.values())) + len(task.last_error)
+    elements = len(task.metadata) + len(task.events)
+    return len(task.payload) + len(task.result) + texts + _ELEMENT_BYTES * elements
 
 
 def _member(value: bytes) -> MemberAddresses:

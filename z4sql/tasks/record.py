@@ -364,7 +364,8 @@ def metadata_json(metadata: Mapping[str, str]) -> bytes:
     plan = _plans.get(names)
     if plan is None:
         plan = _plan(names)
-    return ("{" + ", ".join([start + _quote(metadata[name]) for name, start in plan]) + "}").encode()
+    pairs = ", ".join([start + _quote(metadata[name]) for name, start in plan])
+    return f"{{{pairs}}}".encode()
 
 
 def _plan(names: tuple[str, ...]) -> tuple[tuple[str, str], ...]:

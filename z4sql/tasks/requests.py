@@ -111,16 +111,15 @@ class RequestTable:
         """Whether some id left the window by ``clock_us``."""
         return self._oldest_us is not None and self._oldest_us <= clock_us - WINDOW_US
 
-    def expire(self, batch: Batch, clock_us: int, requests_count: int) -> None:
-        """Delete ids that left the window, when some did, at a command of ``requests_count`` new ones.
+    def expire(self, batch: Batch, clock_us: int, max_count: int) -> None:
+        """Delete up to ``max_count`` ids that left the window.
 
-        Their number is bounded. The walk goes on behind what it deleted before: deletions of the entry being
+        The walk goes on behind what it deleted before: deletions of the entry being
         applied are not in the store yet, and the number deleted must not depend on that.
         """
         end_us = clock_us - WINDOW_US
         end = EXPIRY + time_bytes(max(end_us, 0)) + b"\xff"
-        most = max(EXPIRED_PER_COMMAND_MIN, EXPIRED_PER_REQUEST * requests_count)
-        for expiry in islice(self._store.keys(self._expired_to, end), most):
+        for expiry in islice(self._store.keys(self._expired_to, end), max_count):
             self._expired_to = expiry + b"\0"
             batch.delete(expiry)
             key = expiry[1 + _TIME_BYTES :]

@@ -235,7 +235,7 @@ async def test_who_reads_slowly_has_few_bytes_waiting_and_misses_nothing(tmp_pat
         for key in keys:
             await put(store, key, bytes(400))
         (inbox,) = store._watches._inboxes[b""]
-        assert sum(len(change.value) for change in inbox.changes) <= 1_000
+        assert sum(portion.size_bytes for portion in inbox.portions) <= 1_000
         told: list[bytes] = []
         while len(told) < len(keys):
             told += [change.key for change in (await anext(watching)).changes]

@@ -392,7 +392,7 @@ class RegisterMember(_message.Message):
     def __init__(self, name: _Optional[str] = ..., peer_address: _Optional[str] = ..., service_address: _Optional[str] = ..., sql_address: _Optional[str] = ..., metrics_address: _Optional[str] = ..., version: _Optional[str] = ...) -> None: ...
 
 class SetNamespace(_message.Message):
-    __slots__ = ("namespace", "ack_deadline_seconds", "attempts_max", "backoff_min_ms", "backoff_max_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until_us", "running_max", "starts_per_second", "key_running_max", "key_starts_per_second")
+    __slots__ = ("namespace", "ack_deadline_seconds", "attempts_max", "backoff_min_ms", "backoff_max_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until_us", "running_max", "starts_per_second", "key_running_max", "key_starts_per_second", "targets")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     ACK_DEADLINE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     ATTEMPTS_MAX_FIELD_NUMBER: _ClassVar[int]
@@ -406,6 +406,7 @@ class SetNamespace(_message.Message):
     STARTS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     KEY_RUNNING_MAX_FIELD_NUMBER: _ClassVar[int]
     KEY_STARTS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    TARGETS_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     ack_deadline_seconds: int
     attempts_max: int
@@ -419,7 +420,8 @@ class SetNamespace(_message.Message):
     starts_per_second: float
     key_running_max: int
     key_starts_per_second: float
-    def __init__(self, namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., attempts_max: _Optional[int] = ..., backoff_min_ms: _Optional[int] = ..., backoff_max_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until_us: _Optional[int] = ..., running_max: _Optional[int] = ..., starts_per_second: _Optional[float] = ..., key_running_max: _Optional[int] = ..., key_starts_per_second: _Optional[float] = ...) -> None: ...
+    targets: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., attempts_max: _Optional[int] = ..., backoff_min_ms: _Optional[int] = ..., backoff_max_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until_us: _Optional[int] = ..., running_max: _Optional[int] = ..., starts_per_second: _Optional[float] = ..., key_running_max: _Optional[int] = ..., key_starts_per_second: _Optional[float] = ..., targets: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DeleteNamespace(_message.Message):
     __slots__ = ("namespace",)

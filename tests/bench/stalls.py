@@ -1,0 +1,318 @@
+"""Measures the longest iteration of a peer's event loop, in CPU time, under the most expensive calls.
+
+Run ``python -m tests.bench.stalls [--peers N] [SCENARIO ...]``. The exit code is 1 if an iteration took
+longer than two heartbeat intervals on any peer.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import sys
+import tempfile
+import time
+import urllib.request
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+from urllib.error import HTTPError
+
+import grpc
+from google.protobuf.message import Message
+
+from raftcore.core.config import CoreConfig
+from z4sql.api._pb import z4_pb2 as pb
+from z4sql.api.limits import MAX_BATCH_TASKS, MAX_SETTLEMENTS
+from z4sql.api.messages import varint
+from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.tasks.keys import SEQUENCE_BITS
+
+BUDGET_MS: Final = 2 * CoreConfig().heartbeat_interval_us / 1000
+_METADATA: Final = {f"key{number}": "v" * 20 for number in range(64)}
+_PROBE: Final = """
+import asyncio, sys, time, uvloop
+from z4sql.cli.z4 import main
+
+async def probe(output):
+    while True:
+        start_s = time.thread_time()
+        await asyncio.sleep(0.001)
+        if (elapsed_ms := (time.thread_time() - start_s) * 1000) > 5:
+            print(elapsed_ms, file=output, flush=True)
+
+async def probed(serving):
+    probing = asyncio.create_task(probe(open(sys.argv[1], "a")))
+    return await serving
+
+run = uvloop.run
+uvloop.run = lambda serving: run(probed(serving))
+sys.exit(main(["server"]))
+"""
+"""Runs a peer with a timer that fires once per loop iteration, as the heartbeat timer would."""
+
+
+class ProbedPeer(PeerProcess):
+    """A peer that records how long its loop iterations take."""
+
+    def command(self) -> list[str]:
+        return [sys.executable, "-c", _PROBE, str(self.directory / "iterations")]
+
+    def take_longest_ms(self) -> float:
+        """Return the longest iteration since the previous call."""
+        with (self.directory / "iterations").open("r+") as file:
+            longest_ms = max(map(float, file.read().split()), default=0.0)
+            file.truncate(0)
+        return longest_ms
+
+
+class Caller:
+    """Sends requests to one peer."""
+
+    def __init__(self, channel: grpc.aio.Channel, address: str) -> None:
+        self.channel = channel
+        self._address = address
+
+    async def call(self, method: str, request: Message | bytes) -> bytes:
+        data = request if isinstance(request, bytes) else request.SerializeToString()
+        response: bytes = await self.channel.unary_unary(f"/z4.{method}")(data, timeout=120)
+        return response
+
+    async def call_all(self, method: str, requests: Iterable[Message]) -> None:
+        await asyncio.gather(*(self.call(method, request) for request in requests))
+
+    async def create(self, tasks: list[pb.CreateTaskRequest], concurrency: int = 5) -> None:
+        batches = [
+            pb.CreateTasksRequest(tasks=tasks[at : at + MAX_BATCH_TASKS])
+            for at in range(0, len(tasks), MAX_BATCH_TASKS)
+        ]
+        for at in range(0, len(batches), concurrency):
+            await self.call_all("Collection/CreateTasks", batches[at : at + concurrency])
+
+    async def open(self, method: str, request: Message) -> Any:
+        """Open a stream and wait for its first response."""
+        stream = self.channel.stream_stream(f"/z4.{method}")()
+        await stream.write(request.SerializeToString())
+        await stream.read()
+        return stream
+
+    async def fetch(self, path: str, body: object = None) -> None:
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(
+            f"http://{self._address}{path}", data, {"content-type": "application/json"}
+        )
+        with suppress(HTTPError):
+            await asyncio.to_thread(lambda: urllib.request.urlopen(request).read())
+
+
+async def keyed_tasks(caller: Caller) -> None:
+    await caller.create(
+        [
+            pb.CreateTaskRequest(namespace="keyed", limit_key=key, unique_key=key, request_id=key)
+            for key in map(str, range(10_000))
+        ]
+    )
+
+
+async def large_metadata(caller: Caller) -> None:
+    await caller.create([pb.CreateTaskRequest(namespace="metadata", metadata=_METADATA)] * 2_000)
+    await caller.call("Collection/ListTasks", pb.ListTasksRequest(namespace="metadata", page_size=1_000))
+    await caller.fetch("/z4.Collection/ListTasks", {"namespace": "metadata", "page_size": 1_000})
+    await caller.call("Queue/Lease", pb.LeaseRequest(namespaces=["metadata"], tasks_max=1_000, wait_ms=5_000))
+    await caller.call("Admin/GetRows", pb.GetRowsRequest(table="leases"))
+
+
+async def rejected_input(caller: Caller) -> None:
+    escaped = dict.fromkeys(_METADATA, "\x01" * 240)
+    many = pb.CreateTaskRequest(namespace="rejected", metadata=escaped)
+    large = [
+        pb.CreateTaskRequest(namespace="rejected", metadata={"a": "\x01" * size})
+        for size in (4_000_000, 16_000_000)
+    ]
+    pairs = b"\x1a\x00" * 8_000_000
+    batches = [
+        pb.CreateTasksRequest(tasks=tasks) for tasks in ([many] * 250, [many] * 1_000, large[:1], large[1:])
+    ]
+    for batch in (*batches, b"\x12" + varint(len(pairs)) + pairs):
+        with suppress(grpc.aio.AioRpcError):
+            await caller.call("Collection/CreateTasks", batch)
+    stream = caller.channel.stream_stream("/z4.Collection/CreateTaskStream")
+    messages = [pb.CreateTaskRequest(payload=bytes(250_000)).SerializeToString()] * 1_000
+    async for _ in stream(iter(messages), compression=grpc.Compression.Gzip):
+        pass
+
+
+async def json_bodies(caller: Caller) -> None:
+    for tasks in ([{"namespace": "json", "metadata": _METADATA}] * 1_000, [[[]] * 1_000] * 990):
+        await caller.fetch("/z4.Collection/CreateTasks", {"tasks": tasks})
+    await caller.fetch("/z4.Collection/CreateTask", {"payload": "A" * 16_000_000})
+
+
+async def bulk_changes(caller: Caller) -> None:
+    names = [f"bulk{number}" for number in range(10)]
+    await caller.create(
+        [
+            pb.CreateTaskRequest(namespace=name, group=str(n), unique_key=str(n))
+            for name in names
+            for n in range(1_000)
+        ]
+    )
+    for change in ("cancel", "redrive", "purge"):
+        requests = [pb.ChangeTasksRequest(namespace=name, change=change) for name in names]
+        await caller.call_all("Collection/ChangeTasks", requests)
+
+
+async def delete_namespace(caller: Caller) -> None:
+    for start in range(0, 10_000, 500):
+        keys = map(str, range(start, start + 500))
+        limits = [pb.SetLimitRequest(namespace="deleted", limit_key=key, running_max=1) for key in keys]
+        await caller.call_all("Admin/SetLimit", limits)
+    await caller.call("Admin/DeleteNamespace", pb.DeleteNamespaceRequest(namespace="deleted"))
+
+
+async def _lease_all(caller: Caller, namespace: str, count: int) -> tuple[Any, list[int]]:
+    await caller.create([pb.CreateTaskRequest(namespace=namespace)] * count)
+    start = pb.ConsumeStart(namespaces=[namespace])
+    stream = await caller.open("Queue/Consume", pb.ConsumeRequest(start=start, credit=count))
+    tokens: list[int] = []
+    while len(tokens) < count:
+        tokens += [one.lease_token for one in pb.ConsumeResponse.FromString(await stream.read()).deliveries]
+    return stream, tokens
+
+
+async def settlements(caller: Caller) -> None:
+    stream, tokens = await _lease_all(caller, "settled", MAX_SETTLEMENTS)
+    nacks = [pb.Nack(lease_token=token, error="e" * 1_000, delay_ms=3_600_000) for token in tokens]
+    await caller.call("Queue/Settle", pb.SettleRequest(namespaces=["settled"], nacks=nacks))
+    stream.cancel()
+    await caller.create([pb.CreateTaskRequest(namespace="large", payload=bytes(7_000))] * 20_000, 1)
+    info = pb.ClusterInfo.FromString(await caller.call("Admin/GetClusterInfo", b""))
+    indexes = range(max(info.applied_index - MAX_SETTLEMENTS, 0) + 1, info.applied_index + 1)
+    acks = [pb.Ack(lease_token=index << SEQUENCE_BITS) for index in reversed(indexes)]
+    await caller.call("Queue/Settle", pb.SettleRequest(namespaces=["settled"], acks=acks))
+
+
+async def departing_consumers(caller: Caller) -> None:
+    leased = [await _lease_all(caller, f"left{number}", 10_000) for number in range(3)]
+    for stream, _ in leased:
+        stream.cancel()
+    await asyncio.sleep(3)
+
+
+async def many_consumers(caller: Caller) -> None:
+    request = pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=["shared.*"]), credit=10)
+    streams = await asyncio.gather(*(caller.open("Queue/Consume", request) for _ in range(1_000)))
+    await caller.create([pb.CreateTaskRequest(namespace=f"shared.{number}") for number in range(1_000)])
+    await caller.call("Admin/GetRows", pb.GetRowsRequest(table="consumers"))
+    await caller.channel.close()
+    del streams
+
+
+async def key_batches(caller: Caller) -> None:
+    leases = [f"lease{number}" for number in range(20)]
+    await caller.call_all(
+        "KeyValue/KeepLease", [pb.KeepLeaseRequest(name=name, ttl_ms=600_000) for name in leases]
+    )
+    writes = [
+        pb.WriteKeysRequest(
+            operations=[pb.KeyOperation(set=pb.KeySet(key=f"{name}/{n}", lease=name)) for n in range(1_000)]
+        )
+        for name in leases
+    ]
+    await caller.call_all("KeyValue/WriteKeys", writes)
+    await caller.call("KeyValue/ListKeys", pb.ListKeysRequest(limit=10_000))
+    await caller.fetch("/v1/kv?limit=10000")
+    await caller.call_all("KeyValue/EndLease", [pb.EndLeaseRequest(name=name) for name in leases])
+
+
+async def watchers(caller: Caller) -> None:
+    async def wait_for(stream: Any, key: str) -> None:
+        while key not in [one.key for one in pb.WatchKeysResponse.FromString(await stream.read()).changes]:
+            pass
+
+    request = pb.WatchKeysRequest(prefix="watched/")
+    streams = await asyncio.gather(*(caller.open("KeyValue/WatchKeys", request) for _ in range(1_000)))
+    await caller.call("KeyValue/SetKey", pb.SetKeyRequest(key="watched/large", value=bytes(500_000)))
+    await asyncio.gather(*(wait_for(stream, "watched/large") for stream in streams))
+    operations = [pb.KeyOperation(set=pb.KeySet(key=f"watched/{n}")) for n in range(1_000)]
+    await caller.call("KeyValue/WriteKeys", pb.WriteKeysRequest(operations=operations))
+    await asyncio.gather(*(stream.read() for stream in streams))
+
+
+async def disconnect(caller: Caller) -> None:
+    requests = [pb.WatchKeysRequest(prefix=f"idle/{number}") for number in range(9_000)]
+    streams = await asyncio.gather(*(caller.open("KeyValue/WatchKeys", request) for request in requests))
+    await caller.channel.close()
+    del streams
+
+
+async def new_namespaces(caller: Caller) -> None:
+    await caller.create([pb.CreateTaskRequest(namespace=f"many.{n:x>245}") for n in range(20_000)])
+
+
+async def list_namespaces(caller: Caller) -> None:
+    await caller.call("Admin/ListNamespaces", pb.ListNamespacesRequest(page_size=1_000))
+    await caller.fetch("/v1/overview")
+    await caller.fetch("/metrics")
+
+
+async def pattern_settings(caller: Caller) -> None:
+    await caller.call("Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace="many.*", attempts_max=3))
+
+
+async def pattern_lease(caller: Caller) -> None:
+    for _ in range(2):
+        await caller.call("Queue/Lease", pb.LeaseRequest(namespaces=["many.*"], tasks_max=10, wait_ms=5_000))
+
+
+Scenario = Callable[[Caller], Awaitable[None]]
+SCENARIOS: Final[dict[str, Scenario]] = {
+    scenario.__name__: scenario
+    for scenario in (
+        *(keyed_tasks, large_metadata, rejected_input, json_bodies, bulk_changes, delete_namespace),
+        *(settlements, departing_consumers, many_consumers, key_batches, watchers, disconnect),
+        # The last three use the namespaces of the first.
+        *(new_namespaces, list_namespaces, pattern_settings, pattern_lease),
+    )
+}
+
+
+async def _run_scenario(scenario: Scenario, address: str) -> None:
+    async with grpc.aio.insecure_channel(address, [("grpc.max_receive_message_length", -1)]) as channel:
+        await scenario(Caller(channel, address))
+    # Background work, such as the audit log and the cleanup of closed streams, belongs to the scenario.
+    await asyncio.sleep(1.2)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--peers", type=int, default=3, help="number of peers (default: 3)")
+    parser.add_argument("scenarios", nargs="*", default=SCENARIOS, help="scenarios to run (default: all)")
+    options = parser.parse_args()
+    worst_ms = 0.0
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        LocalCluster(Path(directory), free_ports(options.peers), sql=False) as cluster,
+    ):
+        peers = [
+            ProbedPeer(one.name, one.ports, one.directory, bootstrap=one.bootstrap) for one in cluster.peers
+        ]
+        for peer, plain in zip(peers, cluster.peers, strict=True):
+            peer.environment = plain.environment
+        cluster.peers[:] = peers
+        cluster.form()
+        for name in options.scenarios:
+            for peer in peers:
+                peer.take_longest_ms()
+            start_s = time.monotonic()
+            asyncio.run(_run_scenario(SCENARIOS[name], peers[0].service_address))
+            longest_ms = [peer.take_longest_ms() for peer in peers]
+            columns = "".join(f"{one:7.0f} ms" for one in longest_ms)
+            print(f"{name:20}{columns}   (ran for {time.monotonic() - start_s:.0f} s)", flush=True)
+            worst_ms = max(worst_ms, *longest_ms)
+    return int(worst_ms > BUDGET_MS)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

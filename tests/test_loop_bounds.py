@@ -1,0 +1,321 @@
+"""The work in one loop iteration is bounded. These tests count it, and `tests.bench.stalls` times it."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import aclosing, contextmanager
+from functools import partial
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from raftcore.core.codec import decode_group
+from raftcore.core.types import Index, NodeId, ShardId
+from raftcore.host.runner import ReplicaRunner
+from raftcore.http2.grpc_messages import Messages, Packed
+from raftcore.kv import watches
+from raftcore.kv._pb import kv_pb2 as kv
+from raftcore.pacer import Pacer
+from tests.delivery.test_turns import Steady
+from tests.delivery.world import World, run
+from tests.raftcore.kv.test_shard import command, serving
+from tests.raftcore.replica.driver import Calls, Cluster
+from tests.tasks.task_log import TaskLog, opened
+from z4sql.api import queue
+from z4sql.api._pb import z4_pb2 as pb
+from z4sql.api.errors import CallError
+from z4sql.api.leasing import _OneMessage
+from z4sql.api.methods import LocalCall
+from z4sql.api.watch_responses import MAX_CONCURRENT_WRITES, WatchResponses
+from z4sql.delivery import due_queue, leases
+from z4sql.tasks.commands import LifeCommands
+from z4sql.tasks.costs import estimate_cost_us
+from z4sql.tasks.keys import EXPIRY, LANE, SEQUENCE_BITS
+from z4sql.tasks.lifecycle import RangeChange, RangeKind
+from z4sql.tasks.model import DELIVER_AT_MAX_US, NewTask, range_places
+from z4sql.tasks.namespaces import SettingsChange
+from z4sql.tasks.reader import PAGE_BYTES, TaskReader
+from z4sql.tasks.record import State
+from z4sql.tasks.requests import WINDOW_US
+
+pytestmark = pytest.mark.fast
+
+
+class IterationCounter:
+    """Counts events by the loop iteration in which they happen."""
+
+    def __init__(self) -> None:
+        self._counts: Counter[int] = Counter()
+        self._iteration = 0
+
+    def add(self) -> None:
+        if not self._counts[self._iteration]:
+            asyncio.get_running_loop().call_soon(self._advance)
+        self._counts[self._iteration] += 1
+
+    def _advance(self) -> None:
+        self._iteration += 1
+
+    def check(self, total: int, per_iteration: int) -> None:
+        """This counter's iterations start at other points than the code's, so one can span two budgets."""
+        assert self._counts.total() == total
+        assert max(self._counts.values()) <= 2 * per_iteration < total
+
+
+@contextmanager
+def count_calls(owner: object, name: str) -> Iterator[IterationCounter]:
+    counter, original = IterationCounter(), getattr(owner, name)
+
+    def counted(*args: object, **kwargs: object) -> object:
+        counter.add()
+        return original(*args, **kwargs)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(owner, name, counted)
+        yield counter
+
+
+async def test_pacer_runs_jobs_in_order_within_its_budget() -> None:
+    pacer, counter = Pacer(10), IterationCounter()
+    done: list[int] = []
+    for number in range(100):
+        pacer.submit(counter.add)
+        pacer.submit(partial(done.append, number), cost=0)
+    await pacer.wait_until_idle()
+    assert done == list(range(100))
+    counter.check(100, 10)
+
+
+# Log entries
+
+
+def create(log: TaskLog, make: Callable[[str], NewTask]) -> bytes:
+    data = log.builder.create_tasks([make(str(number)) for number in range(1_000)]).data
+    assert data is not None
+    return data
+
+
+def purge(log: TaskLog) -> bytes:
+    change = RangeChange(*range_places("a", 0, DELIVER_AT_MAX_US), RangeKind.PURGE, frozenset(State), 1_000)
+    return LifeCommands(log.builder.stamp_us, log.builder.cluster_version).change_tasks(change)
+
+
+@pytest.mark.parametrize(
+    ("build", "per_entry"),
+    [
+        (lambda log: create(log, lambda _: NewTask("a")), 4),
+        (lambda log: create(log, NewTask), 1),
+        (lambda log: create(log, lambda key: NewTask("a", unique_key=key)), 1),
+        (lambda log: create(log, lambda key: NewTask("a", limit_key=key)), 1),
+        (lambda log: create(log, lambda key: NewTask("a", request_id=key)), 1),
+        (purge, 1),
+        (lambda log: log.builder.set_namespace("a*", SettingsChange(paused=True)), 1),
+        (lambda log: log.builder.delete_namespace("a"), 1),
+        (lambda log: log.builder.set_namespace("a", SettingsChange(paused=True)), 8),
+    ],
+    ids=["plain", "namespaces", "unique", "limited", "request IDs", "purge", "pattern", "delete", "cheap"],
+)
+def test_expensive_commands_do_not_share_an_entry(build: Callable[[TaskLog], bytes], per_entry: int) -> None:
+    cluster, calls, data = Cluster(1), Calls(), build(TaskLog())
+    cluster.elect(1)
+    for number in range(8):
+        cluster[1].propose(data, calls.done(number), estimate_cost_us(data))
+    cluster.settle()
+    assert cluster.nodes[1].groups == [per_entry] * (8 // per_entry)
+
+
+def test_expensive_entries_are_applied_one_at_a_time(tmp_path: Path) -> None:
+    """A follower that catches up receives many small entries together."""
+    log, machine = TaskLog(), opened(tmp_path / "state")
+    runner = ReplicaRunner(ShardId(1), NodeId(1), Cluster(1)[1], machine, Index(0))
+    cheap = log.builder.set_limit("a", "key", running_max=1)
+    runner.enqueue([log.add(data) for data in (cheap, cheap, cheap, purge(log), purge(log), cheap, cheap)])
+    assert [len(runner._take_chunk(64 << 10)) for _ in range(4)] == [3, 1, 1, 2]
+    machine.close()
+
+
+async def test_concurrent_key_batches_get_separate_entries(tmp_path: Path) -> None:
+    batch = kv.Batch(operations=[kv.Operation(delete=kv.Delete(key=b"%d" % n)) for n in range(1_000)])
+    async with serving(tmp_path) as store:
+        results = await asyncio.gather(*(store.write(command(batch=batch), 60) for _ in range(5)))
+    assert len({result.index for result in results}) == 5
+
+
+def test_entry_of_many_commands_expires_few_request_ids(tmp_path: Path) -> None:
+    log, machine = TaskLog(), opened(tmp_path / "state")
+    log.create(machine, [NewTask("a", request_id=str(number)) for number in range(1_000)])
+    log.now_us += WINDOW_US + 1
+    entry = log.add(*[log.builder.set_limit("a", "key", running_max=1)] * 50)
+    machine.apply([entry])
+    remaining = len(list(machine.store.keys(EXPIRY, EXPIRY + b"\xff" * 9)))
+    assert len(decode_group(entry.data)) <= 1_000 - remaining < 500
+    machine.close()
+
+
+def test_namespace_with_many_limits_is_deleted_in_steps(tmp_path: Path) -> None:
+    """The results do not depend on how the entries are divided among calls of ``apply``."""
+    log, machine, replay = TaskLog(), opened(tmp_path / "state"), opened(tmp_path / "replay")
+    machine.apply([log.add(*(log.builder.set_limit("a", str(key), running_max=1) for key in range(2_500)))])
+    results = [log.carry_out(machine, log.builder.delete_namespace("a")) for _ in range(3)]
+    assert results == [b"\0", b"\0", b"\1"]
+    assert not list(machine.store.keys(LANE, LANE + b"\xff"))
+    assert replay.apply(log.entries)[1:] == [[result] for result in results]
+    assert TaskReader(replay.store).state_hash() == TaskReader(machine.store).state_hash()
+    machine.close()
+    replay.close()
+
+
+def test_page_of_tasks_is_bounded_by_metadata(tmp_path: Path) -> None:
+    log, machine = TaskLog(), opened(tmp_path / "state")
+    log.create(machine, [NewTask("a", {"key": "v" * 16_000})] * 200)
+    page = TaskReader(machine.store).page("a", 0, DELIVER_AT_MAX_US, limit=1_000, with_payload=False)
+    assert page.after is not None and len(page.tasks) <= PAGE_BYTES // 16_000 + 1
+    machine.close()
+
+
+# Delivery
+
+
+@pytest.mark.parametrize("connects_first", [False, True])
+def test_pattern_consumer_joins_its_queues_in_steps(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, connects_first: bool
+) -> None:
+    async def play() -> None:
+        world, names = World(tmp_path / "state", 1), [f"a.{number}" for number in range(100)]
+        with count_calls(due_queue.DueQueue, "__init__") as counter:
+            if not connects_first:
+                await world.create(list(map(NewTask, names)))
+            consumer = Steady(world, ["a.*"], 10)
+            if connects_first:
+                await world.create(list(map(NewTask, names)))
+            assert sorted(await asyncio.wait_for(consumer.had(100), 60)) == sorted(names)
+        counter.check(100, 10)
+
+    monkeypatch.setattr(due_queue, "JOINS_PER_ITERATION", 10)
+    run(play())
+
+
+def test_pattern_consumer_gets_tasks_of_a_recreated_namespace(tmp_path: Path) -> None:
+    """A namespace is offered to consumers once, and this consumer connects while it does not exist."""
+
+    async def play() -> None:
+        world = World(tmp_path / "state", 1)
+        Steady(world, ["other.*"], 1)
+        await world.create([NewTask("a")])
+        await world.carry_out(purge(TaskLog()))
+        assert await world.carry_out(world.builder.delete_namespace("a")) == b"\1"
+        consumer = Steady(world, ["a*"], 1)
+        await world.create([NewTask("a")])
+        assert await asyncio.wait_for(consumer.had(1), 60) == ["a"]
+
+    run(play())
+
+
+def test_leases_of_a_departed_consumer_are_returned_in_steps(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def play() -> None:
+        world = World(tmp_path / "state", 1)
+        await world.create([NewTask("a")] * 100)
+        Steady(world, ["a"], 100)
+        await asyncio.sleep(1)
+        with count_calls(leases.SettlementBatcher, "add") as counter:
+            world.dispatcher.consumers[0].leave()
+            await world.dispatcher.hand_back()
+        counter.check(100, 10)
+        assert world.reader.counts("a")[State.SCHEDULED] == 100
+
+    monkeypatch.setattr(leases, "RETURNS_PER_ITERATION", 10)
+    run(play())
+
+
+def test_settlements_yield_when_their_time_slice_is_over(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each unknown token can cost a read of the log."""
+
+    async def play() -> None:
+        world, tokens = World(tmp_path / "state", 1), count(1 << SEQUENCE_BITS)
+        request = pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=["a"]))
+        for _ in range(10):
+            for items in (request.acks, request.nacks, request.extensions):
+                items.add(lease_token=next(tokens))
+        call = _OneMessage(request, LocalCall((), None))
+        with count_calls(leases.LeaseLog, "find") as counter:
+            await queue.ConsumeStream(world.dispatcher, "", call, lambda *_: None).run()
+        counter.check(30, 1)
+        assert len(call.answer.settled) == 30
+
+    monkeypatch.setattr(queue, "SLICE_S", 0)
+    run(play())
+
+
+# Watches
+
+
+async def test_watchers_share_one_message_and_wake_in_steps(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watches, "WAKEUPS_PER_ITERATION", 10)
+    counter, total, ready = IterationCounter(), 50, asyncio.Semaphore(0)
+
+    async def watch(prefix: bytes) -> kv.Changes:
+        async with aclosing(store.watch(prefix, 0, 60)) as watching:
+            while not (await anext(watching)).index:
+                pass
+            ready.release()
+            while not (message := await anext(watching)).changes:
+                pass
+            counter.add()
+            return message
+
+    async with serving(tmp_path) as store:
+        watchers = [asyncio.create_task(watch(b"a/b"[: 1 + number % 2])) for number in range(total)]
+        for _ in watchers:
+            await ready.acquire()
+        operations = [kv.Operation(set=kv.Set(key=key)) for key in (b"a/z", b"b", b"a/a", b"A")]
+        await store.write(command(batch=kv.Batch(operations=operations)), 60)
+        messages = await asyncio.gather(*watchers)
+    counter.check(total, 10)
+    assert [change.key for change in messages[0].changes] == [b"a/z", b"a/a"]
+    responses = WatchResponses()
+    encoded = [responses.encode(message, 1) for message in messages]
+    assert all(one is encoded[0] for one in encoded)
+
+
+class UnreadCall(LocalCall):
+    """A watch whose client reads nothing."""
+
+    has_written = False
+
+    async def write(self, message: bytes) -> None:
+        self.has_written = True
+        await asyncio.Event().wait()
+
+
+def test_unread_watch_responses_take_turns_and_are_bounded() -> None:
+    async def play() -> None:
+        responses, calls = WatchResponses(10 * 500_000), [UnreadCall((), None, "client") for _ in range(30)]
+        writes = [asyncio.create_task(responses.write(bytes(500_000), call)) for call in calls]
+        await asyncio.sleep(0.1)
+        assert sum(call.has_written for call in calls) == MAX_CONCURRENT_WRITES
+        await asyncio.sleep(60)
+        errors = [write.exception() for write in writes if write.done()]
+        assert [error.reason for error in errors if isinstance(error, CallError)] == ["SLOW_WATCHER"] * 20
+
+    run(play())
+
+
+# The wire
+
+
+def test_highly_compressed_messages_are_not_all_inflated_on_the_loop() -> None:
+    packed = gzip.compress(bytes(200_000))
+    messages = Messages(1 << 20, b"gzip")
+    messages.take((b"\1" + len(packed).to_bytes(4, "big") + packed) * 100, Calls().done)
+    assert sum(isinstance(message, bytes) for message in messages.whole) == 1
+    assert {one.unpack() if isinstance(one, Packed) else one for one in messages.whole} == {bytes(200_000)}

@@ -1,0 +1,58 @@
+"""Estimates how long a command takes to apply, which bounds the work in one log entry.
+
+The figures are microseconds on a slow core; ``tests/bench/stalls.py`` measures the result. They affect only
+how commands are grouped, never what a command does, so they can change without a new cluster version.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.keys import TIME_BYTES
+
+_COMMAND_US: Final = 50
+_PLAIN_TASK_US: Final = 10
+"""Creating a task without a key, a group, a priority or a request ID."""
+_CHANGED_TASK_US: Final = 50
+"""Leasing, settling or deleting a task."""
+_KEYED_TASK_US: Final = 100
+"""Creating a task that needs lookups, or that may be the first of its namespace."""
+_UNKNOWN_US: Final = 1_000_000
+"""A command whose work depends on the state. It gets an entry to itself."""
+
+
+def estimate_cost_us(data: bytes) -> int:
+    """Return the estimated time to apply an encoded command, in microseconds."""
+    try:
+        command = pb.Command.FromString(data)
+    except DecodeError:
+        return _UNKNOWN_US  # Applying it reports the error.
+    match command.WhichOneof("kind"):
+        case "create_tasks":
+            return _COMMAND_US + _estimate_create_us(command.create_tasks)
+        case "lease":
+            items = len(command.lease.places)
+        case "settle":
+            items = len(command.settle.places)
+        case "retire":
+            items = len(command.retire.forget) + len(command.retire.expire)
+        case "refresh_lanes":
+            items = len(command.refresh_lanes.lanes)
+        case "change_task" | "set_limit" | "set_schedule" | "set_archive":
+            items = 1
+        case "set_namespace" if not command.set_namespace.namespace.endswith("*"):
+            items = 1
+        case _:
+            return _UNKNOWN_US
+    return _COMMAND_US + items * _CHANGED_TASK_US
+
+
+def _estimate_create_us(create: pb.CreateTasks) -> int:
+    places = create.places[:]
+    is_plain = not (create.requests or create.unique_tasks or create.orders)
+    if is_plain and (len(places) <= 1 or max(places).startswith(min(places)[:-TIME_BYTES])):
+        return len(places) * _PLAIN_TASK_US
+    return len(places) * _KEYED_TASK_US

@@ -54,7 +54,7 @@ def test_each_finish_is_archived_once_and_in_order(tmp_path: Path, seed: int) ->
     expected: dict[str, set[Finished]] = {name: set() for name in NAMESPACES}
     for name in NAMESPACES:
         archive(history, machine, name, 1)
-    for _ in range(150):
+    for _ in range(220):
         before = {name: finished(machine, name) for name in NAMESPACES}
         history.log.now_us += 1
         history.grow(1)

@@ -153,7 +153,9 @@ class HostContext:
     def require_repairable(self) -> None:
         """Raise the error that halted a replica if the cluster has no other host to restore it from."""
         first = self.runners.get(FIRST_SHARD)
-        if first is not None and [each.id for each in first.replica.state.membership.members] == [first.node]:
+        if first is None or first.replica.state.is_repairing:
+            return
+        if [each.id for each in first.replica.state.membership.members] == [first.node]:
             for runner in self.runners.values():
                 if runner.is_halted and runner.damage is not None:
                     raise runner.damage

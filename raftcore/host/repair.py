@@ -188,7 +188,8 @@ class Repairer:
 
     async def _request_snapshot(self, runner: ReplicaRunner, source: Member) -> SnapshotMeta:
         """Have ``source`` create and verify a snapshot, and poll until it is ready."""
-        min_index, is_first = runner.replica.state.commit, True
+        # While the log is being repaired too, the state can be ahead of the commit index.
+        min_index, is_first = max(runner.replica.state.commit, runner.applied), True
         while not (
             offer := await self._call(runner, source, _SNAPSHOT_METHOD, min_index=min_index, create=is_first)
         ):
@@ -233,6 +234,8 @@ class Repairer:
             raise PeerRefused(f"{name} does not run replica {request['source']} of shard {request['shard']}")
         if _is_damaged(runner):
             raise PeerRefused(f"the replica on {name} is damaged too")
+        if runner.applied > runner.replica.state.commit:
+            raise PeerRefused(f"the log on {name} is being repaired")
         return runner
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import urllib.request
 from contextlib import suppress
 from pathlib import Path
@@ -164,9 +165,37 @@ def test_halted_peer_is_not_ready_and_waits_for_a_healthy_one(tmp_path: Path) ->
         cluster.ledger.verify_cluster(cluster.members)
 
 
+@pytest.mark.long
+def test_consumer_receives_every_task_when_the_leader_reads_a_damaged_block(tmp_path: Path) -> None:
+    with FaultyCluster(tmp_path) as cluster:
+        for peer in cluster.members:
+            peer.environment["Z4_SCRUB_INTERVAL"] = "0"
+        cluster.form()
+        fill(cluster)
+        for peer in cluster.members:
+            peer.stop()
+        cluster.revive()
+        leader = cluster.leader()
+        flip_table(leader, 1)
+        random = Random(1)
+        missing = {random.randbytes(2000) for _ in range(400)}
+        with (
+            Client([peer.service_address for peer in cluster.members], timeout_s=60) as client,
+            client.consume("bulk") as deliveries,
+        ):
+            for delivery in deliveries:
+                missing.discard(delivery.task.payload)
+                delivery.ack()
+                if not missing:
+                    break
+        wait_for(lambda: metric(leader, "z4_state_restores_total") or None, 60, "the restore")
+        cluster.ledger.verify_cluster(cluster.members)
+
+
 def files_with(secret: bytes, directory: Path) -> list[Path]:
     found = []
-    for file in directory.rglob("*"):
+    # Unlike `Path.rglob`, `os.walk` tolerates directories that the peers delete in the meantime.
+    for file in (Path(parent, name) for parent, _, names in os.walk(directory) for name in names):
         with suppress(OSError):
             if file.is_file() and secret in file.read_bytes():
                 found.append(file)

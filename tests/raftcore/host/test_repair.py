@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -18,7 +19,7 @@ from raftcore.host.host import Host
 from raftcore.host.runner import ReplicaRunner
 from raftcore.host.states import state_directory
 from raftcore.storage.tables import RocksTable
-from tests.cluster.disks import flip_byte, truncate
+from tests.cluster.disks import flip_byte, newest_wal, truncate
 from tests.raftcore.host.led_host import FIRST, ask_leader, caught_up, config_of, leads, until
 from tests.raftcore.host.parent_shard import Parent, add_up_to, hand_over, join, total
 from z4sql.testing.ports import free_address
@@ -133,7 +134,7 @@ def table_files(store: Path) -> dict[str, bytes]:
     return {file.name: file.read_bytes() for file in store.glob("*.sst")}
 
 
-@pytest.mark.parametrize("kind", kinds("missing table"))
+@pytest.mark.parametrize("kind", kinds("flipped manifest"))
 async def test_replica_restores_a_state_that_was_damaged_while_it_was_down(tmp_path: Path, kind: str) -> None:
     async with cluster_of(tmp_path, 3) as cluster:
         before = cluster.hosts[2]._context.runner().replica.state
@@ -191,6 +192,30 @@ async def test_halted_replica_with_the_newest_entries_brings_the_others_up_to_da
 
 
 @long
+@pytest.mark.parametrize("kind", ["flipped table", "missing table"])
+async def test_replica_repairs_its_log_and_its_state_together(tmp_path: Path, kind: str) -> None:
+    async with cluster_of(tmp_path, 3) as cluster:
+        # The leader must retain its log. Otherwise it sends a snapshot, which also replaces the state.
+        for host in cluster.hosts:
+            await host._compactor.stop()
+        host = cluster.hosts[2]
+        wal = newest_wal(host.config.data_dir)
+        size_bytes = wal.stat().st_size
+        await add_up_to(77, cluster.hosts, FIRST)
+        await total(host, FIRST)
+        await host._context.runner().sync()
+        # Without a clean stop, the end of the log is only in the write-ahead log.
+        crashed = tmp_path / "crashed"
+        shutil.copytree(host.config.data_dir, crashed)
+        await host.stop()
+        shutil.rmtree(host.config.data_dir)
+        crashed.rename(host.config.data_dir)
+        truncate(wal, wal.stat().st_size - size_bytes)
+        DAMAGE[kind](cluster.store(2))
+        await cluster.wait_restored(await cluster.start_again(2))
+
+
+@long
 async def test_damaged_replicas_keep_serving_and_keep_their_files_without_a_healthy_one(
     tmp_path: Path,
 ) -> None:
@@ -222,7 +247,8 @@ async def test_single_host_reports_an_unusable_state_and_deletes_nothing(tmp_pat
             assert table_files(cluster.store(0)) == files
 
 
-@pytest.mark.parametrize("sender_verifies", [pytest.param(True, marks=long), False])
+@long
+@pytest.mark.parametrize("sender_verifies", [True, False])
 async def test_damaged_snapshot_is_never_installed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sender_verifies: bool
 ) -> None:

@@ -228,6 +228,20 @@ async def test_unaccounted_allocation_fails_only_its_query(tmp_path: Path) -> No
 
 
 @pytest.mark.long
+async def test_payloads_may_add_up_to_more_than_memory_limit(tmp_path: Path) -> None:
+    """The filter sends the rows through the engine, whose usual batch would hold all 600 MB."""
+    async with sql_process(tmp_path) as (peer, supervisor):
+        assert supervisor.process_id is not None
+        server = Server(supervisor.port, supervisor.process_id)
+        await server.run("SET z4_consistency = 'linearizable', max_execution_time = 0")
+        for _ in range(200):
+            peer.add([NewTask("n", payload=b"a" * 100_000, deliver_at_us=1 << 50)] * 30)
+            await server.run(f"SELECT id FROM {TASKS} LIMIT 1")  # Waits for the copy.
+        code, growth_mb = await server.run(f"SELECT id, payload FROM {TASKS} AND attempts < 5")
+        assert code == 0 and growth_mb <= DEFAULT_LIMIT_MB
+
+
+@pytest.mark.long
 async def test_query_may_stream_more_than_memory_limit(tmp_path: Path) -> None:
     async with serve(tmp_path, SMALL_LIMIT_MB) as (server, _):
         rows = f"(SELECT id FROM {TASKS}) a, (SELECT id FROM {TASKS} LIMIT 64) b"

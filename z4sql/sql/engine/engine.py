@@ -6,7 +6,7 @@ import ctypes
 import re
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import wraps
 from typing import Any, Final
@@ -22,6 +22,9 @@ from z4sql.sql.lowering.tree import MACROS
 from z4sql.sql.memory import out_of_memory, process_memory, require_running, reserve, start_budget
 
 BATCH_ROWS = 8_192
+_LONG_ROWS: Final = 128
+"""Rows to read at a time if they may be long. Short ones are then merged into batches of `BATCH_ROWS`."""
+_MERGED_BYTES: Final = 1 << 20
 _SHORT_BYTES: Final = 128
 _RETAINED_BYTES_MAX: Final = 64 << 20
 _ALLOCATION_FAILED: Final = re.compile(r"MemoryError|bad_alloc|(?:m|re)alloc of size")
@@ -69,9 +72,16 @@ class Engine:
         self._connection.execute("SET lock_configuration=true")
         self._lock = threading.Lock()
 
-    def run(self, sql: str, sources: Mapping[str, object]) -> RunningQuery:
-        """Start a query over ``sources`` (name -> Arrow table, reader, or object with an Arrow stream)."""
-        return RunningQuery(self._cursor(), sql, sources, self._memory_limit_mb)
+    def run(self, sql: str, sources: Mapping[str, object], *, has_long_rows: bool = False) -> RunningQuery:
+        """Start a query.
+
+        Args:
+            sql: The lowered query.
+            sources: Arrow tables or streams, by the names that ``sql`` uses.
+            has_long_rows: Whether `BATCH_ROWS` rows of the result might exceed the memory limit.
+        """
+        read_rows = _LONG_ROWS if has_long_rows else BATCH_ROWS
+        return RunningQuery(self._cursor(), sql, sources, self._memory_limit_mb, read_rows)
 
     @contextmanager
     def members(self) -> Iterator[MemberExtractor]:
@@ -164,6 +174,19 @@ def _single(column: pa.Array | pa.ChunkedArray) -> pa.Array:
     return pa.concat_arrays(column.chunks) if isinstance(column, pa.ChunkedArray) else column
 
 
+def _merge_batches(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Merge consecutive batches until they have `BATCH_ROWS` rows or `_MERGED_BYTES` bytes."""
+    parts, rows, size_bytes = [], 0, 0
+    for batch in batches:
+        parts.append(batch)
+        rows, size_bytes = rows + batch.num_rows, size_bytes + batch.get_total_buffer_size()
+        if rows >= BATCH_ROWS or size_bytes >= _MERGED_BYTES:
+            yield batch if len(parts) == 1 else pa.concat_batches(parts)
+            parts, rows, size_bytes = [], 0, 0
+    if parts:
+        yield parts[0] if len(parts) == 1 else pa.concat_batches(parts)
+
+
 def _kind(error: Exception) -> type[Exception]:
     """The class of an engine's error. Behind the first batch they come through Arrow, as text alone."""
     if isinstance(error, OSError):
@@ -182,7 +205,9 @@ class RunningQuery:
         sql: str,
         sources: Mapping[str, object],
         memory_limit_mb: int,
+        read_rows: int,
     ) -> None:
+        self._read_rows = read_rows
         self._cursor = cursor
         self._sql = sql
         self._sources = sources
@@ -197,12 +222,12 @@ class RunningQuery:
         try:
             for name, source in self._sources.items():
                 self._cursor.register(name, source)
-            reader = self._reader()
+            reader = _merge_batches(self._reader())
             while True:
                 if self._cancelled:
                     raise Interrupted()
                 try:
-                    batch = reader.read_next_batch()
+                    batch = next(reader)
                 except StopIteration:
                     return
                 yield batch
@@ -213,12 +238,12 @@ class RunningQuery:
 
     def _reader(self) -> pa.RecordBatchReader:
         try:
-            return self._cursor.sql(self._sql).to_arrow_reader(BATCH_ROWS)
+            return self._cursor.sql(self._sql).to_arrow_reader(self._read_rows)
         except duckdb.BinderException as error:
             if "volatile" not in str(error):
                 raise
         self._cursor.execute(f"set search_path = '{_STABLE},main'")
-        return self._cursor.sql(self._sql).to_arrow_reader(BATCH_ROWS)
+        return self._cursor.sql(self._sql).to_arrow_reader(self._read_rows)
 
     def cancel(self) -> None:
         """Interrupt the query; ``batches`` then raises `Interrupted`."""

@@ -388,7 +388,8 @@ class QueryService:
                     reads = cached
             relation = relations[name] = ScannedRelation(reads, scan, failures)
             held.callback(relation.close)
-        running = self._engine.run(query.sql, relations)
+        has_payloads = any("payload" in scan.columns for scan in scans.values())
+        running = self._engine.run(query.sql, relations, has_long_rows=has_payloads)
         columns = query.lowered.columns
         return QueryRun(columns, limits, context, running.batches, running=running, failures=failures)
 

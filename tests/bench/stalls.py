@@ -242,7 +242,10 @@ async def watchers(caller: Caller) -> None:
 
 async def disconnect(caller: Caller) -> None:
     requests = [pb.WatchKeysRequest(prefix=f"idle/{number}") for number in range(9_000)]
-    streams = await asyncio.gather(*(caller.open("KeyValue/WatchKeys", request) for request in requests))
+    streams = []
+    for at in range(0, len(requests), 500):  # All at once could time out on a busy machine.
+        some = requests[at : at + 500]
+        streams += await asyncio.gather(*(caller.open("KeyValue/WatchKeys", request) for request in some))
     await caller.channel.close()
     del streams
 

@@ -158,9 +158,9 @@ class Survivor:
     lacking: tuple[str, ...]
     """Stores that only others had a copy of."""
     last_index: int
-    has_lost_entries: bool
-    """Whether its log has lost synced entries."""
     clock_us: int
+    has_lost_entries: bool = False
+    """Whether its log has lost synced entries."""
 
 
 def restore(file: Path, state_dir: Path, log_dir: Path, *, now_us: int, paused: bool) -> Restored:

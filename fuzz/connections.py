@@ -14,15 +14,15 @@ from typing import Any
 
 import atheris
 
-with atheris.instrument_imports(include=["raftcore.http2"]):
+with atheris.instrument_imports(include=["h2rpc"]):
     import structlog
 
     from fuzz.choices import Choices
-    from raftcore.http2.connection import ConnectionLimits
-    from raftcore.http2.grpc_client import Channel
-    from raftcore.http2.listener import ListenerConfig
-    from tests.raftcore.http2.frames import OPENING, frame, literal, message, request
-    from tests.raftcore.http2.serving import serving
+    from h2rpc.connection import ConnectionLimits
+    from h2rpc.grpc_client import Channel
+    from h2rpc.listener import ListenerConfig
+    from tests.h2rpc.frames import OPENING, frame, literal, message, request
+    from tests.h2rpc.serving import serving
 
 _METHODS = (b"Echo", b"Refuse", b"Chat", b"Count", b"Twice", b"Left", b"Ignore", b"Nothing")
 _FIELDS = (

@@ -34,12 +34,12 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "raftcore/replica.py": ("raftcore.core",),
     "raftcore/storage": ("raftcore.core", "raftcore.storage"),
     "raftcore/pacer.py": (),
-    "raftcore/sockets.py": (),
-    "raftcore/http2": ("raftcore.http2", "raftcore.pacer", "raftcore.sockets"),
+    "h2rpc/sockets.py": (),
+    "h2rpc": ("h2rpc", "raftcore.pacer", "h2rpc.sockets"),
     "raftcore/transport": (
         "raftcore.core",
-        "raftcore.http2",
-        "raftcore.sockets",
+        "h2rpc",
+        "h2rpc.sockets",
         "raftcore.storage",
         "raftcore.transport",
     ),
@@ -85,7 +85,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "z4sql/sql/scan": (
         *sql_modules("scan errors context values catalog planner.requests"),
         "raftcore.core",
-        "raftcore.sockets",
+        "h2rpc.sockets",
         "raftcore.storage.verification",
         "raftcore.storage.kv",
         "z4sql.changefeed",
@@ -105,7 +105,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     ),
     "z4sql/sql/wire": (
         *sql_modules("wire errors context values catalog executor.result statements"),
-        "raftcore.sockets",
+        "h2rpc.sockets",
         "z4sql.access",
     ),
     "z4sql/sql/process.py": (
@@ -160,7 +160,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "z4sql.peer",
     ),
     "z4sql/client": ("z4sql.urls", "z4sql.client", "z4sql.api._pb"),
-    "z4sql/changefeed.py": ("raftcore.core", "raftcore.sockets"),
+    "z4sql/changefeed.py": ("raftcore.core", "h2rpc.sockets"),
     "z4sql/allocator.py": (),
     "z4sql/lean_imports.py": (),
     "z4sql/disks.py": (),
@@ -169,7 +169,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "z4sql.urls",
         "z4sql.access.tls",
     ),
-    "z4sql/security.py": ("raftcore.http2", "z4sql.access", "z4sql.api", "z4sql.config"),
+    "z4sql/security.py": ("h2rpc", "z4sql.access", "z4sql.api", "z4sql.config"),
     "z4sql/peer_trust.py": ("raftcore.core.errors", "raftcore.host.host", "raftcore.storage", "z4sql.config"),
     "z4sql/backup.py": (),
     "z4sql/task_files.py": ("z4sql.client",),
@@ -199,7 +199,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     ),
     "z4sql/peer.py": ("raftcore.", "z4sql."),
     "z4sql/cli": ("z4sql.",),
-    "z4sql/cli/command.py": ("raftcore.http2.certificates", "z4sql."),
+    "z4sql/cli/command.py": ("h2rpc.certificates", "z4sql."),
     "z4sql/cli/shards.py": ("raftcore.kv._pb", "z4sql."),
 }
 NEVER_IMPORTED = ("z4sql.cli.",)
@@ -353,7 +353,7 @@ def test_only_one_module_sees_the_library_that_frames_http2() -> None:
         for path in MODULES
         if any(n.split(".")[0] == "ngh2" for n in imports(path))
     }
-    assert users == {"raftcore/http2/engine.py"}
+    assert users == {"h2rpc/engine.py"}
 
 
 def test_nothing_imports_the_executor_that_evaluates_generated_code() -> None:

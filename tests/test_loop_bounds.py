@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from h2rpc.grpc_messages import Messages, Packed
 from raftcore.core.codec import decode_group
 from raftcore.core.types import Index, NodeId, ShardId
 from raftcore.host.runner import ReplicaRunner
-from raftcore.http2.grpc_messages import Messages, Packed
 from raftcore.kv import watches
 from raftcore.kv._pb import kv_pb2 as kv
 from raftcore.pacer import Pacer

@@ -19,6 +19,9 @@ from typing import Any
 import structlog
 import uvloop
 
+from h2rpc.grpc_app import GrpcApp
+from h2rpc.listener import Listener, ListenerConfig
+from h2rpc.sockets import CannotListen, allow_open_files
 from raftcore.cluster.bus import Bus
 from raftcore.cluster.placement import READER
 from raftcore.cluster.reconciler import Reconciler
@@ -30,10 +33,7 @@ from raftcore.host.config import FORMATION_WAIT_S, HostConfig
 from raftcore.host.host import Host
 from raftcore.host.machine import StateMachine
 from raftcore.host.states import state_directory
-from raftcore.http2.grpc_app import GrpcApp
-from raftcore.http2.listener import Listener, ListenerConfig
 from raftcore.replica import ReplicaStatus
-from raftcore.sockets import CannotListen, allow_open_files
 from raftcore.storage.directory import PRIVATE, directory_bytes
 from raftcore.storage.kv import Store
 from z4sql.access.users import AccessFileError

@@ -16,6 +16,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final, ParamSpec, TypeVar
 
+from h2rpc.certificates import certificate_at
+from h2rpc.grpc_client import Tls
 from raftcore.cluster.registry import forgetting_hosts, shards_in
 from raftcore.core.codec import decode_group, encode_group
 from raftcore.core.errors import (
@@ -32,8 +34,6 @@ from raftcore.core.types import NO_LOG, Entry, EntryKind, Index, NodeId, ShardId
 from raftcore.host.joining import ask_who_is_there
 from raftcore.host.replicas import FIRST_NODE, begun, leave_others
 from raftcore.host.states import check_state, state_directory
-from raftcore.http2.certificates import certificate_at
-from raftcore.http2.grpc_client import Tls
 from raftcore.kv.shard import KvShard
 from raftcore.storage.base import HostIdentity, Seed
 from raftcore.storage.directory import PRIVATE, sync_directory, sync_tree

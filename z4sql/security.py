@@ -9,8 +9,8 @@ from ssl import SSLContext
 
 import structlog
 
-from raftcore.http2.certificates import problem_of
-from raftcore.http2.listener import ALPN
+from h2rpc.certificates import problem_of
+from h2rpc.listener import ALPN
 from z4sql.access.tls import TlsFiles, client_contexts, server_context
 from z4sql.access.users import AccessBook, AccessFileError
 from z4sql.api.guard import Guard

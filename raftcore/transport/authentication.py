@@ -23,12 +23,12 @@ from weakref import WeakKeyDictionary
 import structlog
 from grpc import StatusCode
 
-from raftcore.http2.connection import ConnectionLimits, Http2Connection
-from raftcore.http2.engine import Headers
-from raftcore.http2.grpc_client import Channel, Tls
-from raftcore.http2.grpc_direct import UnaryCall
-from raftcore.http2.grpc_messages import CallEnded, Metadata
-from raftcore.sockets import address_text
+from h2rpc.connection import ConnectionLimits, Http2Connection
+from h2rpc.engine import Headers
+from h2rpc.grpc_client import Channel, Tls
+from h2rpc.grpc_direct import UnaryCall
+from h2rpc.grpc_messages import CallEnded, Metadata
+from h2rpc.sockets import address_text
 
 AUTHENTICATE_PATH: Final = "/raftcore.Peer/Authenticate"
 

@@ -24,18 +24,18 @@ from typing import Any
 import grpc
 import structlog
 
+from h2rpc.certificates import problem_at
+from h2rpc.connection import ConnectionLimits, Http2Connection
+from h2rpc.engine import Headers
+from h2rpc.grpc_app import GrpcApp
+from h2rpc.grpc_client import Channel, ClientCall, Tls
+from h2rpc.grpc_direct import SinkCall
+from h2rpc.grpc_messages import CallEnded, metadata_of
+from h2rpc.listener import Listener, ListenerConfig
 from raftcore.core.codec import ENTRY_HEADER_BYTES
 from raftcore.core.errors import BadFrame, OutcomeUnknown
 from raftcore.core.messages import Append, AppendReply, Message, Snapshot
 from raftcore.core.types import NodeId, ShardId
-from raftcore.http2.certificates import problem_at
-from raftcore.http2.connection import ConnectionLimits, Http2Connection
-from raftcore.http2.engine import Headers
-from raftcore.http2.grpc_app import GrpcApp
-from raftcore.http2.grpc_client import Channel, ClientCall, Tls
-from raftcore.http2.grpc_direct import SinkCall
-from raftcore.http2.grpc_messages import CallEnded, metadata_of
-from raftcore.http2.listener import Listener, ListenerConfig
 from raftcore.transport.authentication import (
     AUTHENTICATE_PATH,
     AuthenticatedChannel,

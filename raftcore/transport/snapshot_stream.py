@@ -18,10 +18,10 @@ from zlib import crc32
 
 import grpc
 
+from h2rpc.grpc_client import Channel
+from h2rpc.grpc_messages import CallEnded, Metadata
 from raftcore.core.errors import BadFrame
 from raftcore.core.types import NodeId
-from raftcore.http2.grpc_client import Channel
-from raftcore.http2.grpc_messages import CallEnded, Metadata
 from raftcore.transport.base import PeerRefused, Unreachable
 
 CHUNK_BYTES = 256 << 10

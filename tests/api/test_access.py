@@ -25,9 +25,9 @@ from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcore.http2.grpc_app import GrpcApp
-from raftcore.http2.grpc_messages import Messages
-from raftcore.http2.listener import ALPN, Listener
+from h2rpc.grpc_app import GrpcApp
+from h2rpc.grpc_messages import Messages
+from h2rpc.listener import ALPN, Listener
 from z4sql.access import tls
 from z4sql.access.certificates import make_set
 from z4sql.access.tls import TlsFiles, client_contexts, server_context

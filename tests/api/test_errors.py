@@ -9,8 +9,8 @@ import pytest
 from google.rpc.error_details_pb2 import RetryInfo
 from grpc import StatusCode
 
+from h2rpc.grpc_messages import CallEnded, status_fields
 from raftcore.core.errors import NotLeader, RaftError, ReadFailed, StoreClosed
-from raftcore.http2.grpc_messages import CallEnded, status_fields
 from z4sql.api.errors import CallError, invalid
 from z4sql.api.guard import token_required
 from z4sql.api.json_calls import error_response

@@ -14,8 +14,8 @@ from starlette.applications import Starlette
 from starlette.types import ASGIApp
 from starlette.types import Message as Event
 
-from raftcore.http2.listener import Listener
-from tests.raftcore.http2.frames import (
+from h2rpc.listener import Listener
+from tests.h2rpc.frames import (
     DATA,
     END_HEADERS,
     END_STREAM,

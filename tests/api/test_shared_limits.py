@@ -12,8 +12,8 @@ import grpc
 import pytest
 from structlog.testing import capture_logs
 
-from raftcore.http2.grpc_app import GrpcApp
-from raftcore.http2.listener import Listener, ListenerConfig
+from h2rpc.grpc_app import GrpcApp
+from h2rpc.listener import Listener, ListenerConfig
 from tests.sql.wire.peer import serving
 from tests.sql.wire.raw import error_code, login, native_answer, raw, sha2_answer
 from z4sql.access import throttle

@@ -12,9 +12,9 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from raftcore.http2.connection import ConnectionLimits
-from raftcore.http2.grpc_app import GrpcApp
-from raftcore.http2.listener import Listener, ListenerConfig
+from h2rpc.connection import ConnectionLimits
+from h2rpc.grpc_app import GrpcApp
+from h2rpc.listener import Listener, ListenerConfig
 from z4sql.api.methods import Methods
 from z4sql.api.server import Services
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from raftcore.http2.listener import ALPN
+from h2rpc.listener import ALPN
 from tests.cli.called import called
 from tests.raftcore.transport.test_grpc import heartbeat, station, until
 from z4sql.access import certificates

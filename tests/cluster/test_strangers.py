@@ -16,7 +16,7 @@ import grpc
 import pytest
 from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 
-from tests.raftcore.http2.frames import (
+from tests.h2rpc.frames import (
     DATA,
     END_HEADERS,
     END_STREAM,

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, TypeVar, assert_never
 import grpc
 from grpc import StatusCode
 
-from raftcore.http2.read_scheduler import call_task
+from h2rpc.read_scheduler import call_task
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.bodies import busy
 from z4sql.api.creator import Creator, ForLeader, Made, created_task, refused_result, task_field

@@ -14,7 +14,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
-from raftcore.sockets import address_text
+from h2rpc.sockets import address_text
 from z4sql.access.users import UserRole
 from z4sql.api.errors import CallError
 from z4sql.api.guard import Guard

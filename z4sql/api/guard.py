@@ -18,8 +18,8 @@ from google.protobuf.message import Message
 from grpc import StatusCode
 from starlette.requests import Request
 
+from h2rpc.sockets import address_text, host_of
 from raftcore.kv.shard import KEY_BYTES_MAX
-from raftcore.sockets import address_text, host_of
 from z4sql.access.access_log import AccessLog
 from z4sql.access.throttle import LoginThrottle, Throttled
 from z4sql.access.users import EVERYTHING, PEER, AccessBook, Grant, User, UserRole

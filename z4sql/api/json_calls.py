@@ -29,8 +29,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from raftcore.http2.read_scheduler import Share, call_task
-from raftcore.sockets import address_text
+from h2rpc.read_scheduler import Share, call_task
+from h2rpc.sockets import address_text
 from z4sql.api.bodies import Bodies, client_left, too_large
 from z4sql.api.errors import NO_LEADER, OUTCOME_UNKNOWN, TOO_LARGE, CallError, invalid, malformed, stopped
 from z4sql.api.json_messages import nearest, read_message, shortened, write_message

@@ -19,7 +19,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
-from raftcore.sockets import address_text
+from h2rpc.sockets import address_text
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.bodies import Bodies
 from z4sql.api.errors import CallError, invalid, malformed

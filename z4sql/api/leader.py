@@ -16,10 +16,10 @@ from typing import Any, Final, NamedTuple, TypeVar
 import grpc
 from grpc import StatusCode
 
+from h2rpc.read_scheduler import call_task
 from raftcore.core.errors import NotAccepted, RaftError
 from raftcore.core.types import Member, Role
 from raftcore.host.host import Host
-from raftcore.http2.read_scheduler import call_task
 from raftcore.replica import ReplicaStatus
 from raftcore.transport.authentication import PeerAuthenticator
 from z4sql.access.tls import TlsFiles, channel_credentials

@@ -19,7 +19,7 @@ import structlog
 from google.protobuf.empty_pb2 import Empty
 from grpc import StatusCode
 
-from raftcore.http2.read_scheduler import call_task
+from h2rpc.read_scheduler import call_task
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.collection import Collection, StreamItems, TaskChanges
 from z4sql.api.errors import CallError, invalid

@@ -11,11 +11,11 @@ from google.protobuf.descriptor import FileDescriptor
 from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
-from raftcore.http2.engine import Headers
-from raftcore.http2.grpc_app import MESSAGE_BYTES_MAX, GrpcApp
-from raftcore.http2.grpc_direct import UnaryCall
-from raftcore.http2.grpc_messages import CONTENT_TYPE, CallEnded, status_fields
-from raftcore.http2.listener import Direct
+from h2rpc.engine import Headers
+from h2rpc.grpc_app import MESSAGE_BYTES_MAX, GrpcApp
+from h2rpc.grpc_direct import UnaryCall
+from h2rpc.grpc_messages import CONTENT_TYPE, CallEnded, status_fields
+from h2rpc.listener import Direct
 from z4sql.access.shares import Shares
 from z4sql.access.users import User
 from z4sql.api._pb import z4_pb2 as pb

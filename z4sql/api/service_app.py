@@ -20,10 +20,10 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Match, Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from h2rpc.grpc_app import MESSAGE_BYTES_MAX
+from h2rpc.grpc_messages import is_grpc
+from h2rpc.sockets import address_text
 from raftcore.core.errors import RaftError
-from raftcore.http2.grpc_app import MESSAGE_BYTES_MAX
-from raftcore.http2.grpc_messages import is_grpc
-from raftcore.sockets import address_text
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.bodies import Bodies
 from z4sql.api.console import Console

@@ -16,7 +16,7 @@ from grpc import StatusCode
 from starlette.requests import Request
 from starlette.responses import Response
 
-from raftcore.sockets import socket_name
+from h2rpc.sockets import socket_name
 from z4sql.api.bodies import Bodies
 from z4sql.api.errors import CallError, invalid
 from z4sql.api.guard import SQL, Guard

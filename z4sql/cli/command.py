@@ -374,7 +374,7 @@ def identify_each(
 def _own_certificate_problem(options: argparse.Namespace) -> Iterator[str]:
     """Whoever refuses it just hangs up."""
     if options.certificate_file:
-        from raftcore.http2.certificates import problem_of
+        from h2rpc.certificates import problem_of
 
         if problem := problem_of(Path(options.certificate_file).read_bytes()):
             yield f"--cert {options.certificate_file}: {problem}"
@@ -488,13 +488,13 @@ def silence(address: str, call: Any) -> str:
         case grpc.StatusCode.UNAVAILABLE if "connect to remote host" in details or "resol" in details:
             return f"cannot reach {address}: is the peer up, and is this its service port?"
         case grpc.StatusCode.UNAVAILABLE if _REFUSED_CERTIFICATE in details:
-            from raftcore.http2.certificates import problem_at
+            from h2rpc.certificates import problem_at
 
             reason = details.partition(_REFUSED_CERTIFICATE)[2].partition(":")[0]
             reason = problem_at(address) or f"{reason}; --ca names its authority"
             return f"the certificate of {address} is not accepted: {reason}"
         case grpc.StatusCode.UNAVAILABLE if _OTHER_NAMES in details:
-            from raftcore.http2.certificates import names_at
+            from h2rpc.certificates import names_at
 
             return (
                 f"the certificate of {address} is for other names: {', '.join(names_at(address)) or 'none'}"

@@ -57,7 +57,7 @@ _FIRST_SAFE_FRACTION: Final = 0.8
 _RECONNECT_S: Final = 2.5
 """The leader releases a consumer's tasks 3 s after its stream breaks (`z4sql.delivery.sessions`)."""
 _CONTACT_S: Final = 12.0
-"""A peer closes a connection after 12.5 s without data at the earliest (`raftcore.http2.connection`)."""
+"""A peer closes a connection after 12.5 s without data at the earliest (`h2rpc.connection`)."""
 _FIRST_CONTACT_S: Final = 7.0
 """Replaces `_CONTACT_S` after an idle period, when the peer may already be waiting 5 s for a ping's reply."""
 _PING_S: Final = 2.0

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from h2rpc.connection import ConnectionLimits
+from h2rpc.grpc_client import Channel
 from raftcore.application import HostConfig
-from raftcore.http2.connection import ConnectionLimits
-from raftcore.http2.grpc_client import Channel
 from raftcore.kv.__main__ import ABSENT, DONE, FAILED, REFUSED, UNAVAILABLE, USAGE, main
 from raftcore.kv._pb.kv_pb2 import Answer, AskInfo, Request
 from raftcore.kv.client import KvClient

@@ -10,9 +10,9 @@ import grpc
 import pytest
 from structlog.testing import capture_logs
 
-from raftcore.http2.connection import ConnectionLimits
-from raftcore.http2.grpc_client import Channel
-from raftcore.http2.grpc_messages import CallEnded
+from h2rpc.connection import ConnectionLimits
+from h2rpc.grpc_client import Channel
+from h2rpc.grpc_messages import CallEnded
 from raftcore.transport.base import PeerRefused, Unreachable
 from raftcore.transport.frames import encode_frame
 from raftcore.transport.grpc_transport import SERVICE, GrpcTransport

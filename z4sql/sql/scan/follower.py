@@ -24,10 +24,10 @@ from typing import Final
 
 import structlog
 
+from h2rpc.sockets import socket_name
 from raftcore.core.codec import decode_entries
 from raftcore.core.errors import Corrupt, RaftError, Stalled, StorageError
 from raftcore.core.types import Entry
-from raftcore.sockets import socket_name
 from raftcore.storage.verification import verify_in_background
 from z4sql.changefeed import (
     APPLIED,

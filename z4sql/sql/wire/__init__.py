@@ -5,5 +5,5 @@
 packets. `json_queries.JsonQueries` serves the JSON socket.
 
 This package may import `statements`, `executor.result`, `catalog`, `values`, `errors`, `context`,
-`z4sql.access` and `raftcore.sockets`.
+`z4sql.access` and `h2rpc.sockets`.
 """

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 import pyarrow as pa
 
-from raftcore.sockets import socket_name
+from h2rpc.sockets import socket_name
 from z4sql.access.access_log import AccessLog
 from z4sql.access.shares import is_within_share
 from z4sql.access.users import AccessBook

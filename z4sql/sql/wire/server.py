@@ -10,7 +10,7 @@ from typing import Final
 
 import structlog
 
-from raftcore.sockets import listening_sockets
+from h2rpc.sockets import listening_sockets
 from z4sql.sql.errors import mysql_error
 from z4sql.sql.wire.connection import Connection
 from z4sql.sql.wire.connections import ConnectionRegistry

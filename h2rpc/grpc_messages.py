@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary, WeakMethod
 
 from grpc import StatusCode
 
-from raftcore.http2.engine import Headers
+from h2rpc.engine import Headers
 
 Metadata = tuple[tuple[str, str | bytes], ...]
 

@@ -17,8 +17,8 @@ import grpc
 import structlog
 from grpc import StatusCode
 
-from raftcore.http2.asgi import Event, Receive, Scope, Send
-from raftcore.http2.grpc_messages import (
+from h2rpc.asgi import Event, Receive, Scope, Send
+from h2rpc.grpc_messages import (
     CONTENT_TYPE,
     MAX_QUOTED_CHARACTERS,
     CallEnded,
@@ -31,7 +31,7 @@ from raftcore.http2.grpc_messages import (
     metadata_of,
     status_fields,
 )
-from raftcore.sockets import address_text
+from h2rpc.sockets import address_text
 
 MESSAGE_BYTES_MAX: Final = 16 << 20
 

@@ -20,13 +20,13 @@ import grpc
 import pytest
 import uvloop
 
-from raftcore.http2 import asgi, connection, grpc_messages, http1, read_scheduler
-from raftcore.http2 import listener as http2_listener
-from raftcore.http2.asgi import Receive, Scope, Send
-from raftcore.http2.connection import ConnectionLimits
-from raftcore.http2.grpc_app import GrpcApp
-from raftcore.http2.listener import ALPN, Listener, ListenerConfig
-from tests.raftcore.http2.frames import (
+from h2rpc import asgi, connection, grpc_messages, http1, read_scheduler
+from h2rpc import listener as http2_listener
+from h2rpc.asgi import Receive, Scope, Send
+from h2rpc.connection import ConnectionLimits
+from h2rpc.grpc_app import GrpcApp
+from h2rpc.listener import ALPN, Listener, ListenerConfig
+from tests.h2rpc.frames import (
     ACK,
     CONTINUATION,
     DATA,
@@ -46,7 +46,7 @@ from tests.raftcore.http2.frames import (
     message,
     request,
 )
-from tests.raftcore.http2.serving import HANDLERS, SEEN, serving
+from tests.h2rpc.serving import HANDLERS, SEEN, serving
 from z4sql.access.certificates import make_set
 from z4sql.access.tls import TlsFiles, server_context
 

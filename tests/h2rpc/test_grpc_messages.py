@@ -13,8 +13,8 @@ from collections.abc import Callable
 import pytest
 from grpc import StatusCode
 
-from raftcore.http2 import grpc_messages
-from raftcore.http2.grpc_messages import CallEnded, Messages, Packed
+from h2rpc import grpc_messages
+from h2rpc.grpc_messages import CallEnded, Messages, Packed
 
 pytestmark = pytest.mark.fast
 

@@ -9,7 +9,7 @@ import grpc
 import pytest
 from grpc import StatusCode
 
-from tests.raftcore.http2.serving import SEEN, served_by
+from tests.h2rpc.serving import SEEN, served_by
 
 OPTIONS = (("grpc.max_receive_message_length", -1), ("grpc.use_local_subchannel_pool", 1))
 WAIT_S = 20.0

@@ -10,8 +10,8 @@ from typing import Any
 
 import grpc
 
-from raftcore.http2.grpc_app import GrpcApp
-from raftcore.http2.listener import Listener, ListenerConfig
+from h2rpc.grpc_app import GrpcApp
+from h2rpc.listener import Listener, ListenerConfig
 
 SEEN: list[str] = []
 """What handlers that go on for ever have to tell."""

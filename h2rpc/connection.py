@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import ClassVar, Final, Protocol, cast
 
-from raftcore.http2.engine import NO_ERROR, PROTOCOL_ERROR, TAKEN_BYTES, Broken, Headers, Http2Engine
-from raftcore.http2.read_scheduler import Reader, ReadScheduler, Share
+from h2rpc.engine import NO_ERROR, PROTOCOL_ERROR, TAKEN_BYTES, Broken, Headers, Http2Engine
+from h2rpc.read_scheduler import Reader, ReadScheduler, Share
 
 UNSENT_ANSWERS_BYTES_MAX = 256 << 20
 """Of complete answers of this process that wait for clients: then who took none for longest is hung up on."""

@@ -20,8 +20,8 @@ from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
-from raftcore.http2.asgi import Application, Event, Receive, Scope, Send, tls_extension
-from raftcore.http2.read_scheduler import HTTP1_REQUEST_S, Metered, ReadScheduler, Share
+from h2rpc.asgi import Application, Event, Receive, Scope, Send, tls_extension
+from h2rpc.read_scheduler import HTTP1_REQUEST_S, Metered, ReadScheduler, Share
 
 HEADER_BYTES_MAX: Final = 64 << 10
 _FIELD_BYTES: Final = len(": \r\n")

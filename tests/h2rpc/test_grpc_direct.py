@@ -10,11 +10,11 @@ import grpc
 import pytest
 from grpc import StatusCode
 
-from raftcore.http2 import connection, grpc_messages
-from raftcore.http2.grpc_direct import UnaryCall
-from raftcore.http2.grpc_messages import CONTENT_TYPE, CallEnded
-from raftcore.http2.listener import Listener
-from tests.raftcore.http2.frames import (
+from h2rpc import connection, grpc_messages
+from h2rpc.grpc_direct import UnaryCall
+from h2rpc.grpc_messages import CONTENT_TYPE, CallEnded
+from h2rpc.listener import Listener
+from tests.h2rpc.frames import (
     DATA,
     END_HEADERS,
     END_STREAM,
@@ -26,7 +26,7 @@ from tests.raftcore.http2.frames import (
     message,
     request,
 )
-from tests.raftcore.http2.test_listener import told, windows
+from tests.h2rpc.test_listener import told, windows
 
 pytestmark = pytest.mark.fast
 

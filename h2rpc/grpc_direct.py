@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from grpc import StatusCode
 
-from raftcore.http2.connection import Http2Connection
-from raftcore.http2.engine import Headers
-from raftcore.http2.grpc_messages import (
+from h2rpc.connection import Http2Connection
+from h2rpc.engine import Headers
+from h2rpc.grpc_messages import (
     CONTENT_TYPE,
     CallEnded,
     CallOptions,

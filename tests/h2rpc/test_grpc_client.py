@@ -7,9 +7,9 @@ import asyncio
 import pytest
 import uvloop
 
-from raftcore.http2.connection import ConnectionLimits, Http2Connection
-from raftcore.http2.grpc_client import Channel
-from tests.raftcore.http2.frames import (
+from h2rpc.connection import ConnectionLimits, Http2Connection
+from h2rpc.grpc_client import Channel
+from tests.h2rpc.frames import (
     ACK,
     DATA,
     END_HEADERS,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftcore.http2.engine import PROTOCOL_ERROR, TAKEN_BYTES, Headers, Http2Engine
-from tests.raftcore.http2.frames import (
+from h2rpc.engine import PROTOCOL_ERROR, TAKEN_BYTES, Headers, Http2Engine
+from tests.h2rpc.frames import (
     ACK,
     DATA,
     END_HEADERS,

@@ -21,13 +21,13 @@ from typing import Final, Protocol, cast
 from uvicorn import Config
 from uvicorn.server import ServerState
 
-from raftcore.http2.asgi import Application, Request, Scope, scope_of, tls_extension
-from raftcore.http2.connection import ConnectionLimits, Http2Connection, Stream
-from raftcore.http2.engine import REFUSED_STREAM, Headers
-from raftcore.http2.grpc_messages import CONTENT_TYPE, CallEnded, is_grpc, status_fields
-from raftcore.http2.http1 import HEADER_BYTES_MAX, Http1
-from raftcore.http2.read_scheduler import HTTP1_REQUEST_S, ReadScheduler, Share
-from raftcore.sockets import address_text, connections_room, listening_sockets
+from h2rpc.asgi import Application, Request, Scope, scope_of, tls_extension
+from h2rpc.connection import ConnectionLimits, Http2Connection, Stream
+from h2rpc.engine import REFUSED_STREAM, Headers
+from h2rpc.grpc_messages import CONTENT_TYPE, CallEnded, is_grpc, status_fields
+from h2rpc.http1 import HEADER_BYTES_MAX, Http1
+from h2rpc.read_scheduler import HTTP1_REQUEST_S, ReadScheduler, Share
+from h2rpc.sockets import address_text, connections_room, listening_sockets
 
 ALPN: Final = ("h2", "http/1.1")
 """What the TLS context of a listener offers."""

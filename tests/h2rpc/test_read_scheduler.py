@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Iterable
 
 import pytest
 
-from raftcore.http2 import read_scheduler
-from raftcore.http2.read_scheduler import Metered, ReadScheduler, Share, call_task
+from h2rpc import read_scheduler
+from h2rpc.read_scheduler import Metered, ReadScheduler, Share, call_task
 
 pytestmark = pytest.mark.fast
 

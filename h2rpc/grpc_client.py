@@ -9,9 +9,9 @@ from typing import Final
 
 from grpc import StatusCode
 
-from raftcore.http2.connection import ConnectionLimits, Http2Connection
-from raftcore.http2.engine import CANCEL, Headers
-from raftcore.http2.grpc_messages import (
+from h2rpc.connection import ConnectionLimits, Http2Connection
+from h2rpc.engine import CANCEL, Headers
+from h2rpc.grpc_messages import (
     CONTENT_TYPE,
     CallEnded,
     Messages,

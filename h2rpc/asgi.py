@@ -14,9 +14,9 @@ from urllib.parse import unquote
 
 import structlog
 
-from raftcore.http2.connection import Http2Connection
-from raftcore.http2.engine import ENHANCE_YOUR_CALM, INTERNAL_ERROR, Headers
-from raftcore.http2.read_scheduler import REQUEST_S, Metered
+from h2rpc.connection import Http2Connection
+from h2rpc.engine import ENHANCE_YOUR_CALM, INTERNAL_ERROR, Headers
+from h2rpc.read_scheduler import REQUEST_S, Metered
 
 Event = MutableMapping[str, Any]
 Scope = MutableMapping[str, Any]

@@ -120,27 +120,27 @@ sql-corpus: $(STAMP)
 
 ## Benchmark durable creates against etcd.
 bench: $(STAMP)
-	$(BIN)/python -m tests.bench.writes $(ARGS)
+	$(BIN)/python -m benchmarks.writes $(ARGS)
 
 ## Benchmark queries against MySQL.
 bench-reads: $(STAMP) $(MYSQL)
-	$(BIN)/python -m tests.bench.reads $(ARGS)
+	$(BIN)/python -m benchmarks.reads $(ARGS)
 
 ## Benchmark Raft, failover, restarts and snapshots against etcd.
 bench-consensus: $(STAMP)
-	$(BIN)/python -m tests.bench.consensus $(ARGS)
+	$(BIN)/python -m benchmarks.consensus $(ARGS)
 
 ## Benchmark delivery throughput and lateness against Redis and beanstalkd.
 bench-queues: $(STAMP)
-	$(BIN)/python -m tests.bench.queues $(ARGS)
+	$(BIN)/python -m benchmarks.queues $(ARGS)
 
 ## Benchmark backup and restore, and their effect on creates.
 bench-backups: $(STAMP)
-	$(BIN)/python -m tests.bench.backups $(ARGS)
+	$(BIN)/python -m benchmarks.backups $(ARGS)
 
 ## Measure the longest iteration of the event loop under the most expensive calls.
 bench-stalls: $(STAMP)
-	$(BIN)/python -m tests.bench.stalls $(ARGS)
+	$(BIN)/python -m benchmarks.stalls $(ARGS)
 
 ## Regenerate the protobuf code.
 proto: $(STAMP)

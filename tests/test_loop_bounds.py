@@ -1,4 +1,4 @@
-"""The work in one loop iteration is bounded. These tests count it, and `tests.bench.stalls` times it."""
+"""The work in one loop iteration is bounded. These tests count it, and `benchmarks.stalls` times it."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from tests.bench.writes import beside_a_flood
+from benchmarks.writes import beside_a_flood
 from z4sql.cli.local_cluster import LocalCluster, free_ports
 
 

@@ -1,6 +1,6 @@
 """Estimates how long a command takes to apply, which bounds the work in one log entry.
 
-The figures are microseconds on a slow core; ``tests/bench/stalls.py`` measures the result. They affect only
+The figures are microseconds on a slow core; ``benchmarks/stalls.py`` measures the result. They affect only
 how commands are grouped, never what a command does, so they can change without a new cluster version.
 """
 

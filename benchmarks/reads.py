@@ -1,6 +1,6 @@
 """Queries over a million tasks of one namespace, beside MySQL with the same rows in the same run.
 
-``python -m tests.bench.reads [--tasks N] [--alone] [--stored N]``
+``python -m benchmarks.reads [--tasks N] [--alone] [--stored N]``
 
 Each query runs a first time, after some seconds of quiet behind the loading, and then again as a dashboard
 would that refreshes: with a range that ends elsewhere each time (moved), and with the very same text; at the
@@ -33,7 +33,7 @@ import pymysql
 import pymysql.cursors
 import uvloop
 
-from tests.bench.reference import Reference
+from benchmarks.reference import Reference
 from tests.sql.reference.reference_server import server_program
 from z4sql.cli.local_cluster import LocalCluster, free_ports
 from z4sql.client import AsyncClient, NewTask

@@ -1,6 +1,6 @@
 """The consensus core by itself: raftcore.kv on three processes, fsync on, beside etcd in the same run.
 
-``python -m tests.bench.consensus [--seconds N] [--kills N] [--state-mb N]`` prints
+``python -m benchmarks.consensus [--seconds N] [--kills N] [--state-mb N]`` prints
 
 - rounds per second: a round appends an entry, makes it durable on a quorum, commits and applies it. One
   proposal at a time from inside the leader's process (no client), and from one caller over gRPC;
@@ -31,6 +31,8 @@ import grpc
 import structlog
 import uvloop
 
+from benchmarks import etcd, http2
+from benchmarks.load import Figures, closed_loop
 from raftcore.core.config import CoreConfig
 from raftcore.core.errors import OutcomeUnknown, RaftError
 from raftcore.host.config import HostConfig
@@ -38,8 +40,6 @@ from raftcore.kv._pb.kv_pb2 import Command, Request, Set
 from raftcore.kv.client import KvClient
 from raftcore.kv.errors import KvError
 from raftcore.kv.node import CALL, KvNode
-from tests.bench import etcd, http2
-from tests.bench.load import Figures, closed_loop
 from z4sql.testing.ports import free_address
 
 VALUE: Final = b"x" * 250

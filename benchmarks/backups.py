@@ -1,6 +1,6 @@
 """Backup and restore of a large state, and what creates keep of their rate meanwhile.
 
-``python -m tests.bench.backups [--megabytes N] [--seconds N]``. Three peers; the leader is asked, which has
+``python -m benchmarks.backups [--megabytes N] [--seconds N]``. Three peers; the leader is asked, which has
 most to do. Rates are by the clock and hold a whole run of ``z4t`` or ``z4``, with its start: once for the
 payloads, once for the files of the state. Half of each payload is random text, half repeats itself.
 """
@@ -22,8 +22,8 @@ from typing import Final
 import grpc
 import uvloop
 
-from tests.bench import writes
-from tests.bench.queues import Work, processes_of
+from benchmarks import writes
+from benchmarks.queues import Work, processes_of
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.cli.local_cluster import LocalCluster, free_ports
 

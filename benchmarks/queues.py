@@ -1,6 +1,6 @@
 """Lease, deliver and acknowledge: z4 with three peers, beside beanstalkd and Redis, fsync for every write.
 
-``python -m tests.bench.queues [--tasks N] [--lanes-only] [--scheduled N,N,...]``. Every system delivers each
+``python -m benchmarks.queues [--tasks N] [--lanes-only] [--scheduled N,N,...]``. Every system delivers each
 task here, and says so: what was acknowledged is counted against what was created. The same by turns with a
 group, or a limit key, for each task, which is to keep 60 % of the rate; ``--lanes-only`` ends there. Then the
 same tasks again, while N others are scheduled for the coming weeks: what a task costs should not depend on
@@ -28,7 +28,7 @@ from typing import Final
 
 import uvloop
 
-from tests.bench import http2
+from benchmarks import http2
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.api.limits import MAX_BATCH_TASKS
 from z4sql.cli.local_cluster import LocalCluster, free_ports

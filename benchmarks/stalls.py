@@ -1,6 +1,6 @@
 """Measures the longest iteration of a peer's event loop, in CPU time, under the most expensive calls.
 
-Run ``python -m tests.bench.stalls [--peers N] [SCENARIO ...]``. The exit code is 1 if an iteration took
+Run ``python -m benchmarks.stalls [--peers N] [SCENARIO ...]``. The exit code is 1 if an iteration took
 longer than two heartbeat intervals on any peer.
 """
 

@@ -1,6 +1,6 @@
 """Durable creates per second with three peers, their SQL processes running, beside etcd in the same run.
 
-Every acknowledged task is counted again through SQL. ``python -m tests.bench.writes [--seconds N]``
+Every acknowledged task is counted again through SQL. ``python -m benchmarks.writes [--seconds N]``
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ import grpc
 import pymysql
 import uvloop
 
-from tests.bench import etcd, http2
-from tests.bench.load import Figures, closed_loop
+from benchmarks import etcd, http2
+from benchmarks.load import Figures, closed_loop
 from z4sql.api._pb import z4_pb2 as pb
 from z4sql.cli.local_cluster import LocalCluster, free_ports
 

@@ -24,8 +24,8 @@ import uvloop
 
 from benchmarks import writes
 from benchmarks.queues import Work, processes_of
-from z4sql.api._pb import z4_pb2 as pb
 from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.proto import z4_pb2 as pb
 
 BATCH: Final = 500
 PAYLOAD_BYTES: Final = 2000

@@ -29,9 +29,9 @@ from typing import Final
 import uvloop
 
 from benchmarks import http2
-from z4sql.api._pb import z4_pb2 as pb
-from z4sql.api.limits import MAX_BATCH_TASKS
 from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.limits import MAX_BATCH_TASKS
 
 BATCH: Final = 200
 CREDIT: Final = 2_000

@@ -23,10 +23,10 @@ import grpc
 from google.protobuf.message import Message
 
 from raftcore.core.config import CoreConfig
-from z4sql.api._pb import z4_pb2 as pb
-from z4sql.api.limits import MAX_BATCH_TASKS, MAX_SETTLEMENTS
-from z4sql.api.messages import varint
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.limits import MAX_BATCH_TASKS, MAX_SETTLEMENTS
+from z4sql.rpc.messages import varint
 from z4sql.tasks.keys import SEQUENCE_BITS
 
 BUDGET_MS: Final = 2 * CoreConfig().heartbeat_interval_us / 1000

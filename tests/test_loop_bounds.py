@@ -25,13 +25,13 @@ from tests.delivery.world import World, run
 from tests.raftcore.kv.test_shard import command, serving
 from tests.raftcore.replica.driver import Calls, Cluster
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.api import queue
-from z4sql.api._pb import z4_pb2 as pb
-from z4sql.api.errors import CallError
-from z4sql.api.leasing import _OneMessage
-from z4sql.api.methods import LocalCall
-from z4sql.api.watch_responses import MAX_CONCURRENT_WRITES, WatchResponses
 from z4sql.delivery import due_queue, leases
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import CallError
+from z4sql.rpc.methods import LocalCall
+from z4sql.services import queue
+from z4sql.services.leasing import _OneMessage
+from z4sql.services.watch_responses import MAX_CONCURRENT_WRITES, WatchResponses
 from z4sql.tasks.commands import LifeCommands
 from z4sql.tasks.costs import estimate_cost_us
 from z4sql.tasks.keys import EXPIRY, LANE, SEQUENCE_BITS

@@ -11,11 +11,11 @@ import pytest
 
 from raftcore.core.errors import StoreClosed
 from raftcore.kv.shard import KvShard
-from z4sql.api.cluster_history import ClusterHistory
-from z4sql.api.health import Health
-from z4sql.api.member_reports import MemberReports
+from z4sql.cluster.member_reports import MemberReports
 from z4sql.config import load
 from z4sql.peer import Peer, PeerState, Unusable, _check_directories
+from z4sql.rpc.health import Health
+from z4sql.web.cluster_history import ClusterHistory
 
 pytestmark = pytest.mark.fast
 
@@ -63,7 +63,12 @@ async def test_a_look_that_fails_is_followed_by_others(
             KvShard, _leadership=(1, True), _shard=3, _host=SimpleNamespace(leader=lambda _: 1)
         )._sweep(),
     }
-    for module in ("z4sql.peer", "z4sql.api.health", "z4sql.api.member_reports", "z4sql.api.cluster_history"):
+    for module in (
+        "z4sql.peer",
+        "z4sql.rpc.health",
+        "z4sql.cluster.member_reports",
+        "z4sql.web.cluster_history",
+    ):
         monkeypatch.setattr(f"{module}._POLL_S", 0.001)
     looking = asyncio.create_task(running[kind]())
     async with asyncio.timeout(20):

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-PLACES = ("z4sql/api/_pb", "z4sql/tasks/_pb")
+PLACES = ("z4sql/proto", "z4sql/tasks/_pb")
 
 
 def test_generated_code_is_as_committed(tmp_path: Path) -> None:

@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from z4sql.api._pb import z4_pb2 as pb
 from z4sql.cli import z4, z4t
 from z4sql.cli.push import Endpoint
 from z4sql.client import Client, Retry, Task
+from z4sql.proto import z4_pb2 as pb
 from z4sql.urls import Redactor, strip_credentials
 
 ODD = st.text(":/?#@&=%+ '\"\\[],;é1", max_size=4)

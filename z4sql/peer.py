@@ -38,50 +38,43 @@ from raftcore.storage.directory import PRIVATE, directory_bytes
 from raftcore.storage.kv import Store
 from z4sql.access.users import AccessFileError
 from z4sql.allocator import keep_freed_memory
-from z4sql.api._pb import z4_pb2 as pb
-from z4sql.api.admin import Admin
-from z4sql.api.archives import Archives
-from z4sql.api.audit_log import AuditLog
-from z4sql.api.backups import Backups
-from z4sql.api.bodies import Bodies
-from z4sql.api.cluster_history import ClusterHistory
-from z4sql.api.collection import Collection, TaskChanges
-from z4sql.api.creator import Creator
-from z4sql.api.errors import CallError
-from z4sql.api.explanations import Explanations
-from z4sql.api.faults import FaultSwitches
-from z4sql.api.guard import EXPLAIN, HISTORY, OVERVIEW
-from z4sql.api.health import Health, Readiness
-from z4sql.api.key_pages import KeyPages
-from z4sql.api.key_stores import KeyStores
-from z4sql.api.keys import KeyValue
-from z4sql.api.leader import Forwarding, Leadership
-from z4sql.api.leasing import Leasing
-from z4sql.api.live_tables import LiveTables
-from z4sql.api.member_reports import MemberReports
-from z4sql.api.methods import LocalCall, Methods, opening, removed
-from z4sql.api.namespaces import Namespaces
-from z4sql.api.overview import Overview
-from z4sql.api.placement import PlacementCalls
-from z4sql.api.queue import Queue
-from z4sql.api.registration import Registration
-from z4sql.api.schedules import Schedules
-from z4sql.api.server import Services, UserConnections, admission, direct_calls, malformed_answer
-from z4sql.api.service_app import ServiceApp, metrics_app
-from z4sql.api.shard_calls import ShardCalls
-from z4sql.api.sql_queries import SqlQueries
-from z4sql.api.state_check import StateCheck
-from z4sql.api.upgrade import Upgrade
 from z4sql.changefeed import ChangeFeed
-from z4sql.clock_watch import ClockWatch
+from z4sql.cluster.clock_sync import ClockWatch
+from z4sql.cluster.disks import Disks, disk_bytes
+from z4sql.cluster.host_metrics import HostWatch
+from z4sql.cluster.kv_stores import KeyStores
+from z4sql.cluster.member_reports import MemberReports
+from z4sql.cluster.registration import Registration
+from z4sql.cluster.shards import BUILT_IN, REGISTRY, TASKS, store_of_keys
+from z4sql.cluster.upgrade import Upgrade
 from z4sql.config import PREFIX, ConfigError, Settings, is_loopback, unknown_variables
 from z4sql.delivery.dispatcher import Dispatcher
-from z4sql.disks import Disks, disk_bytes
-from z4sql.host_watch import HostWatch
 from z4sql.peer_trust import PeerTrust
+from z4sql.proto import z4_pb2 as pb
 from z4sql.restore import UNFINISHED, WATERMARK_FILE, remedy
+from z4sql.rpc.audit_log import AuditLog
+from z4sql.rpc.auth import EXPLAIN, HISTORY, OVERVIEW
+from z4sql.rpc.errors import CallError
+from z4sql.rpc.forwarding import Forwarding, Leadership
+from z4sql.rpc.grpc_services import Services, UserConnections, admission, direct_calls, malformed_answer
+from z4sql.rpc.health import Health, Readiness
+from z4sql.rpc.methods import LocalCall, Methods, opening, removed
 from z4sql.security import Security
-from z4sql.shards import BUILT_IN, REGISTRY, TASKS, store_of_keys
+from z4sql.services.admin import Admin
+from z4sql.services.archives import Archives
+from z4sql.services.backups import Backups
+from z4sql.services.collection import Collection, TaskChanges
+from z4sql.services.creator import Creator
+from z4sql.services.faults import FaultSwitches
+from z4sql.services.kv import KeyValue
+from z4sql.services.leasing import Leasing
+from z4sql.services.live_tables import LiveTables
+from z4sql.services.namespaces import Namespaces
+from z4sql.services.placement import PlacementCalls
+from z4sql.services.queue import Queue
+from z4sql.services.schedules import Schedules
+from z4sql.services.shards import ShardCalls
+from z4sql.services.state_check import StateCheck
 from z4sql.sql.supervisor import SqlSupervisor
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.commands import CommandBuilder
@@ -90,6 +83,13 @@ from z4sql.tasks.model import MemberAddresses
 from z4sql.tasks.reader import TaskReader
 from z4sql.telemetry import Metrics, configure_logging, set_log_level
 from z4sql.versions import NEWEST, RELEASE
+from z4sql.web.app import ServiceApp, metrics_app
+from z4sql.web.bodies import Bodies
+from z4sql.web.cluster_history import ClusterHistory
+from z4sql.web.explanations import Explanations
+from z4sql.web.kv import KeyPages
+from z4sql.web.overview import Overview
+from z4sql.web.sql import SqlQueries
 
 _GRACE_S = 2.0
 _REGISTER_TIMEOUT_S = 2.0

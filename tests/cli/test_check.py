@@ -6,10 +6,10 @@ import grpc
 import pytest
 
 from tests.cli.test_members import answering
-from tests.cluster.idle_process import within
-from z4sql.api._pb import z4_pb2 as pb
+from tests.system.idle_process import within
 from z4sql.cli import members
 from z4sql.cli.members import DIFFERENT, EQUAL, NOT_COMPARED, MemberState, check, judge, table
+from z4sql.proto import z4_pb2 as pb
 
 _TIMEOUT_S = 5.0
 A9, B9, A8 = MemberState("a", 9, "x"), MemberState("b", 9, "x"), MemberState("a", 8, "w")

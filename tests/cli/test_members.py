@@ -14,11 +14,11 @@ from typing import Final
 import grpc
 import pytest
 
-from tests.cluster.idle_process import within
-from tests.cluster.peers import wait_for
-from z4sql.api._pb import z4_pb2 as pb
+from tests.system.idle_process import within
+from tests.system.peers import wait_for
 from z4sql.cli import members, status, z4t
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.proto import z4_pb2 as pb
 
 _TIMEOUT_S = 5.0
 

@@ -15,7 +15,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from z4sql.api._pb import z4_pb2 as pb
 from z4sql.cli.bench import quantile
 from z4sql.cli.command import CommandError, confirm
 from z4sql.cli.completion import places, script
@@ -26,6 +25,7 @@ from z4sql.cli.status import print_status
 from z4sql.cli.z4t import make_parser
 from z4sql.client import ConnectedConsumer, Namespace, Task, TaskEvent
 from z4sql.explanation import explain
+from z4sql.proto import z4_pb2 as pb
 
 NOW = datetime(2022, 4, 16, 10, 0, tzinfo=UTC)
 HOUR = timedelta(hours=1)

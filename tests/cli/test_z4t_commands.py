@@ -20,7 +20,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from tests.cluster.idle_process import within
+from tests.system.idle_process import within
 from tests.waiting import wait_for
 from z4sql.cli import z4t
 from z4sql.client import Client, InvalidTask, NewTask, UniqueKeyHeld

@@ -15,13 +15,13 @@ from google.protobuf.empty_pb2 import Empty
 
 from tests.cli.called import called
 from tests.client.breaking_proxy import BreakingProxy
-from tests.cluster.releases import run_source, source_of
-from z4sql.api._pb import z4_pb2 as pb
-from z4sql.api.errors import CallError
-from z4sql.api.leader import Dialer
+from tests.system.releases import run_source, source_of
 from z4sql.cli.command import USAGE
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, ClusterMismatch, Outcome, Unavailable
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import CallError
+from z4sql.rpc.forwarding import Dialer
 
 TOKEN = "secret-token"
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.client.test_worker import wait_for
-from z4sql.api._pb import z4_pb2 as pb
 from z4sql.client import Task
 from z4sql.client.processes import HandlerProcesses, ProcessCall
+from z4sql.proto import z4_pb2 as pb
 
 
 def leave_an_orphan(_: Task) -> str:

@@ -16,10 +16,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.client.breaking_proxy import pin
-from z4sql.api._pb import z4_pb2 as pb
 from z4sql.client import AsyncClient, Client, Closed, InvalidTask, NewTask, OutcomeUnknown, Tls, Unavailable
 from z4sql.client.async_client import Batcher, Created, cut
 from z4sql.client.model import lease_milliseconds
+from z4sql.proto import z4_pb2 as pb
 
 
 @given(st.timedeltas(timedelta(0), timedelta(days=3000)))

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.idle_process import within
+from tests.system.idle_process import within
 from z4sql.access.certificates import make_set
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli import z4t

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.idle_process import within
+from tests.system.idle_process import within
 from z4sql.client import Outcome, Task, Worker
 from z4sql.testing import Clock, TestCluster
 

@@ -16,8 +16,8 @@ from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from z4sql.api._pb import z4_pb2 as pb
 from z4sql.client import Task, Worker, current_traceparent, tracing
+from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import TestCluster
 
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"

@@ -11,7 +11,7 @@ from typing import Any, Self
 import grpc
 
 from tests.waiting import wait_for
-from z4sql.api._pb import z4_pb2 as pb
+from z4sql.proto import z4_pb2 as pb
 
 
 class Stream:

@@ -10,10 +10,10 @@ from itertools import count, pairwise
 import grpc
 import pytest
 
-from tests.api.plain_calls import call, create, create_in_batches
 from tests.delivery.streams import ConsumeCall, wait_for
-from z4sql.api._pb import z4_pb2 as pb
+from tests.rpc.plain_calls import call, create, create_in_batches
 from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.proto import z4_pb2 as pb
 
 FAILED_PRECONDITION = grpc.StatusCode.FAILED_PRECONDITION.value[0]
 _names = count()

@@ -13,11 +13,11 @@ import pymysql
 import pytest
 
 from raftcore.core.config import CoreConfig
-from tests.cluster.idle_process import IdleProcess
 from tests.delivery.streams import ConsumeCall, StuckConsumer, wait_for
-from z4sql.api._pb import z4_pb2 as pb
+from tests.system.idle_process import IdleProcess
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
+from z4sql.proto import z4_pb2 as pb
 
 ELECTION_TIMEOUT_S = CoreConfig().election_timeout_us / 1e6
 

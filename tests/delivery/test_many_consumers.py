@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.idle_process import IdleProcess
 from tests.delivery.test_loads import ELECTION_TIMEOUT_S, elections, metrics
+from tests.system.idle_process import IdleProcess
 from tests.waiting import wait_for
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient

@@ -13,11 +13,11 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.delivery.world import World, run
-from z4sql.api._pb import z4_pb2 as api_pb
-from z4sql.api.errors import CallError
-from z4sql.api.leader import Forwarding
-from z4sql.api.methods import Context
-from z4sql.api.schedules import Schedules
+from z4sql.proto import z4_pb2 as api_pb
+from z4sql.rpc.errors import CallError
+from z4sql.rpc.forwarding import Forwarding
+from z4sql.rpc.methods import Context
+from z4sql.services.schedules import Schedules
 from z4sql.tasks import table
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.audit import audit

@@ -13,11 +13,11 @@ from itertools import count
 import grpc
 import pytest
 
-from tests.api.plain_calls import call, create
-from tests.cluster.idle_process import within
 from tests.delivery.streams import ConsumeCall, TaskStream, wait_for
-from z4sql.api._pb import z4_pb2 as pb
+from tests.rpc.plain_calls import call, create
+from tests.system.idle_process import within
 from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.proto import z4_pb2 as pb
 
 _names = count()
 GET_STREAM = "/z4.Collection/GetTaskStream"

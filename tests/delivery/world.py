@@ -17,11 +17,11 @@ from raftcore.core.codec import encode_group
 from raftcore.core.errors import Busy, NotLeader, OutcomeUnknown, PayloadTooLarge, RaftError
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from raftcore.replica import ReplicaLimits
-from z4sql.api._pb import z4_pb2 as pb
-from z4sql.api.messages import task_bytes, task_message
 from z4sql.delivery.consumer import Claim, Closing, Consumer, Delivery
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.delivery.leases import Settled, TaskLease
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.messages import task_bytes, task_message
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.commands import CommandBuilder, LifeCommands
 from z4sql.tasks.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange

@@ -15,7 +15,7 @@ import pymysql
 import pymysql.cursors
 import pytest
 
-from tests.cluster.idle_process import IdleProcess
+from tests.system.idle_process import IdleProcess
 from z4sql.cli.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask
 

@@ -16,8 +16,8 @@ from pathlib import Path
 import pymysql
 import pytest
 
-from tests.cluster.idle_process import IdleProcess
 from tests.delivery.test_loads import ELECTION_TIMEOUT_S
+from tests.system.idle_process import IdleProcess
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
 

@@ -28,8 +28,8 @@ from z4sql.cli.command import (
 )
 
 if TYPE_CHECKING:
-    from z4sql.api._pb import z4_pb2 as pb
     from z4sql.backup import BackupInfo, StateFile
+    from z4sql.proto import z4_pb2 as pb
 
 
 _TRIES: Final = 5
@@ -79,7 +79,7 @@ def _save(options: argparse.Namespace, file: str) -> None:
         raise CommandError("name the file to write", USAGE)
     import grpc
 
-    from z4sql.api.errors import SHARD_MISSING, CallError
+    from z4sql.rpc.errors import SHARD_MISSING, CallError
 
     # What went down a pipe cannot be taken back.
     tries = 1 if file == "-" or (Path(file).exists() and not Path(file).is_file()) else _TRIES
@@ -104,8 +104,8 @@ def _received(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo
 
     One that knows no leader may have been cut off for long: that is said, since cron keeps the newest files.
     """
-    from z4sql.api._pb import z4_pb2 as pb
     from z4sql.backup import BackupInfo, write_backup
+    from z4sql.proto import z4_pb2 as pb
 
     peer, cluster = asked(options)
     if cluster is not None and cluster.members and not cluster.leader_address:

@@ -24,9 +24,9 @@ from z4sql.urls import Redactor
 from z4sql.versions import RELEASE
 
 if TYPE_CHECKING:
-    from z4sql.api._pb import z4_pb2 as pb
     from z4sql.client import AsyncClient, Client
     from z4sql.client.connection import Access
+    from z4sql.proto import z4_pb2 as pb
 
 OK: Final = 0
 FAILED: Final = 1
@@ -285,7 +285,7 @@ def asked(options: argparse.Namespace) -> tuple[str, pb.ClusterInfo | None]:
     found, shown = endpoints(options), access(options)
     import grpc
 
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     timeout_s = min(options.timeout_s or ANSWER_TIMEOUT_S, ANSWER_TIMEOUT_S)
     views: dict[str, pb.ClusterInfo | None] = {}
@@ -352,7 +352,7 @@ def identify_each(
     """
     import grpc
 
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     anonymous = replace(shown, token="")
     cluster_ids: dict[str, str] = {}
@@ -394,7 +394,7 @@ def clock_problem(asked_at: datetime, told: datetime) -> str:
 
 def _is_removed(call: Any) -> bool:
     """Whether the peer that ended ``call`` is one that its cluster goes on without."""
-    from z4sql.api.errors import REMOVED, CallError
+    from z4sql.rpc.errors import REMOVED, CallError
 
     return CallError.as_said(call).reason == REMOVED
 
@@ -464,7 +464,7 @@ def _is_repairing(call: Any) -> bool:
     """Return True if the peer that `ask_each` queried is waiting for the repair of its log."""
     import grpc
 
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     return call.code() is grpc.StatusCode.OK and bool(pb.ClusterInfo.FromString(call.result()).log_damage)
 
@@ -740,7 +740,7 @@ def _rpc_failed(error: Any) -> int:
     """Of calls that are made without the client: those about members."""
     import grpc
 
-    from z4sql.api.errors import CallError
+    from z4sql.rpc.errors import CallError
 
     code: grpc.StatusCode = error.code()  # grpc's errors of calls are calls
     details: str = error.details() or code.name

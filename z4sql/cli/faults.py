@@ -9,7 +9,7 @@ from z4sql.cli.command import Commands, add_command, duration
 from z4sql.cli.members import call_admin
 
 if TYPE_CHECKING:
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
 
 def add(commands: Commands) -> None:
@@ -63,7 +63,7 @@ def _none(options: argparse.Namespace) -> None:
 def _set(options: argparse.Namespace, **fault: object) -> None:
     from google.protobuf.empty_pb2 import Empty
 
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     request: pb.SetFaultsRequest = pb.SetFaultsRequest(member_id=options.peer, **fault)  # type: ignore[arg-type]
     call_admin(options, "SetFaults", request, Empty())

@@ -43,7 +43,7 @@ def _shuffle(options: argparse.Namespace) -> None:
 
 def _moved(options: argparse.Namespace, peer: str) -> str:
     """Who leads now."""
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     answer = pb.MoveLeaderResponse()
     call_admin(options, "MoveLeader", pb.MoveLeaderRequest(member_id=peer), answer, led=True)

@@ -29,8 +29,8 @@ from z4sql.cli.output import print_table
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
-    from z4sql.api._pb import z4_pb2 as pb
     from z4sql.client.connection import Access
+    from z4sql.proto import z4_pb2 as pb
 
 _TIMEOUT_S = 60.0
 _AGAIN_S = 3.0
@@ -75,7 +75,7 @@ def add_member_flags(parser: argparse.ArgumentParser, *, suppress: bool) -> None
 
 
 def _info(options: argparse.Namespace) -> None:
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     info = pb.ClusterInfo()
     # A peer that is a member of nothing tells that, too.
@@ -95,7 +95,7 @@ def _info(options: argparse.Namespace) -> None:
 
 
 def _shards(options: argparse.Namespace) -> None:
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     info = pb.ClusterInfo()
     call_admin(options, "GetClusterInfo", pb.GetClusterInfoRequest(), info)
@@ -151,7 +151,7 @@ def _member(member: pb.Server) -> dict[str, object]:
 
 
 def _health(options: argparse.Namespace) -> None:
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     call_admin(options, "CheckHealth", pb.CheckHealthRequest(), pb.Status())
     print("healthy")
@@ -162,7 +162,7 @@ def _add_peer(options: argparse.Namespace) -> None:
     _need(options, ("-p HOST:PORT", options.peer_address), ("-id NAME", options.id))
     from google.protobuf.empty_pb2 import Empty
 
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     request = pb.AddClusterMemberRequest(member_address=options.peer_address, member_id=options.id)
     call_admin(options, "AddClusterMember", request, Empty(), timeout_s=None, led=True)
@@ -173,7 +173,7 @@ def _remove_peer(options: argparse.Namespace) -> None:
     _need(options, ("-id NAME", options.id))
     from google.protobuf.empty_pb2 import Empty
 
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     request = pb.RemoveClusterMemberRequest(member_id=options.id, force=options.force)
     call_admin(options, "RemoveClusterMember", request, Empty(), led=True)
@@ -208,7 +208,7 @@ def call_admin(
     """
     import grpc
 
-    from z4sql.api.errors import OUTCOME_UNKNOWN, CallError
+    from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError
 
     shown, until_s, unknown = access(options), time.monotonic() + _AGAIN_S, ""
     while True:
@@ -357,7 +357,7 @@ def table(answers: Sequence[MemberState]) -> str:
 
 
 def _ask_all(target: str, deadline: float, access: Access) -> list[MemberState]:
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     info = pb.ClusterInfo.FromString(_call_member(_Peer(target, "", access), "GetClusterInfo", b"", deadline))
     own = _Peer(target, info.cluster_id, access)
@@ -404,7 +404,7 @@ def _ask_advertised(member: str, peer: _Peer, request: bytes, deadline: float) -
 def _ask(member: str, peer: _Peer, request: bytes, deadline: float) -> list[MemberState]:
     import grpc
 
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     address = peer.address
     try:

@@ -15,7 +15,7 @@ from z4sql.times import format_duration
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
 _POLL_S: Final = 0.2
 _DONE_S: Final = 30.0
@@ -80,7 +80,7 @@ def _plan(options: argparse.Namespace) -> None:
 
 
 def _drain(options: argparse.Namespace) -> None:
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     recorded(options, "DrainMember", pb.DrainMemberRequest(member_id=options.peer, undo=options.undo))
     plan = _settled(options)
@@ -91,7 +91,7 @@ def _drain(options: argparse.Namespace) -> None:
 
 
 def _voters(options: argparse.Namespace) -> None:
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     silence_s = round(options.replace_after.total_seconds())
     if not silence_s:
@@ -152,7 +152,7 @@ def _settled(options: argparse.Namespace) -> pb.Plan:
 
 def planned(options: argparse.Namespace) -> pb.Plan:
     """What the cluster is about to do."""
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     plan = pb.Plan()
     call_admin(options, "GetPlan", pb.GetPlanRequest(), plan, led=True)

@@ -25,7 +25,7 @@ from z4sql.cli.placement import planned, recorded
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
 _PLACED_S: Final = 30.0
 _POLL_S: Final = 0.1
@@ -119,7 +119,7 @@ def _tags(text: str) -> tuple[str, ...]:
 
 
 def _wanted(options: argparse.Namespace, *, change: bool = False) -> pb.CreateShardRequest:
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     is_any = options.on == (_ANY,)
     return pb.CreateShardRequest(
@@ -134,7 +134,7 @@ def _wanted(options: argparse.Namespace, *, change: bool = False) -> pb.CreateSh
 
 def _placed(options: argparse.Namespace) -> pb.Shard | None:
     """The shard when it has all its copies, or as many as there can be; None when that takes too long."""
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     now_s = time.monotonic()
     deadline_s, rests_from_s = now_s + _PLACED_S, now_s
@@ -159,7 +159,7 @@ def _set(options: argparse.Namespace) -> None:
 
 
 def _delete(options: argparse.Namespace) -> None:
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     confirm(f"delete {options.shard!r} with all that it holds?", yes=options.yes)
     recorded(options, "DeleteShard", pb.DeleteShardRequest(name=options.shard))
@@ -177,7 +177,7 @@ def _remove(options: argparse.Namespace) -> None:
 
 
 def _place(options: argparse.Namespace, **how: bool) -> None:
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     request = pb.PlaceReplicaRequest(shard=options.shard, member_id=options.on, **how)
     recorded(options, "PlaceReplica", request)
@@ -208,7 +208,7 @@ def _query(options: argparse.Namespace) -> None:
 def _call(
     options: argparse.Namespace, method: str, request: Message, answer: Message, *, stale: bool = False
 ) -> None:
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     call = pb.ShardCall(shard=options.shard, data=request.SerializeToString(), stale=stale)
     answered = pb.ShardAnswer()

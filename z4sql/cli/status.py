@@ -27,8 +27,8 @@ from z4sql.cli.output import pause_text, print_table
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:
-    from z4sql.api._pb import z4_pb2 as pb
     from z4sql.client import Client, Namespace
+    from z4sql.proto import z4_pb2 as pb
 
 _REPAIRING = "repairing"
 _SILENT_MS = 3_000
@@ -115,7 +115,7 @@ def _view_of_leader(options: argparse.Namespace, info: pb.ClusterInfo) -> pb.Clu
     """Request the leader's view through an endpoint. If the leader fails, return `info` without a leader."""
     import grpc
 
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     view, request = pb.ClusterInfo(), pb.GetClusterInfoRequest(from_leader=True)
     try:
@@ -138,7 +138,7 @@ def _ask_the_silent(options: argparse.Namespace, info: pb.ClusterInfo) -> None:
     """Whom no leader hears may be well, and cut off because somebody wants it so."""
     import grpc
 
-    from z4sql.api._pb import z4_pb2 as pb
+    from z4sql.proto import z4_pb2 as pb
 
     silent = {
         each.service_address: each

@@ -13,7 +13,6 @@ from numbers import Real
 from types import TracebackType
 from typing import Final, Self
 
-from z4sql.api._pb import z4_pb2 as pb
 from z4sql.client.connection import Access, ClusterConnection, Tls, TokenFile
 from z4sql.client.consumer import Consumer
 from z4sql.client.errors import (
@@ -40,6 +39,7 @@ from z4sql.client.model import (
 )
 from z4sql.client.quotas import AsyncQuotas
 from z4sql.client.schedules import AsyncSchedules, Schedule
+from z4sql.proto import z4_pb2 as pb
 
 Created = list[str | Z4Error]
 _WAIT_S: Final = 2.0

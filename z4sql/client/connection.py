@@ -23,7 +23,6 @@ from google.rpc.error_details_pb2 import ErrorInfo
 from google.rpc.status_pb2 import Status
 from grpc import StatusCode
 
-from z4sql.api._pb import z4_pb2 as pb
 from z4sql.client.discovery import Discovery, ProbeResult
 from z4sql.client.errors import (
     Closed,
@@ -35,6 +34,7 @@ from z4sql.client.errors import (
     error_of,
 )
 from z4sql.client.forks import check_process
+from z4sql.proto import z4_pb2 as pb
 from z4sql.urls import Redactor
 
 R = TypeVar("R", bound=Message)

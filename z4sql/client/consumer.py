@@ -22,7 +22,6 @@ from typing import Final, Self
 
 import grpc
 
-from z4sql.api._pb import z4_pb2 as pb
 from z4sql.client.connection import ClusterConnection, is_leader_change
 from z4sql.client.errors import (
     AFTER_S_MAX,
@@ -34,6 +33,7 @@ from z4sql.client.errors import (
 from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
 from z4sql.client.model import Task, lease_milliseconds, message_of, milliseconds
 from z4sql.client.worker_log import log
+from z4sql.proto import z4_pb2 as pb
 
 CREDIT_MAX: Final = 10_000
 RESULT_BYTES_MAX: Final = 4096

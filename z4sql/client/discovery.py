@@ -12,8 +12,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from z4sql.api._pb import z4_pb2 as pb
 from z4sql.client.errors import ClusterMismatch
+from z4sql.proto import z4_pb2 as pb
 
 _REJECTING_S: Final = 3.0
 """Longer than an election. A leader that rejects calls for this long is called through a follower."""

@@ -26,11 +26,11 @@ from typing import Final, Self
 
 import grpc
 
-from z4sql.api._pb import z4_pb2 as pb
 from z4sql.client.connection import ClusterConnection
 from z4sql.client.errors import AccessDenied, InvalidTask, NotFound, Unavailable, Z4Error, error_of
 from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
 from z4sql.client.model import message_of, milliseconds
+from z4sql.proto import z4_pb2 as pb
 
 _TTL_S_MAX: Final = 366 * 86_400
 _PAUSE_FIRST_S: Final = 0.02

@@ -11,8 +11,8 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from z4sql.api._pb import z4_pb2 as pb
 from z4sql.client.errors import InvalidTask
+from z4sql.proto import z4_pb2 as pb
 
 UINT32_MAX = (1 << 32) - 1
 LIMITS: Final[tuple[Any, ...]] = (

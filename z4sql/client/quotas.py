@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from types import EllipsisType
 from typing import Final
 
-from z4sql.api._pb import z4_pb2 as pb
 from z4sql.client.connection import ClusterConnection
 from z4sql.client.errors import InvalidTask
 from z4sql.client.model import message_of
+from z4sql.proto import z4_pb2 as pb
 
 _NO_LIMIT: Final = -1
 

@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 
-from z4sql.api._pb import z4_pb2 as pb
 from z4sql.client.connection import ClusterConnection
 from z4sql.client.model import instant_of, message_of
+from z4sql.proto import z4_pb2 as pb
 
 
 @dataclass(slots=True, frozen=True)

@@ -11,8 +11,8 @@ import json
 
 import pytest
 
-from tests.cluster.disks import newest_wal, truncate
 from tests.raftcore.host.peers import Peer, form, leader_of
+from tests.system.disks import newest_wal, truncate
 
 COMMANDS = 300
 

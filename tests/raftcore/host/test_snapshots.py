@@ -10,8 +10,8 @@ from random import Random
 
 import pytest
 
-from tests.cluster.idle_process import IdleProcess
 from tests.raftcore.host.peers import CallFailed, Peer, leader_of
+from tests.system.idle_process import IdleProcess
 
 SETTINGS = {
     "state_sync_interval_s": 0.1,

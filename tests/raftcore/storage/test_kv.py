@@ -17,8 +17,8 @@ import pytest
 
 from raftcore.core.errors import Corrupt, DataLost, DiskFull, Stalled, StorageError
 from raftcore.storage.kv import Batch, Store, StoreOptions, storage_error
-from tests.cluster.disks import SmallDisk
-from tests.cluster.peers import needs_root
+from tests.system.disks import SmallDisk
+from tests.system.peers import needs_root
 
 
 @pytest.fixture

@@ -20,9 +20,9 @@ from raftcore.core.types import HardState, Index, NodeId, ShardId
 from raftcore.storage.base import LogStore
 from raftcore.storage.kv import Batch, Store
 from raftcore.storage.log_store import RocksLogStore
-from tests.cluster.disks import SmallDisk
-from tests.cluster.idle_process import within
 from tests.raftcore.storage.conformance import CHECKS, NODE, SHARD, Check, entries_in, membership_of, write_of
+from tests.system.disks import SmallDisk
+from tests.system.idle_process import within
 
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)

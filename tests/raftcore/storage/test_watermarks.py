@@ -18,9 +18,9 @@ from raftcore.storage.base import HostIdentity
 from raftcore.storage.log_store import RocksLogStore
 from raftcore.storage.watermark import ReplicaId, Watermarks
 from raftcore.storage.watermark_file import DAMAGED, WatermarkFile, open_log_store
-from tests.cluster.disks import newest_wal
 from tests.raftcore.storage.conformance import NODE, entries_in, membership_of, write_of
 from tests.samples import first_seed, repeats
+from tests.system.disks import newest_wal
 
 REPLICAS = ((ShardId(1), NODE), (ShardId(2), NODE))
 IDENTITY = HostIdentity("cluster", "peer1", REPLICAS)

@@ -20,8 +20,8 @@ import pymysql.cursors
 import pytest
 import uvloop
 
-from tests.cluster.idle_process import within
 from tests.sql.wire.peer import FixedFront, reader, server_tls, serving_in_thread
+from tests.system.idle_process import within
 from z4sql.sql.wire.stream import WireSettings
 
 FIRST_ROW = (

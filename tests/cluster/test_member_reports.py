@@ -1,0 +1,148 @@
+"""What a peer without room makes of what its leader says."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftcore.core.types import Member, Membership, NodeId, Role
+from tests.waiting import wait_for
+from z4sql.cluster import member_reports
+from z4sql.cluster.disks import Disks
+from z4sql.cluster.member_reports import MemberReports
+from z4sql.proto import z4_pb2 as pb
+
+pytestmark = pytest.mark.fast
+
+
+class Follower:
+    """The host of a peer, and its leader, which says that others have room."""
+
+    lacks_room = False
+
+    def __init__(self) -> None:
+        self.leader = 1
+        self.is_held = False
+
+    def status(self) -> Any:
+        return SimpleNamespace(role=Role.FOLLOWER, leader=self.leader)
+
+    def created_shards(self) -> Any:
+        return ()
+
+    def damage(self) -> Any:
+        return {}
+
+    def save_space(self, *, saving: bool) -> None: ...
+
+    def hold_log(self, *, held: bool) -> None:
+        self.is_held = held
+
+    async def ask(self, *_: object, **__: object) -> Any:
+        return SimpleNamespace(data=pb.MemberReportAnswer(others_have_room=True).SerializeToString())
+
+
+class Leader(Follower):
+    """One of three, whose log finds no room."""
+
+    lacks_room = True
+    config = SimpleNamespace(avoided=lambda: ())
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.heirs: list[str] = []
+
+    def status(self) -> Any:
+        members = [Member(NodeId(number), f"peer{number}", "") for number in (1, 2, 3)]
+        membership = Membership(frozenset(member.id for member in members), members=tuple(members))
+        return SimpleNamespace(role=Role.LEADER, leader=1, membership=membership, match={3: 7})
+
+    async def transfer_leadership(self, heir: str, *_: object) -> None:
+        self.heirs.append(heir)
+
+
+async def test_who_finds_no_room_hands_leadership_on_whatever_the_disk_says(tmp_path: Path) -> None:
+    leader: Any = Leader()
+    reports = MemberReports(
+        leader,
+        leader,
+        Disks(tmp_path, tmp_path, reserve_bytes=0),
+        lambda: None,
+        lambda: 0,
+        registry=leader,
+        state=lambda: "",
+        faults=lambda: (),
+        sql_is_away=lambda: True,
+        name="peer1",
+    )
+    running = asyncio.create_task(reports.run())
+    await asyncio.to_thread(wait_for, lambda: leader.heirs == ["peer3"], 10, "who is furthest leads")
+    report = reports.of("peer1")
+    assert report is not None and report.disk_is_low and "quota" in report.disk_trouble
+    assert report.sql_is_away
+    running.cancel()
+
+
+def test_a_ballast_that_is_refused_is_tried_again_a_minute_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tried = []
+
+    def refuse(*words: int) -> None:
+        tried.append(words)
+        raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    monkeypatch.setattr(os, "posix_fallocate", refuse)
+    disks = Disks(tmp_path, tmp_path, reserve_bytes=4096)
+    for _ in range(3):
+        disks.take_ballast()
+    assert len(tried) == 1 and not list(tmp_path.iterdir())
+
+
+def test_a_disk_without_inodes_is_low_however_many_bytes_are_free(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disks = Disks(tmp_path, tmp_path, reserve_bytes=1000)
+    for inodes, left, is_low, lacks_inodes in (
+        (0, 0, False, False),
+        (100_000, 1_000, False, False),
+        (100_000, 900, True, True),
+        (100_000, 0, True, True),
+        (100, 5, False, False),
+        (100, 4, True, True),
+    ):
+        told = {"f_frsize": 1, "f_blocks": 10**9, "f_bfree": 10**9, "f_bavail": 10**9}
+        told |= {"f_files": inodes, "f_favail": left}
+        monkeypatch.setattr(os, "statvfs", lambda _, told=told: SimpleNamespace(**told))
+        room = disks.tightest()
+        assert (room.is_low, room.lacks_inodes) == (is_low, lacks_inodes), (inodes, left)
+
+
+async def test_a_peer_that_was_spared_takes_part_again_as_soon_as_nobody_leads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(member_reports, "_VALID_S", 1e9)
+    follower: Any = Follower()
+    reports = MemberReports(
+        follower,
+        follower,
+        Disks(tmp_path, tmp_path, reserve_bytes=1 << 60),
+        lambda: None,
+        lambda: 0,
+        registry=follower,
+        state=lambda: "",
+        faults=lambda: (),
+        sql_is_away=lambda: True,
+        name="peer2",
+    )
+    running = asyncio.create_task(reports.run())
+    await asyncio.to_thread(wait_for, lambda: follower.is_held, 10, "its log is held")
+    follower.leader = 0
+    await asyncio.to_thread(wait_for, lambda: not follower.is_held, 10, "it writes again")
+    running.cancel()

@@ -1,0 +1,108 @@
+"""The cluster version rises when every member says that it runs a release which knows the next one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from types import SimpleNamespace
+
+import grpc
+import pytest
+
+from z4sql.cluster import upgrade
+from z4sql.cluster.upgrade import Upgrade
+from z4sql.proto import z4_pb2 as pb
+from z4sql.tasks._pb import command_pb2
+from z4sql.tasks.commands import CommandBuilder
+from z4sql.versions import NEWEST, OLDEST, RELEASE
+
+pytestmark = pytest.mark.fast
+
+
+class Cluster:
+    """Three members, one of which this peer is; ``answers`` of the others by their addresses."""
+
+    def __init__(self) -> None:
+        self.version = OLDEST
+        self.rounds = 0
+        self.answers: dict[str, pb.ClusterInfo | None] = {}
+        self.leads = True
+        self.members = ["peer1", "peer2", "peer3"]
+
+    def status(self) -> SimpleNamespace:
+        self.rounds += 1
+        members = [SimpleNamespace(name=name) for name in self.members]
+        return SimpleNamespace(membership=SimpleNamespace(members=members))
+
+    def channel(self, address: str) -> SimpleNamespace:
+        async def ask(_: bytes, timeout: float) -> bytes:
+            answer = self.answers.get(address)
+            if answer is None:
+                raise grpc.aio.AioRpcError(
+                    grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata()
+                )
+            return answer.SerializeToString()
+
+        return SimpleNamespace(unary_unary=lambda _: ask)
+
+    async def carry_out(self, make: Callable[[], bytes], _: float) -> bytes:
+        self.version = command_pb2.Command.FromString(make()).version
+        return b""
+
+    async def looked(self, rounds: int = 2) -> int:
+        """The version after so many more looks."""
+        until = self.rounds + rounds
+        async with asyncio.timeout(20):
+            while self.rounds < until and self.version == OLDEST:
+                await asyncio.sleep(0.001)
+        return self.version
+
+
+def said(name: str, version: str = RELEASE, known: int = NEWEST) -> pb.ClusterInfo:
+    return pb.ClusterInfo(server_id=name, version=version, cluster_version_max=known)
+
+
+async def test_it_waits_for_who_is_silent_older_or_somebody_else(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upgrade, "_POLL_S", 0.001)
+    monkeypatch.setattr(upgrade, "_REPLACED_S", 0)
+    cluster = Cluster()
+    builder = CommandBuilder(lambda: 1, lambda: 0, lambda: cluster.version)
+    watched = Upgrade(cluster, cluster, builder, str, cluster.channel, name="peer1")  # type: ignore[arg-type]
+    running = asyncio.create_task(watched.run())
+    new = said("peer2")
+    for third in (None, pb.ClusterInfo(server_id="peer3"), said("peer4"), said("peer3", "0.2.0", OLDEST)):
+        cluster.answers = {"peer2": new, "peer3": third}
+        assert await cluster.looked() == OLDEST
+    assert watched.releases == {"peer1": RELEASE, "peer2": RELEASE, "peer3": "0.2.0"}
+    cluster.answers["peer3"] = said("peer3", "9.9.9", NEWEST + 1)
+    assert await cluster.looked() == NEWEST
+    running.cancel()
+    with suppress(asyncio.CancelledError):
+        await running
+
+
+async def test_a_member_of_the_last_release_that_is_being_replaced_holds_it_up(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its disk was lost: its former replica is out before it is let in again."""
+    monkeypatch.setattr(upgrade, "_POLL_S", 0.001)
+    cluster = Cluster()
+    builder = CommandBuilder(lambda: 1, lambda: 0, lambda: cluster.version)
+    watched = Upgrade(cluster, cluster, builder, str, cluster.channel, name="peer1")  # type: ignore[arg-type]
+    cluster.answers = {"peer2": said("peer2"), "peer3": said("peer3", "0.2.0", OLDEST)}
+    cluster.members.remove("peer3")
+    running = asyncio.create_task(watched.run())
+    assert await cluster.looked() == OLDEST, "it may have been removed just before this peer led"
+    cluster.members.append("peer3")
+    assert await cluster.looked() == OLDEST
+    cluster.members.remove("peer3")
+    assert await cluster.looked() == OLDEST
+    cluster.members.append("peer3")
+    assert await cluster.looked() == OLDEST
+    monkeypatch.setattr(upgrade, "_REPLACED_S", 0.01)
+    cluster.members.remove("peer3")
+    assert await cluster.looked(rounds=10_000) == NEWEST, "it is gone for good"
+    running.cancel()
+    with suppress(asyncio.CancelledError):
+        await running

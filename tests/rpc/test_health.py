@@ -1,0 +1,55 @@
+"""grpc.health.v1, to whoever asks or watches."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+
+from z4sql.rpc.health import HealthService
+
+pytestmark = pytest.mark.fast
+
+SERVING, NOT_SERVING = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
+
+
+class Watcher:
+    """Reads what it is told, unless it is ``stuck``."""
+
+    def __init__(self, service: HealthService, *, is_stuck: bool = False) -> None:
+        self.told: list[int] = []
+        self._is_stuck = is_stuck
+        self.task = asyncio.create_task(service.Watch(HealthCheckRequest(service="a"), self))
+
+    async def write(self, answer: HealthCheckResponse) -> None:
+        self.told.append(answer.status)
+        if self._is_stuck:
+            await asyncio.Event().wait()
+
+
+async def test_thousands_of_watchers_are_told_some_at_a_time_and_none_holds_up_another() -> None:
+    service = HealthService(["a"])
+    watchers = [Watcher(service, is_stuck=at == 0) for at in range(2_000)]
+    await asyncio.sleep(0)
+    assert all(watcher.told == [NOT_SERVING] for watcher in watchers)
+    service.set_serving(True)
+    most, before = 0, 2_000
+    while before < 2 * 2_000 - 1:
+        await asyncio.sleep(0)
+        now = sum(len(watcher.told) for watcher in watchers)
+        most, before = max(most, now - before), now
+    assert most < 100, "in one turn of the loop"
+    for serving in (False, True, False, True):
+        service.set_serving(serving)
+        await asyncio.sleep(0)
+    for _ in range(500):
+        await asyncio.sleep(0)
+    assert all(watcher.told[-1] == SERVING for watcher in watchers[1:])
+    service.set_stopping()
+    service.set_serving(True)
+    late = Watcher(service)
+    await asyncio.sleep(0)
+    assert late.told == [NOT_SERVING]
+    for watcher in (*watchers, late):
+        watcher.task.cancel()

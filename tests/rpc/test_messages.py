@@ -1,0 +1,63 @@
+"""Requests from their bytes."""
+
+from __future__ import annotations
+
+import pytest
+from google.protobuf.message import Message
+
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import MALFORMED, CallError
+from z4sql.rpc.messages import parse, varint
+
+pytestmark = pytest.mark.fast
+
+
+def test_the_largest_batch_is_read() -> None:
+    task = pb.CreateTaskRequest(namespace="a", payload=b"x" * 200, tts_ms=5)
+    task.metadata.update({str(number): "value" for number in range(64)})
+    task.deliver_at.FromMilliseconds(1_234_567_890_123)
+    batch = pb.CreateTasksRequest(request_id="r", tasks=[task] * 1_000, with_etags=True)
+    assert parse(pb.CreateTasksRequest, batch.SerializeToString()) == batch
+
+
+@pytest.mark.parametrize(
+    ("kind", "field"),
+    [
+        (pb.CreateTasksRequest, b"\x12\x00"),
+        (pb.ListTasksRequest, b"\x22\x01a"),
+        (pb.CreateTaskRequest, b"\xf8\x7f\x01"),
+        (pb.CreateTaskRequest, b"\xfd\x7f1234"),
+        (pb.CreateTaskRequest, b"\xf9\x7f12345678"),
+    ],
+    ids=["empty tasks", "texts", "unknown numbers", "4 bytes", "8 bytes"],
+)
+def test_a_request_of_more_fields_than_any_needs_is_refused_before_it_is_read(
+    kind: type[Message], field: bytes
+) -> None:
+    """Sixteen thousand compressed bytes can hold eight million empty tasks."""
+    with pytest.raises(CallError, match="split it"):
+        parse(kind, field * 600_000)
+
+
+@pytest.mark.parametrize(
+    ("kind", "tags"),
+    [
+        (pb.CreateTasksRequest, b"\x1a\x12"),
+        (pb.ConsumeRequest, b"\x0a\x0a"),
+        (pb.ChangeTaskRequest, b"\x0a\x0a\x6a"),
+    ],
+)
+def test_nested_fields_are_counted_before_decoding(kind: type[Message], tags: bytes) -> None:
+    """``tags`` lead from a list or map outward to the request."""
+    data = (tags[:1] + b"\x00") * 600_000
+    for tag in tags[1:]:
+        data = bytes((tag,)) + varint(len(data)) + data
+    with pytest.raises(CallError) as rejected:
+        parse(kind, data)
+    assert rejected.value.reason == MALFORMED
+
+
+@pytest.mark.parametrize("end", [b"\xff" * 1_200_000, b"\x12", b"\x12\x7f"])
+def test_what_is_no_message_is_refused_for_that(end: bytes) -> None:
+    with pytest.raises(CallError, match="not a valid"):
+        parse(pb.CreateTasksRequest, b"\x12\x00" * 15_000 + b"\x0a\x7f" + b"x" * 127 + end)

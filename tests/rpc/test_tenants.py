@@ -1,0 +1,393 @@
+"""Tenant isolation on real peers: what responses reveal, login throttling, and the audit log."""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+import time
+from base64 import b64encode
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pymysql
+import pytest
+from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.message_factory import GetMessageClass
+
+from tests.waiting import wait_for
+from z4sql.access.throttle import FIRST_DELAY_S
+from z4sql.access.users import new_token, password_hashes, password_text, token_hash
+from z4sql.cli import z4t
+from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports, serves_sql
+from z4sql.namespace_metrics import MAX_LABELS
+from z4sql.proto import z4_pb2 as pb
+
+MARKER = "markersecret"
+PASSWORD = "correct-horse"
+ROLES = {
+    "root": 'roles = ["admin"]',
+    "producer": 'roles = ["produce"]\nnamespaces = ["a_*"]',
+    "consumer": 'roles = ["consume"]\nnamespaces = ["a_*"]',
+    "team": 'roles = ["operate"]\nnamespaces = ["a_*"]',
+    "reader": 'roles = ["read"]',
+    "victim": 'roles = ["read"]',
+}
+TOKENS = {name: new_token() for name in ROLES}
+METHODS = {
+    f"/{service.full_name}/{method.name}": method
+    for service in pb.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+}
+Json = dict[str, Any]
+
+
+@pytest.fixture(scope="module")
+def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerProcess]]:
+    """Two peers, so that one of them forwards. Only the first serves SQL."""
+    directory = tmp_path_factory.mktemp("tenants")
+    access = directory / "access.toml"
+    hashed = password_text(password_hashes(PASSWORD))
+    access.write_text(
+        f'peer_token = "{new_token()}"\n'
+        + "".join(
+            f'[users.{name}]\n{roles}\ntokens = ["{token_hash(TOKENS[name]).hex()}"]\n'
+            f'passwords = ["{hashed}"]\n'
+            for name, roles in ROLES.items()
+        )
+    )
+    with LocalCluster(directory, free_ports(2)) as cluster:
+        for peer in cluster.peers:
+            peer.environment["Z4_ACCESS_FILE"] = str(access)
+        cluster.peers[1].environment["Z4_SQL_ENABLED"] = "false"
+        cluster.start_joining()
+        for peer in cluster.peers:
+            wait_for(lambda peer=peer: http(peer, "/readyz")[0] == 200, 60, "a ready peer")
+            wait_for(lambda peer=peer: is_writable(peer), 60, "a key store")
+        wait_for(lambda: serves_sql(cluster.peers[0]), 60, "the SQL port")
+        yield cluster.peers
+
+
+def is_writable(peer: PeerProcess) -> bool:
+    return http(peer, "/z4.KeyValue/SetKey", "root", {"key": "ready"})[0] == 200
+
+
+def http(
+    peer: PeerProcess,
+    path: str,
+    user: str = "",
+    body: object = None,
+    *,
+    authorization: str = "",
+    source: str = "127.0.0.1",
+) -> tuple[int, str]:
+    """Return the status and body of a request. The status is 0 if the port is closed."""
+    headers = {"content-type": "application/json"}
+    if user or authorization:
+        headers["authorization"] = authorization or f"Bearer {TOKENS[user]}"
+    with closing(HTTPConnection("127.0.0.1", peer.ports.service, 60, (source, 0))) as connection:
+        try:
+            method, data = ("GET", None) if body is None else ("POST", json.dumps(body))
+            connection.request(method, path, data, headers)
+        except ConnectionRefusedError:
+            return 0, ""
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+def call(peer: PeerProcess, path: str, user: str, request: Json) -> tuple[grpc.StatusCode, Json | str]:
+    """Send one message to any method. Return the status, and the first response or the error text."""
+    method = METHODS[path]
+    data = ParseDict(request, GetMessageClass(method.input_type)()).SerializeToString()
+    metadata = (("authorization", f"Bearer {TOKENS.get(user, user)}"),)
+    with grpc.insecure_channel(peer.service_address) as channel:
+        try:
+            responses = list(channel.stream_stream(path)(iter([data]), timeout=60, metadata=metadata))
+        except grpc.RpcError as error:
+            return error.code(), f"{error.details()} {error.trailing_metadata()}"
+    response = GetMessageClass(method.output_type).FromString(responses[0] if responses else b"")
+    return grpc.StatusCode.OK, MessageToDict(response, preserving_proto_field_name=True)
+
+
+def succeed(peer: PeerProcess, method: str, user: str, request: Json) -> Json:
+    code, response = call(peer, f"/z4.{method}", user, request)
+    assert isinstance(response, dict), (method, code, response)
+    return response
+
+
+def encode(text: str) -> str:
+    return b64encode(text.encode()).decode()
+
+
+def leaves(value: object, name: str = "") -> Iterator[tuple[str, object]]:
+    """Yield the name and value of each scalar field of a message."""
+    if isinstance(value, dict):
+        for key, item in value.items():
+            yield from leaves(item, key)
+    elif isinstance(value, list):
+        for item in value:
+            yield from leaves(item, name)
+    else:
+        yield name, value
+
+
+PERMITTED_FIELDS = {
+    *("id", "task_id", "number", "lease_token"),
+    *("state", "paused", "changed", "ended"),
+    *("etag", "version", "index"),
+    *("forwarded_to", "leader_service_address", "status", "message", "reason", "field"),
+}
+"""IDs, states, etags, and the routing and outcome of the call itself."""
+DELIVERY_STREAMS = {"/z4.Queue/Pull", "/z4.Collection/GetTaskStream"}
+"""Their only responses are deliveries."""
+
+
+def plant_secrets(peer: PeerProcess, namespace: str) -> Mapping[str, list[Json]]:
+    """Store the marker in tasks, a schedule and a key. Return the requests that touch them, by method."""
+    content = {"payload": encode(MARKER), "metadata": {MARKER: MARKER}, "limit_key": MARKER, "priority": 7}
+    ids = [
+        succeed(
+            peer,
+            "Collection/CreateTask",
+            "root",
+            {"namespace": namespace, "tts_seconds": 999, "unique_key": key, "request_id": key, **content},
+        )["task"]["id"]
+        for key in ("held", "changed", "removed", "deleted", "replaced")
+    ]
+    schedule = {"namespace": namespace, "name": "nightly", "every_ms": "86400000"}
+    succeed(peer, "Schedules/SetSchedule", "root", {"schedule": schedule | content})
+    succeed(peer, "KeyValue/KeepLease", "root", {"name": namespace, "ttl_ms": 600_000})
+    succeed(peer, "KeyValue/SetKey", "root", {"key": namespace, "value": encode(MARKER)})
+    task = {"namespace": namespace, "deliver_at": "2100-01-01T00:00:00Z"}
+    creates = [
+        task | {"unique_key": "held"},
+        task | {"unique_key": "held", "on_existing": "fail"},
+        task | {"unique_key": "replaced", "on_existing": "replace"},
+        task | {"request_id": "held"},
+    ]
+    pushes = [{"queue": namespace, "request_id": "held"}]
+    changes = [
+        {"cancel": {}, "etag": "0" * 16},
+        {"redrive": {}},
+        {"reschedule": "2100-01-01T00:00:00Z"},
+        {"update": {"payload": encode("new")}},
+        {"run_now": {}},
+        {"cancel": {}},
+    ]
+    key = {"key": namespace}
+    wrong = [key | {"expected_value": encode("guess")}, key | {"expected_version": "1"}]
+    return {
+        **{
+            f"/z4.Collection/{name}": creates
+            for name in ("CreateTask", "CreateTaskAsync", "CreateTaskStream", "CreateTaskStreamAsync")
+        },
+        "/z4.Collection/CreateTasks": [{"tasks": creates, "with_etags": True}],
+        "/z4.Collection/CreateTasksStream": [{"tasks": creates}],
+        "/z4.Queue/Push": pushes,
+        "/z4.Queue/PushStream": pushes,
+        "/z4.Collection/ChangeTask": [
+            *({"namespace": namespace, "task_id": ids[1], **change} for change in changes),
+            {"namespace": namespace, "task_id": ids[2], "remove": {}},
+        ],
+        "/z4.Queue/Delete": [{"reference": {"queue": namespace, "task_id": ids[3]}}],
+        "/z4.Schedules/ChangeSchedule": [
+            {"namespace": namespace, "name": "nightly", change: {}}
+            for change in ("pause", "resume", "run_now", "run_now")
+        ],
+        "/z4.Schedules/SetSchedule": [{"schedule": schedule}],
+        "/z4.KeyValue/DeleteKey": wrong,
+        "/z4.KeyValue/WriteKeys": [{"operations": [{"delete": key}], "conditions": wrong}],
+        "/z4.KeyValue/SetKey": [*wrong, key],
+        "/z4.KeyValue/KeepLease": [{"name": namespace, "ttl_ms": "1000"}],
+        "/z4.KeyValue/EndLease": [{"name": namespace}],
+        "/z4.Queue/Consume": [{"start": {"namespaces": [namespace], "consumer": "c"}}],
+        "/z4.Queue/Lease": [{"namespaces": [namespace], "tasks_max": 0}],
+        "/z4.Queue/Settle": [{"namespaces": [namespace], "acks": [{"lease_token": "1"}]}],
+        "/z4.Admin/CheckHealth": [{}],
+    }
+
+
+@pytest.mark.parametrize("index", [0, 1])
+@pytest.mark.parametrize("protocol", ["grpc", pytest.param("json", marks=pytest.mark.long)])
+def test_responses_reveal_no_stored_data_without_the_read_role(
+    peers: list[PeerProcess], index: int, protocol: str
+) -> None:
+    """Every method is covered: one without a request in `plant_secrets` must deny both users."""
+    peer = peers[index]
+    requests = plant_secrets(peer, f"a_{protocol}{index}")
+    users = ("producer", "consumer")
+    for path in METHODS.keys() - requests.keys() - DELIVERY_STREAMS:
+        for user in users:
+            assert call(peer, path, user, {})[0] is grpc.StatusCode.PERMISSION_DENIED, path
+    for path, messages in requests.items():
+        for request in messages:
+            if protocol == "json" and not METHODS[path].client_streaming:
+                results = [http(peer, path, user, request) for user in users]
+                allowed = [text for status, text in results if status != 403]
+            else:
+                outcomes = [call(peer, path, user, request) for user in users]
+                allowed = [one for code, one in outcomes if code is not grpc.StatusCode.PERMISSION_DENIED]
+            assert allowed, path
+            for response in allowed:
+                assert MARKER not in str(response) and encode(MARKER) not in str(response), (path, request)
+                extra = set(leaves(response)) - set(leaves(request)) if isinstance(response, dict) else set()
+                assert {name for name, _ in extra} <= PERMITTED_FIELDS, (path, request, response)
+
+
+def test_pages_require_the_read_role(peers: list[PeerProcess]) -> None:
+    pages = ("/metrics", "/v1/overview", "/v1/explain", "/v1/cluster/history", "/v1/kv", "/v1/kv/a_key")
+    for user in ("producer", "consumer"):
+        assert {http(peers[0], page, user)[0] for page in (*pages, "/v1/watch")} == {403}
+        assert http(peers[0], "/v1/sql", user, {"query": "SELECT 1"})[0] == 403
+        assert log_in_sql(peers[0], user, PASSWORD) == 1045
+
+
+def test_z4t_prints_only_the_state_without_the_read_role(
+    peers: list[PeerProcess], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    token_file = tmp_path / "token"
+    token_file.write_text(TOKENS["producer"])
+    task_id = succeed(peers[0], "Collection/CreateTask", "root", {"namespace": "a_cli"})["task"]["id"]
+    succeed(
+        peers[0], "Schedules/SetSchedule", "root", {"schedule": {"namespace": "a_cli", "cron": "0 0 1 1 *"}}
+    )
+    flags = ["-t", peers[0].service_address, "--token-file", str(token_file), "--output", "json"]
+    for words, fields in (
+        (["task", "cancel", "a_cli", task_id], {"id", "namespace", "state", "etag"}),
+        (["schedule", "pause", "a_cli"], {"namespace", "name", "paused"}),
+    ):
+        assert z4t.main([*words, *flags]) == 0
+        assert json.loads(capsys.readouterr().out).keys() == fields
+
+
+def test_changed_task_is_complete_with_the_read_role(peers: list[PeerProcess]) -> None:
+    request = {"namespace": "a_whole", "payload": encode(MARKER)}
+    task_id = succeed(peers[1], "Collection/CreateTask", "team", request)["task"]["id"]
+    change = {"namespace": "a_whole", "task_id": task_id, "cancel": {}}
+    assert succeed(peers[1], "Collection/ChangeTask", "team", change)["task"]["payload"] == encode(MARKER)
+
+
+@pytest.mark.parametrize("user", ["team", "reader"])
+def test_peer_wide_counters_follow_the_rule_of_the_metrics_page(peers: list[PeerProcess], user: str) -> None:
+    peer, is_allowed = peers[0], user == "reader"
+
+    def query(sql: str) -> tuple[int, str]:
+        return http(peer, "/v1/sql", user, {"query": sql})
+
+    def get_history(name: str) -> Json:
+        return json.loads(http(peer, "/v1/cluster/history", name)[1])["peers"].get(peer.name, {})
+
+    wait_for(lambda: get_history("reader").get("host"), 60, "a sample of the load")
+    questions = query("SHOW GLOBAL STATUS LIKE 'Questions'")[1]
+    assert {
+        "page": http(peer, "/metrics", user)[0] == 200,
+        "table": query("SELECT COUNT(*) FROM metrics")[0] == 200,
+        "subquery": query("SELECT (SELECT MAX(value) FROM z4.metrics)")[0] == 200,
+        "status": json.loads(questions)["rows"] != [["Questions", "0"]],
+        "hash": http(peer, "/z4.Admin/CheckState", user, {})[0] == 200,
+        "info": "host" in succeed(peer, "Admin/GetClusterInfo", user, {}),
+        "history": get_history(user)["host"] is not None,
+    } == dict.fromkeys(("page", "table", "subquery", "status", "hash", "info", "history"), is_allowed)
+
+
+def connect_sql(peer: PeerProcess, user: str, password: str, source: str = "127.0.0.1") -> pymysql.Connection:
+    connection = pymysql.connect(user=user, password=password, ssl_disabled=True, defer_connect=True)
+    connection.connect(socket.create_connection(("127.0.0.1", peer.ports.sql), 60, (source, 0)))
+    return connection
+
+
+def log_in_sql(peer: PeerProcess, user: str, password: str, source: str = "127.0.0.1") -> int:
+    """Return the MySQL error code of a login, or 0 if it succeeds."""
+    try:
+        connect_sql(peer, user, password, source).close()
+    except pymysql.MySQLError as error:
+        return int(error.args[0])
+    return 0
+
+
+def log_in_http(peer: PeerProcess, user: str, password: str, source: str = "127.0.0.1") -> int:
+    """Return the HTTP status of a failed console login, or 0 if it succeeds."""
+    basic = f"Basic {encode(f'{user}:{password}')}"
+    status, _ = http(peer, "/v1/session", authorization=basic, source=source)
+    return 0 if status == 200 else status
+
+
+def count_events(peer: PeerProcess, **fields: object) -> int:
+    lines = peer.log.read_text().splitlines(keepends=True)
+    events = [json.loads(line) for line in lines if '"audit"' in line and line.endswith("\n")]
+    return sum(event["count"] for event in events if fields.items() <= event.items())
+
+
+@pytest.mark.parametrize("port", ["sql", "service"])
+def test_concurrent_guesses_delay_the_right_password_and_are_logged(
+    peers: list[PeerProcess], port: str
+) -> None:
+    peer, log_in = peers[0], log_in_sql if port == "sql" else log_in_http
+    started_s = time.monotonic()
+    with ThreadPoolExecutor() as pool:
+        guesses = list(pool.map(lambda n: log_in(peer, "victim", f"{MARKER}{n}", "127.0.0.2"), range(2)))
+    assert set(guesses) <= {1045, 401}
+    assert log_in(peer, "victim", PASSWORD, "127.0.0.2") == 0
+    assert time.monotonic() - started_s >= 3 * FIRST_DELAY_S
+    assert log_in(peer, "\x1b[2J" + "x" * 500, MARKER)
+    assert log_in(peer, TOKENS["root"], MARKER)
+    assert log_in(peer, "reader", PASSWORD, "127.0.0.2") == 0
+    source = {"port": port, "address": "127.0.0.2"}
+    wait_for(lambda: count_events(peer, action="login", user="reader", **source), 60, "the last login")
+    assert count_events(peer, action="login_failed", user="victim", **source) == 2
+    assert count_events(peer, action="login_failed", user="\\x1b[2J" + "x" * 60, port=port) == 1
+    assert not any(secret in peer.log.read_text() for secret in (MARKER, PASSWORD, TOKENS["root"]))
+
+
+def test_wrong_tokens_and_denials_are_logged(peers: list[PeerProcess]) -> None:
+    peer, guess = peers[0], f"Bearer {MARKER}"
+    assert {http(peer, "/metrics", authorization=guess, source="127.0.0.3")[0] for _ in range(21)} == {401}
+    assert http(peer, "/metrics", "reader", source="127.0.0.3")[0] == 200
+    assert call(peer, "/z4.Collection/CreateTask", MARKER, {})[0] is grpc.StatusCode.UNAUTHENTICATED
+    for path in ("/z4.Collection/CreateTask", "/z4.Collection/CreateTaskStream"):
+        assert call(peer, path, "team", {"namespace": "b_jobs"})[0] is grpc.StatusCode.PERMISSION_DENIED
+    with connect_sql(peer, "team", PASSWORD) as connection, pytest.raises(pymysql.MySQLError):
+        connection.query("SELECT * FROM z4.metrics")
+    for count, fields in (
+        (21, {"action": "login_failed", "address": "127.0.0.3", "reason": "WRONG_TOKEN"}),
+        (1, {"action": "login_failed", "address": "127.0.0.1", "reason": "WRONG_TOKEN"}),
+        (1, {"action": "login", "address": "127.0.0.3", "user": "reader"}),
+        (2, {"action": "permission_denied", "user": "team", "namespace": "b_jobs"}),
+        (1, {"action": "permission_denied", "user": "team", "port": "sql"}),
+    ):
+        wait_for(lambda count=count, fields=fields: count_events(peer, **fields) == count, 60, str(fields))
+    assert MARKER not in peer.log.read_text()
+
+
+@pytest.mark.long
+def test_user_cannot_take_all_sql_connections(peers: list[PeerProcess]) -> None:
+    with ExitStack() as stack:
+        with pytest.raises(pymysql.MySQLError) as rejected:
+            for _ in range(512):
+                stack.enter_context(connect_sql(peers[0], "team", PASSWORD))
+        assert rejected.value.args[0] == 1226
+        assert log_in_sql(peers[0], "reader", PASSWORD) == 0
+
+
+@pytest.mark.long
+def test_deleted_namespaces_free_their_metric_labels_on_every_peer(peers: list[PeerProcess]) -> None:
+    names = [f"many_{number}" for number in range(MAX_LABELS)]
+
+    def get_labels(peer: PeerProcess) -> set[str]:
+        return set(re.findall(r'namespace="([^"]*)"', http(peer, "/metrics", "root")[1]))
+
+    for peer in peers:
+        succeed(peer, "Collection/CreateTasks", "root", {"tasks": [{"namespace": name} for name in names]})
+        succeed(peer, "Collection/CreateTask", "root", {"namespace": "z_late"})
+        assert "other" in get_labels(peer) and "z_late" not in get_labels(peer)
+    for name in names:
+        succeed(peers[0], "Admin/DeleteNamespace", "root", {"namespace": name})
+    for peer in peers:
+        wait_for(lambda peer=peer: get_labels(peer).isdisjoint(names), 60, "freed labels")
+        succeed(peer, "Collection/CreateTask", "root", {"namespace": "z_late"})
+        assert "z_late" in get_labels(peer)

@@ -1,0 +1,257 @@
+"""A write that a leader may have carried out never ends with "nothing was done"."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+
+import grpc
+import pytest
+from grpc import StatusCode
+
+from raftcore.core.types import Member, NodeId
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, no_leader
+from z4sql.rpc.forwarding import Forwarding, LeaderAddress, moved
+from z4sql.rpc.methods import LocalCall
+from z4sql.services.collection import RANGE_TIMEOUT_S, TaskChanges
+from z4sql.services.creator import Forwarder
+from z4sql.tasks.commands import CommandBuilder
+from z4sql.tasks.lifecycle import RangeChanged, range_result
+from z4sql.versions import NEWEST
+
+Lead = Callable[[bytes], Awaitable[bytes]]
+
+
+@dataclass
+class Known:
+    """A `Leadership` as a test wants it: the leader is somewhere, or here, or nowhere."""
+
+    address: str = ""
+    local: bool = False
+    leads: bool = False
+    channels: list[grpc.aio.Channel] = field(default_factory=list)
+
+    async def wait(self, timeout_s: float) -> LeaderAddress | None:
+        try:
+            async with asyncio.timeout(timeout_s):
+                while not self.address and not self.local:
+                    await asyncio.sleep(0.01)
+        except TimeoutError:
+            return None
+        return LeaderAddress(Member(NodeId(1), "one", "x:1"), self.address, self.local)
+
+    def channel(self, address: str) -> grpc.aio.Channel:
+        if not self.channels:
+            self.channels.append(grpc.aio.insecure_channel(address))
+        return self.channels[0]
+
+
+async def hanging_up() -> asyncio.Server:
+    """A peer that takes a call and is gone."""
+
+    async def take(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        # The settings of HTTP/2, empty; the call follows the client's own ones.
+        writer.write(b"\0\0\0\4\0\0\0\0\0")
+        while b"z4.Collection" not in await reader.read(1 << 16):
+            pass
+        writer.close()
+
+    return await asyncio.start_server(take, "127.0.0.1", 0)
+
+
+def address_of(server: asyncio.Server) -> str:
+    return f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+
+
+async def never(_: bytes) -> bytes:
+    await asyncio.Event().wait()
+    return b""
+
+
+async def refused(_: bytes) -> bytes:
+    raise no_leader()
+
+
+async def lost(_: bytes) -> bytes:
+    raise CallError(StatusCode.DEADLINE_EXCEEDED, "who knows", reason=OUTCOME_UNKNOWN)
+
+
+def forwarding_to(known: Known) -> Forwarding:
+    return Forwarding(None, known)  # type: ignore[arg-type]  # no host is asked
+
+
+async def send(known: Known, lead: Lead, *, tried: bool = False) -> CallError:
+    forwarder = Forwarder(forwarding_to(known), lead)
+    with pytest.raises(CallError) as ended:
+        await forwarder.send(b"", 0.5, tried=tried)
+    for channel in known.channels:
+        await channel.close()
+    return ended.value
+
+
+@pytest.mark.parametrize(
+    ("lead", "tried", "code"),
+    [
+        (refused, False, StatusCode.UNAVAILABLE),
+        (refused, True, StatusCode.DEADLINE_EXCEEDED),
+        (never, False, StatusCode.DEADLINE_EXCEEDED),
+        (lost, False, StatusCode.DEADLINE_EXCEEDED),
+    ],
+)
+def test_creates_carried_out_here(lead: Lead, tried: bool, code: StatusCode) -> None:
+    error = asyncio.run(send(Known(local=True), lead, tried=tried))
+    assert error.code is code
+    assert (error.reason == OUTCOME_UNKNOWN) == (code is StatusCode.DEADLINE_EXCEEDED)
+
+
+def test_creates_without_a_leader_are_not_done() -> None:
+    assert asyncio.run(send(Known(), never)).code is StatusCode.UNAVAILABLE
+    nobody = Known("127.0.0.1:1")
+    assert asyncio.run(send(nobody, never)).code is StatusCode.UNAVAILABLE, "nobody listens there"
+
+
+async def test_a_create_whose_caller_heard_that_nothing_was_done_is_never_sent() -> None:
+    """It waited for a leader longer than its caller did; the others that waited are created."""
+    sent: list[str] = []
+    ended: list[object] = []
+
+    async def lead(data: bytes) -> bytes:
+        tasks = pb.CreateTasksRequest.FromString(data).tasks
+        sent.extend(task.namespace for task in tasks)
+        return pb.CreateTasksResponse(results=[{"task_id": "x"} for _ in tasks]).SerializeToString()
+
+    known = Known()
+    forwarder = Forwarder(forwarding_to(known), lead)
+    waiting = [
+        forwarder.add(pb.CreateTaskRequest(namespace=name).SerializeToString(), ended.append)
+        for name in ("early", "left", "stays")
+    ]
+    await asyncio.sleep(0)
+    assert waiting[1].withdraw()
+    known.local = True
+    async with asyncio.timeout(60):
+        while len(ended) < 2:
+            await asyncio.sleep(0.01)
+    assert (sent, len(ended)) == (["early", "stays"], 2)
+    assert not waiting[0].withdraw(), "what was sent may be done"
+
+
+def test_creates_on_a_connection_that_breaks_may_be_done() -> None:
+    async def run() -> CallError:
+        server = await hanging_up()
+        async with server:
+            return await send(Known(address_of(server)), never)
+
+    error = asyncio.run(run())
+    assert (error.code, error.reason) == (StatusCode.DEADLINE_EXCEEDED, OUTCOME_UNKNOWN), error.message
+
+
+def test_changes_on_a_connection_that_breaks_may_be_done() -> None:
+    async def run() -> None:
+        server = await hanging_up()
+        async with server:
+            known = Known(address_of(server))
+            with pytest.raises(CallError) as ended:
+                await forwarding_to(known).unary("/z4.Collection/ChangeTask", b"", LocalCall((), 1.0))
+            await known.channels[0].close()
+        assert (ended.value.code, ended.value.reason) == (StatusCode.DEADLINE_EXCEEDED, OUTCOME_UNKNOWN)
+
+    asyncio.run(run())
+
+
+def test_a_change_of_a_range_may_take_the_leader_longer_than_other_calls(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("z4sql.rpc.forwarding.TIMEOUT_S", 0.05)
+
+    async def change(_data: bytes, _context: object) -> bytes:
+        await asyncio.sleep(0.3)
+        return b"changed"
+
+    async def run() -> None:
+        server = grpc.aio.server()
+        handlers = {"ChangeTasks": grpc.unary_unary_rpc_method_handler(change)}
+        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("z4.Collection", handlers),))
+        known = Known(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
+        await server.start()
+        answer = await forwarding_to(known).unary(
+            "/z4.Collection/ChangeTasks", b"", LocalCall((), None), RANGE_TIMEOUT_S
+        )
+        assert answer is not None and answer.data == b"changed"
+        await known.channels[0].close()
+        await server.stop(0)
+
+    asyncio.run(run())
+
+
+def test_a_stream_that_its_leader_ends_while_more_is_said_is_no_defect() -> None:
+    """gRPC says INTERNAL when a write fails, and forgets what the leader said: it can only be tried again."""
+
+    class Talking(LocalCall):
+        async def read(self) -> bytes:
+            await asyncio.sleep(0)
+            return b"more"
+
+    async def refuse(_: object, context: grpc.aio.ServicerContext) -> None:
+        await context.read()
+        await context.abort_with_status(moved().to_status())
+
+    async def run() -> None:
+        server = grpc.aio.server()
+        handlers = {"Consume": grpc.stream_stream_rpc_method_handler(refuse)}
+        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("z4.Queue", handlers),))
+        known = Known(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
+        await server.start()
+        reasons = set()
+        for _ in range(30):
+            with pytest.raises(CallError) as ended:
+                await forwarding_to(known).stream("/z4.Queue/Consume", Talking((), None))  # type: ignore[arg-type]
+            assert ended.value.code is StatusCode.UNAVAILABLE, ended.value
+            reasons.add(ended.value.reason)
+        assert reasons <= {"LEADERSHIP_MOVED", "LEADER_LOST"}
+        await known.channels[0].close()
+        await server.stop(0)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("steps", [0, 1, 3])
+def test_a_change_of_a_range_that_breaks_off_tells_how_many_were_changed(steps: int) -> None:
+    class Breaking:
+        """Carries some steps out, then leads no more."""
+
+        left = steps
+
+        async def unary(self, *_: object, **__: object) -> None:
+            return None
+
+        async def carry_out(self, make: Callable[[], bytes], _: float) -> bytes:
+            make()
+            if not self.left:
+                raise no_leader()
+            self.left -= 1
+            return range_result(RangeChanged(1000, 1000, b"\1n" + bytes(8)))
+
+    async def run() -> CallError:
+        removed: list[tuple[str, str, int]] = []
+        changing = TaskChanges(
+            Breaking(),  # type: ignore[arg-type]  # stands for a Forwarding
+            CommandBuilder(lambda: 1, lambda: 0, lambda: NEWEST),
+            SimpleNamespace,  # type: ignore[arg-type]  # a reader, which is asked of patterns only
+            lambda *one: removed.append(one),
+        )
+        request = pb.ChangeTasksRequest(namespace="n", change="purge")
+        with pytest.raises(CallError) as ended:
+            await changing.change_tasks(request.SerializeToString(), LocalCall((), 1.0))  # type: ignore[arg-type]
+        assert sum(count for _, _, count in removed) == steps * 1000
+        return ended.value
+
+    error = asyncio.run(run())
+    if steps:
+        assert (error.code, error.reason) == (StatusCode.DEADLINE_EXCEEDED, OUTCOME_UNKNOWN)
+        assert f"{steps * 1000} tasks" in error.message and "nothing" not in error.message
+    else:
+        assert error.code is StatusCode.UNAVAILABLE

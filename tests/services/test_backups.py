@@ -1,0 +1,27 @@
+"""A backup over the API, and who reads it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from z4sql.rpc.errors import CallError
+from z4sql.services import backups
+
+pytestmark = pytest.mark.fast
+
+
+class Idle:
+    """A client that reads nothing."""
+
+    async def write(self, _: bytes) -> None:
+        await asyncio.Event().wait()
+
+
+async def test_who_reads_nothing_is_given_up_as_the_copy_takes_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backups, "_UNREAD_S", 0.01)
+    client: Any = Idle()
+    with pytest.raises(CallError, match="nothing of the backup was read"):
+        await backups._send(iter([b"part"] * 3), client)

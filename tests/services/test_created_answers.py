@@ -1,0 +1,52 @@
+"""The answers of creates, which are cut from their requests."""
+
+from __future__ import annotations
+
+import pytest
+
+from z4sql.proto import z4_pb2 as pb
+from z4sql.services.creator import created_task, task_field
+from z4sql.tasks.keys import format_id
+
+pytestmark = pytest.mark.fast
+
+_DUE_S = 1_893_456_000
+_ID = format_id(_DUE_S * 1_000_000, 77)
+
+
+def _request(**fields: object) -> pb.CreateTaskRequest:
+    request = pb.CreateTaskRequest(namespace="n", metadata={"b": "2", "a": "ü"}, payload=b"\0p", **fields)
+    request.deliver_at.seconds = _DUE_S
+    return request
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [_request(), _request(request_id="r1"), _request(tts_seconds=3)],
+    ids=["cut", "with id", "with delay"],
+)
+def test_the_created_task_of_an_answer_is_what_was_asked_for(request_: pb.CreateTaskRequest) -> None:
+    data = request_.SerializeToString()
+    answer = pb.CreateTaskResponse.FromString(task_field(created_task(data, request_, _ID)))
+    task = answer.task
+    assert (task.id, task.namespace, task.payload, task.state) == (_ID, "n", b"\0p", "scheduled")
+    assert dict(task.metadata) == {"b": "2", "a": "ü"}
+    assert task.deliver_at.seconds == _DUE_S
+    assert not task.HasField("last_retry")
+    assert not task.HasField("expire_at")
+
+
+def test_fields_that_this_program_does_not_know_are_not_echoed() -> None:
+    """Number 15 is a text in Task: echoed as it came, the answer could not be read."""
+    data = _request().SerializeToString() + bytes([15 << 3 | 2, 1, 0xFF])
+    request = pb.CreateTaskRequest.FromString(data)
+    task = pb.Task.FromString(created_task(data, request, _ID))
+    assert task.last_error == ""
+
+
+@pytest.mark.parametrize(("expires_s", "state"), [(100, "expired"), (_DUE_S + 1, "scheduled")])
+def test_a_task_that_comes_too_late_is_answered_as_expired(expires_s: int, state: str) -> None:
+    request = pb.CreateTaskRequest(namespace="n")
+    request.expire_at.seconds = expires_s
+    task = pb.Task.FromString(created_task(b"", request, _ID, clock_us=lambda: _DUE_S * 1_000_000))
+    assert task.state == state

@@ -1,0 +1,105 @@
+"""A peer that does not reach the leader of a key-value store reaches it by way of others."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
+from typing import Any, cast
+
+import grpc
+import pytest
+from grpc import StatusCode
+
+from raftcore.core.types import ShardId
+from raftcore.kv._pb import kv_pb2 as kv
+from raftcore.kv.errors import NotTheLeader
+from raftcore.kv.shard import KvShard
+from z4sql.cluster.kv_stores import KeyStores
+from z4sql.cluster.shards import KEYS
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import CallError
+from z4sql.rpc.methods import LocalCall
+from z4sql.services.kv import KeyValue
+
+pytestmark = pytest.mark.fast
+
+NAMES = ("cut off", "leader", "between")
+REQUEST = pb.SetKeyRequest(key="k", value=b"v").SerializeToString()
+
+
+class Cluster:
+    """Three peers with a copy each; the first one has heard no leader for ``silence_us``."""
+
+    def __init__(self, silence_us: int) -> None:
+        self.written: list[bytes] = []
+        self.asked: list[tuple[str, str]] = []
+        self.peers = {name: self._peer(name, silence_us) for name in NAMES}
+
+    def _peer(self, name: str, silence_us: int) -> KeyValue:
+        members = [SimpleNamespace(name=one) for one in NAMES]
+        is_cut_off = name == NAMES[0]
+        host = SimpleNamespace(
+            config=SimpleNamespace(name=name),
+            leader=lambda _shard: None if is_cut_off else members[1],
+            status=lambda _shard: SimpleNamespace(membership=SimpleNamespace(members=members)),
+            silence_us=lambda _shard: silence_us if is_cut_off else 0,
+        )
+        stores = _Stores(
+            cast("Any", host), cast("Any", None), str, lambda to: self._way(name, to), bytes_max=1
+        )
+        stores.copy = SimpleNamespace(write=self._write if name == NAMES[1] else _refuse)
+        return KeyValue(stores, lambda _shard: None)
+
+    async def _write(self, command: kv.Command, _left_s: float) -> kv.WriteResult:
+        self.written.append(command.set.key)
+        return kv.WriteResult(done=True, version=7)
+
+    def _way(self, one: str, other: str) -> grpc.aio.Channel:
+        def method(_path: str) -> Callable[..., Awaitable[bytes]]:
+            async def call(data: bytes, timeout: float, metadata: tuple[tuple[str, str], ...]) -> bytes:
+                self.asked.append((one, other))
+                if {one, other} == {*NAMES[:2]}:
+                    raise _error(StatusCode.UNAVAILABLE, "failed to connect to all addresses")
+                try:
+                    return await self.peers[other].set(data, LocalCall(metadata, timeout))
+                except CallError as error:
+                    raise _error(error.code, error.message) from None
+
+            return call
+
+        return cast("grpc.aio.Channel", SimpleNamespace(unary_unary=method))
+
+
+class _Stores(KeyStores):
+    copy: SimpleNamespace
+
+    def of(self, _shard: ShardId) -> KvShard:
+        return cast("KvShard", self.copy)
+
+    async def find(self, _name: str) -> ShardId:
+        return KEYS
+
+
+async def _refuse(_command: kv.Command, _left_s: float) -> kv.WriteResult:
+    raise NotTheLeader("")
+
+
+def _error(code: StatusCode, details: str) -> grpc.aio.AioRpcError:
+    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details)
+
+
+async def test_a_write_goes_by_way_of_a_peer_that_reaches_the_leader() -> None:
+    cluster = Cluster(silence_us=10_000_000)
+    answer = await cluster.peers["cut off"].set(REQUEST, LocalCall((), 10))
+    assert pb.KeysWritten.FromString(answer).version == 7
+    assert cluster.written == [b"k"]
+    assert cluster.asked[-2:] == [("cut off", "between"), ("between", "leader")]
+
+
+async def test_nobody_is_asked_amid_an_election() -> None:
+    """Else all calls that wait for its end would go from peer to peer."""
+    cluster = Cluster(silence_us=1_000_000)
+    with pytest.raises(CallError) as refused:
+        await cluster.peers["cut off"].set(REQUEST, LocalCall((), 0.2))
+    assert refused.value.code is StatusCode.UNAVAILABLE
+    assert not cluster.asked

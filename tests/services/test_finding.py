@@ -1,0 +1,99 @@
+"""A peer that may lack what was acknowledged a moment ago never says that it is not there."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from pathlib import Path
+from typing import cast
+
+import pytest
+from grpc import StatusCode
+
+from raftcore.core.errors import NotLeader, RaftError, ReadFailed
+from raftcore.host.host import Host
+from tests.tasks.stores import add_tasks, open_machine
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import CallError
+from z4sql.rpc.forwarding import Forwarding
+from z4sql.rpc.methods import Context, LocalCall
+from z4sql.services.collection import Collection
+from z4sql.services.namespaces import Namespaces
+from z4sql.services.schedules import Schedules
+from z4sql.tasks.machine import TaskMachine
+from z4sql.tasks.model import NewTask
+from z4sql.tasks.reader import TaskReader
+
+pytestmark = pytest.mark.fast
+
+NOW_US = 1_700_000_000_000_000
+Find = Callable[[bytes, Context], Awaitable[bytes]]
+
+
+class Follower:
+    """As much of a `Host` as reads ask: ``catches_up`` brings what the leader has, or says why not."""
+
+    def __init__(self, machine: TaskMachine) -> None:
+        self.machine = machine
+        self.catches_up: Callable[[], object] = lambda: None
+
+    async def barrier(self, _timeout_s: float) -> None:
+        self.catches_up()
+
+
+@pytest.fixture
+def follower(tmp_path: Path) -> Iterator[Follower]:
+    machine = open_machine(tmp_path / "state")
+    yield Follower(machine)
+    machine.close()
+
+
+def finds(follower: Follower) -> dict[str, tuple[Find, bytes]]:
+    """What is asked for by a name or an id, and a request for what is nowhere."""
+    forwarding = Forwarding(cast("Host", follower), None)  # type: ignore[arg-type]  # nothing is passed on
+    reader = TaskReader(follower.machine.store)
+    collection = Collection(
+        forwarding,
+        None,  # type: ignore[arg-type]  # nothing is created
+        lambda: reader,
+        lambda *_: None,
+        lambda *_: None,
+        on_stream=lambda _: lambda _: None,
+        clock_us=lambda: NOW_US,
+    )
+    task = pb.GetTaskRequest(namespace="mail", task_id="400SHNE50V6H6G0000000S0000")
+    builder, room = None, lambda: None
+    schedules = Schedules(forwarding, builder, lambda: reader, room)  # type: ignore[arg-type]  # as above
+    namespaces = Namespaces(forwarding, builder, lambda: reader, lambda: NOW_US)  # type: ignore[arg-type]
+    return {
+        "task": (collection.get_task, task.SerializeToString()),
+        "schedule": (schedules.get, pb.GetScheduleRequest(namespace="mail").SerializeToString()),
+        "namespace": (namespaces.get, pb.GetNamespaceRequest(namespace="mail").SerializeToString()),
+    }
+
+
+@pytest.mark.parametrize("kind", ["task", "schedule", "namespace"])
+async def test_nothing_is_missing_while_nobody_can_say_so(follower: Follower, kind: str) -> None:
+    """Amid an election, or cut off from the leader."""
+    find, request = finds(follower)[kind]
+
+    async def refusal() -> StatusCode:
+        with pytest.raises(CallError) as refused:
+            await find(request, LocalCall((), 10))
+        return refused.value.code
+
+    for problem in (NotLeader(), ReadFailed("no leader confirmed the read in time")):
+
+        def fail(error: RaftError = problem) -> None:
+            raise error
+
+        follower.catches_up = fail
+        assert await refusal() is StatusCode.UNAVAILABLE
+    follower.catches_up = lambda: None
+    assert await refusal() is StatusCode.NOT_FOUND
+
+
+async def test_what_the_leader_has_already_is_waited_for(follower: Follower) -> None:
+    find, request = finds(follower)["namespace"]
+    follower.catches_up = lambda: add_tasks(follower.machine, [NewTask("mail", {}, b"", NOW_US)])
+    found = pb.Namespace.FromString(await find(request, LocalCall((), 10)))
+    assert found.tasks["scheduled"] == 1

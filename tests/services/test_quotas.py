@@ -1,0 +1,162 @@
+"""Quotas and request scopes with real peers, for an administrator and two tenants."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from datetime import timedelta
+from itertools import islice
+from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
+
+import grpc
+import pytest
+from google.protobuf.message import Message
+
+from tests.cli.called import called
+from tests.delivery.streams import wait_for
+from z4sql.access.users import token_hash
+from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.client import AccessDenied, Client, Conflict, InvalidTask, NewTask, Quota, QuotaExceeded
+from z4sql.proto import z4_pb2 as pb
+
+TOKENS = {name: "z4_" + name[0] * 43 for name in ("root", "a", "b")}
+
+
+@pytest.fixture(scope="module")
+def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
+    directory = tmp_path_factory.mktemp("quotas")
+    lines = ['peer_token = "between peers"']
+    for name, token in TOKENS.items():
+        lines += [f"[users.{name}]", f'tokens = ["{token_hash(token).hex()}"]']
+        lines += (
+            ['roles = ["admin"]'] if name == "root" else ['roles = ["operate"]', f'namespaces = ["{name}_*"]']
+        )
+        (directory / name).write_text(token)
+    (directory / "access.toml").write_text("\n".join(lines))
+    with LocalCluster(directory, free_ports(1), sql=False) as cluster:
+        (only,) = cluster.peers
+        only.environment["Z4_ACCESS_FILE"] = str(directory / "access.toml")
+        cluster.form()
+        yield only
+        assert "call_failed" not in only.log.read_text()
+
+
+def connect(peer: PeerProcess, user: str) -> Client:
+    return Client(peer.service_address, token=TOKENS[user], timeout_s=60)
+
+
+def post(peer: PeerProcess, user: str, path: str, body: object = None) -> tuple[int, str]:
+    headers = {"content-type": "application/json", "authorization": f"Bearer {TOKENS[user]}"}
+    data = None if body is None else json.dumps(body).encode()
+    try:
+        with urlopen(Request(f"http://{peer.service_address}/{path}", data, headers), timeout=60) as response:
+            return response.status, response.read().decode()
+    except HTTPError as error:
+        with error:
+            return error.code, error.read().decode()
+
+
+def run_z4t(peer: PeerProcess, *arguments: str) -> tuple[int, str]:
+    token_file = Path(peer.environment["Z4_ACCESS_FILE"]).with_name("root")
+    result = called("z4t", "-t", peer.service_address, "--token-file", token_file, *arguments)
+    return result.returncode, result.stdout + result.stderr
+
+
+def test_tenant_cannot_change_or_evade_the_quota_of_a_pattern(peer: PeerProcess) -> None:
+    with connect(peer, "root") as root, connect(peer, "a") as a, connect(peer, "b") as b:
+        first = a.create("a_one.1", payload=b"12345678", request_id="first")
+        assert root.quotas.set("a_one.*", max_tasks=2) == Quota("a_one.*", 2, None, 1, 10, measuring=False)
+        assert root.quotas.set("a_one.*", max_bytes=20).max_tasks == 2
+        with pytest.raises(AccessDenied):
+            a.quotas.set("a_one.2", max_tasks=1_000)
+        with pytest.raises(AccessDenied):
+            list(b.quotas.list("a_one.1"))
+        with pytest.raises(InvalidTask):
+            root.quotas.set("a_one.*")
+        assert not list(b.quotas.list())
+        assert [quota.namespace for quota in a.quotas.list("a_one.2")] == ["a_one.*"]
+
+        for name in ("a_one.*", "a_one.2"):
+            a.namespaces.set(name, attempts_max=3)
+            a.namespaces.delete(name)
+        results = a.create_many([NewTask("a_one.2"), NewTask("a_one.3"), NewTask("a_free")])
+        assert [type(result) for result in results] == [str, QuotaExceeded, str]
+        with pytest.raises(QuotaExceeded):
+            a.update("a_one.1", first, payload=bytes(100))
+        assert a.create("a_one.1", payload=b"12345678", request_id="first") == first
+
+        with a.consume("a_one.1") as deliveries:
+            for delivery in islice(deliveries, 1):
+                delivery.ack()
+        with pytest.raises(QuotaExceeded):
+            a.create("a_one.1")
+        a.namespaces.delete("a_one.1")
+        a.create("a_one.4")
+
+
+def test_every_create_call_reports_the_quota(peer: PeerProcess) -> None:
+    assert run_z4t(peer, "quota", "set", "a_full", "--max-tasks", "0", "--max-bytes", "1KiB")[0] == 0
+    task, push = pb.CreateTaskRequest(namespace="a_full"), pb.PushTaskRequest(queue="a_full")
+    batch = pb.CreateTasksRequest(tasks=[task])
+    metadata = [("authorization", f"Bearer {TOKENS['a']}")]
+    with grpc.insecure_channel(peer.service_address) as channel:
+
+        def stream(method: str, request: Message) -> bytes:
+            call = channel.stream_stream(f"/z4.{method}")
+            response: bytes = next(call(iter([request.SerializeToString()]), metadata=metadata, timeout=60))
+            return response
+
+        items = [
+            pb.TaskStreamResponse.FromString(stream("Collection/CreateTaskStream", task)),
+            pb.TaskStreamResponse.FromString(stream("Queue/PushStream", push)),
+            *pb.CreateTasksResponse.FromString(stream("Collection/CreateTasksStream", batch)).results,
+        ]
+    assert [(item.status, item.reason, item.field) for item in items] == [
+        (8, "QUOTA_EXCEEDED", "max_tasks")
+    ] * 3
+    for path, body in (
+        ("Collection/CreateTask", {"namespace": "a_full"}),
+        ("Queue/Push", {"queue": "a_full"}),
+    ):
+        status, text = post(peer, "a", f"z4.{path}", body)
+        assert status == 429 and "QUOTA_EXCEEDED" in text
+    assert run_z4t(peer, "task", "create", "a_full")[0] == 1
+    assert json.loads(run_z4t(peer, "quota", "get", "a_full", "-o", "json")[1])["max_bytes"] == 1_024
+    assert "a_full" in run_z4t(peer, "quota", "list")[1]
+    assert [run_z4t(peer, "quota", verb, "a_full")[0] for verb in ("delete", "delete", "get")] == [0, 3, 3]
+
+
+@pytest.mark.long
+def test_schedule_at_the_quota_is_reported_and_catches_up(peer: PeerProcess) -> None:
+    with connect(peer, "root") as root, connect(peer, "a") as a:
+        root.quotas.set("a_ticks", max_tasks=0)
+        a.schedule("a_ticks", every=timedelta(seconds=1), overlap="all")
+        with pytest.raises(QuotaExceeded):
+            a.schedules.run_now("a_ticks")
+
+        def find_troubles(user: str) -> list[str]:
+            return [
+                trouble["about"] for trouble in json.loads(post(peer, user, "v1/overview")[1])["troubles"]
+            ]
+
+        wait_for(lambda: "a_ticks" in find_troubles("a"), 60, "the report in the overview")
+        assert "a_ticks" not in find_troubles("b")
+        shown = json.loads(run_z4t(peer, "schedule", "show", "a_ticks", "-o", "json")[1])
+        assert "max_tasks" in shown["error"] and shown["lateness_seconds"] >= 10
+        assert peer.log.read_text().count("schedule_failed") == 1
+        metrics = dict(line.rsplit(" ", 1) for line in post(peer, "root", "metrics")[1].splitlines())
+        assert float(metrics["z4_schedule_lateness_seconds"]) > 0
+        root.quotas.delete("a_ticks")
+        wait_for(lambda: a.schedules.get("a_ticks").tasks >= 10, 60, "the missed tasks")
+        a.namespaces.delete("a_ticks")
+
+
+def test_tenants_can_use_the_same_request_id_for_keys(peer: PeerProcess) -> None:
+    with connect(peer, "a") as a, connect(peer, "b") as b:
+        version = a.keys.set("a_key", b"1", request_id="nightly")
+        assert b.keys.set("b_key", b"2", request_id="nightly") != version
+        assert a.keys.set("a_key", b"1", request_id="nightly") == version
+        with pytest.raises(Conflict):
+            a.keys.set("a_key", b"3", request_id="nightly")

@@ -1,0 +1,196 @@
+"""Streams of creates: how much of them is under way at once. And calls that wait for a task."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import grpc
+import pytest
+
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError
+from z4sql.services import collection
+from z4sql.services.collection import STREAM_SHARE, STREAMS_WINDOW, Collection, pause_s
+from z4sql.services.creator import BatchAnswer, Made
+
+pytestmark = pytest.mark.fast
+
+
+class Creator:
+    """As much of one as a stream asks: it keeps what comes until it is told to answer."""
+
+    def __init__(self) -> None:
+        self.kept: list[Any] = []
+
+    def create(self, _data: bytes, request: pb.CreateTaskRequest, done: Any, *, pipelined: bool) -> None:
+        assert pipelined
+        self.kept.append((request.namespace, done))
+
+    def count(self, namespace: str) -> int:
+        return sum(one == namespace for one, _ in self.kept)
+
+
+class Sender:
+    """A client that sends without end, or until it has sent ``left``."""
+
+    def __init__(self, namespace: str, left: int = 1_000_000, payload: bytes = b"") -> None:
+        self._item = pb.CreateTaskRequest(namespace=namespace, payload=payload).SerializeToString()
+        self._left = left
+        self.answers_count = 0
+
+    async def read(self) -> object:
+        self._left -= 1
+        if self._left % 16 == 0:  # as servers do, for the sake of other streams
+            await asyncio.sleep(0)
+        return self._item if self._left >= 0 else grpc.aio.EOF
+
+    async def write(self, _answer: bytes) -> None:
+        self.answers_count += 1
+
+
+Begin = Callable[[Sender], asyncio.Task[None]]
+
+
+@pytest.fixture
+def creator() -> Creator:
+    return Creator()
+
+
+@pytest.fixture
+def begin(creator: Creator) -> Begin:
+    """Begins a stream of creates."""
+    collection = Collection(
+        SimpleNamespace(),  # type: ignore[arg-type]
+        creator,  # type: ignore[arg-type]
+        lambda: None,
+        lambda *_: None,
+        lambda *_: None,
+        on_stream=lambda _: lambda _: None,
+        clock_us=lambda: 0,
+    )
+    return lambda sender: asyncio.create_task(collection.create_task_stream(sender))  # type: ignore[arg-type]
+
+
+async def settled() -> None:
+    for _ in range(200):
+        await asyncio.sleep(0)
+
+
+async def test_all_have_the_same_part_of_what_may_be_under_way(creator: Creator, begin: Begin) -> None:
+    """And a stream alone has all of it: it waits for no more rounds than it must."""
+    streams = [begin(Sender("0"))]
+    await settled()
+    assert creator.count("0") == STREAMS_WINDOW
+    streams += [begin(Sender(str(number))) for number in range(1, 16)]
+    for _ in range(40):
+        await settled()
+        kept, creator.kept = creator.kept, []
+        for _, done in kept:
+            done(Made("0" * 26))
+    await settled()
+    counts = [creator.count(str(number)) for number in range(16)]
+    assert sum(counts) <= STREAMS_WINDOW + 16 * STREAM_SHARE
+    assert min(counts) >= STREAMS_WINDOW // 16 // 2
+    for stream in streams:
+        stream.cancel()
+    await asyncio.gather(*streams, return_exceptions=True)
+
+
+async def test_of_large_tasks_only_a_few_are_under_way(creator: Creator, begin: Begin) -> None:
+    stream = begin(Sender("large", payload=bytes(1 << 20)))
+    await settled()
+    assert creator.count("large") == STREAM_SHARE
+    stream.cancel()
+    await asyncio.gather(stream, return_exceptions=True)
+
+
+async def test_streams_that_flood_leave_room_for_others_however_many_they_are(
+    creator: Creator, begin: Begin
+) -> None:
+    first = begin(Sender("first"))
+    await settled()
+    floods = [first, *(begin(Sender("flood")) for _ in range(60))]
+    await settled()
+    assert len(creator.kept) <= STREAMS_WINDOW + 60 * STREAM_SHARE
+    late = Sender("late", 10)
+    stream = begin(late)
+    await settled()
+    assert creator.count("late") == STREAM_SHARE
+    for _ in range(10):
+        kept, creator.kept = creator.kept, []
+        for _, done in kept:
+            done(Made("0" * 26))
+        await settled()
+    async with asyncio.timeout(60):
+        await stream
+    assert late.answers_count == 10
+    for flood in floods:
+        flood.cancel()
+    await asyncio.gather(*floods, return_exceptions=True)
+
+
+class Batches:
+    """A creator whose answers come at once, and are as large as the requests."""
+
+    async def create_batch(self, data: bytes, _timeout_s: float) -> BatchAnswer:
+        return BatchAnswer(data, {})
+
+
+class Idler(Sender):
+    """Sends, and takes no answer."""
+
+    async def write(self, answer: bytes) -> None:
+        await super().write(answer)
+        await asyncio.Event().wait()
+
+
+async def test_streams_of_batches_have_one_memory_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Who takes no answers gives way to the others, unless it is next to nothing that it holds."""
+    monkeypatch.setattr(collection, "CREATES_BYTES_MAX", 2_000_000)
+    batches = Collection(
+        SimpleNamespace(),  # type: ignore[arg-type]
+        Batches(),  # type: ignore[arg-type]
+        lambda: None,
+        lambda *_: None,
+        lambda *_: None,
+        on_stream=lambda _: lambda _: None,
+        clock_us=lambda: 0,
+    )
+
+    def begin(sender: Sender) -> asyncio.Task[None]:
+        return asyncio.create_task(batches.create_tasks_stream(sender))  # type: ignore[arg-type]
+
+    small = begin(Idler("small", 1))
+    await settled()
+    idlers = [Idler("idle", payload=bytes(100_000)) for _ in range(60)]
+    streams = [begin(idler) for idler in idlers]
+    await settled()
+    ended = [stream for stream in streams if stream.done()]
+    assert 40 <= len(ended) < 60
+    for stream in ended:
+        problem = stream.exception()
+        assert isinstance(problem, CallError) and problem.reason == OUTCOME_UNKNOWN
+    reader = Sender("reads", 100, payload=bytes(100_000))
+    async with asyncio.timeout(60):
+        await begin(reader)
+        assert await batches.create_tasks(
+            bytes(100_000),
+            SimpleNamespace(  # type: ignore[arg-type]
+                time_remaining=lambda: None, invocation_metadata=lambda: ()
+            ),
+        )
+    assert reader.answers_count == 100 and not small.done()
+    for stream in (small, *streams):
+        stream.cancel()
+    await asyncio.gather(small, *streams, return_exceptions=True)
+
+
+def test_however_many_wait_for_tasks_they_look_at_them_at_a_bounded_rate() -> None:
+    assert pause_s(0.0, 1) == 0.01
+    assert pause_s(2.0, 1) == pytest.approx(0.2)
+    assert pause_s(50.0, 1) == 1.0
+    for waiting in (1_000, 10_000):
+        assert all(waiting / pause_s(waited_s, waiting) <= 2_000 for waited_s in (0.0, 2.0, 50.0))

@@ -1,0 +1,517 @@
+"""Does a history keep what is promised of tasks? Pure: a history in, violations out.
+
+The rules, by their numbers:
+
+- I1 *Nothing is lost.* A task whose creation was acknowledged is on every peer in the end. If it is finished
+  there is somebody who finished it: done needs an ack, dead a last attempt or a consumer who said so,
+  canceled a cancel, expired an expire_at that has passed. And what was acknowledged stays: after a confirmed
+  ack it is done, after a confirmed dead or cancel it is that.
+- I2 *Nothing is invented.* What is delivered, or there in the end, was asked for, with that content.
+- I3 *A request id gives one task*, however often it was sent and whoever answered.
+- I4 *Done is done.* After an end of a lease was confirmed (ack, dead, nack, cancel) that lease is worth
+  nothing: no later lease of a finished task, no second confirmed end of one lease, and no end confirmed for a
+  lease that a later one had replaced.
+- I5 *Never early.* No lease before deliver_at, before the delay of a confirmed nack is over, or at or after
+  expire_at; by the leader's stamps and by the clock of whoever receives it.
+- I6 *One owner at a time.* A task is leased again only when the former lease ran out (with its confirmed
+  extensions), was given up by its consumer, or the cluster saw the consumer leave; a recorded reason is there
+  for each. Tokens never repeat, and attempts count up with them.
+- I7 *In order.* Tasks that one command leased to a consumer come by their time; and of two fresh tasks that
+  both had long been there, the one due clearly earlier is leased first. So it is within a group, and among
+  the tasks of one priority that have neither group nor limit key.
+- I8 *Nothing gets stuck.* After the faults everything due is finished within the patience.
+- I9 *SQL counts the same* tasks in each state on every peer.
+- I10 *Replicas agree*: one hash, one list of tasks, and no store contradicts itself.
+- I11 *A unique key has one task at a time.* None is made while another one has the key and is unfinished,
+  except by a replacement of one that runs. Whoever asks for a task is told one that has the key and was not
+  over, and what replaced another one's content stays until something newer does.
+- I12 *Each occurrence of a schedule has one task*, from the first one to the end.
+- I13 *Groups and limit keys keep their limits.* While a task of a group is leased no other one of it is,
+  and of a limit key no more than its limit.
+- I14 *The highest priority goes first.* While a task waits that was long there and long due, of ten starts
+  one goes to a lower priority.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import NamedTuple
+
+from tests.system.ledger import (
+    KEY_RUNNING_MAX,
+    NEVER_US,
+    OCCURRENCE_US,
+    Created,
+    Delivered,
+    Ending,
+    Final,
+    History,
+    Outcome,
+    Said,
+    Step,
+    Word,
+)
+from z4sql.delivery.levels import LOWER_EVERY
+from z4sql.tasks.keys import SEQUENCE_BITS
+
+GIVEN_BACK = "the consumer left without an answer"
+"""What the cluster records when it takes a lease back from a consumer whose stream ended."""
+_ENDS = {Word.ACK: "done", Word.DEAD: "dead"}
+
+
+@dataclass(slots=True, frozen=True)
+class Limits:
+    """``skew_us``: how far any two clocks may be apart. ``behind_us``: how far the cluster's clock, which
+    stamps leases, may be behind them: a new leader makes up for that slowly. ``aftermath_us``: how long after
+    a fault streams may still break. ``order_us``: what "clearly earlier" is, and how late a schedule may be.
+    ``patience_us``: see I8.
+    """
+
+    skew_us: int = 1_000
+    behind_us: int = 50_000
+    aftermath_us: int = 1_000_000
+    order_us: int = 1_000_000
+    patience_us: int = 20_000_000
+
+
+def violations(history: History, ending: Ending, limits: Limits | None = None) -> list[str]:
+    """Every broken rule, in words that begin with its number; none for a good history."""
+    ledger = _Ledger(history, ending, limits or Limits())
+    return [
+        *ledger.lost(),
+        *ledger.invented(),
+        *ledger.doubled(),
+        *ledger.done_again(),
+        *ledger.early(),
+        *ledger.shared(),
+        *ledger.lives(),
+        *ledger.disordered(),
+        *ledger.stuck(),
+        *ledger.miscounted(),
+        *ledger.apart(),
+        *ledger.beside(),
+        *ledger.mistold(),
+        *ledger.unscheduled(),
+        *ledger.over_limits(),
+        *ledger.passed_over(),
+    ]
+
+
+class _Lane(NamedTuple):
+    """A group or a limit key; or a priority, or nothing."""
+
+    group: str = ""
+    limit_key: str = ""
+    priority: int = 0
+
+
+_NO_LANE = _Lane()
+
+
+class _Ledger:
+    """A history, by tasks and leases."""
+
+    def __init__(self, history: History, ending: Ending, limits: Limits) -> None:
+        self._history = history
+        self._ending = ending
+        self._limits = limits
+        self._requests: dict[str, list[Created]] = defaultdict(list)
+        for create in history.creates:
+            self._requests[create.request_id].append(create)
+        self._lanes = {
+            one.request_id: _Lane(one.group, one.limit_key, one.priority) for one in history.creates
+        }
+        self._deliveries: dict[str, list[Delivered]] = defaultdict(list)
+        for delivery in sorted(history.deliveries, key=lambda one: one.token):
+            self._deliveries[delivery.task_id].append(delivery)
+        self._said: dict[int, list[Said]] = defaultdict(list)
+        for said in sorted(history.sayings, key=lambda one: one.invoked_us):
+            self._said[said.token].append(said)
+        self._left = {one.consumer: one.invoked_us for one in history.leavings}
+        self._finals = {
+            peer: {final.task_id: final for final in tasks} for peer, tasks in ending.tasks.items()
+        }
+        self._one_peer = next(iter(self._finals.values()), {})
+
+    def _lane(self, delivery: Delivered) -> _Lane:
+        return self._lanes.get(delivery.request_id, _NO_LANE)
+
+    def lost(self) -> Iterator[str]:
+        for create in self._history.creates:
+            if create.outcome is not Outcome.OK:
+                continue
+            for peer, finals in self._finals.items():
+                if create.task_id not in finals:
+                    yield f"I1: {peer} lost {create.task_id}, acknowledged for {create.request_id}"
+        said = defaultdict(list)
+        for one in self._history.sayings:
+            said[one.task_id].append(one)
+        canceled = {one.task_id: one.outcome for one in self._history.cancels if one.outcome != Outcome.FAIL}
+        for task_id, final in self._one_peer.items():
+            words = {one.word for one in said[task_id] if one.outcome is not Outcome.FAIL}
+            kept = {
+                _ENDS[one.word] for one in said[task_id] if one.word in _ENDS and one.outcome is Outcome.OK
+            }
+            if canceled.get(task_id) is Outcome.OK:
+                kept.add("canceled")
+            if kept - {final.state}:
+                yield f"I1: {task_id} is {final.state}, and was confirmed as {', '.join(sorted(kept))}"
+            if not self._explained(final, words, task_id in canceled):
+                yield f"I1: {task_id} is {final.state}, and nobody did that"
+
+    def _explained(self, final: Final, words: set[Word], canceled: bool) -> bool:
+        match final.state:
+            case "done":
+                return Word.ACK in words
+            case "dead":
+                return Word.DEAD in words or final.attempts >= self._history.attempts_max
+            case "canceled":
+                return canceled
+            case "expired":
+                tries = self._requests.get(final.request_id, [])
+                return any((one.expire_at_us or NEVER_US) <= self._ending.ended_us for one in tries)
+            case _:
+                return True
+
+    def invented(self) -> Iterator[str]:
+        for delivery in self._history.deliveries:
+            tries = self._requests.get(delivery.request_id, [])
+            if not any(one.payload == delivery.payload for one in tries):
+                yield f"I2: {delivery.task_id} was delivered, and nobody asked for it ({delivery.request_id})"
+        for peer, finals in self._finals.items():
+            for final in finals.values():
+                tries = self._requests.get(final.request_id, [])
+                if not any(one.payload == final.payload for one in tries):
+                    yield f"I2: {peer} holds {final.task_id}, and nobody asked for it ({final.request_id})"
+
+    def doubled(self) -> Iterator[str]:
+        found: dict[str, set[str]] = defaultdict(set)
+        for create in self._history.creates:
+            if create.outcome is Outcome.OK:
+                found[create.request_id].add(create.task_id)
+        for delivery in self._history.deliveries:
+            found[delivery.request_id].add(delivery.task_id)
+        for finals in self._finals.values():
+            for final in finals.values():
+                found[final.request_id].add(final.task_id)
+        for request_id, task_ids in found.items():
+            if len(task_ids) > 1:
+                yield f"I3: {request_id} gave {', '.join(sorted(task_ids))}"
+
+    def done_again(self) -> Iterator[str]:
+        for task_id, deliveries in self._deliveries.items():
+            for delivery in deliveries:
+                ends = [
+                    one
+                    for one in self._said[delivery.token]
+                    if one.word is not Word.EXTEND and one.outcome is Outcome.OK
+                ]
+                if len(ends) > 1:
+                    yield f"I4: lease {delivery.token} of {task_id} was ended twice"
+                name = f"lease {delivery.token} of {task_id}"
+                for end in ends:
+                    later = [one for one in deliveries if one.token > delivery.token]
+                    if end.word in _ENDS and later:
+                        yield f"I4: {name} came back ({later[0].token}) after a confirmed {end.word}"
+                    if any(one.received_us + self._limits.skew_us < end.invoked_us for one in later):
+                        yield f"I4: {name}: {end.word} was taken, and a later lease was there"
+        for cancel in self._history.cancels:
+            if cancel.outcome is not Outcome.OK:
+                continue
+            for delivery in self._deliveries.get(cancel.task_id, []):
+                if delivery.leased_us > cancel.ended_us + self._limits.skew_us:
+                    yield f"I4: {cancel.task_id} was leased after it was canceled"
+
+    def early(self) -> Iterator[str]:
+        skew_us = self._limits.skew_us
+        for delivery in self._history.deliveries:
+            tries = self._requests.get(delivery.request_id, [])
+            # Whichever of the tries made the task: none of them allows less.
+            due_us = max(min((one.due_us for one in tries), default=0), delivery.task_due_us)
+            leased_us = delivery.leased_us + self._limits.behind_us
+            for name, at_us in (("leased", leased_us), ("received", delivery.received_us)):
+                if at_us + skew_us < due_us:
+                    yield f"I5: {delivery.task_id} was {name} {due_us - at_us} us before it was due"
+            exact = {one.deliver_at_us for one in tries if one.tts_s <= 0}
+            if tries and exact and None not in exact and delivery.task_due_us not in exact:
+                yield f"I5: {delivery.task_id} has another deliver_at than was asked for"
+            expiries = [one.expire_at_us for one in tries if one.expire_at_us is not None]
+            if expiries and delivery.leased_us >= max(expiries):
+                yield f"I5: {delivery.task_id} was leased after it had expired"
+        for task_id, deliveries in self._deliveries.items():
+            for former, later in _pairs(deliveries):
+                if later.request_id != former.request_id:
+                    continue  # replaced: another time, and attempts from the first
+                for said in self._said.get(former.token, []):
+                    if said.word is Word.NACK and said.outcome is Outcome.OK:
+                        later_us = min(later.leased_us + self._limits.behind_us, later.received_us)
+                        wait_us = said.invoked_us + said.span_us - later_us - skew_us
+                        if wait_us > 0:
+                            yield f"I5: {task_id} came again {wait_us} us before its delay was over"
+
+    def shared(self) -> Iterator[str]:
+        tokens = Counter(one.token for one in self._history.deliveries)
+        for token, times in tokens.items():
+            if times > 1:
+                yield f"I6: lease {token} was delivered {times} times"
+        for task_id, deliveries in self._deliveries.items():
+            for former, later in _pairs(deliveries):
+                if later.attempt <= former.attempt and later.request_id == former.request_id:
+                    yield f"I6: {task_id}: attempt {later.attempt} came after attempt {former.attempt}"
+                if not self._may_follow(former, later):
+                    yield (
+                        f"I6: {task_id} was leased to {later.consumer} ({later.token})"
+                        f" while {former.consumer} held it ({former.token})"
+                    )
+            final, last = self._one_peer.get(task_id), deliveries[-1]
+            if final is None or final.request_id != last.request_id:
+                continue
+            if final.attempts < last.attempt:
+                yield f"I6: {task_id} has {final.attempts} attempts, and was delivered at a later one"
+
+    def _held_until_us(self, delivery: Delivered) -> int:
+        """When its lease ended, if nobody ended it: at the earliest."""
+        until_us = delivery.lease_until_us
+        for said in self._said.get(delivery.token, []):
+            if said.word is Word.EXTEND and said.outcome is Outcome.OK:
+                until_us = said.invoked_us + said.span_us
+            elif said.word is Word.EXTEND and said.outcome is Outcome.UNKNOWN:
+                until_us = min(until_us, said.invoked_us + said.span_us)
+        return until_us
+
+    def _may_follow(self, former: Delivered, later: Delivered) -> bool:
+        """Whether the former lease can have been over when the later one was given."""
+        at_us = later.leased_us + self._limits.skew_us + self._limits.behind_us
+        if self._held_until_us(former) <= at_us or self._left.get(former.consumer, NEVER_US) <= at_us:
+            return True
+        if any(
+            said.word is Word.NACK and said.outcome is not Outcome.FAIL and said.invoked_us <= at_us
+            for said in self._said[former.token]
+        ):
+            return True
+        return self._gave_back(former, later)
+
+    def _gave_back(self, former: Delivered, later: Delivered) -> bool:
+        """Whether the cluster saw the consumer's stream break, for which there was a cause."""
+        final = self._one_peer.get(former.task_id)
+        recorded = (
+            final is None
+            or not final.whole_life
+            or any(
+                step.kind == "nacked" and step.attempt == former.attempt and step.detail == GIVEN_BACK
+                for step in final.steps
+            )
+        )
+        return recorded and self._history.disturbed(
+            former.leased_us, later.leased_us, self._limits.aftermath_us
+        )
+
+    def lives(self) -> Iterator[str]:
+        """I6 by what the cluster recorded: each lease has an end, and each end a reason."""
+        for task_id, final in self._one_peer.items():
+            if not final.whole_life:
+                continue
+            # The same number may also stand for a lease that was given back unseen, or before a replacement.
+            delivered = {(one.attempt, one.leased_us): one for one in self._deliveries.get(task_id, [])}
+            recorded = {(step.attempt, step.at_us) for step in final.steps if step.kind == "leased"}
+            leased: Step | None = None
+            """The lease under way."""
+            over = ""
+            for step in final.steps:
+                if over and step.kind != "redriven":
+                    yield f"I6: {task_id}: {step.kind} was recorded after {over}"
+                if step.kind == "leased":
+                    if leased:
+                        within = f"within lease {leased.attempt}"
+                        yield f"I6: {task_id}: lease {step.attempt} was recorded {within}"
+                    leased = step
+                elif step.kind in {"nacked", "released", "lease_expired", "acked"}:
+                    if not leased:
+                        yield f"I6: {task_id}: {step.kind} was recorded without a lease"
+                    elif delivery := delivered.get((leased.attempt, leased.at_us)):
+                        yield from self._end_without_reason(step.kind, step.at_us, step.detail, delivery)
+                    leased = None
+                if step.kind in {"acked", "dead", "canceled", "expired"}:
+                    over, leased = step.kind, None
+            for lease in delivered.keys() - recorded:
+                yield f"I6: {task_id}: delivery {delivered[lease].token} (attempt {lease[0]}) is not recorded"
+
+    def _end_without_reason(self, kind: str, at_us: int, detail: str, delivery: Delivered) -> Iterator[str]:
+        skew_us = self._limits.skew_us + self._limits.behind_us
+        said = {one.word for one in self._said.get(delivery.token, []) if one.outcome is not Outcome.FAIL}
+        name = f"I6: {delivery.task_id}: lease {delivery.token} of {delivery.consumer}"
+        if kind == "lease_expired" and at_us + skew_us < self._held_until_us(delivery):
+            yield f"{name} was ended {self._held_until_us(delivery) - at_us} us before its time"
+        elif kind == "released":
+            yield f"{name} was taken back as if nobody had seen it"
+        elif kind == "acked" and Word.ACK not in said:
+            yield f"{name} was recorded as acknowledged, and nobody did"
+        elif kind == "nacked" and detail != GIVEN_BACK and Word.NACK not in said:
+            yield f"{name} was recorded as refused, and nobody did"
+        elif kind == "nacked" and detail == GIVEN_BACK:
+            left = self._left.get(delivery.consumer, NEVER_US) <= at_us + skew_us
+            if not left and not self._history.disturbed(delivery.leased_us, at_us, self._limits.aftermath_us):
+                yield f"{name} was taken away, and it had not left"
+
+    def disordered(self) -> Iterator[str]:
+        # An entry of the log may hold several commands: each has its own stamp.
+        commands: dict[tuple[int, str, int], list[Delivered]] = defaultdict(list)
+        for delivery in self._history.deliveries:
+            if delivery.attempt == 1 and self._lane(delivery) == _NO_LANE:
+                entry = delivery.token >> SEQUENCE_BITS
+                commands[entry, delivery.consumer, delivery.leased_us].append(delivery)
+        for together in commands.values():
+            together.sort(key=lambda one: one.token)
+            for former, later in zip(together, together[1:], strict=False):
+                if later.task_due_us < former.task_due_us:
+                    yield f"I7: {former.task_id} was leased before {later.task_id}, which was due earlier"
+        yield from self._overtaken()
+
+    def _overtaken(self) -> Iterator[str]:
+        """Fresh tasks, long there and long due, that were passed over."""
+        order_us = self._limits.order_us
+        there = {one.task_id: one.ended_us for one in self._history.creates if one.outcome is Outcome.OK}
+        fresh = sorted(
+            (
+                one
+                for one in self._history.deliveries
+                if one.attempt == 1 and one.task_id in there and not self._lane(one).limit_key
+            ),
+            key=lambda one: one.leased_us,
+        )
+        for position, former in enumerate(fresh):
+            for later in fresh[position + 1 :]:
+                waited = later.task_due_us + order_us < former.task_due_us
+                known = there[later.task_id] + order_us < former.leased_us
+                apart = later.leased_us > former.leased_us + order_us
+                if (
+                    waited
+                    and known
+                    and apart
+                    and self._lane(former) == self._lane(later)
+                    and not self._history.disturbed(
+                        later.task_due_us, later.leased_us, self._limits.aftermath_us
+                    )
+                ):
+                    yield f"I7: {former.task_id} overtook {later.task_id}, which was due long before"
+
+    def stuck(self) -> Iterator[str]:
+        until_us = self._ending.ended_us
+        if self._history.calm_us + self._limits.patience_us <= until_us:
+            until_us -= self._limits.patience_us
+        for task_id, final in self._one_peer.items():
+            due_us = final.due_us if final.next_attempt_us is None else final.next_attempt_us
+            if not final.is_finished and due_us <= until_us:
+                late_us = self._ending.ended_us - due_us
+                yield f"I8: {task_id} is still {final.state}, and was due {late_us} us ago"
+
+    def miscounted(self) -> Iterator[str]:
+        for peer, finals in self._finals.items():
+            there = Counter(final.state for final in finals.values())
+            counted = Counter(self._ending.counts.get(peer, {}))
+            if there != counted:
+                yield f"I9: {peer} counts {dict(counted)} by SQL and holds {dict(there)}"
+
+    def apart(self) -> Iterator[str]:
+        if len(set(self._ending.hashes.values())) > 1 or set(self._ending.hashes) != set(self._finals):
+            yield f"I10: the peers' states differ: {self._ending.hashes}"
+        for peer, finals in self._finals.items():
+            if finals != self._one_peer:
+                every = finals.keys() | self._one_peer.keys()
+                different = {key for key in every if finals.get(key) != self._one_peer.get(key)}
+                yield f"I10: {peer} holds other tasks: {sorted(different)[:5]}"
+        for peer, found in self._ending.audits.items():
+            for difference in found:
+                yield f"I10: {peer}: {difference}"
+
+    def beside(self) -> Iterator[str]:
+        """I11: tasks that were made while another one had their key."""
+        slack_us = self._limits.skew_us + self._limits.behind_us
+        by_key: dict[str, list[Final]] = defaultdict(list)
+        for final in self._one_peer.values():
+            if final.unique_key and final.steps:
+                by_key[final.unique_key].append(final)
+        for key, tasks in by_key.items():
+            # Whoever was made last has the key.
+            for former, later in pairwise(sorted(tasks, key=lambda one: one.steps[0].at_us)):
+                made_us = later.steps[0].at_us
+                replaces = any(one.on_existing == "replace" for one in self._requests[later.request_id])
+                if former.over_us > made_us + slack_us and not (replaces and former.was_leased(made_us)):
+                    yield f"I11: {later.task_id} was made while {former.task_id} had {key}"
+
+    def mistold(self) -> Iterator[str]:
+        """I11: answers that name a wrong task, and replacements that were not made."""
+        slack_us = self._limits.skew_us + self._limits.behind_us
+        for create in self._history.creates:
+            final = self._one_peer.get(create.task_id)
+            if not create.unique_key or final is None:
+                continue
+            name = f"I11: {create.request_id} was answered with {create.task_id}"
+            # A try has the answer of the first one that came through.
+            asked_us = min(one.invoked_us for one in self._requests[create.request_id])
+            if final.unique_key != create.unique_key:
+                yield f"{name}, which has not the key {create.unique_key}"
+            if final.over_us + slack_us < asked_us:
+                yield f"{name}, which was over"
+            newest_us = max((one.ended_us for one in self._requests[final.request_id]), default=0)
+            if create.outcome is Outcome.OK and create.on_existing == "replace" and newest_us < asked_us:
+                yield f"{name}, which still is what {final.request_id} had asked for"
+
+    def unscheduled(self) -> Iterator[str]:
+        for peer in self._finals:
+            found = self._ending.occurrences.get(peer, [])
+            until_us = max([self._ending.ended_us - self._limits.order_us, *found])
+            times = Counter(range(self._history.first_occurrence_us, until_us + 1, OCCURRENCE_US))
+            if missing := times - Counter(found):
+                yield f"I12: {peer} has no task for the occurrences {sorted(missing)[:5]}"
+            if further := Counter(found) - times:
+                yield f"I12: {peer} has further tasks for the occurrences {sorted(further)[:5]}"
+
+    def over_limits(self) -> Iterator[str]:
+        by_lane: dict[_Lane, list[Delivered]] = defaultdict(list)
+        for delivery in sorted(self._history.deliveries, key=lambda one: one.token):
+            by_lane[self._lane(delivery)].append(delivery)
+        for lane, deliveries in by_lane.items():
+            name = lane.group or lane.limit_key
+            if not name:
+                continue
+            running_max = 1 if lane.group else KEY_RUNNING_MAX
+            for position, later in enumerate(deliveries):
+                running = [one.token for one in deliveries[:position] if not self._made_room(one, later)]
+                if len(running) >= running_max:
+                    yield f"I13: {later.task_id} was leased ({later.token}) beside {running} of {name}"
+
+    def passed_over(self) -> Iterator[str]:
+        order_us = self._limits.order_us
+        there = {one.task_id: one.ended_us for one in self._history.creates if one.outcome is Outcome.OK}
+        starts = self._history.deliveries
+        for late in starts:
+            priority = self._lane(late).priority
+            if not priority or late.attempt > 1 or late.task_id not in there:
+                continue
+            from_us = max(late.task_due_us, there[late.task_id]) + order_us
+            meanwhile = [one for one in starts if from_us < one.leased_us < late.leased_us - order_us]
+            lower = sum(self._lane(one).priority < priority for one in meanwhile)
+            # A new leader begins to count anew, and what is on its way to consumers may be refused.
+            if lower > len(meanwhile) / LOWER_EVERY + 2 and not self._history.disturbed(
+                from_us, late.leased_us, self._limits.aftermath_us
+            ):
+                yield f"I14: {late.task_id} waited, and {lower} of {len(meanwhile)} starts were of lower ones"
+
+    def _made_room(self, former: Delivered, later: Delivered) -> bool:
+        """Whether the former lease can have been over when another task was leased, or the same again."""
+        at_us = later.leased_us + self._limits.skew_us + self._limits.behind_us
+        ends = [said for said in self._said[former.token] if said.word in _ENDS]
+        ends += [one for one in self._history.cancels if one.task_id == former.task_id]
+        ended = any(one.outcome is not Outcome.FAIL and one.invoked_us <= at_us for one in ends)
+        return ended or self._may_follow(former, later)
+
+
+def _pairs(deliveries: list[Delivered]) -> Iterator[tuple[Delivered, Delivered]]:
+    """Former and later lease of one task, every combination."""
+    for position, former in enumerate(deliveries):
+        for later in deliveries[position + 1 :]:
+            yield former, later

@@ -1,0 +1,232 @@
+"""``z4 server`` with one defect planted: what the checker of histories must find out from the outside.
+
+``python -m tests.system.ledger_planted DEFECT``
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import partialmethod
+from itertools import count
+
+from z4sql.delivery.consumer import Consumer, Delivery
+from z4sql.delivery.due_queue import DueQueue, DueQueues
+from z4sql.delivery.leases import Done, SettlementBatcher, TaskLease
+from z4sql.delivery.retention import Retention
+from z4sql.delivery.scheduler import Scheduler
+from z4sql.sql.__main__ import main as sql_main
+from z4sql.sql.supervisor import SqlSupervisor
+from z4sql.tasks import lanes, lifecycle
+from z4sql.tasks.commands import CommandBuilder
+from z4sql.tasks.due import Due
+from z4sql.tasks.lanes import Lane, LaneTable, Limits
+from z4sql.tasks.lifecycle import SettleKind, Settlement, SettleOutcome
+from z4sql.tasks.namespaces import NamespaceSettings
+from z4sql.tasks.record import Order
+from z4sql.tasks.requests import KnownRequest, RequestTable
+from z4sql.tasks.schedules import ScheduleTable
+from z4sql.tasks.unique_keys import KeyHolder, UniqueKeys
+
+_AHEAD_US = 200_000
+_SQL = "--sql"
+
+
+def retention_is_ignored() -> None:
+    """Finished tasks are forgotten at once."""
+    true = Retention._forget_finished
+
+    async def forget(self: Retention, name: str, settings: NamespaceSettings) -> bool:
+        return await true(self, name, replace(settings, retention_seconds=0))
+
+    Retention._forget_finished = forget  # type: ignore[method-assign]
+
+
+def requests_are_forgotten() -> None:
+    """Every request id is new."""
+
+    def find(self: RequestTable, key: bytes, clock_us: int) -> KnownRequest | None:
+        return None
+
+    RequestTable.find = find  # type: ignore[method-assign]
+
+
+def _answered_but_not_done(kind: SettleKind) -> None:
+    true = SettlementBatcher.add
+
+    def add(self: SettlementBatcher, item: Settlement, done: Done) -> None:
+        if item.kind is kind:
+            done(item, SettleOutcome.DONE)
+        else:
+            true(self, item, done)
+
+    SettlementBatcher.add = add  # type: ignore[method-assign]
+
+
+def acks_are_answered_and_dropped() -> None:
+    _answered_but_not_done(SettleKind.ACK)
+
+
+def extensions_are_answered_and_dropped() -> None:
+    _answered_but_not_done(SettleKind.EXTEND)
+
+
+def the_clock_runs_ahead() -> None:
+    true = CommandBuilder.stamp_us
+
+    def stamp_us(self: CommandBuilder) -> int:
+        return true(self) + _AHEAD_US
+
+    CommandBuilder.stamp_us = stamp_us  # type: ignore[method-assign]
+
+
+def newcomers_take_from_others() -> None:
+    """Whoever comes gets what others hold."""
+    true = DueQueues.register
+
+    def register(self: DueQueues, consumer: Consumer) -> None:
+        for lease in self.leases.oldest(1_000_000):
+            if lease.sent and not lease.settling:
+                self.leases.give_back(lease)
+        true(self, consumer)
+
+    DueQueues.register = register  # type: ignore[method-assign]
+
+
+def the_last_is_first() -> None:
+    true = DueQueue._propose
+
+    def propose(self: DueQueue, wanting: list[Consumer], takes: list[Due]) -> bool:
+        return true(self, wanting, takes[::-1])
+
+    DueQueue._propose = propose  # type: ignore[method-assign]
+
+
+def arrivals_are_overlooked() -> None:
+    """What comes to stand in front of a queue's cursor is not told of."""
+
+    def arrived(self: DueQueue, cursor: bytes, times: Iterable[bytes]) -> None:
+        if self.cursor is None or cursor >= self.cursor:
+            self.look()
+
+    DueQueue.arrived = arrived  # type: ignore[method-assign]
+
+
+def contents_are_altered() -> None:
+    """Consumers get another payload than was given."""
+    true = Consumer._delivery
+
+    def delivery(self: Consumer, lease: TaskLease, record: bytes) -> Delivery | None:
+        found = true(self, lease, record)
+        return None if found is None else found._replace(payload=found.payload + b"!")
+
+    Consumer._delivery = delivery  # type: ignore[method-assign]
+
+
+def sql_overlooks_acknowledgements() -> None:
+    """The copy that SQL reads takes every other acknowledgement for stale."""
+    true = SqlSupervisor.__init__
+    command = (sys.executable, "-m", "tests.system.ledger_planted", _SQL)
+    SqlSupervisor.__init__ = partialmethod(true, command=command)  # type: ignore[assignment]
+
+
+def _sql() -> int:
+    true = lifecycle.acknowledged  # type: ignore[attr-defined]
+    calls = count()
+
+    def acknowledged(data: bytes, token: int, stamp_us: int) -> tuple[bytes, int] | None:
+        return None if next(calls) % 2 else true(data, token, stamp_us)
+
+    lifecycle.acknowledged = acknowledged  # type: ignore[attr-defined]  # where it is called
+    return sql_main(sys.argv[2:])
+
+
+def one_replica_differs() -> None:
+    """By a word in an error."""
+    if os.environ["Z4_PEER_ID"] == "peer2":
+        lifecycle._UNANSWERED = b"the lease ended somehow"  # type: ignore[misc]
+
+
+def unique_keys_are_free() -> None:
+    """Whoever has them."""
+
+    def holder(self: UniqueKeys, part: bytes, name: bytes, now_us: int) -> KeyHolder | None:
+        return None
+
+    UniqueKeys.holder = holder  # type: ignore[method-assign]
+
+
+def occurrences_are_made_twice() -> None:
+    """The leader asks for each a second time, and gets it."""
+    true = Scheduler._make
+
+    def make(self: Scheduler, key: bytes) -> bool:
+        return true(self, key) and true(self, key)
+
+    Scheduler._make = make  # type: ignore[method-assign]
+    ScheduleTable.waits_for = lambda self, occurrence: True  # type: ignore[method-assign]
+
+
+def groups_run_two_tasks_at_once() -> None:
+    true = LaneTable._start_group
+
+    def start_group(self: LaneTable, part: bytes, suffix: bytes, name: bytes) -> bool:
+        lane = self._touch(part, name)
+        running = lane.running
+        lane.running = max(running - 1, 0)
+        started = true(self, part, suffix, name)
+        lane.running = running + started
+        return started
+
+    LaneTable._start_group = start_group  # type: ignore[method-assign]
+    lanes._ONE_AFTER_ANOTHER = Limits(running_max=2)  # type: ignore[misc]
+
+
+def limit_keys_have_no_limits() -> None:
+    true = Lane.limits
+
+    def limits(self: Lane, settings: NamespaceSettings | None) -> Limits:
+        return Limits() if self.is_limit_key else true(self, settings)
+
+    Lane.limits = limits  # type: ignore[method-assign]
+
+
+def ended_tasks_keep_their_places() -> None:
+    """Whatever ran in a group or under a limit key counts as running for ever."""
+
+    def ended(self: LaneTable, place: bytes, order: Order) -> None:
+        pass
+
+    LaneTable.ended = ended  # type: ignore[method-assign]
+
+
+PLANTED: dict[Callable[[], None], str] = {
+    retention_is_ignored: "I1",
+    contents_are_altered: "I2",
+    requests_are_forgotten: "I3",
+    acks_are_answered_and_dropped: "I4",
+    the_clock_runs_ahead: "I5",
+    extensions_are_answered_and_dropped: "I6",
+    newcomers_take_from_others: "I6",
+    the_last_is_first: "I7",
+    arrivals_are_overlooked: "I8",
+    sql_overlooks_acknowledgements: "I9",
+    one_replica_differs: "I10",
+    unique_keys_are_free: "I11",
+    occurrences_are_made_twice: "I12",
+    groups_run_two_tasks_at_once: "I13",
+    limit_keys_have_no_limits: "I13",
+    ended_tasks_keep_their_places: "I8",
+}
+"""And the rule that each breaks."""
+
+
+if __name__ == "__main__":
+    from z4sql.cli.z4 import main
+
+    if sys.argv[1] == _SQL:
+        sys.exit(_sql())
+    {plant.__name__: plant for plant in PLANTED}[sys.argv[1]]()
+    sys.exit(main(["server"]))

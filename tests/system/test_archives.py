@@ -1,0 +1,265 @@
+"""An archive holds each finish of a task exactly once, wherever its writer was killed; DuckDB reads it."""
+
+from __future__ import annotations
+
+import asyncio
+import csv
+import json
+import subprocess
+import sys
+import time
+from collections import Counter
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pymysql
+import pytest
+
+from tests.cli.called import called
+from tests.system.idle_process import within
+from z4sql.archive import Archiver, Destination
+from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.client import Client, NewTask
+from z4sql.client.connection import Access, ClusterConnection
+from z4sql.proto import z4_pb2 as pb
+from z4sql.testing import TestCluster
+
+NAMESPACE = "mail/ü=1"
+
+
+class Killed(BaseException):
+    pass
+
+
+class Life:
+    """Ends after so many steps."""
+
+    def __init__(self, steps: int) -> None:
+        self.steps = steps
+
+    def step(self) -> None:
+        if not self.steps:
+            raise Killed
+        self.steps -= 1
+
+
+class Dying(Archiver, Destination):
+    """An archiver that is killed behind any step that leaves something."""
+
+    def __init__(self, connection: ClusterConnection, location: str, life: Life) -> None:
+        Destination.__init__(self, location)
+        Archiver.__init__(self, connection, self)
+        self.life = life
+
+    def write(self, path: str) -> Any:
+        file = super().write(path)
+        self.life.step()
+        return file
+
+    def sync(self, path: str) -> None:
+        self.life.step()
+        super().sync(path)
+        self.life.step()
+
+    def give_name(self, part: str) -> None:
+        self.life.step()
+        super().give_name(part)
+        self.life.step()
+
+    async def _set(self, archive: pb.Archive) -> pb.Archive:
+        self.life.step()
+        changed = await super()._set(archive)
+        self.life.step()
+        return changed
+
+
+def finish_some(client: Client, number: int) -> Counter[str]:
+    """New tasks are canceled, and some of them twice: how often each has finished."""
+    later = datetime.now(UTC) + timedelta(days=1 + number)
+    made = client.create_many([NewTask(NAMESPACE, later, payload=b"x" * 5000) for _ in range(20)])
+    ids = [one for one in made if isinstance(one, str)]
+    for task_id in ids:
+        client.cancel(NAMESPACE, task_id)
+    for task_id in ids[::3]:
+        client.redrive(NAMESPACE, task_id)
+        client.cancel(NAMESPACE, task_id)
+    return Counter([*ids, *ids[::3]])
+
+
+def archived(location: Path) -> Counter[str]:
+    """How often each task is there, as an engine reads it that is not ours."""
+    columns = "id, namespace, day, epoch_us(finished_at), payload"
+    found = duckdb.sql(f"SELECT {columns} FROM '{location}/**/*.parquet'").fetchall()
+    for _, namespace, day, finished_us, payload in found:
+        finished_at = datetime.fromtimestamp(finished_us / 1e6, UTC)
+        assert (namespace, day, payload) == (NAMESPACE, finished_at.date(), b"x" * 5000)
+    return Counter(row[0] for row in found)
+
+
+def test_each_finish_is_archived_once_wherever_the_archiver_dies(tmp_path: Path) -> None:
+    expected: Counter[str] = Counter()
+    with TestCluster() as cluster:
+        client = cluster.client
+        client.namespaces.set(NAMESPACE, retention_seconds=3600)
+
+        async def archive(life: Life) -> None:
+            connection = ClusterConnection([cluster.address], Access("", None))
+            try:
+                await Dying(connection, str(tmp_path), life).archive(NAMESPACE, lambda *_: None)
+            finally:
+                await connection.close()
+
+        def left() -> int:
+            return sum(1 for _ in client.list(NAMESPACE, states="all"))
+
+        asyncio.run(archive(Life(1000)))
+        for steps in range(28):
+            if steps % 2 == 0:
+                expected += finish_some(client, steps)
+            cluster.clock.advance(hours=5)
+            with suppress(Killed):
+                asyncio.run(archive(Life(steps % 14)))
+        expected += finish_some(client, 99)
+        cluster.clock.advance(hours=5)
+        # Retention, which would have forgotten them, waits for the archive.
+        unarchived = (expected - archived(tmp_path)).keys()
+        assert len(unarchived) >= 20
+        assert unarchived <= {task.id for task in client.list(NAMESPACE, states="all")}
+        asyncio.run(archive(Life(1000)))
+        assert archived(tmp_path) == expected
+        assert not list(tmp_path.rglob("*.part"))
+        with within(30, "retention, which goes on"):
+            while left():
+                time.sleep(0.05)
+
+
+@pytest.mark.long
+def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -> None:
+    def run(module: str, *words: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            [sys.executable, "-m", f"z4sql.cli.{module}", *words, "-t", cluster.address],
+            capture_output=True,
+            text=True,
+            timeout=120,
+            check=False,
+        )
+
+    with TestCluster() as cluster:
+        payloads = [b"text", b"\xff", b'a, "b"\n']
+        cluster.client.create_many(
+            [NewTask("mail", payload=payload, metadata={"k": "\u00fc"}) for payload in payloads]
+        )
+        for kind in ("parquet", "jsonl", "csv"):
+            exported = run("z4t", "export", "mail", str(tmp_path / f"tasks.{kind}"))
+            assert exported.returncode == 0, exported.stderr
+        rows = duckdb.sql(f"SELECT payload, metadata, state FROM '{tmp_path}/tasks.parquet'").fetchall()
+        assert rows == [(payload, '{"k": "\u00fc"}', "scheduled") for payload in payloads]
+        lines = (tmp_path / "tasks.jsonl").read_text().splitlines()
+        assert [json.loads(line).get("payload") for line in lines] == ["text", None, 'a, "b"\n']
+        shown = list(csv.DictReader((tmp_path / "tasks.csv").open(newline="")))
+        assert [(row["payload"], row["payload_base64"]) for row in shown] == [
+            ("text", ""),
+            ("", "/w=="),
+            ('a, "b"\n', ""),
+        ]
+        assert run("z4t", "export", "mial").returncode == 3
+        for task in cluster.client.list("mail"):
+            cluster.client.cancel("mail", task.id)
+        archive = ("archive", "--to", str(tmp_path / "archive"))
+        assert "3 tasks in namespace=mail/day=" in run("z4", *archive, "--once").stdout
+        # Files are merged, moved and deleted by their owners; the archive goes on.
+        (file,) = (tmp_path / "archive").rglob("*.parquet")
+        file.rename(file.with_name("0.parquet"))
+        again = run("z4", *archive, "--once")
+        assert (again.returncode, again.stdout) == (0, ""), again.stderr
+        # One namespace that fails keeps no other waiting; and nothing waits for a place where nothing can be.
+        (tmp_path / "file").touch()
+        cluster.client.cancel("other", cluster.client.create("other", delay=timedelta(hours=1)))
+        assert run("z4", "archive", "--to", str(tmp_path / "file" / "no"), "--once", "other").returncode == 1
+        elsewhere = run("z4", "archive", "--to", str(tmp_path / "other"), "--once")
+        assert elsewhere.returncode == 1 and "'mail' is archived to file://" in elsewhere.stderr
+        assert "1 task in namespace=other/day=" in elsewhere.stdout
+        mail, new = cluster.client.namespaces.get("mail"), cluster.client.namespaces.set("new")
+        assert mail.archive == f"file://{tmp_path}/archive" and (new.archive, new.archived_until) == (
+            "",
+            None,
+        )
+        assert mail.archived_until is not None and mail.archived_until > mail.created_at
+        shown = run("z4t", "namespace", "show", "mail").stdout
+        assert f"{mail.archived_until:%Y-%m-%dT%H:%M:%S}" in shown and f"in {mail.archive}" in shown
+        with (
+            pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4") as database,
+            database.cursor() as cursor,
+        ):
+            cursor.execute("SET SESSION z4_consistency = 'linearizable'")
+            cursor.execute(
+                "SELECT archive, archived_until FROM namespaces WHERE name <> 'other' ORDER BY name"
+            )
+            until = mail.archived_until.replace(tzinfo=None)
+            assert cursor.fetchall() == ((mail.archive, until), (None, None))
+        # What ends and begins again at the same place goes on behind what is there.
+        for _ in range(2):
+            cluster.client.cancel("mail", cluster.client.create("mail", delay=timedelta(hours=1)))
+            assert "1 task in namespace=mail/day=" in run("z4", *archive, "--once", "mail").stdout
+            assert "archived no more" in run("z4", *archive, "--end", "mail").stdout
+        # Whatever others made of the files meanwhile: here they merge all but the newest, then all.
+        mails = tmp_path / "archive" / "namespace=mail"
+        for kept in (1, 0):
+            files = sorted(mails.rglob("*.parquet"))
+            merged = files[: len(files) - kept]
+            duckdb.sql(
+                f"COPY (SELECT * EXCLUDE (namespace, day) FROM read_parquet({[*map(str, merged)]}))"
+                f" TO '{merged[0].parent}/merged{kept}.parquet'"
+            )
+            for file in merged:
+                file.unlink()
+            cluster.client.cancel("mail", cluster.client.create("mail", delay=timedelta(hours=1)))
+            assert "1 task in namespace=mail/day=" in run("z4", *archive, "--once", "mail").stdout
+            assert "archived no more" in run("z4", *archive, "--end", "mail").stdout
+        rows = duckdb.sql(f"SELECT id FROM '{tmp_path}/archive/**/*.parquet'").fetchall()
+        assert len(rows) == len(set(rows)) == 7
+        # Any name that a namespace can have: a folder has the first whole, and not the others.
+        names = ["\u043f" * 120 + "/", "\u043f" * 127, "\u043f" * 126 + "a", "%" * 255]
+        for name in names:
+            cluster.client.cancel(name, cluster.client.create(name, delay=timedelta(hours=1)))
+        assert run("z4", "archive", "--to", str(tmp_path / "names"), "--once", *names).returncode == 0
+        found = duckdb.sql(f"SELECT namespace FROM '{tmp_path}/names/**/*.parquet'").fetchall()
+        assert len(set(found)) == len(names) and (names[0],) in found
+        cut = [file for file in (tmp_path / "names").rglob("*.parquet") if "~" in str(file)]
+        found = duckdb.sql(f"SELECT namespace_name FROM read_parquet({[*map(str, cut)]})").fetchall()
+        assert sorted(found) == sorted((name,) for name in names[1:])
+
+
+def test_a_restored_cluster_goes_on_with_its_archive(tmp_path: Path) -> None:
+    """Nothing is lost that finished behind the backup, and nothing doubled that finished before."""
+
+    def archive(peer: PeerProcess) -> None:
+        done = called("z4", "archive", "--to", tmp_path / "archive", "--once", "-t", peer.service_address)
+        assert done.returncode == 0, done.stderr
+
+    backup, expected = tmp_path / "backup", Counter[str]()
+    with LocalCluster(tmp_path / "original", free_ports(1), sql=False) as cluster:
+        cluster.form()
+        (peer,) = cluster.peers
+        with Client(peer.service_address) as client:
+            client.namespaces.set(NAMESPACE)
+            archive(peer)
+            for number in range(3):
+                expected += finish_some(client, number)
+                if number == 1:
+                    assert called("z4t", "-t", peer.service_address, "backup", backup).returncode == 0
+                if number != 1:
+                    archive(peer)
+    with LocalCluster(tmp_path / "copy", free_ports(1), sql=False) as copy:
+        (peer,) = copy.peers
+        peer.bootstrap = False
+        places = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
+        assert called("z4", "restore", backup, *places).returncode == 0
+        copy.form()
+        with Client(peer.service_address) as client:
+            expected += finish_some(client, 3)
+        archive(peer)
+    assert archived(tmp_path / "archive") == expected

@@ -1,0 +1,408 @@
+"""Backups of a running cluster, restored into a new one; and a survivor that goes on alone."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import ssl
+import subprocess
+import sys
+import time
+from argparse import Namespace
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import BinaryIO, NoReturn
+
+import grpc
+import pymysql
+import pytest
+
+from raftcore.core.errors import DiskFull
+from raftcore.storage.base import Seed
+from raftcore.storage.log_store import RocksLogStore
+from tests.cli.called import called
+from tests.system.peers import wait_for
+from z4sql.access.certificates import make_set
+from z4sql.backup import BackupInfo, write_backup
+from z4sql.cli import backup
+from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.client import Client
+from z4sql.restore import CannotRecover, Survivor, restore, who_goes_on
+from z4sql.versions import NEWEST, RELEASE
+
+DAY = timedelta(days=1)
+
+
+class CallLost(grpc.RpcError):
+    def code(self) -> grpc.StatusCode:
+        return grpc.StatusCode.UNAVAILABLE
+
+    def details(self) -> str:
+        return "Socket closed"
+
+    def trailing_metadata(self) -> None:
+        return None
+
+
+def restored(file: Path, peer: PeerProcess, *flags: str) -> subprocess.CompletedProcess[str]:
+    places = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
+    return called("z4", "restore", file, *places, *flags)
+
+
+def rows(peer: PeerProcess, table: str) -> list[tuple[object, ...]]:
+    columns = "id, deliver_at, state, attempts, metadata, created_at, finished_at, last_error, payload"
+    if table == "task_events":
+        columns = "*"
+    port = peer.ports.sql
+    with (
+        pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4") as connection,
+        connection.cursor() as cursor,
+    ):
+        cursor.execute("SET SESSION z4_consistency = 'linearizable'")
+        bounds = "deliver_at BETWEEN '2000-01-01' AND '2100-01-01'"
+        cursor.execute(
+            f"SELECT {columns} FROM {table} WHERE namespace = 'mail' AND {bounds} ORDER BY id"  # noqa: S608
+        )
+        return list(cursor.fetchall())
+
+
+def members_by_shard(peer: PeerProcess) -> list[set[str]]:
+    with Client(peer.service_address) as client:
+        return [set(shard.member_ids) for shard in client.cluster_info().shards]
+
+
+def create_store(cluster: LocalCluster) -> str:
+    """A store of its own, on one peer; the name of that."""
+    words = ("-t", cluster.peers[0].service_address, "--timeout", "60s")
+    created = called("z4t", *words, "shard", "create", "sessions", "--copies", "1")
+    assert created.returncode == 0, created.stderr
+    return created.stdout.removeprefix("sessions is on ").strip()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with LocalCluster(tmp_path_factory.mktemp("original"), free_ports(2)) as cluster:
+        cluster.form()
+        yield cluster
+
+
+def test_a_restored_backup_is_a_new_cluster_with_every_task_as_it_was(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
+    holder = create_store(cluster)
+    source = next(peer for peer in cluster.peers if peer.name != holder)
+    now = datetime.now(UTC)
+    with Client(source.service_address) as client:
+        waiting = client.create("mail", deliver_at=now + DAY, payload=b"x" * 5000, metadata={"user": "ada"})
+        canceled = client.create("mail", deliver_at=now + DAY)
+        client.cancel("mail", canceled)
+        client.create("mail", deliver_at=now + DAY, request_id="once")
+        held = client.create("held")
+        client.keys.set("mode", "quiet")
+        client.keys.in_shard("sessions").set("ada", "7")
+    before = rows(source, "tasks"), rows(source, "task_events")
+    assert len(before[0]) == 3
+    file = tmp_path / "monday.backup"
+    saved = called("z4t", "-t", source.service_address, "backup", file)
+    assert saved.returncode == 0, saved.stderr
+    assert source.name in saved.stdout
+    assert called("z4t", "backup", "verify", file).returncode == 0
+
+    with LocalCluster(tmp_path / "new", free_ports(3)) as copy:
+        first = copy.peers[0]
+        first.bootstrap = False
+        for peer in copy.peers:
+            # The members of the original go on under the names and addresses that the backup knows.
+            peer.name = f"new-{peer.name}"
+        done = restored(file, first)
+        assert done.returncode == 0, done.stderr
+        assert "1 task is due and will run at once" in done.stdout
+        copy.form()
+        *everywhere, sessions = members_by_shard(first)
+        assert everywhere == [{peer.name for peer in copy.peers}] * 3
+        assert sessions == {first.name}
+        for peer in copy.peers:
+            assert (rows(peer, "tasks"), rows(peer, "task_events")) == before
+        with Client(copy.peers[2].service_address) as client:
+            assert client.create("mail", deliver_at=now + DAY, request_id="once") != ""
+            assert len(rows(first, "tasks")) == 3
+            assert client.get("mail", waiting).payload == b"x" * 5000
+            assert client.keys.get("mode").value == b"quiet"
+            assert client.keys.in_shard("sessions").get("ada").value == b"7"
+        assert called("z4t", "-t", first.service_address, "check").returncode == 0
+        with Client(first.service_address) as client, client.consume("held", limit=1) as tasks:
+            assert [delivery.task.id for delivery in tasks] == [held]
+        # Who kept an id that the original gave since must not find another task by it.
+        with Client(source.service_address) as original, Client(first.service_address) as client:
+            given = {original.create("bills", deliver_at=now + DAY) for _ in range(60)}
+            assert given.isdisjoint(client.create("bills", deliver_at=now + DAY) for _ in range(20))
+
+
+@pytest.mark.long
+def test_a_paused_copy_runs_nothing_and_leases_of_the_former_cluster_are_given_back(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
+    source = cluster.peers[0]
+    file = tmp_path / "b"
+    with Client(source.service_address) as client, client.consume("held", limit=1) as tasks:
+        client.create("held")
+        client.namespaces.pause("for_a_while", until=datetime.now(UTC) + DAY)
+        for delivery in tasks:
+            assert client.get("held", delivery.task.id, linearizable=True).state == "leased"
+            assert called("z4t", "-t", source.service_address, "backup", file).returncode == 0
+    with LocalCluster(tmp_path / "new", free_ports(1)) as copy:
+        copy.peers[0].bootstrap = False
+        done = restored(file, copy.peers[0], "--paused")
+        assert "will wait: every namespace is paused" in done.stdout
+        copy.form()
+        with Client(copy.peers[0].service_address) as client:
+            pauses = {(namespace.paused, namespace.paused_until) for namespace in client.namespaces.list()}
+            assert pauses == {(True, None)}
+            assert {task.state for task in client.list("held")} == {"scheduled"}
+
+
+def test_a_file_that_is_not_whole_is_refused_before_anything_is_written(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
+    file = tmp_path / "b"
+    assert called("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
+    data = file.read_bytes()
+    peer = LocalCluster(tmp_path / "new", free_ports(1)).peers[0]
+    changed = (data[:5000] + b"!" + data[5001:], data * 2, data + b"!")
+    for broken in (data[:-100], data[: len(data) // 2], b"", *changed):
+        file.write_bytes(broken)
+        assert called("z4t", "backup", "verify", file).returncode == 1
+        refused = restored(file, peer)
+        assert refused.returncode == 1
+        assert "nothing was written" in refused.stderr
+        assert not peer.directory.exists()
+    later = BackupInfo("0.9.0", "c", "peer1", 1, "2030-01-01", cluster_version=NEWEST + 1)
+    with file.open("wb") as target:
+        write_backup(target, later, ())
+    refused = restored(file, peer)
+    assert refused.returncode == 1 and "a newer z4" in refused.stderr and not peer.directory.exists()
+    file.write_bytes(data)
+    assert restored(file, peer).returncode == 0
+    assert "is not empty" in restored(file, peer).stderr
+
+
+def test_a_backup_goes_through_pipes_and_links_and_replaces_neither(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
+    address = cluster.peers[0].service_address
+    pipe, link, file = tmp_path / "pipe", tmp_path / "latest", tmp_path / "monday"
+    os.mkfifo(pipe)
+    with file.open("wb") as taken, subprocess.Popen(["cat", pipe], stdout=taken):
+        assert called("z4t", "-t", address, "backup", pipe).returncode == 0
+    assert pipe.is_fifo() and called("z4t", "backup", "verify", file).returncode == 0
+    file.unlink()
+    with file.open("wb") as taken, subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=taken) as cat:
+        assert cat.stdin is not None
+        # As a shell names it: z4t backup >(cat).
+        assert called("z4t", "-t", address, "backup", f"/dev/fd/{cat.stdin.fileno()}").returncode == 0
+    assert called("z4t", "backup", "verify", file).returncode == 0
+    file.write_bytes(b"old")
+    link.symlink_to(file)
+    assert called("z4t", "-t", address, "backup", link).returncode == 0
+    assert link.is_symlink() and called("z4t", "backup", "verify", file).returncode == 0
+    assert called("z4t", "-t", address, "backup", "").returncode == 2
+
+
+def test_a_backup_comes_back_through_a_pipe_whole_or_not_at_all(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
+    file = tmp_path / "b"
+    assert called("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
+    places = ("--db-data-dir", str(tmp_path / "db"), "--peer-data-dir", str(tmp_path / "peer"))
+    for sent, code in ((file.read_bytes()[:-100], 1), (file.read_bytes(), 0)):
+        for words in ((["-", *places]), (["/dev/stdin", *places])):
+            done = subprocess.run(
+                [sys.executable, "-m", "z4sql.cli.z4", "restore", *words],
+                input=sent,
+                capture_output=True,
+                timeout=60,
+                check=False,
+            )
+            assert done.returncode == code, done.stderr
+            if code == 0:
+                return
+            assert b"nothing was written" in done.stderr and os.listdir(tmp_path) == ["b"]
+
+
+def test_a_backup_is_begun_again_when_its_peer_ends(
+    cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    received = backup._received
+
+    def broken_off(_options: Namespace, target: BinaryIO) -> NoReturn:
+        monkeypatch.setattr(backup, "_received", received)
+        target.write(b"the first half")
+        raise CallLost
+
+    monkeypatch.setattr(backup, "_received", broken_off)
+    address, file = cluster.peers[0].service_address, tmp_path / "b"
+    assert called("z4t", "-t", address, "backup", file).returncode == 0
+    assert called("z4t", "backup", "verify", file).returncode == 0
+    monkeypatch.setattr(backup, "_received", broken_off)
+    assert called("z4t", "-t", address, "backup", "/dev/null").returncode == 4, (
+        "a device keeps the first half"
+    )
+
+
+def test_a_restore_that_finds_no_room_can_be_tried_again(cluster: LocalCluster, tmp_path: Path) -> None:
+    file = tmp_path / "b"
+    assert called("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
+    peer = LocalCluster(tmp_path / "new", free_ports(1)).peers[0]
+    places = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
+    words = [sys.executable, "-m", "z4sql.cli.z4", "restore", str(file), *map(str, places)]
+    # No file may become larger than a kilobyte.
+    bounded = ["bash", "-c", 'ulimit -f 1; exec "$@"', "bash", *words]
+    refused = subprocess.run(bounded, capture_output=True, text=True, timeout=60, check=False)
+    assert refused.returncode == 1
+    assert "File too large; nothing was restored" in refused.stderr
+    assert restored(file, peer).returncode == 0
+
+
+def test_a_restore_whose_log_finds_no_room_leaves_nothing(
+    cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file, places = tmp_path / "b", (tmp_path / "db", tmp_path / "peer")
+    assert called("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
+
+    def refuse(_store: RocksLogStore, _seed: Seed) -> None:
+        raise DiskFull("no room")
+
+    with monkeypatch.context() as patched:
+        patched.setattr(RocksLogStore, "set_seed", refuse)
+        with pytest.raises(CannotRecover, match="no room; nothing was restored"):
+            restore(file, *places, now_us=0, paused=False)
+        assert os.listdir(tmp_path) == ["b"]
+        for place in places:
+            place.mkdir()
+        with pytest.raises(CannotRecover):
+            restore(file, *places, now_us=0, paused=False)
+    assert not any(os.listdir(place) for place in places)
+    restore(file, *places, now_us=0, paused=False)
+
+
+def test_a_restore_needs_no_setting_but_where_the_data_go(
+    cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file, state, log = tmp_path / "b", tmp_path / "new" / "db", tmp_path / "new" / "peer"
+    assert called("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
+    (tmp_path / "z4.toml").write_text(f'db_data_dir = "{state}"\n')
+    # What else a peer's environment says may be meant for another machine.
+    for name, value in {"PEER_DATA_DIR": str(log), "JOIN": "a:1,b:1", "TLS_CA_FILE": "/none"}.items():
+        monkeypatch.setenv(f"Z4_{name}", value)
+    is_root = os.geteuid() == 0
+    if is_root:
+        os.chown(tmp_path, 1234, 1234)
+    done = called("z4", "restore", file, "--config", tmp_path / "z4.toml")
+    assert done.returncode == 0, done.stderr
+    assert f"`z4 server` with {state} and {log}" in done.stdout
+    owners = {path.stat().st_uid for path in (tmp_path / "new", *(tmp_path / "new").rglob("*"))}
+    assert owners == {1234 if is_root else os.geteuid()}
+
+
+def test_a_survivor_goes_on_alone_and_refuses_the_members_it_gave_up(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path, free_ports(3), sql=False) as cluster:
+        cluster.form()
+        holder = create_store(cluster)
+        survivor = next(peer for peer in cluster.peers if peer.name != holder)
+        lost = [peer for peer in cluster.peers if peer is not survivor]
+        first, second = (peer.name for peer in lost)
+        with Client(survivor.service_address) as client:
+            kept = client.create("mail", deliver_at=datetime.now(UTC) + DAY)
+            client.keys.set("mode", "quiet")
+            client.keys.in_shard("sessions").set("ada", "7")
+        running = called("z4", "recover", "--yes", *_directories(survivor))
+        assert running.returncode == 1
+        assert "another process has it open: stop the peer that runs there first" in running.stderr
+        survivor.kill()
+        alive = called("z4", "recover", "--yes", *_directories(survivor))
+        assert alive.returncode == 1
+        assert f"is not lost: {first} and {second} answered" in alive.stderr
+        for peer in lost:
+            peer.kill()
+        asked = called("z4", "recover", *_directories(survivor))
+        assert asked.returncode != 0
+        assert f"What only {first}, {second} had is lost" in asked.stdout
+        assert "It has no copy of sessions, which will be empty." in asked.stdout
+        assert called("z4", "recover", "--yes", *_directories(survivor)).returncode == 0
+        assert "nothing to recover" in called("z4", "recover", "--yes", *_directories(survivor)).stdout
+        survivor.start()
+        cluster.wait_healthy(survivor)
+        with Client(survivor.service_address) as client:
+            assert client.get("mail", kept, linearizable=True).id == kept
+            alone = client.create("mail", deliver_at=datetime.now(UTC) + DAY)
+            for peer in lost:
+                # Together they were a majority.
+                peer.start()
+            for peer in lost:
+                wait_for(lambda peer=peer: not peer.running(), 30, f"the end of {peer.name}")
+                assert "in the place of cluster" in peer.log.read_text()
+            assert client.get("mail", alone, linearizable=True).id == alone
+            assert client.keys.get("mode").value == b"quiet"
+            assert client.keys.in_shard("sessions").get("ada") is None
+        back = lost[1]
+        shutil.rmtree(back.directory)
+        back.start()
+        cluster.wait_healthy(back, leaderless=True)
+        added = called(
+            "z4t", "-t", survivor.service_address, "-p", back.peer_address, "-id", back.name, "add-peer"
+        )
+        assert added.returncode == 0, added.stderr
+        assert members_by_shard(survivor) == [{back.name, survivor.name}] * 3 + [{survivor.name}]
+
+
+async def test_who_speaks_tls_is_not_taken_for_dead_without_certificates(tmp_path: Path) -> None:
+    make_set(tmp_path / "keys", ["b"], ["127.0.0.1"])
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=tmp_path / "keys" / "ca.crt")
+    context.load_cert_chain(tmp_path / "keys" / "b.crt", tmp_path / "keys" / "b.key")
+    context.verify_mode = ssl.CERT_REQUIRED
+    async with await asyncio.start_server(lambda *_: None, "127.0.0.1", 0, ssl=context) as server:
+        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        found = Survivor(
+            "a",
+            "c",
+            is_removed=False,
+            others=("b",),
+            addresses=(address,),
+            lacking=(),
+            last_index=1,
+            clock_us=0,
+        )
+        with pytest.raises(CannotRecover, match="and speaks TLS"):
+            await who_goes_on(found, (), None)
+
+
+@pytest.mark.long
+def test_a_removal_that_would_leave_no_living_majority_is_refused(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path, free_ports(3)) as cluster:
+        cluster.form()
+        leader, dead, alive = cluster.peers
+        dead.kill()
+
+        def refused() -> str | None:
+            done = called("z4t", "-t", leader.service_address, "-id", alive.name, "remove-peer")
+            return done.stderr if done.returncode else None
+
+        # Not before its silence is noticed: this is sooner than anybody types.
+        time.sleep(4)
+        told = called("z4t", "-t", leader.service_address, "status")
+        lines = {line.split()[0]: line for line in told.stdout.splitlines() if line}
+        assert told.returncode == 1
+        assert "silent for" in lines[dead.name] and "ready" in lines[alive.name]
+        assert RELEASE in lines[alive.name]
+        assert "without peer3 there would be no majority, since peer2 does not answer" in (refused() or "")
+        assert called("z4t", "-t", leader.service_address, "-id", dead.name, "remove-peer").returncode == 0
+        assert called("z4t", "-t", leader.service_address, "-id", alive.name, "remove-peer").returncode == 0
+
+
+def _directories(peer: PeerProcess) -> tuple[str, ...]:
+    return (
+        *("--peer-id", peer.name, "--peer-advertise-addr", peer.peer_address),
+        *("--db-data-dir", str(peer.directory / "db"), "--peer-data-dir", str(peer.directory / "peer")),
+    )

@@ -1,0 +1,255 @@
+"""A cluster for development: out of a file, made sick and well again, with a reader that nobody waits for."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+import time
+import urllib.request
+from collections.abc import Iterator
+from contextlib import redirect_stderr, redirect_stdout, suppress
+from dataclasses import dataclass
+from itertools import takewhile
+from pathlib import Path
+
+import grpc
+import pymysql
+import pytest
+import yaml
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from tests.system.peers import children_of, readiness, wait_for
+from z4sql.cli import z4t
+from z4sql.cli.local_cluster import PeerProcess, free_ports
+from z4sql.client import Client
+from z4sql.proto import z4_pb2 as pb
+
+ROOT = Path(__file__).parents[2]
+EXAMPLE = ROOT / "examples" / "cluster.yaml"
+READER = "analyst"
+
+
+@dataclass
+class Running:
+    """What `z4 up` runs."""
+
+    process: subprocess.Popen[str]
+    peers: dict[str, PeerProcess]
+
+    def z4t(self, *arguments: str) -> str:
+        endpoints, told = ",".join(peer.service_address for peer in self.peers.values()), io.StringIO()
+        with redirect_stdout(told), redirect_stderr(told), suppress(SystemExit):
+            z4t.main(["-t", endpoints, *arguments])
+        return told.getvalue()
+
+    def states(self, name: str) -> tuple[str, bool, str]:
+        """How a peer stands, as its probe, gRPC's health service and the leader tell it."""
+        probed = readiness(self.peers[name]).strip()
+        with grpc.insecure_channel(self.peers[name].service_address) as channel:
+            answer = health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=60)
+        members = map(json.loads, self.z4t("-o", "json", "members").splitlines())
+        (reported,) = [member["state"] for member in members if member["id"] == name]
+        return probed.partition(":")[0], answer.status == health_pb2.HealthCheckResponse.SERVING, reported
+
+    def pid(self, name: str) -> int:
+        for pid in children_of(self.process.pid):
+            if f"Z4_PEER_ID={name}\0" in Path(f"/proc/{pid}/environ").read_text():
+                return pid
+        raise AssertionError(f"{name} does not run")
+
+    def leader(self) -> str:
+        def found() -> str | None:
+            with Client([peer.service_address for peer in self.peers.values()]) as client:
+                return client.cluster_info().leader_id
+
+        return wait_for(found, 20, "a leader")
+
+    def until_ready(self) -> None:
+        for peer in self.peers.values():
+            wait_for(lambda peer=peer: readiness(peer) == "ok\n", 30, f"{peer.name} is ready")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+    """The example, at ports that are free, with SQL on the reader alone."""
+    directory = tmp_path_factory.mktemp("development")
+    described = yaml.safe_load(EXAMPLE.read_text())
+    peers = {}
+    for (name, settings), ports in zip(described["peers"].items(), free_ports(4), strict=True):
+        described["peers"][name] = {
+            **(settings or {}),
+            **{f"{kind}_port": getattr(ports, kind) for kind in ("service", "peer", "sql", "metrics")},
+            "sql_enabled": name == READER,
+        }
+        peers[name] = PeerProcess(name, ports, directory / "data" / name, bootstrap=False)
+    file = directory / "cluster.yaml"
+    file.write_text(yaml.safe_dump({**described, "data": str(directory / "data")}, sort_keys=False))
+    with subprocess.Popen(
+        [sys.executable, "-m", "z4sql.cli.z4", "up", str(file)], stdout=subprocess.PIPE, text=True
+    ) as process:
+        assert process.stdout is not None
+        try:
+            told = list(takewhile(lambda line: "is ready" not in line, iter(process.stdout.readline, "")))
+            assert [line.split()[0] for line in told[-len(peers) :]] == list(peers), told
+            yield Running(process, peers)
+            children = children_of(process.pid)
+        finally:
+            # As Ctrl-C, which is ignored where these tests run in the background of a shell.
+            process.send_signal(signal.SIGTERM)
+        assert process.wait(30) == 0
+        assert "ending the cluster" in process.stdout.read()
+        assert len(children) == 4 and not [pid for pid in children if Path(f"/proc/{pid}").exists()]
+
+
+def test_every_line_of_the_page_answers_as_shown(cluster: Running) -> None:
+    page = (ROOT / "docs" / "cluster.md").read_text().partition("## Trying your programs")[2]
+    shown = re.findall(r"^\$ z4t (fault.*?)(?: +#.*)?\n(.*)$", page.partition("\n## ")[0], re.MULTILINE)
+    assert len(shown) > 3
+    for command, answer in shown:
+        assert cluster.z4t(*command.split()) == f"{answer}\n"
+    cluster.until_ready()
+
+
+def test_a_reader_answers_and_is_waited_for_by_nobody(cluster: Running, tmp_path: Path) -> None:
+    reader = cluster.peers[READER]
+    with Client(reader.service_address) as client:
+        info = client.cluster_info()
+        assert [member.id for member in info.members if not member.voter] == [READER]
+        client.create("read")
+    wait_for(lambda: f"{READER}  reader    ready" in cluster.z4t("members"), 10, "it is called a reader")
+    connection = pymysql.connect(host="127.0.0.1", port=reader.ports.sql, user="root", database="z4")
+    with connection, connection.cursor() as cursor:
+        cursor.execute("SELECT role, state FROM members WHERE id = %s", (READER,))
+        assert cursor.fetchone() == ("reader", "ready")
+        cursor.execute("SET SESSION z4_consistency = 'linearizable'")
+        cursor.execute("SELECT count(*) FROM tasks WHERE namespace = 'read' AND deliver_at > '2020-01-01'")
+        assert cursor.fetchone() == (1,)
+
+    def listeners() -> list[list[str]]:
+        return [json.loads(line)["listeners"] for line in cluster.z4t("-o", "json", "shards").splitlines()]
+
+    wait_for(lambda: listeners() == [[READER]] * 3, 10, "it listens in every shard")
+    copy = str(tmp_path / "copy")
+    assert cluster.z4t("-t", reader.service_address, "backup", copy)
+    assert "whole" in cluster.z4t("backup", "verify", copy)
+    os.kill(cluster.pid(READER), signal.SIGSTOP)
+    try:
+        with Client(cluster.peers[cluster.leader()].service_address, timeout_s=2) as client:
+            for _ in range(20):
+                client.create("read")
+    finally:
+        os.kill(cluster.pid(READER), signal.SIGCONT)
+
+
+def test_probes_health_and_status_say_the_same_of_a_peer_that_is_emptied(cluster: Running) -> None:
+    leader = cluster.leader()
+    emptied = next(name for name in cluster.peers if name not in (leader, READER))
+    wait_for(lambda: cluster.states(emptied) == ("ok", True, "ready"), 10, "it is ready")
+    cluster.z4t("drain", emptied)
+    wait_for(lambda: cluster.states(emptied) == ("draining", False, "draining"), 10, "it is being emptied")
+    cluster.z4t("drain", emptied, "--undo")
+    wait_for(lambda: cluster.states(emptied) == ("ok", True, "ready"), 10, "it is ready again")
+
+
+@pytest.mark.long
+def test_a_leader_that_is_cut_off_is_followed_by_another_until_it_is_well(
+    cluster: Running,
+) -> None:
+    leader = cluster.leader()
+    assert cluster.z4t("fault", "drop", leader) == f"{leader} is cut off from all others\n"
+    others = [peer.service_address for name, peer in cluster.peers.items() if name not in (leader, READER)]
+    with Client(others) as client:
+        client.create("sick")
+        wait_for(lambda: client.cluster_info().leader_id not in ("", leader), 20, "another one leads")
+    wait_for(lambda: readiness(cluster.peers[leader]).startswith("leaderless: "), 20, "it knows no leader")
+    wait_for(lambda: f"{leader} IS MADE SICK: it is cut off" in cluster.z4t("status"), 20, "status says so")
+    assert " 0 MB free" not in cluster.z4t("status"), "it is asked itself"
+    assert cluster.z4t("fault", "none") == "every peer is well\n"
+    cluster.until_ready()
+    wait_for(lambda: "SICK" not in cluster.z4t("status"), 10, "status says so")
+
+
+def test_a_peer_refuses_clients_until_it_starts_again(cluster: Running) -> None:
+    leader = cluster.leader()
+    sick = next(name for name in cluster.peers if name not in (leader, READER))
+    is_over = threading.Event()
+
+    def consumer() -> Iterator[bytes]:
+        yield pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=["refused"]), credit=1).SerializeToString()
+        is_over.wait()
+
+    with grpc.insecure_channel(cluster.peers[sick].service_address) as channel:
+        stream = channel.stream_stream("/z4.Queue/Consume")(consumer())
+        next(stream)
+        cluster.z4t("fault", "grpc", "off", sick)
+        for refused in (
+            lambda: next(stream),
+            lambda: channel.unary_unary("/z4.Collection/CreateTask")(b"", timeout=60),
+        ):
+            with pytest.raises(grpc.RpcError, match="has peer. refuse its clients: `z4t fault none` ends it"):
+                refused()
+        is_over.set()
+    os.kill(cluster.pid(sick), signal.SIGKILL)
+    wait_for(lambda: readiness(cluster.peers[sick]) == "ok\n", 30, "it was started again")
+    with Client(cluster.peers[sick].service_address) as client:
+        client.create("refused")
+
+
+def test_a_leader_that_refuses_clients_does_what_others_pass_on(cluster: Running) -> None:
+    cluster.z4t("fault", "grpc", "off", cluster.leader())
+    try:
+        with Client([peer.service_address for peer in cluster.peers.values()], timeout_s=60) as client:
+            client.create("passed")
+            client.keys.set("passed", "on")
+    finally:
+        cluster.z4t("fault", "none")
+
+
+def test_what_a_peer_says_and_hears_may_come_late(cluster: Running) -> None:
+    leader = cluster.leader()
+    request = urllib.request.Request(
+        f"http://{cluster.peers[leader].service_address}/z4.Admin/SetFaults",
+        json.dumps({"memberId": leader, "delayMs": 60}).encode(),
+        {"content-type": "application/json"},
+    )
+    urllib.request.urlopen(request, timeout=60).close()
+    with Client(cluster.peers[leader].service_address) as client:
+        begun_s = time.monotonic()
+        client.create("late")
+        assert time.monotonic() - begun_s > 0.12
+    cluster.z4t("fault", "none")
+
+
+@pytest.mark.parametrize(
+    ("command", "problem"),
+    [
+        ("drop peer9", "member_id: nobody is called peer9: there are analyst, peer1, peer2, peer3"),
+        ("drop peer1 --from peer9", "other_id: nobody is called peer9"),
+        ("drop peer1 --from peer1", "other_id: must be another peer"),
+        ("delay peer1 0ms", "delay_ms: must be from 1 to 60000"),
+        ("delay peer1 2m", "delay_ms: must be from 1 to 60000"),
+        ("grpc on peer1", "invalid choice: 'on'"),
+    ],
+)
+def test_a_wrong_fault_is_refused_by_its_field(cluster: Running, command: str, problem: str) -> None:
+    assert problem in cluster.z4t("fault", *command.split())
+
+
+@pytest.mark.long
+def test_nobody_is_left_when_it_is_killed(tmp_path: Path) -> None:
+    (ports,) = free_ports(1)
+    settings = {f"{kind}_port": getattr(ports, kind) for kind in ("service", "peer", "sql", "metrics")}
+    file = tmp_path / "cluster.yaml"
+    file.write_text(yaml.safe_dump({"peers": {"alone": {**settings, "sql_enabled": False}}}))
+    with subprocess.Popen([sys.executable, "-m", "z4sql.cli.z4", "up", str(file)]) as process:
+        peer = PeerProcess("alone", ports, tmp_path, bootstrap=False)
+        wait_for(lambda: readiness(peer) == "ok\n", 30, "it is ready")
+        (child,) = children_of(process.pid)
+        process.kill()
+    wait_for(lambda: not Path(f"/proc/{child}").exists(), 20, "the peer has ended, too")

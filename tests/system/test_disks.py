@@ -1,0 +1,234 @@
+"""Damaged, full, failing and slow disks, and power cuts: a peer ends or waits, nothing is lost."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.samples import first_seed
+from tests.system.acknowledged import Ledger, Writer
+from tests.system.disks import LoopDisk, SmallDisk, newest_wal, truncate
+from tests.system.peers import (
+    SYNCS,
+    FaultyCluster,
+    info_of,
+    injected,
+    needs_root,
+    wait_for,
+)
+
+
+@pytest.fixture(scope="module")
+def formed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyCluster]:
+    with FaultyCluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        cluster.form()
+        yield cluster
+
+
+@pytest.fixture
+def cluster(formed: FaultyCluster) -> FaultyCluster:
+    """Three peers, all up whatever the test before did to them."""
+    formed.revive()
+    return formed
+
+
+@needs_root
+@pytest.mark.root
+def test_a_torn_record_that_was_never_synced_is_dropped(cluster: FaultyCluster) -> None:
+    seed = first_seed()
+    print(f"seed {seed}")
+    missing_bytes = random.Random(seed).randrange(1, 60)
+    ledger = cluster.ledger
+    victim = cluster.leader()
+    with Writer(ledger, cluster.others(victim), timeout_s=0.5) as writer:
+        writer.wait_acknowledged(20)
+        # Of the log alone: its end is never synced then, whatever else is being synced.
+        log = newest_wal(victim.directory / "peer")
+        with injected(victim.server_pid, f"{SYNCS}:signal=KILL", path=log):
+            victim.wait_ended(10)
+        writer.wait_acknowledged(20)
+    truncate(newest_wal(victim.directory / "peer"), missing_bytes)
+    victim.start()
+    cluster.wait_healthy(victim)
+    ledger.verify_cluster(cluster.members)
+
+
+def full_disk(directory: Path, store: str) -> None:
+    """A follower's disk of ``store`` fills up under load, and is given space again."""
+    ledger = Ledger()
+    with FaultyCluster(directory) as cluster:
+        victim = cluster.members[1]
+        victim.environment["Z4_DISK_RESERVE"] = ""
+        with SmallDisk(victim.directory / store, mebibytes=32) as disk:
+            cluster.form()
+            others = cluster.others(victim)
+            with Writer(ledger, others, timeout_s=1) as writer:
+                writer.wait_acknowledged(20)
+                disk.fill()
+                wait_for(lambda: "log_held" in victim.log_text(), 30, "it takes no more entries")
+                writer.wait_acknowledged(200, 20)
+                assert victim.running()
+                disk.empty()
+                writer.wait_acknowledged(20)
+            ledger.verify_cluster(cluster.members)
+            cluster.stop()
+
+
+@needs_root
+@pytest.mark.root
+@pytest.mark.long
+def test_a_follower_whose_disk_is_full_stays_up_and_catches_up_with_space(tmp_path: Path) -> None:
+    full_disk(tmp_path, "peer")
+
+
+@needs_root
+@pytest.mark.root
+@pytest.mark.long
+def test_a_follower_whose_disk_is_full_of_state_stays_up_and_catches_up_with_space(tmp_path: Path) -> None:
+    full_disk(tmp_path, "db")
+
+
+@needs_root
+@pytest.mark.root
+@pytest.mark.long
+def test_a_leader_whose_log_cannot_be_written_ends_and_the_others_go_on(cluster: FaultyCluster) -> None:
+    ledger = cluster.ledger
+    victim = cluster.leader()
+    with Writer(ledger, cluster.others(victim), timeout_s=1) as writer:
+        writer.wait_acknowledged(20)
+        log = newest_wal(victim.directory / "peer")
+        with injected(victim.server_pid, "write,writev,pwrite64:error=EIO", path=log):
+            assert victim.wait_ended(20) == 1
+        assert "Input/output error" in victim.log_text()
+        writer.wait_acknowledged(20)
+        victim.start()
+        cluster.wait_healthy(victim)
+    ledger.verify_cluster(cluster.members)
+
+
+def failing_sync(cluster: FaultyCluster, *, leader: bool) -> None:
+    ledger = cluster.ledger
+    victim = cluster.leader()
+    if not leader:
+        victim = cluster.others(victim)[0]
+    with Writer(ledger, cluster.others(victim), timeout_s=1) as writer:
+        writer.wait_acknowledged(20)
+        with injected(victim.server_pid, f"{SYNCS}:error=EIO"):
+            assert victim.wait_ended(10) == 1
+        assert "host_failed" in victim.log_text()
+        writer.wait_acknowledged(20)
+        victim.start()
+        cluster.wait_healthy(victim)
+    ledger.verify_cluster(cluster.members)
+
+
+@needs_root
+@pytest.mark.root
+@pytest.mark.long
+def test_a_leader_whose_sync_fails_ends_and_the_others_go_on(cluster: FaultyCluster) -> None:
+    failing_sync(cluster, leader=True)
+
+
+@needs_root
+@pytest.mark.root
+@pytest.mark.long
+def test_a_follower_whose_sync_fails_ends_and_the_others_go_on(cluster: FaultyCluster) -> None:
+    failing_sync(cluster, leader=False)
+
+
+def slow_disk(cluster: FaultyCluster, *, leader: bool, slow_s: float) -> None:
+    """Every sync of one peer takes 300 ms more: writes go on, leadership does not wander."""
+    ledger = cluster.ledger
+    victim = cluster.leader()
+    if not leader:
+        victim = cluster.others(victim)[0]
+    with Writer(ledger, cluster.members, timeout_s=3) as writer:
+        writer.wait_acknowledged(20)
+        before = wait_for(lambda: info_of(cluster.members[0]), 20, "an answer").term
+        with injected(victim.server_pid, f"{SYNCS}:delay_enter=300000"):
+            until = time.monotonic() + slow_s
+            while time.monotonic() < until:
+                writer.wait_acknowledged(1, 3)
+        after = wait_for(lambda: info_of(cluster.members[0]), 20, "an answer").term
+        assert after <= before + 1, f"terms went from {before} to {after}"
+        writer.wait_acknowledged(20)
+    ledger.verify_cluster(cluster.members)
+
+
+@needs_root
+@pytest.mark.root
+@pytest.mark.long
+def test_writes_go_on_while_the_leaders_disk_is_slow(cluster: FaultyCluster) -> None:
+    slow_disk(cluster, leader=True, slow_s=1)
+
+
+@needs_root
+@pytest.mark.root
+@pytest.mark.long
+@pytest.mark.parametrize("leader", [True, False])
+def test_writes_go_on_while_a_disk_is_slow_for_long(cluster: FaultyCluster, leader: bool) -> None:
+    slow_disk(cluster, leader=leader, slow_s=15)
+
+
+def stand_still(process: int) -> None:
+    """Stop a process, and wait until all its threads have left the kernel."""
+    os.kill(process, signal.SIGSTOP)
+    threads = Path(f"/proc/{process}/task")
+    wait_for(
+        lambda: all(
+            (one / "stat").read_text().rpartition(")")[2].split()[0] == "T" for one in threads.iterdir()
+        ),
+        10,
+        "every thread stands still",
+    )
+
+
+def power_cuts(directory: Path, cuts: int, seed: int) -> None:
+    """All peers lose power at one moment, and with it all that was not synced."""
+    generator = random.Random(seed)
+    ledger = Ledger()
+    with LoopDisk(directory, mebibytes=512) as disk, FaultyCluster(disk.path) as cluster:
+        cluster.form()
+        for _ in range(cuts):
+            with Writer(ledger, cluster.members, timeout_s=0.5, pause_s=0) as writer:
+                writer.wait_acknowledged(30, 20)
+                time.sleep(generator.uniform(0, 0.3))
+                # No sync may be under way. ext4 answers success to one that the shutdown meets, because the
+                # journal's transaction is gone: a plain program that appends and syncs is told so in one cut
+                # of seven, and in none of 300 when it stands still first.
+                for peer in cluster.members:
+                    stand_still(peer.server_pid)
+                disk.cut_power()
+            for peer in cluster.members:
+                peer.kill()
+            disk.restore_power()
+            for peer in cluster.members:
+                peer.start()
+            for peer in cluster.members:
+                cluster.wait_healthy(peer)
+            ledger.verify_cluster(cluster.members)
+        cluster.stop()
+
+
+@needs_root
+@pytest.mark.root
+@pytest.mark.long
+def test_a_power_cut_of_all_peers_loses_nothing_acknowledged(tmp_path: Path) -> None:
+    seed = first_seed()
+    print(f"seed {seed}; replay: power_cuts(directory, 1, {seed})")
+    power_cuts(tmp_path, 1, seed)
+
+
+@needs_root
+@pytest.mark.root
+@pytest.mark.long
+def test_twenty_power_cuts_of_all_peers_lose_nothing_acknowledged(tmp_path: Path) -> None:
+    seed = first_seed()
+    print(f"seed {seed}; replay: power_cuts(directory, 20, {seed})")
+    power_cuts(tmp_path, 20, seed)

@@ -1,0 +1,67 @@
+"""Peers that are given the addresses of all: from the first start to a removal and back, as users see it."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import grpc
+import pymysql
+import pytest
+
+from tests.system.peers import readiness, wait_for
+from z4sql.cli import z4t
+from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.client import Client
+
+
+def tasks(peer: PeerProcess) -> object:
+    """How many the peer tells over SQL, or its error."""
+    connection = pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4")
+    try:
+        with connection, connection.cursor() as cursor:
+            cursor.execute(
+                "SELECT count(*) FROM tasks WHERE namespace = 'kept' AND deliver_at > '2020-01-01'"
+            )
+            return cursor.fetchone()[0]
+    except pymysql.MySQLError as error:
+        return str(error)
+
+
+@pytest.mark.long
+def test_peers_form_a_cluster_and_one_that_was_removed_shows_nothing_and_comes_back_empty(
+    tmp_path: Path,
+) -> None:
+    with LocalCluster(tmp_path, free_ports(3)) as cluster:
+        first, second, third = cluster.peers
+        cluster.start_joining(first, second)
+        wait_for(lambda: readiness(first).startswith("joining: "), 20, "the first waits")
+        wait_for(lambda: third.peer_address in readiness(first), 20, "it says for whom")
+        cluster.start_joining(third)
+        for peer in cluster.peers:
+            wait_for(lambda peer=peer: readiness(peer) == "ok\n", 30, f"{peer.name} is ready")
+        with Client(first.service_address) as client:
+            id = client.create("kept")
+        cluster.wait_sql(third)
+        wait_for(lambda: tasks(third) == 1, 20, "SQL tells the task")
+
+        assert z4t.main(["-t", first.service_address, "-id", third.name, "remove-peer"]) == 0
+        wait_for(lambda: readiness(third).startswith("removed: peer3 was removed"), 20, "it says so")
+        with grpc.insecure_channel(third.service_address) as channel:
+            for method in ("Admin/ListNamespaces", "Admin/GetClusterInfo", "Collection/CreateTask"):
+                with pytest.raises(grpc.RpcError, match="peer3 was removed from cluster"):
+                    channel.unary_unary(f"/z4.{method}")(b"", timeout=60)
+        wait_for(lambda: "peer3 was removed from cluster" in str(tasks(third)), 20, "SQL says so")
+
+        third.stop()
+        shutil.rmtree(third.directory)
+        (third.ports,) = free_ports(1)
+        with Client([first.service_address, second.service_address], timeout_s=5) as client:
+            third.start()
+            # Writes go on all the while.
+            wait_for(
+                lambda: client.create("meanwhile") and readiness(third) == "ok\n", 30, "it is back, elsewhere"
+            )
+            assert third.name in {member.id for member in client.cluster_info().members}
+        with Client(third.service_address) as client:
+            assert client.get("kept", id).id == id

@@ -1,0 +1,84 @@
+"""Keys stay linearizable while real peers take the place of all those that held them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+from pathlib import Path
+from random import Random
+from threading import Event
+
+import pytest
+
+from raftcore.sim.linearizability import CallKind, Operation, check
+from tests.cli.called import called
+from tests.system.peers import info_of, wait_for
+from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.client import Client, Z4Error
+
+CLIENTS = 4
+KEYS = 8
+
+
+def use(endpoints: Sequence[str], number: int, history: list[Operation], is_over: Event) -> None:
+    """Set and get keys until it is over, and write down what came of it."""
+    dice, values = Random(number), count(1)
+    with Client(endpoints, timeout_s=20) as client:
+        while not is_over.is_set():
+            key, value = str(dice.randrange(KEYS)), f"{number}.{next(values)}"
+            kind = dice.choice((CallKind.READ, CallKind.WRITE))
+            began_s, ended_s, result = time.monotonic(), None, None
+            try:
+                if kind is CallKind.WRITE:
+                    client.keys.set(key, value)
+                elif (found := client.keys.get(key)) is not None:
+                    result = found.value.decode()
+                ended_s = time.monotonic()
+            except Z4Error:
+                if kind is CallKind.READ:
+                    continue
+            history.append(Operation(number, kind, key, value, began_s, ended_s, result))
+
+
+@pytest.mark.long
+def test_keys_are_linearizable_while_all_peers_are_replaced(tmp_path: Path) -> None:
+    """One is removed while it runs, one after it was killed, and the last one while it leads."""
+    with LocalCluster(tmp_path, free_ports(6), sql=False) as cluster:
+        everybody = cluster.peers
+        cluster.peers, newcomers = everybody[:3], everybody[3:]
+        cluster.form()
+        former, cluster.peers = cluster.peers, everybody
+        endpoints = [peer.service_address for peer in everybody]
+
+        def told(*words: str) -> None:
+            done = called("z4t", "-t", ",".join(endpoints), *words)
+            assert done.returncode == 0, done.stderr
+
+        history, is_over = list[Operation](), Event()
+        with ThreadPoolExecutor(CLIENTS) as threads:
+            using = [threads.submit(use, endpoints, number, history, is_over) for number in range(CLIENTS)]
+            try:
+                for number, (old, new) in enumerate(zip(former, newcomers, strict=True)):
+                    new.start()
+                    cluster.wait_healthy(new, leaderless=True)
+                    told("-p", new.peer_address, "-id", new.name, "add-peer")
+                    if number == 1:
+                        old.kill()
+                    elif number == 2:
+                        told("leader", "move", old.name)
+                    told("-id", old.name, "remove-peer")
+                    old.stop()
+                begun = len(history)
+                wait_for(lambda: len(history) > begun + 10 * KEYS, 30, "calls to the new peers")
+            finally:
+                is_over.set()
+            for one in using:
+                one.result()
+        known = info_of(newcomers[0])
+        members = {shard.name: {*shard.member_ids} for shard in known.shards} if known else {}
+        assert members["keys"] == {peer.name for peer in newcomers}
+        assert sum(one.returned_at is not None for one in history) > 200
+        violation = check(history)
+        assert violation is None, str(violation)

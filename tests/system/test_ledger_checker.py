@@ -1,0 +1,721 @@
+"""The checker of histories: a good one passes, and each violation planted in it is found and named."""
+
+from __future__ import annotations
+
+import copy
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+import pytest
+
+from tests.system.ledger import (
+    Canceled,
+    Created,
+    Delivered,
+    Ending,
+    Fault,
+    Final,
+    History,
+    Left,
+    Outcome,
+    Said,
+    Step,
+    Word,
+)
+from tests.system.ledger_checks import GIVEN_BACK, Limits, violations
+from z4sql.tasks.events import EVENTS_MAX
+
+S = 1_000_000
+T0 = 1_700_000_000 * S
+LIMITS = Limits(skew_us=1_000, behind_us=0, aftermath_us=2 * S, order_us=S, patience_us=10 * S)
+
+
+@dataclass
+class Case:
+    history: History
+    ending: Ending
+
+    @property
+    def found(self) -> list[str]:
+        return violations(self.history, self.ending, LIMITS)
+
+    def finals(self, task_id: str) -> list[Final]:
+        """The task on every peer."""
+        return [one for tasks in self.ending.tasks.values() for one in tasks if one.task_id == task_id]
+
+    def add_everywhere(self, final: Final) -> None:
+        for peer, tasks in self.ending.tasks.items():
+            tasks.append(copy.deepcopy(final))
+            self.ending.counts[peer][final.state] = self.ending.counts[peer].get(final.state, 0) + 1
+
+    def run(
+        self,
+        name: str,
+        token: int,
+        due_s: float,
+        leased_s: float,
+        acked_s: float,
+        *,
+        group: str = "",
+        limit_key: str = "",
+        priority: int = 0,
+    ) -> None:
+        """A task that is done at its first attempt."""
+        self.history.creates.append(
+            replace(created(name, due_s), group=group, limit_key=limit_key, priority=priority)
+        )
+        self.history.deliveries.append(delivered(name, token, due_s, leased_s, 1))
+        self.history.sayings.append(said(name, token, Word.ACK, acked_s))
+        steps = (("leased", leased_s, 1, "a"), ("acked", acked_s + 0.01, 1, ""))
+        self.add_everywhere(final(name, due_s, "done", 1, *steps))
+
+    def drop(self, task_id: str) -> None:
+        """The task from every peer and its counts."""
+        for peer, tasks in self.ending.tasks.items():
+            (gone,) = [one for one in tasks if one.task_id == task_id]
+            tasks.remove(gone)
+            self.ending.counts[peer][gone.state] -= 1
+            if not self.ending.counts[peer][gone.state]:
+                del self.ending.counts[peer][gone.state]
+
+    def become(self, task_id: str, state: str) -> None:
+        """Its state on every peer; what it went through is not told."""
+        for peer in self.ending.tasks:
+            counts = self.ending.counts[peer]
+            (final,) = [one for one in self.ending.tasks[peer] if one.task_id == task_id]
+            counts[final.state] -= 1
+            if not counts[final.state]:
+                del counts[final.state]
+            counts[state] = counts.get(state, 0) + 1
+            final.state, final.steps = state, []
+
+
+def at(seconds: float) -> int:
+    return T0 + round(seconds * S)
+
+
+def created(name: str, due_s: float, *, asked_s: float = 0.0, expire_s: float | None = None) -> Created:
+    return Created(
+        request_id=f"r-{name}",
+        payload=f"p-{name}",
+        deliver_at_us=at(due_s),
+        tts_s=0,
+        expire_at_us=None if expire_s is None else at(expire_s),
+        invoked_us=at(asked_s),
+        ended_us=at(asked_s + 0.1),
+        outcome=Outcome.OK,
+        task_id=name,
+    )
+
+
+def delivered(
+    name: str, token: int, due_s: float, leased_s: float, attempt: int, who: str = "a"
+) -> Delivered:
+    return Delivered(
+        consumer=who,
+        task_id=name,
+        request_id=f"r-{name}",
+        payload=f"p-{name}",
+        token=token,
+        attempt=attempt,
+        received_us=at(leased_s + 0.01),
+        leased_us=at(leased_s),
+        lease_until_us=at(leased_s + 2),
+        task_due_us=at(due_s),
+    )
+
+
+def said(name: str, token: int, word: Word, at_s: float, *, span_s: float = 0.0, who: str = "a") -> Said:
+    return Said(who, name, token, word, at(at_s), round(span_s * S), at(at_s + 0.05), Outcome.OK)
+
+
+def final(name: str, due_s: float, state: str, attempts: int, *steps: tuple[str, float, int, str]) -> Final:
+    return Final(
+        task_id=name,
+        request_id=f"r-{name}",
+        payload=f"p-{name}",
+        state=state,
+        attempts=attempts,
+        due_us=at(due_s),
+        next_attempt_us=None,
+        steps=[Step("created", at(0), 0, ""), *(Step(kind, at(s), n, text) for kind, s, n, text in steps)],
+    )
+
+
+def under_key(create: Created, on_existing: str, task_id: str = "") -> Created:
+    """The same with a unique key; ``task_id``: of another task that was there."""
+    task_id = task_id or create.task_id
+    return replace(create, unique_key="k", on_existing=on_existing, task_id=task_id)
+
+
+def made(final: Final, at_s: float) -> Final:
+    """The same with the unique key, created then."""
+    return replace(final, unique_key="k", steps=[Step("created", at(at_s), 0, ""), *final.steps[1:]])
+
+
+def token(index: int, ordinal: int = 0) -> int:
+    return index << 20 | ordinal
+
+
+def good() -> Case:
+    """One task for each way that a life can go; consumers a and b, and c, who leaves."""
+    history = History(attempts_max=5)
+    for name, due_s in (("plain", 1), ("beside", 1), ("again", 1), ("slow", 1), ("held", 1), ("poison", 1)):
+        history.creates.append(created(name, due_s))
+    history.creates += [
+        created("known", 0.95),
+        created("new", 0.9, asked_s=0.85),
+        created("left", 1),
+        created("broken", 20),
+        created("stopped", 30),
+        created("stale", 1, expire_s=3),
+        # Under one key: the second one replaces one that runs, the third one that waits for its retry.
+        under_key(created("runs", 2), "replace"),
+        under_key(created("beside it", 2.2, asked_s=2.1), "replace"),
+        under_key(created("newest", 3, asked_s=2.5), "replace", "beside it"),
+        under_key(created("too many", 3, asked_s=2.7), "skip", "beside it"),
+        replace(under_key(created("refused", 3, asked_s=2.8), "refuse", "beside it"), outcome=Outcome.FAIL),
+        under_key(created("next", 5, asked_s=4), "skip"),
+    ]
+    # A second try with the same request id, whose answer was lost.
+    history.creates.append(
+        replace(created("plain", 1), invoked_us=at(0.2), outcome=Outcome.UNKNOWN, task_id="")
+    )
+    history.deliveries = [
+        delivered("plain", token(10), 1, 1.0, 1),
+        delivered("beside", token(10, 1), 1, 1.0, 1),
+        # Two commands in one entry: the second task came to be known after the first was chosen.
+        delivered("known", token(9), 0.95, 0.98, 1),
+        delivered("new", token(9, 1), 0.9, 0.99, 1),
+        delivered("again", token(11), 1, 1.1, 1),
+        delivered("again", token(30), 1, 2.0, 2, "b"),
+        delivered("slow", token(12), 1, 1.1, 1),
+        delivered("slow", token(31), 1, 3.2, 2, "b"),
+        delivered("held", token(13), 1, 1.1, 1),
+        delivered("poison", token(14), 1, 1.1, 1, "b"),
+        delivered("left", token(15), 1, 1.1, 1, "c"),
+        delivered("left", token(20), 1, 1.5, 2, "b"),
+        delivered("broken", token(40), 20, 20.0, 1),
+        delivered("broken", token(41), 20, 20.5, 2, "b"),
+        delivered("runs", token(32), 2, 2.0, 1),
+        delivered("beside it", token(33), 2.2, 2.2, 1),
+        replace(delivered("newest", token(34), 3, 3.0, 1, "b"), task_id="beside it"),
+        delivered("next", token(35), 5, 5.0, 1),
+    ]
+    history.sayings = [
+        said("plain", token(10), Word.ACK, 1.2),
+        said("known", token(9), Word.ACK, 1.2),
+        said("new", token(9, 1), Word.ACK, 1.2),
+        said("beside", token(10, 1), Word.ACK, 1.2),
+        said("again", token(11), Word.NACK, 1.2, span_s=0.5),
+        said("again", token(30), Word.ACK, 2.2, who="b"),
+        replace(said("slow", token(12), Word.ACK, 3.3), outcome=Outcome.FAIL),
+        said("slow", token(31), Word.ACK, 3.3, who="b"),
+        said("held", token(13), Word.EXTEND, 2.0, span_s=4),
+        said("held", token(13), Word.ACK, 5.0),
+        said("poison", token(14), Word.DEAD, 1.2, who="b"),
+        said("left", token(20), Word.ACK, 1.7, who="b"),
+        replace(said("broken", token(40), Word.ACK, 20.2), outcome=Outcome.UNKNOWN, ended_us=at(23)),
+        said("broken", token(41), Word.ACK, 20.8, who="b"),
+        said("runs", token(32), Word.ACK, 2.6),
+        said("beside it", token(33), Word.NACK, 2.3, span_s=5),
+        said("beside it", token(34), Word.ACK, 3.2, who="b"),
+        said("next", token(35), Word.ACK, 5.2),
+    ]
+    history.leavings = [Left("c", at(1.3))]
+    history.cancels = [Canceled("stopped", at(2), at(2.1), Outcome.OK)]
+    history.faults = [Fault("kill of the leader", at(19.9), at(20.6))]
+    history.calm_us = at(20.6)
+    tasks = [
+        final("known", 0.95, "done", 1, ("leased", 0.98, 1, "a"), ("acked", 1.21, 1, "")),
+        final("new", 0.9, "done", 1, ("leased", 0.99, 1, "a"), ("acked", 1.21, 1, "")),
+        final("plain", 1, "done", 1, ("leased", 1.0, 1, "a"), ("acked", 1.21, 1, "")),
+        final("beside", 1, "done", 1, ("leased", 1.0, 1, "a"), ("acked", 1.21, 1, "")),
+        final(
+            "again",
+            1,
+            "done",
+            2,
+            ("leased", 1.1, 1, "a"),
+            ("nacked", 1.21, 1, "no"),
+            ("leased", 2.0, 2, "b"),
+            ("acked", 2.21, 2, ""),
+        ),
+        final(
+            "slow",
+            1,
+            "done",
+            2,
+            ("leased", 1.1, 1, "a"),
+            ("lease_expired", 3.15, 1, ""),
+            ("leased", 3.2, 2, "b"),
+            ("acked", 3.31, 2, ""),
+        ),
+        final("held", 1, "done", 1, ("leased", 1.1, 1, "a"), ("acked", 5.01, 1, "")),
+        final("poison", 1, "dead", 1, ("leased", 1.1, 1, "b"), ("dead", 1.21, 1, "poison")),
+        final(
+            "left",
+            1,
+            "done",
+            2,
+            ("leased", 1.1, 1, "c"),
+            ("nacked", 1.31, 1, GIVEN_BACK),
+            ("leased", 1.5, 2, "b"),
+            ("acked", 1.71, 2, ""),
+        ),
+        final(
+            "broken",
+            20,
+            "done",
+            2,
+            ("leased", 20.0, 1, "a"),
+            ("nacked", 20.4, 1, GIVEN_BACK),
+            ("leased", 20.5, 2, "b"),
+            ("acked", 20.81, 2, ""),
+        ),
+        final("stopped", 30, "canceled", 0, ("canceled", 2.05, 0, "")),
+        final("stale", 1, "expired", 0, ("expired", 3.0, 0, "")),
+        made(final("runs", 2, "done", 1, ("leased", 2.0, 1, "a"), ("acked", 2.61, 1, "")), 0),
+        made(
+            replace(
+                final(
+                    "newest",
+                    3,
+                    "done",
+                    1,
+                    ("leased", 2.2, 1, "a"),
+                    ("nacked", 2.31, 1, "no"),
+                    ("updated", 2.55, 0, "replaced"),
+                    ("leased", 3.0, 1, "b"),
+                    ("acked", 3.21, 1, ""),
+                ),
+                task_id="beside it",
+            ),
+            2.15,
+        ),
+        made(final("next", 5, "done", 1, ("leased", 5.0, 1, "a"), ("acked", 5.21, 1, "")), 4.05),
+    ]
+    counts = Counter(task.state for task in tasks)
+    history.first_occurrence_us = at(1)
+    peers = ("peer1", "peer2", "peer3")
+    ending = Ending(
+        ended_us=at(40),
+        tasks={peer: copy.deepcopy(tasks) for peer in peers},
+        counts={peer: dict(counts) for peer in peers},
+        hashes=dict.fromkeys(peers, "cafe"),
+        audits={peer: [] for peer in peers},
+        occurrences={peer: [at(second) for second in range(1, 41)] for peer in peers},
+    )
+    case = Case(history, ending)
+    # In a group one after another; under a limit key two at once, one of which is canceled while it runs.
+    case.run("first", token(36), 3, 5.5, 6.2, group="g")
+    case.run("next in group", token(38), 3, 6.6, 6.8, group="g")
+    case.run("beside canceled", token(36, 1), 3, 5.5, 6.8, limit_key="l")
+    case.run("canceled", token(37), 3, 5.6, 6.2, limit_key="l")
+    case.run("next under key", token(39), 3, 6.6, 6.9, limit_key="l")
+    word_of(case, "canceled", Word.ACK).outcome = Outcome.FAIL
+    history.cancels.append(Canceled("canceled", at(6.1), at(6.15), Outcome.OK))
+    case.become("canceled", "canceled")
+    return case
+
+
+def test_a_good_history_has_no_violation() -> None:
+    assert good().found == []
+
+
+def test_a_task_may_be_made_beside_one_whose_lease_is_no_longer_told() -> None:
+    """Of a long life the first steps are missing, among them the lease under which its key was taken."""
+    case = good()
+    for runs in case.finals("runs"):
+        later = [Step("extended", at(2.2), 1, "a")] * EVENTS_MAX
+        runs.steps = [runs.steps[0], *later[1:], runs.steps[-1]]
+    assert case.found == []
+
+
+def test_of_ten_starts_one_may_go_to_a_lower_priority() -> None:
+    case = good()
+    others_start(case, 10)
+    assert case.found == []
+
+
+def one(case: Case, name: str, number: int = 0) -> Delivered:
+    return [delivery for delivery in case.history.deliveries if delivery.task_id == name][number]
+
+
+def word_of(case: Case, name: str, word: Word) -> Said:
+    return next(said for said in case.history.sayings if said.task_id == name and said.word is word)
+
+
+def lost_everywhere(case: Case) -> None:
+    case.drop("plain")
+
+
+def lost_on_one_peer(case: Case) -> None:
+    tasks = case.ending.tasks["peer3"]
+    tasks.remove(tasks[0])
+    case.ending.counts["peer3"]["done"] -= 1
+
+
+def done_by_nobody(case: Case) -> None:
+    case.history.sayings.remove(word_of(case, "plain", Word.ACK))
+
+
+def done_by_a_refused_ack(case: Case) -> None:
+    word_of(case, "plain", Word.ACK).outcome = Outcome.FAIL
+
+
+def dead_by_nobody(case: Case) -> None:
+    case.history.sayings.remove(word_of(case, "poison", Word.DEAD))
+
+
+def canceled_by_nobody(case: Case) -> None:
+    case.history.cancels.clear()
+
+
+def expired_without_a_time(case: Case) -> None:
+    for create in case.history.creates:
+        create.expire_at_us = None
+
+
+def confirmed_and_undone(case: Case) -> None:
+    case.become("plain", "canceled")
+    case.history.cancels.append(Canceled("plain", at(1.1), at(1.3), Outcome.UNKNOWN))
+
+
+def delivered_from_nowhere(case: Case) -> None:
+    case.history.deliveries.append(delivered("ghost", token(50), 1, 25.0, 1))
+
+
+def delivered_with_other_content(case: Case) -> None:
+    one(case, "plain").payload = "p-beside"
+
+
+def stored_from_nowhere(case: Case) -> None:
+    case.add_everywhere(final("ghost", 100, "canceled", 0))
+    case.history.cancels.append(Canceled("ghost", at(1), at(2), Outcome.OK))
+
+
+def two_answers_for_a_request(case: Case) -> None:
+    unanswered = next(one for one in case.history.creates if one.outcome is Outcome.UNKNOWN)
+    unanswered.outcome, unanswered.task_id = Outcome.OK, "plain-twin"
+
+
+def two_tasks_of_a_request(case: Case) -> None:
+    twin = replace(final("twin", 1, "canceled", 0), request_id="r-plain", payload="p-plain")
+    case.add_everywhere(twin)
+    case.history.cancels.append(Canceled("twin", at(1), at(2), Outcome.OK))
+
+
+def leased_after_an_ack(case: Case) -> None:
+    case.history.deliveries.append(delivered("plain", token(50), 1, 25.0, 2, "b"))
+
+
+def leased_after_dead(case: Case) -> None:
+    case.history.deliveries.append(delivered("poison", token(50), 1, 25.0, 2, "a"))
+
+
+def leased_after_a_cancel(case: Case) -> None:
+    case.history.deliveries.append(delivered("stopped", token(50), 30, 30.0, 1))
+
+
+def two_ends_of_a_lease(case: Case) -> None:
+    case.history.sayings.append(said("plain", token(10), Word.NACK, 1.3))
+
+
+def a_late_ack_is_taken(case: Case) -> None:
+    word_of(case, "slow", Word.ACK).outcome = Outcome.OK
+
+
+def received_a_millisecond_early(case: Case) -> None:
+    one(case, "plain").received_us = at(1) - 1_001
+
+
+def leased_a_millisecond_early(case: Case) -> None:
+    one(case, "plain").leased_us = at(1) - 1_001
+
+
+def stored_with_another_time(case: Case) -> None:
+    one(case, "again").task_due_us += 100
+
+
+def back_before_its_delay(case: Case) -> None:
+    word_of(case, "again", Word.NACK).span_us = 2 * S
+
+
+def leased_after_its_expiry(case: Case) -> None:
+    case.history.deliveries.append(delivered("stale", token(50), 1, 3.0, 1))
+
+
+def a_token_comes_twice(case: Case) -> None:
+    case.history.deliveries.append(replace(one(case, "plain"), consumer="b"))
+
+
+def attempts_stand_still(case: Case) -> None:
+    one(case, "again", 1).attempt = 1
+
+
+def attempts_fall_in_the_end(case: Case) -> None:
+    for found in case.finals("again"):
+        found.attempts = 1
+
+
+def two_owners_at_a_time(case: Case) -> None:
+    one(case, "slow", 1).leased_us = at(2.9)
+
+
+def an_extension_is_ignored(case: Case) -> None:
+    case.history.sayings.append(said("slow", token(12), Word.EXTEND, 2.5, span_s=2))
+
+
+def taken_away_without_a_fault(case: Case) -> None:
+    case.history.faults.clear()
+
+
+def taken_away_without_leaving(case: Case) -> None:
+    case.history.leavings.clear()
+
+
+def expired_before_its_time(case: Case) -> None:
+    for found in case.finals("slow"):
+        found.steps[2].at_us = at(3.0)
+
+
+def leased_within_a_lease(case: Case) -> None:
+    for found in case.finals("slow"):
+        del found.steps[2]
+
+
+def ended_without_a_lease(case: Case) -> None:
+    for found in case.finals("beside"):
+        del found.steps[1]
+
+
+def acknowledgements_nobody_gave(case: Case) -> None:
+    word_of(case, "beside", Word.ACK).word = Word.EXTEND
+
+
+def acknowledged_then_leased(case: Case) -> None:
+    for found in case.finals("beside"):
+        found.steps.append(Step("leased", at(9), 2, "b"))
+
+
+def an_unrecorded_delivery(case: Case) -> None:
+    for found in case.finals("plain"):
+        found.steps[1].at_us += 5
+
+
+def refused_by_nobody(case: Case) -> None:
+    for found in case.finals("left"):
+        found.steps[2].detail = "no"
+
+
+def seen_and_taken_back_as_unseen(case: Case) -> None:
+    for found in case.finals("left"):
+        found.steps[2].kind = "released"
+
+
+def unordered_in_a_command(case: Case) -> None:
+    one(case, "beside").task_due_us -= 1
+    beside = next(create for create in case.history.creates if create.task_id == "beside")
+    beside.deliver_at_us = one(case, "beside").task_due_us
+
+
+def overtaken(case: Case) -> None:
+    case.run("late", token(50), 8, 8.0, 9.9)
+    case.run("early", token(51), 2, 9.5, 9.9)
+
+
+def overtaken_in_a_group(case: Case) -> None:
+    case.run("late", token(50), 8, 8.0, 8.2, group="g")
+    case.run("early", token(51), 2, 9.5, 9.9, group="g")
+
+
+def stuck(case: Case) -> None:
+    case.history.creates.append(created("stuck", 2))
+    case.add_everywhere(final("stuck", 2, "scheduled", 0))
+
+
+def stuck_under_a_lease(case: Case) -> None:
+    case.history.creates.append(created("stuck", 2))
+    case.add_everywhere(replace(final("stuck", 2, "leased", 1), next_attempt_us=at(2), steps=[]))
+
+
+def sql_counts_one_less(case: Case) -> None:
+    case.ending.counts["peer2"]["done"] -= 1
+
+
+def hashes_differ(case: Case) -> None:
+    case.ending.hashes["peer2"] = "beef"
+
+
+def a_peer_was_not_compared(case: Case) -> None:
+    del case.ending.hashes["peer2"]
+
+
+def an_attempt_differs(case: Case) -> None:
+    case.finals("again")[1].attempts = 3
+
+
+def a_store_contradicts_itself(case: Case) -> None:
+    case.ending.audits["peer2"].append("ledger 1 2: it is unfinished, and not in the due index")
+
+
+def made_while_another_waits(case: Case) -> None:
+    for found in case.finals("next"):
+        found.steps[0].at_us = at(2.9)
+
+
+def made_while_another_runs(case: Case) -> None:
+    for found in case.finals("next"):
+        found.steps[0].at_us = at(3.1)
+
+
+def made_instead_of_replacing(case: Case) -> None:
+    for found in case.finals("beside it"):
+        found.steps[0].at_us = at(1.9)
+
+
+def asked_under_key(case: Case, name: str) -> Created:
+    return next(create for create in case.history.creates if create.request_id == f"r-{name}")
+
+
+def told_of_a_finished_task(case: Case) -> None:
+    asked_under_key(case, "too many").invoked_us = at(3.3)
+
+
+def refused_for_a_finished_task(case: Case) -> None:
+    asked_under_key(case, "refused").invoked_us = at(3.3)
+
+
+def told_of_a_task_without_the_key(case: Case) -> None:
+    asked_under_key(case, "too many").task_id = "held"
+
+
+def a_replacement_is_not_made(case: Case) -> None:
+    for found in case.finals("beside it"):
+        found.request_id, found.payload = "r-beside it", "p-beside it"
+
+
+def an_occurrence_is_left_out(case: Case) -> None:
+    del case.ending.occurrences["peer2"][7]
+
+
+def an_occurrence_has_two_tasks(case: Case) -> None:
+    case.ending.occurrences["peer2"].append(at(8))
+
+
+def an_occurrence_has_another_time(case: Case) -> None:
+    case.ending.occurrences["peer2"][7] += 1
+
+
+def a_schedule_stands_still(case: Case) -> None:
+    for times in case.ending.occurrences.values():
+        del times[-3:]
+
+
+def two_tasks_of_a_group_run(case: Case) -> None:
+    one(case, "next in group").leased_us = at(6.1)
+
+
+def a_group_goes_on_after_a_refused_ack(case: Case) -> None:
+    word_of(case, "first", Word.ACK).outcome = Outcome.FAIL
+
+
+def three_tasks_of_a_limit_key_run(case: Case) -> None:
+    one(case, "next under key").leased_us = at(6.0)
+
+
+def others_start(case: Case, lower_every: int) -> None:
+    """While an urgent task waits forty start, and each ``lower_every``th of them has a lower priority."""
+    case.run("urgent", token(200), 24, 32, 32.1, priority=9)
+    for number in range(40):
+        leased_s = 26 + number / 10
+        priority = 9 if (number + 1) % lower_every else 0
+        case.run(f"other {number}", token(100 + number), 24, leased_s, leased_s + 0.05, priority=priority)
+
+
+def lower_priorities_go_first(case: Case) -> None:
+    others_start(case, 3)
+
+
+PLANTED: dict[str, list[Callable[[Case], None]]] = {
+    "I1": [
+        lost_everywhere,
+        lost_on_one_peer,
+        done_by_nobody,
+        done_by_a_refused_ack,
+        dead_by_nobody,
+        canceled_by_nobody,
+        expired_without_a_time,
+        confirmed_and_undone,
+    ],
+    "I2": [delivered_from_nowhere, delivered_with_other_content, stored_from_nowhere],
+    "I3": [two_answers_for_a_request, two_tasks_of_a_request],
+    "I4": [
+        leased_after_an_ack,
+        leased_after_dead,
+        leased_after_a_cancel,
+        two_ends_of_a_lease,
+        a_late_ack_is_taken,
+    ],
+    "I5": [
+        received_a_millisecond_early,
+        leased_a_millisecond_early,
+        stored_with_another_time,
+        back_before_its_delay,
+        leased_after_its_expiry,
+    ],
+    "I6": [
+        a_token_comes_twice,
+        attempts_stand_still,
+        attempts_fall_in_the_end,
+        two_owners_at_a_time,
+        an_extension_is_ignored,
+        taken_away_without_a_fault,
+        taken_away_without_leaving,
+        expired_before_its_time,
+        leased_within_a_lease,
+        ended_without_a_lease,
+        acknowledgements_nobody_gave,
+        acknowledged_then_leased,
+        an_unrecorded_delivery,
+        refused_by_nobody,
+        seen_and_taken_back_as_unseen,
+    ],
+    "I7": [unordered_in_a_command, overtaken, overtaken_in_a_group],
+    "I8": [stuck, stuck_under_a_lease],
+    "I9": [sql_counts_one_less],
+    "I10": [hashes_differ, a_peer_was_not_compared, an_attempt_differs, a_store_contradicts_itself],
+    "I11": [
+        made_while_another_waits,
+        made_while_another_runs,
+        made_instead_of_replacing,
+        told_of_a_finished_task,
+        refused_for_a_finished_task,
+        told_of_a_task_without_the_key,
+        a_replacement_is_not_made,
+    ],
+    "I12": [
+        an_occurrence_is_left_out,
+        an_occurrence_has_two_tasks,
+        an_occurrence_has_another_time,
+        a_schedule_stands_still,
+    ],
+    "I13": [
+        two_tasks_of_a_group_run,
+        a_group_goes_on_after_a_refused_ack,
+        three_tasks_of_a_limit_key_run,
+    ],
+    "I14": [lower_priorities_go_first],
+}
+
+
+@pytest.mark.parametrize(
+    ("rule", "plant"),
+    [pytest.param(rule, plant, id=plant.__name__) for rule in PLANTED for plant in PLANTED[rule]],
+)
+def test_a_planted_violation_is_found(rule: str, plant: Callable[[Case], None]) -> None:
+    case = good()
+    plant(case)
+    assert any(found.startswith(f"{rule}: ") for found in case.found), case.found

@@ -1,0 +1,254 @@
+"""Real peers with TLS and a peer token, attacked by a client that has a certificate of the peers' CA."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import socket
+import ssl
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from queue import SimpleQueue
+
+import grpc
+import pytest
+from structlog.testing import capture_logs
+
+from raftcore.transport.frames import VERSION
+from tests.system.releases import ROOT, run_source, source_of
+from z4sql.access.certificates import make_set
+from z4sql.access.users import AccessFileError, new_token, token_hash
+from z4sql.cli import z4
+from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.config import load
+from z4sql.proto import z4_pb2 as pb
+from z4sql.restore import CannotRecover, Survivor, who_goes_on
+from z4sql.security import Security
+
+ADMIN = new_token()
+_TIMEOUT_S = 90.0
+
+
+def until(condition: Callable[[], object], what: str) -> None:
+    deadline_s = time.monotonic() + _TIMEOUT_S
+    while True:
+        with suppress(grpc.RpcError):
+            if condition():
+                return
+        assert time.monotonic() < deadline_s, what
+        time.sleep(0.05)
+
+
+def write_access(path: Path, *peer_tokens: str) -> None:
+    user = f'[users.root]\nroles = ["admin"]\ntokens = ["{token_hash(ADMIN).hex()}"]\n'
+    path.with_suffix(".new").write_text(f"peer_token = {list(peer_tokens)}\n{user}")
+    os.replace(path.with_suffix(".new"), path)
+
+
+class SecuredCluster(LocalCluster):
+    """Peers that require client certificates. ``mallory`` has one of the same CA, as 0.2.0 documented."""
+
+    def __init__(self, directory: Path, count: int) -> None:
+        super().__init__(directory, free_ports(count), sql=False)
+        self.keys = keys = directory / "keys"
+        make_set(keys, [*(peer.name for peer in self.peers), "mallory"], ["127.0.0.1"])
+        for peer in self.peers:
+            write_access(keys / f"{peer.name}.toml", "old")
+            peer.environment |= {
+                "Z4_ACCESS_FILE": str(keys / f"{peer.name}.toml"),
+                "Z4_TLS_CERT_FILE": str(keys / f"{peer.name}.crt"),
+                "Z4_TLS_KEY_FILE": str(keys / f"{peer.name}.key"),
+                "Z4_TLS_CA_FILE": str(keys / "ca.crt"),
+                "Z4_TLS_CLIENTS": "required",
+            }
+
+    def dial(self, address: str, name: str = "mallory") -> grpc.Channel:
+        pem = [(self.keys / file).read_bytes() for file in ("ca.crt", f"{name}.key", f"{name}.crt")]
+        options = [("grpc.use_local_subchannel_pool", 1)]
+        return grpc.secure_channel(address, grpc.ssl_channel_credentials(*pem), options)
+
+    def call(self, peer: PeerProcess, path: str, request: bytes = b"", name: str = "mallory") -> bytes:
+        with self.dial(peer.service_address, name) as channel:
+            metadata = [("authorization", f"Bearer {ADMIN}")]
+            return bytes(channel.unary_unary(path)(request, timeout=30, metadata=metadata))
+
+    def info(self, peer: PeerProcess) -> pb.ClusterInfo:
+        return pb.ClusterInfo.FromString(self.call(peer, "/z4.Admin/GetClusterInfo"))
+
+    def create(self, peer: PeerProcess, name: str = "mallory") -> bytes:
+        request = pb.CreateTaskRequest(namespace="n").SerializeToString()
+        return self.call(peer, "/z4.Collection/CreateTask", request, name)
+
+    def wait_until_all_write(self) -> None:
+        for peer in self.peers:
+            until(lambda peer=peer: self.create(peer), f"create: see {peer.log}")
+            until(lambda peer=peer: len(self.info(peer).members) == len(self.peers), "all are members")
+
+    def hello(self, peer: PeerProcess, name: str = "mallory") -> grpc.StatusCode:
+        """Return the status of a call of the peer port without the token."""
+        with self.dial(peer.peer_address, name) as channel:
+            return channel.unary_unary("/raftcore.Peer/Hello").future(b"{}", timeout=30).code()
+
+    def assert_rejects_from_its_first_response(self, peer: PeerProcess) -> None:
+        until(lambda: self.hello(peer) is not grpc.StatusCode.UNAVAILABLE, "the peer port is open")
+        assert self.hello(peer) is grpc.StatusCode.UNAUTHENTICATED
+
+
+def test_client_certificate_neither_opens_the_peer_port_nor_obtains_the_token(tmp_path: Path) -> None:
+    with SecuredCluster(tmp_path, 3) as cluster:
+        cluster.start_joining()
+        cluster.wait_until_all_write()
+        assert {cluster.hello(peer) for peer in cluster.peers} == {grpc.StatusCode.UNAUTHENTICATED}
+
+        # `z4 recover` must not mistake peers that reject it for lost ones.
+        found = Survivor("peer0", cluster.info(cluster.peers[0]).cluster_id, False, (), (), (), 0, 0)
+        addresses = [peer.peer_address for peer in cluster.peers]
+        tls = Security(
+            load({"peer_id": "peer1"}, cluster.peers[0].environment | {"Z4_JOIN": ""})
+        ).peer_client_tls
+        until(lambda: asyncio.run(who_goes_on(found, addresses, tls, ["old"])), "the peers respond")
+        with pytest.raises(CannotRecover):
+            until(lambda: asyncio.run(who_goes_on(found, addresses, tls)), "a peer rejects the call")
+
+        # The others keep calling the service port of a peer that is gone, with the token in each call.
+        cluster.peers[0].stop()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(cluster.keys / "mallory.crt", cluster.keys / "mallory.key")
+        context.set_alpn_protocols(["h2"])
+        with socket.create_server(("127.0.0.1", cluster.peers[0].ports.service)) as impostor:
+            impostor.settimeout(_TIMEOUT_S)
+            for _ in range(3):
+                with impostor.accept()[0] as accepted, suppress(ssl.SSLError, ConnectionError):
+                    accepted.settimeout(_TIMEOUT_S)
+                    with context.wrap_socket(accepted, server_side=True) as secured:
+                        assert not secured.recv(1024), "a peer accepted the client's certificate"
+
+
+@pytest.mark.long
+def test_token_and_certificates_rotate_without_a_restart(tmp_path: Path) -> None:
+    with SecuredCluster(tmp_path, 3) as cluster:
+        cluster.start_joining()
+        cluster.wait_until_all_write()
+        for step in (("old", "new"), ("new", "old"), ("new",)):
+            for peer in cluster.peers:
+                count = peer.log.read_text().count("access_file_read")
+                write_access(cluster.keys / f"{peer.name}.toml", *step)
+                while peer.log.read_text().count("access_file_read") == count:
+                    assert all(map(cluster.create, cluster.peers))
+        assert not any("peer_authentication_failed" in peer.log.read_text() for peer in cluster.peers)
+        for peer in cluster.peers:
+            make_set(cluster.keys, [f"{peer.name}-renewed"], ["127.0.0.1"])
+            for suffix in (".crt", ".key"):
+                os.replace(
+                    cluster.keys / f"{peer.name}-renewed{suffix}", cluster.keys / f"{peer.name}{suffix}"
+                )
+            write_access(cluster.keys / f"{peer.name}.toml")
+        cluster.wait_until_all_write()
+        for peer in cluster.peers:
+            until(lambda peer=peer: peer.log.read_text().count("access_file_read") == 4, "the file is read")
+            assert cluster.hello(peer) is grpc.StatusCode.UNAUTHENTICATED, "a lost token opens nothing"
+
+
+@pytest.mark.long
+def test_allowance_for_0_2_0_peers_ends_permanently_with_the_rolling_upgrade(tmp_path: Path) -> None:
+    former = source_of("0.2.0", tmp_path)
+    with SecuredCluster(tmp_path, 3) as cluster, ThreadPoolExecutor(1) as pool:
+        first, replaced, last = cluster.peers
+        for peer in cluster.peers:
+            run_source(peer, former)
+        cluster.start_joining()
+        cluster.wait_until_all_write()
+
+        def upgrade(peer: PeerProcess, *, loses_data: bool = False) -> None:
+            peer.stop()
+            for name in ("db", "peer") if loses_data else ():
+                shutil.rmtree(peer.directory / name)
+            run_source(peer, ROOT)
+            peer.start()
+
+        upgrade(first)
+        cluster.wait_until_all_write()
+        replaced.environment["Z4_JOIN_UNAUTHENTICATED_PEERS"] = "true"
+        upgrade(replaced, loses_data=True)
+        cluster.wait_until_all_write()
+        assert cluster.hello(first) is grpc.StatusCode.OK and cluster.info(first).cluster_version == 3
+
+        frames = SimpleQueue[bytes | None]()
+        metadata = (
+            ("raftcore-cluster-bin", cluster.info(first).cluster_id.encode()),
+            ("raftcore-address-bin", b"127.0.0.1:1"),
+            ("raftcore-version", str(VERSION)),
+        )
+        with cluster.dial(first.peer_address) as channel:
+            requests: Iterator[bytes | None] = iter(frames.get, None)
+            stream = channel.stream_unary("/raftcore.Peer/Control").future(requests, metadata=metadata)
+            try:
+                assert cluster.create(first) and not stream.done()
+                upgrade(last)
+                cluster.wait_until_all_write()
+                for peer in cluster.peers:
+                    until(lambda peer=peer: cluster.info(peer).cluster_version == 4, "version 4")
+                    assert cluster.hello(peer) is grpc.StatusCode.UNAUTHENTICATED
+                assert pool.submit(stream.code).result(_TIMEOUT_S) is grpc.StatusCode.UNAVAILABLE
+            finally:
+                stream.cancel()
+                frames.put(None)
+
+        # After a crash the state is older than the log. A peer that joins replays version 3, too.
+        for peer in cluster.peers:
+            peer.kill()
+        for peer in cluster.peers:
+            peer.start()
+            cluster.assert_rejects_from_its_first_response(peer)
+        cluster.wait_until_all_write()
+        upgrade(last, loses_data=True)
+        cluster.assert_rejects_from_its_first_response(last)
+        until(lambda: cluster.hello(last) is grpc.StatusCode.OK or cluster.create(last), "it has joined")
+        assert cluster.hello(last) is grpc.StatusCode.UNAUTHENTICATED
+
+
+def test_separate_client_ca_is_trusted_only_on_the_service_port(tmp_path: Path) -> None:
+    with SecuredCluster(tmp_path, 1) as cluster:
+        (peer,) = cluster.peers
+        assert z4.main(["certs", "--client", str(cluster.keys), "app"]) == 0
+        write_access(cluster.keys / "peer1.toml")
+        peer.environment["Z4_TLS_CLIENT_CA_FILE"] = str(cluster.keys / "client-ca.crt")
+        peer.start()
+        until(lambda: cluster.create(peer, "app"), f"create: see {peer.log}")
+        assert cluster.hello(peer, "peer1") is grpc.StatusCode.OK
+        assert cluster.hello(peer, "app") is grpc.StatusCode.UNAVAILABLE
+
+
+@pytest.mark.parametrize(
+    ("tokens", "clients", "client_ca", "outcome"),
+    [
+        ((), "required", None, "refused"),
+        ((), "optional", "ca.crt", "refused"),
+        ((), "none", None, "warned"),
+        ((), "required", "client-ca.crt", "accepted"),
+        (("secret",), "required", None, "accepted"),
+    ],
+)
+def test_settings_with_which_a_client_passes_as_a_peer_are_reported(
+    tmp_path: Path, tokens: tuple[str, ...], clients: str, client_ca: str | None, outcome: str
+) -> None:
+    make_set(tmp_path, ["peer1"], ["localhost"])
+    make_set(tmp_path, ["app"], ["app"], for_clients=True)
+    write_access(tmp_path / "access.toml", *tokens)
+    files = {"access": "access.toml", "tls_cert": "peer1.crt", "tls_key": "peer1.key", "tls_ca": "ca.crt"}
+    flags = {
+        f"{key}_file": name and tmp_path / name
+        for key, name in (files | {"tls_client_ca": client_ca}).items()
+    }
+    security = Security(load({"peer_id": "peer1", "tls_clients": clients, **flags}, {}))
+    with capture_logs() as events:
+        try:
+            security.check_peer_authentication()
+            found = "warned" if events else "accepted"
+        except AccessFileError:
+            found = "refused"
+    assert found == outcome

@@ -1,0 +1,80 @@
+"""A peer works without the system calls that only Linux has."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pymysql
+
+from tests.system.peers import FaultyCluster
+from tests.waiting import wait_for
+from z4sql.cli.local_cluster import serves_sql
+from z4sql.client import Client
+
+WITHOUT_LINUX = """
+import os, resource, socket, sys, sysconfig, time, urllib.request
+
+import asyncio, duckdb, grpc, numpy, pyarrow, uvloop  # They choose their native code by the real platform.
+
+for module, names in {
+    os: "fdatasync posix_fallocate posix_fadvise sched_getaffinity pidfd_open memfd_create eventfd O_DIRECT",
+    resource: "prlimit",
+    socket: "TCP_INFO TCP_KEEPIDLE TCP_USER_TIMEOUT SO_PEERCRED",
+    time: "CLOCK_BOOTTIME",
+}.items():
+    for name in names.split():
+        vars(module).pop(name, None)
+sysconfig.get_config_vars()
+sys.platform = "darwin"
+
+
+def hide_proc(event, arguments):
+    if event in ("open", "os.listdir", "os.scandir") and str(arguments[0]).startswith("/proc/"):
+        raise FileNotFoundError(2, "No such file or directory", arguments[0])
+
+
+def stat(path, *arguments, original=os.stat, **options):
+    hide_proc("open", [path])
+    return original(path, *arguments, **options)
+
+
+def setrlimit(kind, limits, original=resource.setrlimit):
+    if kind == resource.RLIMIT_NOFILE and limits[0] > 10_240:
+        raise ValueError("current limit exceeds maximum limit")
+    original(kind, limits)
+
+
+sys.addaudithook(hide_proc)
+os.stat, resource.setrlimit = stat, setrlimit
+print("Linux-only calls removed", file=sys.stderr)
+"""
+
+
+def test_peer_stores_delivers_and_queries_tasks_without_linux_only_calls(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(WITHOUT_LINUX)
+    # The path of the SQL process's socket does not fit in a socket address.
+    with FaultyCluster(tmp_path / ("long" * 30), 1, sql=True) as cluster:
+        (peer,) = cluster.members
+        peer.environment["PYTHONPATH"] = str(tmp_path)
+        cluster.form()
+        wait_for(lambda: serves_sql(peer), 20, "the SQL port")
+        with Client(peer.service_address) as client:
+            task_id = client.create("mail", payload=b"hello")
+            with client.consume("mail") as deliveries:
+                next(iter(deliveries)).ack()
+        with pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4") as connection:
+
+            def query_done_tasks() -> tuple[tuple[str], ...]:
+                cursor = connection.cursor()
+                cursor.execute(
+                    "SELECT id FROM tasks WHERE namespace = 'mail' AND state = 'done' "
+                    "AND deliver_at BETWEEN '2000-01-01' AND '2200-01-01'"
+                )
+                return cursor.fetchall()
+
+            assert wait_for(query_done_tasks, 20, "the finished task") == ((task_id,),)
+        ballast = peer.directory / "db" / "ballast"
+        wait_for(lambda: ballast.exists() and ballast.stat().st_blocks, 20, "an allocated ballast file")
+        assert peer.stop() == 0
+        assert "Linux-only calls removed" in peer.log_text()
+        assert "Traceback" not in peer.log_text()

@@ -1,0 +1,72 @@
+"""Quotas, request IDs and late schedules through an upgrade from the last release and a failover."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from pathlib import Path
+
+import grpc
+import pytest
+
+from tests.rpc.plain_calls import call
+from tests.system.peers import FaultyCluster, FaultyPeer, wait_for
+from tests.system.releases import ROOT, run_source, source_of
+from tests.system.test_upgrades import replace, versions_of
+from z4sql.cli.members import EQUAL, check
+from z4sql.client import Client, NewTask, Quota, QuotaExceeded
+from z4sql.proto import z4_pb2 as pb
+
+
+def create_batch(peer: FaultyPeer, namespace: str) -> pb.CreateTaskResult:
+    request = pb.CreateTasksRequest(request_id="nightly", tasks=[pb.CreateTaskRequest(namespace=namespace)])
+    with grpc.insecure_channel(peer.service_address) as channel:
+        return pb.CreateTasksResponse.FromString(call(channel, "Collection/CreateTasks", request)).results[0]
+
+
+@pytest.mark.long
+def test_tenants_are_isolated_with_data_from_the_last_release(tmp_path: Path) -> None:
+    source = source_of("0.2.0", tmp_path)
+    with FaultyCluster(tmp_path) as cluster:
+        for peer in cluster.members:
+            run_source(peer, source)
+        cluster.form()
+        with Client([peer.service_address for peer in cluster.members], timeout_s=60) as client:
+            for number in range(5):
+                client.create_many([NewTask(f"a_{number}", payload=bytes(8))] * 1_000)
+            first = create_batch(cluster.leader(), "a_jobs").task_id
+            version = client.keys.set("a_key", b"1", request_id="nightly")
+            client.schedule("long_cron", cron="*," * 2_000 + "* * * * *")
+            client.schedule("heavy", every=timedelta(seconds=2), payload=bytes(1 << 20))
+            client.schedule("ticks", every=timedelta(seconds=1), overlap="all")
+
+            for peer in cluster.members[:2]:
+                replace(cluster, peer.name, ROOT)
+            with grpc.insecure_channel(cluster.members[0].service_address) as channel:
+                with pytest.raises(grpc.RpcError) as caught:
+                    call(channel, "Admin/SetQuota", pb.SetQuotaRequest(namespace="a_*", max_tasks=1))
+                assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
+            replace(cluster, cluster.members[2].name, ROOT)
+            wait_for(lambda: versions_of(cluster) == {4}, 60, "cluster version 4")
+
+            client.quotas.set("a_*", max_tasks=5_001)
+            leader = cluster.leader()
+            leader.kill()
+            follower, *_ = cluster.others(leader, cluster.leader(cluster.others(leader), 60))
+            expected = [Quota("a_*", 5_001, None, 5_001, 50_002, measuring=False)]
+            wait_for(lambda: list(client.quotas.list()) == expected, 60, "the measured quota")
+            with pytest.raises(QuotaExceeded):
+                client.create("a_new")
+            assert create_batch(follower, "a_new").reason == "QUOTA_EXCEEDED"
+            assert create_batch(follower, "a_jobs").task_id == first
+            assert create_batch(follower, "b_jobs").task_id not in ("", first)
+            assert client.keys.set("a_key", b"1", request_id="nightly") == version
+            assert client.keys.set("b_key", b"1", request_id="nightly") > version
+
+            assert client.schedules.get("long_cron").error.startswith("cron:")
+            assert client.schedules.pause("long_cron").paused
+            ticks = client.schedules.get("ticks").tasks
+            wait_for(lambda: client.schedules.get("ticks").tasks > ticks + 1, 60, "two more ticks")
+            for namespace in ("long_cron", "heavy", "ticks"):
+                client.namespaces.delete(namespace)
+        cluster.revive()
+        assert check(follower.service_address, 60) == EQUAL

@@ -1,0 +1,103 @@
+"""A store with copies on some of the peers, as docs/cluster.md shows it, whatever becomes of these peers."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.cli.called import called
+from tests.system.peers import info_of, wait_for
+from z4sql.cli.local_cluster import LocalCluster, free_ports
+
+ROOT = Path(__file__).parents[2]
+ZONES = ("a", "b", "c", "c")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with LocalCluster(tmp_path_factory.mktemp("cluster"), free_ports(4), sql=False) as formed:
+        for peer, zone in zip(formed.peers, ZONES, strict=True):
+            peer.environment["Z4_TAGS"] = f"zone={zone}"
+        formed.form()
+        yield formed
+
+
+def told(cluster: LocalCluster, *words: str) -> str:
+    endpoints = ",".join(peer.service_address for peer in cluster.peers)
+    done = called("z4t", "-t", endpoints, *words)
+    return done.stdout + done.stderr
+
+
+def without_indexes(answer: str) -> str:
+    return re.sub(r'"(index|version)":\d+', "", answer)
+
+
+def places(cluster: LocalCluster, name: str, among: int = 0) -> list[str]:
+    """Who has a copy that votes, as one peer knows it."""
+    known = info_of(cluster.peers[among])
+    return [one for shard in known.shards if shard.name == name for one in shard.member_ids] if known else []
+
+
+@pytest.mark.long
+def test_every_line_of_the_page_answers_as_shown_and_a_lost_copy_is_replaced(cluster: LocalCluster) -> None:
+    page = (ROOT / "docs" / "cluster.md").read_text().partition("## Stores of their own")[2]
+    block = page.partition("```\n")[2].partition("```")[0]
+    shown = re.findall(r"^\$ z4t (.*?)(?: +#.*)?\n((?:(?!\$).*\n)*)", block, re.MULTILINE)
+    assert len(shown) > 5
+    wait_for(lambda: told(cluster, "info").count("zone=") == len(ZONES), 20, "every peer has said what it is")
+    for command, answer in shown:
+        assert without_indexes(told(cluster, *shlex.split(command))) == without_indexes(answer)
+    told(cluster, "replica", "remove", "sessions", "--on", "peer4")
+    told(cluster, "shard", "set", "sessions", "--copies", "1")
+    wait_for(lambda: places(cluster, "sessions") == ["peer1"], 20, "one copy")
+    told(cluster, "shard", "set", "sessions", "--copies", "3")
+    wait_for(lambda: places(cluster, "sessions") == ["peer1", "peer2", "peer3"], 20, "three again")
+    told(cluster, "voters", "all", "--replace-after", "3s")
+    lost = cluster.peers[2]
+    lost.kill()
+    wait_for(
+        lambda: "peer3 is silent: another peer votes in its place" in told(cluster, "plan"), 10, "it is told"
+    )
+    wait_for(lambda: places(cluster, "sessions") == ["peer1", "peer2", "peer4"], 30, "a third copy elsewhere")
+    assert told(cluster, "kv", "--shard", "sessions", "get", "ada") == "lovelace\n"
+    lost.start()
+    cluster.wait_healthy(lost)
+    wait_for(lambda: not [*lost.directory.glob("db/state-4-*")], 30, "it gives its copy up")
+    told(cluster, "shard", "create", "second", "--copies", "1")
+    told(cluster, "replica", "add", "second", "--on", "peer4")
+    told(cluster, "shard", "set", "second", "--copies", "1")
+    told(cluster, "shard", "create", "third", "--copies", "1", "--on", "zone=a")
+    told(cluster, "shard", "set", "third", "--copies", "1", "--on", "zone=b")
+    wait_for(lambda: places(cluster, "third") == ["peer2"], 20, "it moves to a peer with the other tag")
+    told(cluster, "shard", "set", "third", "--copies", "2", "--on", "any")
+    wait_for(lambda: len(places(cluster, "third")) == 2, 20, "a copy on a peer without that tag")
+    told(cluster, "-id", "peer4", "remove-peer")
+    wait_for(lambda: places(cluster, "sessions") == ["peer1", "peer2", "peer3"], 30, "another one takes over")
+    gives_up = told(cluster, "replica", "remove", "second", "--on", "peer4")
+    assert gives_up == "peer4 gives its copy of second up\n"
+    (second,) = (line for line in told(cluster, "-o", "json", "shards").splitlines() if '"second"' in line)
+    assert json.loads(second)["copies"] == 1
+    told(cluster, "shard", "create", "fourth", "--copies", "2")
+    wait_for(
+        lambda: told(cluster, "kv", "--shard", "fourth", "set", "ada", "lovelace") == "", 20, "it is there"
+    )
+    kept_name, lost_name = places(cluster, "fourth")
+    next(peer for peer in cluster.peers if peer.name == lost_name).kill()
+    scan = ("bus", "query", "fourth", '{"scan": {}}')
+    wait_for(lambda: '"lovelace"' in told(cluster, *scan), 20, "what the other copy has is read")
+    assert told(cluster, "shard", "delete", "fourth", "--yes") == "fourth is deleted\n"
+    # Nobody may have missed the killed peer yet: the only copy must not be meant for it.
+    (zone,) = (zone for peer, zone in zip(cluster.peers, ZONES, strict=True) if peer.name == kept_name)
+    anew = ("shard", "create", "fourth", "--copies", "1", "--on", f"zone={zone}")
+    wait_for(lambda: told(cluster, *anew).startswith("fourth is on"), 20, "anew")
+    for peer in cluster.peers[1:]:
+        peer.stop()
+    wait_for(
+        lambda: "hears no leader: this is what it knew last" in told(cluster, "shards"), 20, "an old map"
+    )
+    assert places(cluster, "sessions") == ["peer1", "peer2", "peer3"]

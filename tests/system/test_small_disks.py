@@ -1,0 +1,232 @@
+"""Disks fill up for real: who is low says so and does not lead, creates end, and room comes back."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import grpc
+import pytest
+
+from tests.system.acknowledged import Ledger, Writer, create
+from tests.system.disks import SmallDisk
+from tests.system.peers import FaultyCluster, FaultyPeer, needs_root, wait_for
+from z4sql.cli import z4t
+from z4sql.client import Client, NewTask, Overloaded, Z4Error
+from z4sql.cluster.disks import default_reserve
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import CallError
+
+MIB = 1 << 20
+DISK = 64
+RESERVE = default_reserve(DISK * MIB)
+_PROPOSED = ["bus", "propose", "sessions", '{"set": {"key": "bob", "value": "7"}}']
+
+
+class SmallCluster(FaultyCluster):
+    """Peers that each have a small disk of their own for state and log."""
+
+    def __init__(self, directory: Path, count: int) -> None:
+        super().__init__(directory, count)
+        self.disks = {peer.name: SmallDisk(peer.directory, mebibytes=DISK) for peer in self.members}
+        for peer in self.members:
+            peer.environment["Z4_DISK_RESERVE"] = ""
+
+
+@pytest.fixture
+def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[SmallCluster]:
+    """Of three, unless a test asks for another number."""
+    cluster = SmallCluster(tmp_path, getattr(request, "param", 3))
+    with ExitStack() as stack:
+        for disk in cluster.disks.values():
+            stack.enter_context(disk)
+        with cluster:
+            cluster.form()
+            yield cluster
+            for peer in cluster.members:
+                print(peer.name, peer.log_text()[-6000:])
+
+
+def refusals(peer: FaultyPeer) -> dict[str, tuple[int, str, str]]:
+    """Code, reason and text with which each way to create a task ends at this peer; 0: it was created."""
+    found: dict[str, tuple[int, str, str]] = {}
+    one = pb.CreateTaskRequest(namespace="refused", tts_seconds=3600)
+    many = pb.CreateTasksRequest(tasks=[one, one])
+    with grpc.insecure_channel(peer.service_address) as channel:
+        for method, request in (("CreateTask", one), ("CreateTaskAsync", one), ("CreateTasks", many)):
+            try:
+                channel.unary_unary(f"/z4.Collection/{method}")(request.SerializeToString(), timeout=20)
+                found[method] = (0, "", "")
+            except grpc.RpcError as error:
+                said = CallError.as_said(error)
+                found[method] = (said.code.value[0], said.reason, said.message)
+        for method, request in (("CreateTaskStream", one), ("CreateTasksStream", many)):
+            answers = channel.stream_stream(f"/z4.Collection/{method}")(
+                iter([request.SerializeToString()]), timeout=20
+            )
+            (answer,) = answers
+            said = (
+                pb.TaskStreamResponse.FromString(answer)
+                if request is one
+                else pb.CreateTasksResponse.FromString(answer).results[0]
+            )
+            found[method] = (said.status, said.reason, said.message)
+    status, answer = get(
+        peer, "/z4.Collection/CreateTask", json.dumps({"namespace": "refused", "ttsSeconds": 3600})
+    )
+    found["JSON"] = (0, "", "") if status == 200 else (status, answer, answer)
+    return found
+
+
+def get(peer: FaultyPeer, path: str, body: str | None = None) -> tuple[int, str]:
+    """Status and text of an answer over HTTP; ``body`` is JSON, and posted."""
+    connection = http.client.HTTPConnection("127.0.0.1", peer.ports.service, timeout=20)
+    connection.request("POST" if body else "GET", path, body, {"content-type": "application/json"})
+    response = connection.getresponse()
+    with closing(connection):
+        return response.status, response.read().decode()
+
+
+@needs_root
+@pytest.mark.root
+def test_creates_end_while_a_majority_is_low_and_a_purge_gives_room_back(cluster: SmallCluster) -> None:
+    first, second, third = cluster.members
+    later = datetime(2100, 1, 1, tzinfo=UTC)
+    with Client([peer.service_address for peer in cluster.members], timeout_s=30) as client:
+        cluster.ledger.write(client, 20)
+        # With what the stores write for a while, more would fill the disks already.
+        for _ in range(10):
+            client.create_many(
+                NewTask("large", deliver_at=later, payload=os.urandom(20_000)) for _ in range(25)
+            )
+        due = client.create("due", payload=b"now")
+        kept = client.create("due", deliver_at=later)
+        store = ("shard", "create", "sessions", "--copies", "3")
+        assert z4t.main(["-t", first.service_address, "--timeout", "60s", *store]) == 0
+        sessions = client.keys.in_shard("sessions")
+        sessions.set("ada", "7")
+        with ExitStack() as low:
+            for peer in (first, second):
+                low.enter_context(cluster.disks[peer.name].shared(left_bytes=RESERVE - MIB))
+            wait_for(
+                lambda: cluster.leader() is third and "DiskLow" in refusals(third)["CreateTask"],
+                30,
+                "who has room leads, and refuses creates",
+            )
+            for peer in (first, third):
+                for way, (code, reason, text) in refusals(peer).items():
+                    assert code in (grpc.StatusCode.RESOURCE_EXHAUSTED.value[0], 429), f"{way}: {code} {text}"
+                    assert "DiskLow" in reason, way
+                    assert f"{first.name} has 1" in text and "MB" in text, text
+            with pytest.raises(Overloaded, match="purged"):
+                create(client, "refused")
+            with pytest.raises(Overloaded, match="updates are refused"):
+                client.update("due", kept, payload=b"more")
+            for peer in cluster.members:
+                # The leader knew it first.
+                words = ["-t", peer.service_address, *_PROPOSED]
+                wait_for(lambda words=words: z4t.main(words) != 0, 10, f"{peer.name} refuses values")
+            with pytest.raises(Overloaded, match="values are refused until most peers"):
+                sessions.set("bob", "7")
+            assert sessions.delete("ada")
+            assert z4t.main(["-t", first.service_address, "status"]) == 1
+            with client.consume("due", limit=1) as consumer:
+                for delivery in consumer:
+                    assert delivery.task.id == due
+                    delivery.ack()
+            client.cancel("due", kept)
+        patient = ["-t", first.service_address, "--timeout", "60s"]
+        assert z4t.main([*patient, "namespace", "purge", "large", "--yes"]) == 0
+
+        wait_for(lambda: accepts(cluster, client), 30, "creates are accepted again")
+        others = [client.create("due", deliver_at=later) for _ in range(2)]
+        for disk in cluster.disks.values():
+            disk.fill()
+        client.cancel("due", others[0])
+        assert z4t.main([*patient, "namespace", "purge", "due", "--yes"]) == 0
+        for disk in cluster.disks.values():
+            disk.empty()
+    cluster.ledger.verify_cluster(cluster.members)
+
+
+def accepts(cluster: SmallCluster, client: Client) -> bool:
+    try:
+        cluster.ledger.write(client, 1)
+    except Z4Error:
+        return False
+    return True
+
+
+@needs_root
+@pytest.mark.root
+@pytest.mark.parametrize("cluster", [1], indirect=True)
+@pytest.mark.long
+def test_a_peer_alone_on_a_full_disk_starts_again_and_can_be_purged(cluster: SmallCluster) -> None:
+    (peer,) = cluster.members
+    disk, later = cluster.disks[peer.name], datetime(2100, 1, 1, tzinfo=UTC)
+    with Client([peer.service_address]) as client:
+        cluster.ledger.write(client, 20)
+        with pytest.raises(Overloaded, match="MB left"):
+            for _ in range(DISK * MIB // 200_000):
+                client.create_many(
+                    NewTask("large", deliver_at=later, payload=os.urandom(20_000)) for _ in range(10)
+                )
+        disk.fill()
+        peer.kill()
+        disk.fill()
+        peer.start()
+        cluster.wait_healthy(peer)
+        assert "ballast_given_up" in peer.log_text()
+        wait_for(lambda: "DiskLow" in refusals(peer)["CreateTask"], 10, "it refuses creates")
+        assert z4t.main(["-t", peer.service_address, "namespace", "purge", "large", "--yes"]) == 0
+        wait_for(lambda: accepts(cluster, client), 30, "creates are accepted again")
+    cluster.ledger.verify(cluster.members)
+
+
+@needs_root
+@pytest.mark.root
+@pytest.mark.long
+def test_a_peer_without_any_room_is_spared_starts_again_and_catches_up(cluster: SmallCluster) -> None:
+    ledger, victim = Ledger(), cluster.members[0]
+    disk, others = cluster.disks[victim.name], cluster.others(victim)
+    with Writer(ledger, others, timeout_s=1) as writer:
+        writer.wait_acknowledged(50)
+        disk.fill()
+        wait_for(lambda: cluster.leader(others) in others or None, 20, "somebody with room leads")
+        writer.wait_acknowledged(100, 20)
+        victim.kill()
+        disk.fill()
+        victim.start()
+        cluster.wait_healthy(victim)
+        assert "ballast_given_up" in victim.log_text()
+        writer.wait_acknowledged(50)
+        assert victim.running()
+        disk.empty()
+        writer.wait_acknowledged(50)
+    ledger.verify_cluster(cluster.members)
+
+
+def test_a_reserve_that_no_disk_has_refuses_creates_and_nothing_else(tmp_path: Path) -> None:
+    with FaultyCluster(tmp_path, 1) as cluster:
+        (peer,) = cluster.members
+        cluster.form()
+        with Client([peer.service_address]) as client:
+            kept = client.create("due", delay=timedelta(hours=1))
+            peer.stop()
+            peer.environment["Z4_DISK_RESERVE"] = "1000TB"
+            peer.start()
+            cluster.wait_healthy(peer)
+            wait_for(lambda: "creates_refused" in peer.log_text(), 10, "creates are refused")
+            for way, (code, reason, _) in refusals(peer).items():
+                assert code and "DiskLow" in reason, way
+            assert get(peer, "/readyz")[0] == 200
+            assert client.run_now("due", kept).id == kept
+            with client.consume("due", limit=1) as consumer:
+                for delivery in consumer:
+                    delivery.ack()
+            assert client.get("due", kept).state == "done"

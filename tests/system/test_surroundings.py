@@ -1,0 +1,158 @@
+"""One real peer on a host that was not made for it: signals, variables, directories as others leave them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import socket
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+import grpc
+import pymysql
+import pytest
+
+from tests.system.peers import children_of, wait_for
+from z4sql.access.users import new_token, password_hashes, password_text, token_hash
+from z4sql.cli import z4t
+from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.client import Client
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.forwarding import Dialer
+
+FORMER, LATER = new_token(), new_token()
+PASSWORD = "seen"
+
+
+def _write_access(directory: Path, *tokens: str) -> Path:
+    fresh = directory / "access.new"
+    hashes = [token_hash(token).hex() for token in tokens]
+    password = password_text(password_hashes(PASSWORD))
+    fresh.write_text(
+        f'[users.root]\nroles = ["admin"]\ntokens = {json.dumps(hashes)}\npasswords = ["{password}"]\n'
+    )
+    return fresh.rename(directory / "access.toml")
+
+
+@pytest.fixture(scope="module")
+def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
+    directory = tmp_path_factory.mktemp("host")
+    with LocalCluster(directory, free_ports(1)) as cluster:
+        (peer,) = cluster.peers
+        (directory / "temporary").mkdir()
+        peer.environment = {
+            "Z4_INSECURE": "true",
+            "Z4_SQLPORT": "1",
+            "TMPDIR": str(directory / "temporary"),
+            "Z4_ACCESS_FILE": str(_write_access(directory, FORMER)),
+            "Z4_DB_DATA_DIR": str(directory / ("long" * 40) / "db"),
+        }
+        cluster.form()
+        yield peer
+
+
+def _info(peer: PeerProcess, token: str) -> pb.ClusterInfo:
+    with grpc.insecure_channel(peer.service_address, options=[("grpc.enable_http_proxy", 0)]) as channel:
+        call = channel.unary_unary("/z4.Admin/GetClusterInfo")
+        return pb.ClusterInfo.FromString(
+            call(b"", timeout=60, metadata=(("authorization", f"Bearer {token}"),))
+        )
+
+
+def test_sighup_reads_the_access_file_and_stops_nothing(peer: PeerProcess) -> None:
+    assert peer.pid is not None
+    assert _info(peer, FORMER).server_id == peer.name
+    _write_access(peer.directory.parent, FORMER, LATER)
+    os.killpg(peer.pid, signal.SIGHUP)
+    # Nobody calls meanwhile: it is the signal that has the file read.
+    wait_for(lambda: "access_file_read" in peer.log.read_text(), 10, "the file is read")
+    assert _info(peer, LATER).server_id == peer.name
+    assert peer.running()
+    assert "sql_process_ended" not in peer.log.read_text()
+
+
+@pytest.mark.parametrize("variable", ["http_proxy", "https_proxy", "grpc_proxy"])
+@pytest.mark.long
+def test_peers_are_called_directly_where_a_proxy_is_set(
+    peer: PeerProcess, monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
+    """By the client, by z4t, and by a peer that passes a call on."""
+    monkeypatch.setenv(variable, "http://127.0.0.1:9")
+    monkeypatch.setenv("Z4_TOKEN", FORMER)
+
+    async def passed_on() -> bytes:
+        async with Dialer(token=lambda: FORMER).dial(peer.service_address) as channel:
+            answer: bytes = await channel.unary_unary("/z4.Admin/GetClusterInfo")(b"", timeout=60)
+            return answer
+
+    assert pb.ClusterInfo.FromString(asyncio.run(passed_on())).server_id == peer.name
+    assert z4t.main(["-t", peer.service_address, "health"]) == 0
+    with Client(peer.service_address, token=FORMER, timeout_s=5) as client:
+        assert client.create("direct")
+
+
+@pytest.mark.long
+def test_a_cleaner_of_temporary_files_takes_nothing_from_sql(peer: PeerProcess) -> None:
+    """However long the path of the data directory, where a Unix socket's name has room for 108 bytes."""
+
+    def count() -> int | None:
+        try:
+            with (
+                pymysql.connect(
+                    host="127.0.0.1", port=peer.ports.sql, user="root", password=PASSWORD, database="z4"
+                ) as connection,
+                connection.cursor() as cursor,
+            ):
+                cursor.execute("SELECT COUNT(*) + 1 FROM tasks WHERE namespace = 'a' AND deliver_at > NOW()")
+                return int(cursor.fetchall()[0][0])
+        except pymysql.err.OperationalError:
+            return None
+
+    assert not list((peer.directory.parent / "temporary").iterdir())
+    assert wait_for(count, 20, "an answer of SQL") == 1
+    (sql_process,) = children_of(peer.pid or 0)
+    os.kill(sql_process, signal.SIGKILL)
+    wait_for(lambda: sql_process not in children_of(peer.pid or 0), 20, "the end of the SQL process")
+    assert wait_for(count, 20, "an answer of SQL after its restart") == 1
+    request = urllib.request.Request(  # noqa: S310 - our own address
+        f"http://{peer.service_address}/v1/sql",
+        b'{"query": "SELECT 5 AS five"}',
+        {"content-type": "application/json", "authorization": f"Bearer {FORMER}"},
+    )
+    with urllib.request.urlopen(request, timeout=60) as answer:  # noqa: S310
+        assert json.loads(answer.read())["rows"] == [[5]]
+
+
+@pytest.mark.skipif(
+    not socket.has_dualstack_ipv6() or " lo\n" not in Path("/proc/net/if_inet6").read_text(),
+    reason="needs IPv6, which may be there and switched off",
+)
+@pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
+def test_every_port_is_reached_over_both_families(peer: PeerProcess, host: str) -> None:
+    ports = peer.ports
+    for port in (ports.service, ports.peer, ports.metrics, ports.sql):
+        with socket.create_connection((host, port), timeout=60) as connection:
+            assert port != ports.sql or connection.recv(5), "MySQL's server speaks first"
+
+
+def test_where_memory_runs_out_sql_is_ended_before_its_peer(peer: PeerProcess) -> None:
+    def is_offered() -> bool:
+        processes = [peer.pid or 0, *children_of(peer.pid or 0)]
+        scores = [int(Path(f"/proc/{one}/oom_score_adj").read_text()) for one in processes]
+        return len(scores) == 2 and scores[1] == min(scores[0] + 300, 1000)
+
+    wait_for(is_offered, 20, "SQL says that it may be ended")
+
+
+def test_other_users_of_the_machine_read_no_tasks(peer: PeerProcess) -> None:
+    directory = Path(peer.environment["Z4_DB_DATA_DIR"])
+    assert directory.stat().st_mode & 0o077 == 0
+
+
+def test_a_misspelt_variable_is_in_the_log(peer: PeerProcess) -> None:
+    events = [json.loads(line) for line in peer.log.read_text().splitlines() if line.startswith("{")]
+    (told,) = (event for event in events if event["event"] == "variable_unknown")
+    assert (told["variable"], told["nearest"]) == ("Z4_SQLPORT", "Z4_SQL_PORT")

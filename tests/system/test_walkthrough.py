@@ -1,0 +1,385 @@
+"""The walk-through of the README with real processes: form, write, lose the leader, come back."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+import grpc
+import pymysql
+import pytest
+
+from tests.cli.called import called
+from tests.system.idle_process import within
+from tests.system.peers import info_of, wait_for
+from z4sql.backup import read_backup
+from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.client import Client, OutcomeUnknown, Unavailable
+from z4sql.proto import z4_pb2 as pb
+from z4sql.versions import NEWEST, RELEASE
+
+COUNT = "SELECT COUNT(*) FROM tasks WHERE namespace = %s AND deliver_at >= '1970-01-01'"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with LocalCluster(tmp_path_factory.mktemp("cluster"), free_ports(3)) as formed:
+        formed.form()
+        yield formed
+
+
+def info(peer: PeerProcess) -> dict[str, object]:
+    done = called("z4t", "-t", peer.service_address, "info")
+    assert done.returncode == 0, done.stderr
+    answer: dict[str, object] = json.loads(done.stdout)
+    return answer
+
+
+def leader_of(cluster: LocalCluster, among: list[PeerProcess], timeout_s: float = 60.0) -> PeerProcess:
+    """The peer that all of ``among`` take for leader, and that is one of them."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        named = {str(info(peer).get("leader_address")) for peer in among}
+        for peer in among:
+            if named == {peer.peer_address}:
+                return peer
+        assert time.monotonic() < deadline, f"no leader among {[p.name for p in among]}: {named}"
+        time.sleep(0.05)
+
+
+def count(peer: PeerProcess, namespace: str) -> int:
+    connection = pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4")
+    with connection, connection.cursor() as cursor:
+        cursor.execute("SET SESSION z4_consistency = 'linearizable'")
+        cursor.execute(COUNT, (namespace,))
+        row = cursor.fetchone()
+        assert row is not None
+        return int(row[0])
+
+
+def members(peer: PeerProcess) -> list[dict[str, object]]:
+    connection = pymysql.connect(
+        host="127.0.0.1",
+        port=peer.ports.sql,
+        user="root",
+        database="z4",
+        cursorclass=pymysql.cursors.DictCursor,
+    )
+    with connection, connection.cursor() as cursor:
+        cursor.execute("SELECT id, role, lag_entries, applied_index FROM members ORDER BY id")
+        return list(cursor.fetchall())
+
+
+def test_every_peer_shows_the_shards_which_all_have(cluster: LocalCluster) -> None:
+    """The keys' shard is there soon after the cluster, and has the members and the leader of the tasks'."""
+    peers = [peer.name for peer in cluster.peers]
+
+    def shards(peer: PeerProcess) -> dict[str, dict[str, object]]:
+        done = called("z4t", "-t", peer.service_address, "-o", "json", "shards")
+        assert done.returncode == 0, done.stderr
+        return {shard["name"]: shard for shard in map(json.loads, done.stdout.splitlines())}
+
+    def are_alike(peer: PeerProcess) -> bool:
+        tasks, keys = (shards(peer).get(name, {}) for name in ("tasks", "keys"))
+        is_led = tasks.get("leader") == keys.get("leader") is not None
+        return is_led and tasks["members"] == keys["members"] == peers
+
+    for peer in cluster.peers:
+        wait_for(lambda at=peer: are_alike(at), 10, "keys on all peers, led as the tasks are")
+    shown = called("z4t", "-t", cluster.peers[0].service_address, "shards")
+    assert shown.stdout.split()[:4] == ["SHARD", "LEADER", "APPLIED", "MEMBERS"]
+
+
+def test_info_prints_the_members_in_order(cluster: LocalCluster) -> None:
+
+    def told() -> str:
+        return called("z4t", "-t", cluster.peers[1].service_address, "info").stdout
+
+    # Members tell their releases, and the cluster's version rises, a moment after they have joined.
+    newest = f'"cluster_version": {NEWEST}'
+    wait_for(lambda: newest in told() and told().count(RELEASE) > 3, 10, "all members' releases")
+    expected = {
+        "server_id": "peer2",
+        "leader_address": leader_of(cluster, cluster.peers).peer_address,
+        "members": [
+            {"id": peer.name, "address": peer.peer_address, "version": RELEASE} for peer in cluster.peers
+        ],
+        "version": RELEASE,
+        "cluster_version": NEWEST,
+    }
+    assert told() == json.dumps(expected, indent=2) + "\n"
+
+
+def test_a_leader_tells_how_busy_it_is_and_how_far_members_are_behind(cluster: LocalCluster) -> None:
+    leader = leader_of(cluster, cluster.peers)
+    others = {peer.name for peer in cluster.peers} - {leader.name}
+    with Client(leader.service_address) as client:
+        for _ in range(20):
+            client.create("status", payload=b"x")
+    deadline = time.monotonic() + 60
+    with grpc.insecure_channel(leader.service_address) as channel:
+        while True:
+            answer = channel.unary_unary("/z4.Admin/GetClusterInfo")(b"", timeout=60)
+            told = pb.ClusterInfo.FromString(answer)
+            if told.host.log_last_index >= 20 and not told.host.queued_commands:
+                break
+            assert time.monotonic() < deadline, told
+            time.sleep(0.05)
+    host = told.host
+    assert 0 <= host.turns_ratio + host.applying_ratio <= 1.1 and 0 <= host.flushing_ratio <= 1.1
+    assert host.queued_commands_max > 1000 and not host.state_stalled
+    assert 1 <= host.log_first_index <= host.log_last_index and host.log_bytes > 0
+    for member in told.members:
+        assert member.lag_entries <= host.log_last_index and not member.needs_snapshot
+        assert member.silent_ms < 5000
+    with urllib.request.urlopen(f"http://127.0.0.1:{leader.ports.metrics}/metrics", timeout=60) as answered:
+        page = answered.read().decode()
+    for worker in ("turns", "applying", "flushing"):
+        assert f'z4_host_busy_ratio{{worker="{worker}"}}' in page
+    behind = {
+        line.split('"')[1] for line in page.splitlines() if line.startswith("z4_raft_member_lag_entries{")
+    }
+    assert behind == others
+
+
+def test_every_peer_tells_who_leads_and_what_each_member_has_applied(cluster: LocalCluster) -> None:
+    leader = leader_of(cluster, cluster.peers)
+    deadline = time.monotonic() + 60
+    for peer in cluster.peers:
+        while True:
+            rows = members(peer)
+            applied = {row["applied_index"] for row in rows}
+            if len(applied) == 1 and None not in applied and {row["lag_entries"] for row in rows} == {0}:
+                break
+            assert time.monotonic() < deadline, rows
+            time.sleep(0.05)
+        assert [row["id"] for row in rows] == ["peer1", "peer2", "peer3"]
+        assert [row["id"] for row in rows if row["role"] == "leader"] == [leader.name]
+
+
+def test_leadership_moves_when_it_is_told_to_and_no_write_is_lost(cluster: LocalCluster) -> None:
+    first, *others = cluster.peers
+    moved = called("z4t", "-t", first.service_address, "leader", "move", others[0].name)
+    assert (moved.returncode, moved.stdout) == (0, f"{others[0].name} leads\n"), moved.stderr
+    assert leader_of(cluster, cluster.peers) is others[0]
+    command = ["-t", first.service_address, "leader", "shuffle", "--every", "1s", "--count", "3"]
+    created = 0
+    with (
+        Client([peer.service_address for peer in cluster.peers]) as client,
+        subprocess.Popen(
+            [sys.executable, "-m", "z4sql.cli.z4t", *command], stdout=subprocess.PIPE, text=True
+        ) as shuffling,
+    ):
+        while shuffling.poll() is None:
+            client.create("shuffled")
+            created += 1
+        assert shuffling.stdout is not None
+        assert shuffling.stdout.read().count(" leads") == 3
+    assert count(first, "shuffled") == created > 0
+    nobody = called("z4t", "-t", first.service_address, "leader", "move", "nobody")
+    assert (nobody.returncode, "nobody" in nobody.stderr) == (3, True)
+
+
+def test_a_peer_is_emptied_and_another_one_votes_in_its_place(cluster: LocalCluster) -> None:
+    """Two of the three vote; the third listens, and takes the vote over. Then all vote again."""
+    names = {peer.name for peer in cluster.peers}
+
+    def told(*words: str) -> str:
+        done = called("z4t", "-t", cluster.peers[0].service_address, *words)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def voters() -> set[str]:
+        """Those who vote in every shard."""
+        known = info_of(cluster.peers[0])
+        shards = [set(shard.member_ids) for shard in known.shards] if known else [set()]
+        return shards[0] if all(voting == shards[0] for voting in shards) else set()
+
+    assert (
+        told("voters", "2") == "2 peers are to vote; one that is silent for 10 min is replaced by another\n"
+    )
+    wait_for(lambda: len(voters()) == 2, 20, "two peers that vote")
+    emptied = leader_of(cluster, cluster.peers)
+    assert told("drain", emptied.name) == f"{emptied.name} is empty\n"
+    wait_for(lambda: voters() == names - {emptied.name}, 20, "the vote of another peer")
+    assert leader_of(cluster, cluster.peers) is not emptied
+    wait_for(lambda: told("plan") == "nothing is to be done\n", 10, "nothing left to be done")
+    refused_move = called("z4t", "-t", emptied.service_address, "leader", "move", emptied.name)
+    assert (refused_move.returncode, "is to be emptied" in refused_move.stderr) == (2, True)
+    wait_for(
+        lambda: (
+            [member["id"] for member in info(emptied)["members"] if member.get("draining")]  # type: ignore[attr-defined]
+            == [emptied.name]
+        ),
+        10,
+        "it knows that it is emptied",
+    )
+    with pytest.raises(urllib.error.HTTPError) as refused:
+        urllib.request.urlopen(f"http://127.0.0.1:{emptied.ports.metrics}/readyz", timeout=60)
+    assert (refused.value.code, b"draining" in refused.value.read()) == (503, True)
+    with Client(emptied.service_address) as client:
+        assert client.create("emptied")
+    told("drain", emptied.name, "--undo")
+    lines = [line for peer in cluster.peers for line in peer.log.read_text().splitlines()]
+    audited = {json.loads(line)["action"] for line in lines if '"audit"' in line}
+    assert audited >= {"set_placement", "drain_member", "use_member"}
+    assert told("voters", "all") == "all peers are to vote\n"
+    wait_for(lambda: voters() == names, 20, "three peers that vote")
+
+
+@pytest.mark.long
+def test_a_store_of_its_own_is_on_some_peers_and_answers_through_all(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
+    names = {peer.name for peer in cluster.peers}
+
+    def told(peer: PeerProcess, *words: str | Path, code: int = 0) -> str:
+        done = called("z4t", "-t", peer.service_address, *words)
+        assert done.returncode == code, done.stderr
+        return done.stdout if code == 0 else done.stderr
+
+    def place(peer: PeerProcess) -> tuple[str, set[str], set[str]]:
+        """Who leads the store, has it, and has it to read, as a peer knows it."""
+        known = info_of(peer)
+        found = [shard for shard in known.shards if shard.name == "sessions"] if known else []
+        return next(
+            ((one.leader_id, {*one.member_ids}, {*one.listener_ids}) for one in found), ("", set(), set())
+        )
+
+    first = cluster.peers[0]
+    created = told(first, "shard", "create", "sessions", "--copies", "2")
+    having = set(created.removeprefix("sessions is on ").split())
+    assert len(having) == 2 and having < names
+    assert told(first, "shard", "create", "sessions", "--copies", "2") == created
+    (without,) = (peer for peer in cluster.peers if peer.name not in having)
+    wait_for(lambda: place(without)[1] == having, 10, "who has no copy knows who does")
+    told(without, "kv", "--shard", "sessions", "set", "ada", "7")
+    for peer in cluster.peers:
+        assert told(peer, "kv", "--shard", "sessions", "get", "ada") == "7\n"
+        assert told(peer, "kv", "get", "ada", code=1) == ""
+    page = f"http://{without.service_address}/v1/kv/ada?shard=sessions"
+    with urllib.request.urlopen(page, timeout=10) as answered:
+        assert json.load(answered)["value"] == "7"
+    assert told(without, "kv", "watch", "--shard", "sessions", "--count", "1") == "set ada 7\n"
+    version = json.loads(told(without, "bus", "propose", "sessions", '{"set": {"key": "b", "value": "1"}}'))
+    assert version["done"] is True
+    asked = told(without, "bus", "query", "sessions", '{"get": {"key": "b"}}', "--linear")
+    assert json.loads(asked)["items"][0]["value"] == "1"
+    refused = told(without, "bus", "propose", "sessions", '{"sweep": {}}', code=2)
+    assert "operation: must be one that clients may ask for" in refused
+    assert "no key-value store called 'other'" in told(first, "kv", "get", "a", "--shard", "other", code=2)
+    assert "whole" in told(without, "backup", tmp_path / "copy") + told(
+        without, "backup", "verify", tmp_path / "copy"
+    )
+    with (tmp_path / "copy").open("rb") as copied:
+        read_backup(copied, tmp_path / "files")
+    assert [*(tmp_path / "files").glob("shard-4.*")], "it came from a peer that has it"
+    assert "sessions" in told(first, "check")
+    adding = ("replica", "add", "sessions", "--on", without.name, "--reader")
+    told(first, "drain", without.name)
+    assert f"{without.name} is to be emptied" in told(first, *adding, code=2)
+    told(first, "drain", without.name, "--undo")
+    told(without, *adding)
+    wait_for(lambda: place(without)[2] == {without.name}, 20, "a copy to read")
+    assert told(without, "bus", "query", "sessions", '{"get": {"key": "ada"}}').count("7") == 1
+    assert "say --yes" in told(first, "shard", "delete", "sessions", code=2)
+    for _ in range(2):
+        assert told(first, "shard", "delete", "sessions", "--yes") == "sessions is deleted\n"
+    assert "nobody created a shard 'session'" in told(first, "shard", "delete", "session", "--yes", code=3)
+    wait_for(lambda: all(place(peer)[1] == set() for peer in cluster.peers), 10, "it is deleted")
+    wait_for(lambda: not [*cluster.peers[0].directory.glob("db/state-4-*")], 10, "and its files")
+
+
+def test_adding_a_member_again_is_refused(cluster: LocalCluster) -> None:
+    done = called(
+        "z4t",
+        *("-t", cluster.peers[0].service_address, "-p", cluster.peers[1].peer_address, "-id", "peer2"),
+        "add-peer",
+    )
+    assert done.returncode == 2
+    assert done.stderr.startswith("z4t: ") and "peer2" in done.stderr and done.stderr.count("\n") == 1
+
+
+def test_adding_an_unreachable_peer_leaves_the_cluster_as_it_was(cluster: LocalCluster) -> None:
+    before = info(cluster.peers[0])
+    nowhere = f"127.0.0.1:{free_ports(1)[0].peer}"
+    done = called("z4t", "-t", cluster.peers[0].service_address, "-p", nowhere, "-id", "peer9", "add-peer")
+    assert done.returncode in (1, 4) and nowhere in done.stderr, done
+    assert info(cluster.peers[0])["members"] == before["members"]
+    with Client(cluster.peers[0].service_address) as client:
+        assert client.create("unreachable")
+
+
+def test_every_peer_takes_writes_and_all_hold_the_same_tasks(cluster: LocalCluster) -> None:
+    for peer in cluster.peers:
+        with Client(peer.service_address) as client:
+            task_id = client.create("everywhere", metadata={"via": peer.name}, payload=b"p")
+            assert client.get("everywhere", task_id, linearizable=True).metadata == {"via": peer.name}
+    assert [count(peer, "everywhere") for peer in cluster.peers] == [3, 3, 3]
+
+
+def test_survivors_take_writes_within_two_seconds_and_the_old_leader_follows(cluster: LocalCluster) -> None:
+    with Client([peer.service_address for peer in cluster.peers]) as client:
+        ids = [client.create("failover", payload=b"%d" % n) for n in range(20)]
+    leader = leader_of(cluster, cluster.peers)
+    survivors = [peer for peer in cluster.peers if peer is not leader]
+    with within(2.0, "a failover"):
+        leader.kill()
+        for peer in survivors:
+            with Client(peer.service_address, timeout_s=5) as client:
+                ids.append(client.create("failover"))
+    new_leader = leader_of(cluster, survivors)
+    leader.start()
+    cluster.wait_healthy(leader)
+    cluster.wait_sql(leader)
+    assert leader_of(cluster, cluster.peers) is new_leader
+    assert len(set(ids)) == len(ids) == 22
+    assert [count(peer, "failover") for peer in cluster.peers] == [22, 22, 22]
+
+
+def test_without_a_majority_writes_end_unavailable_and_resume_by_themselves(cluster: LocalCluster) -> None:
+    leader = leader_of(cluster, cluster.peers)
+    others = [peer for peer in cluster.peers if peer is not leader]
+    for peer in others:
+        peer.kill()
+    with (
+        within(8, "a write that cannot be done"),
+        Client(leader.service_address, timeout_s=3) as client,
+        pytest.raises(Exception) as ended,
+    ):
+        client.create("minority", request_id="first")
+    assert isinstance(ended.value, Unavailable | OutcomeUnknown), ended.value
+    for peer in others:
+        peer.start()
+    for peer in others:
+        cluster.wait_healthy(peer)
+    with Client([peer.service_address for peer in cluster.peers], timeout_s=60) as client:
+        client.create("minority", request_id="first")
+        client.create("minority", request_id="second")
+    assert count(leader, "minority") == 2
+
+
+@pytest.mark.long
+def test_a_removed_peer_leaves_and_can_come_back_under_its_name(cluster: LocalCluster) -> None:
+    leader = leader_of(cluster, cluster.peers)
+    peer = next(one for one in cluster.peers if one is not leader)
+    removed = called("z4t", "-t", leader.service_address, "-id", peer.name, "remove-peer")
+    assert (removed.returncode, removed.stdout) == (0, "peer removed\n"), removed
+    assert [member["id"] for member in info(leader)["members"]] == [  # type: ignore[attr-defined]
+        one.name for one in cluster.peers if one is not peer
+    ]
+    added = called("z4t", "-t", leader.service_address, "-p", peer.peer_address, "-id", peer.name, "add-peer")
+    assert (added.returncode, added.stdout) == (0, "peer added\n"), added
+    cluster.wait_healthy(peer)
+    assert len(info(peer)["members"]) == 3  # type: ignore[arg-type]
+    told = [json.loads(line) for line in leader.log.read_text().splitlines() if '"audit"' in line]
+    assert [event["action"] for event in told if event.get("member") == peer.name][-2:] == [
+        "remove_member",
+        "add_member",
+    ]

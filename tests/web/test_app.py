@@ -1,0 +1,80 @@
+"""What a page answers whose peer cannot tell, without a listener."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import MutableMapping
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+from starlette.requests import Request
+from starlette.responses import Response
+
+from raftcore.core.errors import Corrupt, NotLeader, OutcomeUnknown, RaftError, ReadFailed, StoreClosed
+from z4sql.rpc.methods import Methods
+from z4sql.web.app import ServiceApp
+from z4sql.web.bodies import Bodies
+
+pytestmark = pytest.mark.fast
+
+
+async def answered(error: RaftError) -> tuple[int, dict[str, Any]]:
+    """By a page that ends with ``error``."""
+
+    async def respond(_request: Request) -> Response:
+        raise error
+
+    async def receive() -> MutableMapping[str, Any]:
+        return {"type": "http.request"}
+
+    async def send(event: MutableMapping[str, Any]) -> None:
+        events.append(event)
+
+    async def never(*_: object) -> None:
+        raise AssertionError
+
+    events: list[MutableMapping[str, Any]] = []
+    app = ServiceApp(
+        never,
+        Methods(),
+        cast("Any", None),  # nobody asks for its health
+        None,
+        cast("Any", SimpleNamespace(answer=respond)),
+        bodies=Bodies(),
+        name="peer1",
+        cluster_name="",
+        answers={"/v1/page": respond},
+        hosts=("localhost",),
+        origins=(),
+    )
+    scope = {
+        "type": "http",
+        "http_version": "1.1",
+        "method": "GET",
+        "scheme": "http",
+        "path": "/v1/page",
+        "query_string": b"",
+        "headers": [(b"host", b"localhost")],
+        "client": ("127.0.0.1", 1),
+        "server": ("127.0.0.1", 2),
+    }
+    await app(scope, receive, send)
+    return events[0]["status"], json.loads(events[1]["body"])
+
+
+@pytest.mark.parametrize(
+    ("error", "status", "reason"),
+    [
+        (NotLeader(), 503, "NO_LEADER"),  # so does a host that stops
+        (ReadFailed("a snapshot is replacing the state"), 503, "READ_FAILED"),
+        (StoreClosed("closed"), 503, "STATE_REPLACED"),
+        (OutcomeUnknown("who knows"), 504, "OUTCOME_UNKNOWN"),
+        (Corrupt("a checksum failed"), 500, "INTERNAL"),
+    ],
+)
+async def test_only_what_nobody_expects_is_an_internal_error(
+    error: RaftError, status: int, reason: str
+) -> None:
+    found, told = await answered(error)
+    assert (found, told["reason"]) == (status, reason)

@@ -1,0 +1,515 @@
+"""What a peer's service port answers over HTTP beside gRPC, and its metrics port."""
+
+from __future__ import annotations
+
+import gzip
+import http.client
+import json
+import re
+import resource
+import select
+import socket
+import subprocess
+import sys
+import threading
+import time
+from base64 import b64decode
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from types import SimpleNamespace
+
+import grpc
+import pytest
+from google.rpc.error_details_pb2 import BadRequest, ErrorInfo
+
+from raftcore.core.errors import ReadFailed
+from raftcore.host.config import HostConfig
+from raftcore.host.host import Host
+from raftcore.replica import ReplicaStatus
+from tests.delivery.streams import wait_for
+from tests.rpc.plain_calls import call
+from tests.system.idle_process import within
+from z4sql.access.users import new_token, token_hash
+from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.peer import PeerState
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import CallError
+from z4sql.rpc.health import Health
+
+JSON = {"content-type": "application/json"}
+CREATE = "/z4.Collection/CreateTask"
+READER, PRODUCER, PARTIAL = (new_token() for _ in range(3))
+
+
+class Answer:
+    def __init__(self, response: http.client.HTTPResponse) -> None:
+        self.status = response.status
+        self.headers = response.headers
+        self.text = response.read().decode()
+
+    @property
+    def content(self) -> dict[str, object]:
+        found = json.loads(self.text)
+        assert isinstance(found, dict)
+        return found
+
+
+def ask(
+    port: int,
+    path: str,
+    body: object = None,
+    headers: dict[str, str] | None = None,
+    method: str = "",
+) -> Answer:
+    """``body``: bytes, chunks of them, or what becomes JSON; none: a GET."""
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
+    try:
+        sent = json.dumps(body).encode() if isinstance(body, dict) else body
+        connection.request(
+            method or ("GET" if body is None else "POST"),
+            path,
+            sent,  # type: ignore[arg-type]
+            {**(JSON if body is not None else {}), **(headers or {})},
+        )
+        return Answer(connection.getresponse())
+    finally:
+        connection.close()
+
+
+@pytest.fixture(scope="module")
+def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
+    with LocalCluster(tmp_path_factory.mktemp("http"), free_ports(1)) as cluster:
+        cluster.peers[0].environment["Z4_HTTP_ORIGINS"] = "https://tools.example"
+        cluster.form()
+        yield cluster.peers[0]
+
+
+@pytest.fixture(scope="module")
+def port(peer: PeerProcess) -> int:
+    return peer.ports.service
+
+
+def test_a_task_made_as_json_is_the_one_that_grpc_reads(peer: PeerProcess) -> None:
+    request = {"namespace": "json", "payload_text": "größer", "metadata": {"k": "v"}, "ttsSeconds": "60"}
+    answer = ask(peer.ports.service, CREATE, request)
+    assert (answer.status, answer.headers["content-type"]) == (200, "application/json")
+    made = answer.content["task"]
+    assert isinstance(made, dict)
+    with grpc.insecure_channel(peer.service_address) as channel:
+        data = call(channel, "Collection/GetTask", pb.GetTaskRequest(namespace="json", task_id=made["id"]))
+    task = pb.Task.FromString(data)
+    assert (task.payload.decode(), dict(task.metadata)) == ("größer", {"k": "v"})
+    assert task.deliver_at.ToJsonString() == made["deliverAt"]
+
+
+def test_a_change_of_an_empty_selection_changes_nothing(port: int) -> None:
+    assert ask(port, CREATE, {"namespace": "selected"}).status == 200
+    purge = {"namespace": "selected", "change": "purge"}
+    empty: dict[str, object]
+    for empty in ({"task_ids": []}, {"taskIds": None}, {"states": []}, {"to": None}):
+        answer = ask(port, "/z4.Collection/ChangeTasks", purge | empty)
+        assert (answer.status, [answer.content["field"]]) == (400, list(empty))
+    assert ask(port, "/z4.Collection/ChangeTasks", purge).content["changed"] == "1"
+
+
+def test_errors_have_code_reason_and_field_and_the_details_of_grpc(port: int) -> None:
+    answer = ask(port, CREATE, {"namespace": "x" * 256})
+    error = answer.content
+    assert (answer.status, error["code"], error["reason"]) == (400, "invalid_argument", "INVALID_FIELD")
+    assert error["field"] == "namespace"
+    assert str(error["message"]).startswith("namespace: ")
+    info, bad = ErrorInfo(), BadRequest()
+    details = error["details"]
+    assert isinstance(details, list)
+    for detail, message in zip(details, (info, bad), strict=True):
+        assert detail["type"] == message.DESCRIPTOR.full_name
+        message.ParseFromString(b64decode(detail["value"] + "=="))
+    assert (info.reason, bad.field_violations[0].field) == ("INVALID_FIELD", "namespace")
+
+
+@pytest.mark.parametrize(
+    ("path", "status", "code"),
+    [
+        ("/z4.Collection/GetTask", 404, "not_found"),
+        ("/z4.Collection/CreateTas", 404, "unimplemented"),
+        ("/z4.Collection/CreateTask/", 404, "unimplemented"),
+        ("/z4.Collection", 404, "unimplemented"),
+        ("/z4.Nothing/CreateTask", 404, "unimplemented"),
+        ("/z4.Queue/Consume", 501, "unimplemented"),
+        ("/z4.Admin/AddClusterMember", 400, "invalid_argument"),
+    ],
+)
+def test_the_status_tells_what_went_wrong(port: int, path: str, status: int, code: str) -> None:
+    body = {"namespace": "json", "task_id": "0" * 26} if path.endswith("GetTask") else {}
+    answer = ask(port, path, body)
+    assert (answer.status, answer.content["code"]) == (status, code)
+
+
+@pytest.mark.parametrize(
+    "content_type",
+    [
+        "",
+        "text/plain",
+        "application/x-www-form-urlencoded",
+        "application/proto",
+        "application/json; charset=latin1",
+    ],
+)
+def test_only_json_is_taken_for_a_foreign_page_can_send_the_rest_unasked(
+    port: int, content_type: str
+) -> None:
+    answer = ask(port, CREATE, b'{"namespace": "json"}', {"content-type": content_type})
+    assert (answer.status, answer.headers["accept-post"]) == (415, "application/json")
+    assert (
+        ask(
+            port, CREATE, b'{"namespace": "json"}', {"content-type": "Application/JSON; charset=utf-8"}
+        ).status
+        == 200
+    )
+
+
+def test_headers_name_a_queue_in_ascii_only(port: int) -> None:
+    """gRPC, which passes them on to the leader, carries nothing else."""
+    assert ask(port, "/z4.Queue/Push", {}, {"queue": "plain"}).status == 200
+    answer = ask(port, "/z4.Queue/Push", {}, {"queue": "gr\xf6\xdfer"})
+    assert (answer.status, answer.content["field"]) == (400, "queue")
+
+
+@pytest.mark.parametrize(
+    ("method", "request_", "field"),
+    [
+        ("Get", {}, "reference.queue"),
+        ("Get", {"reference": {"queue": "json", "task_id": "none"}}, "reference.task_id"),
+        ("Delete", {}, "reference.queue"),
+        ("Push", {}, "queue"),
+        ("Push", {"queue": "json", "schedule_time": "0001-01-01T00:00:00Z"}, "schedule_time"),
+    ],
+)
+def test_a_field_is_named_as_the_request_has_it(
+    port: int, method: str, request_: dict[str, object], field: str
+) -> None:
+    answer = ask(port, f"/z4.Queue/{method}", request_)
+    assert (answer.status, answer.content["field"]) == (400, field)
+    assert field == "reference.task_id" or str(answer.content["message"]).startswith(f"{field}: ")
+
+
+def test_the_whole_address_may_be_asked_for(port: int) -> None:
+    """RFC 9112 §3.2.2. Its host counts, not that of the header."""
+    assert ask(port, "http://localhost/livez").text == "ok\n"
+    assert ask(port, "HTTP://localhost:1/z4.Queue/Push?x=1", {"queue": "json"}).status == 200
+    assert ask(port, "http://elsewhere.example/v1/overview", headers={"host": "localhost"}).status == 421
+    assert ask(port, "ftp://localhost/livez").status == 400
+
+
+def test_grpc_over_http_1_is_refused(port: int) -> None:
+    assert ask(port, CREATE, b"\0\0\0\0\0", {"content-type": "application/grpc"}).status == 415
+
+
+def test_large_requests_arrive_whole_or_are_refused_before_they_do(port: int) -> None:
+    payload = "x" * (1 << 20)
+    assert ask(port, CREATE, {"namespace": "json", "payload_text": payload}).status == 200
+    packed = gzip.compress(json.dumps({"namespace": "json", "payload_text": payload}).encode())
+    assert ask(port, CREATE, packed, {"content-encoding": "gzip"}).status == 200
+    chunks = iter([b'{"namespace":', b'"json"', b"}"])
+    assert ask(port, CREATE, chunks).status == 200
+    refused = [
+        ask(port, CREATE, gzip.compress(b" " * (17 << 20)), {"content-encoding": "gzip"}),
+        ask(port, CREATE, gzip.compress(b"{}")[:-4], {"content-encoding": "gzip"}),
+        ask(port, CREATE, b"{}", {"content-encoding": "br"}),
+    ]
+    assert [answer.status for answer in refused] == [413, 400, 501]
+    with socket.create_connection(("127.0.0.1", port), timeout=60) as connection:
+        head = f"POST {CREATE} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n"
+        connection.sendall(f"{head}content-length: {17 << 20}\r\nexpect: 100-continue\r\n\r\n".encode())
+        assert connection.recv(100).startswith(b"HTTP/1.1 413 ")
+
+
+def test_a_body_without_an_announced_length_is_read_up_to_the_limit_only(port: int) -> None:
+    with socket.create_connection(("127.0.0.1", port), timeout=60) as connection:
+        head = f"POST {CREATE} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n"
+        connection.sendall(f"{head}transfer-encoding: chunked\r\n\r\n".encode())
+        chunk = b"100000\r\n" + b" " * (1 << 20) + b"\r\n"
+        try:
+            for _ in range(40):
+                connection.sendall(chunk)
+        except OSError:
+            pass
+        assert connection.recv(100).startswith(b"HTTP/1.1 413 ")
+
+
+def test_what_is_held_of_requests_at_once_is_bounded(port: int) -> None:
+    head = f"POST {CREATE} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n"
+    part = b" " * (15 << 20)
+    with ExitStack() as stack, ThreadPoolExecutor(5) as pool:
+        senders = [
+            stack.enter_context(socket.create_connection(("127.0.0.1", port), timeout=60)) for _ in range(5)
+        ]
+        for sender in senders:
+            sender.sendall(f"{head}content-length: {16 << 20}\r\n\r\n".encode())
+            pool.submit(sender.sendall, part)
+        answered, _, _ = select.select(senders, (), (), 20)
+        assert answered and answered[0].recv(100).startswith(b"HTTP/1.1 429 ")
+        assert ask(port, CREATE, {"namespace": "json"}).status == 200, "what is small has room"
+    wait_for(
+        lambda: ask(port, CREATE, {"namespace": "json", "payload_text": "x" * (1 << 20)}).status == 200,
+        20,
+        "room again",
+    )
+
+
+def test_largest_batch_has_a_result_for_each_task(port: int) -> None:
+    tasks = [{"namespace": "batch", "metadata": {"n": str(n)}, "tts_seconds": 3600} for n in range(1_000)]
+    body = json.dumps({"tasks": tasks}).encode()
+    results = ask(port, "/z4.Collection/CreateTasks", body).content["results"]
+    assert isinstance(results, list)
+    assert len({one["taskId"] for one in results}) == 1_000
+
+
+def test_a_deadline_ends_a_call_that_waits(port: int) -> None:
+    late = {"connect-timeout-ms": "200"}
+    with within(4):
+        answer = ask(port, "/z4.Admin/CheckState", {"applied_index": "999999999"}, late)
+    assert answer.status in (503, 504)
+    wrong = ask(port, CREATE, {"namespace": "json"}, {"connect-timeout-ms": "soon"})
+    assert (wrong.status, wrong.content["field"]) == (400, "connect-timeout-ms")
+
+
+def test_pages_and_probes_stand_beside_the_calls_and_nothing_else(port: int) -> None:
+    assert (ask(port, "/livez").status, ask(port, "/readyz").text) == (200, "ok\n")
+    assert "z4_is_leader 1.0" in ask(port, "/metrics").text
+    home = ask(port, "/")
+    assert home.headers["content-type"].startswith("text/html")
+    assert "default-src 'none'" in home.headers["content-security-policy"]
+    for path in re.findall(r'(?:src|href)="([^"]+)"', home.text):
+        assert ask(port, f"/{path}").status == 200, path
+    assert ask(port, "/v1/session").content["peer"] == "peer1"
+    for path in (
+        "/metrics/",
+        "/index.html",
+        "/favicon.ico",
+        "/console/x.js",
+        "/..%2fetc/passwd",
+        "//",
+        "/z4.Collection",
+    ):
+        assert ask(port, path).status == 404, path
+    assert ask(port, "/readyz", method="HEAD").status == 200
+    assert ask(port, "/readyz", {}).status == 405
+    for method in ("GET", "PUT", "DELETE", "OPTIONS"):
+        for path in (CREATE, "/v1/sql"):
+            refused = ask(port, path, method=method)
+            assert (refused.status, refused.headers["allow"]) == (405, "POST")
+
+
+def test_foreign_pages_and_names_are_kept_out(port: int) -> None:
+    task = {"namespace": "foreign"}
+    assert ask(port, CREATE, task, {"host": f"attacker.example:{port}"}).status == 421
+    assert ask(port, "/metrics", headers={"host": "attacker.example"}).status == 421
+    refused = ask(port, CREATE, task, {"origin": "http://attacker.example"})
+    assert (refused.status, refused.content["field"]) == (403, "origin")
+    found = ask(port, "/z4.Collection/ListTasks", {"namespace": "foreign"}).content
+    assert found["tasks"] == []
+    named = ask(port, CREATE, task, {"origin": "https://tools.example", "sec-fetch-site": "cross-site"})
+    assert (named.status, named.headers["access-control-allow-origin"]) == (200, "https://tools.example")
+
+
+def test_the_metrics_port_has_health_and_metrics_only(peer: PeerProcess) -> None:
+    port = peer.ports.metrics
+    assert [ask(port, path).status for path in ("/livez", "/readyz", "/metrics")] == [200] * 3
+    assert ask(port, "/metrics", headers={"host": "attacker.example"}).status == 421
+    assert ask(port, "/metrics?name[]=z4_is_leader").text.count("\n") == 3
+    for path in ("/", CREATE):
+        assert ask(port, path).status == 404
+    assert ask(port, CREATE, {"namespace": "json"}).status == 404
+    with grpc.insecure_channel(f"127.0.0.1:{port}") as channel, pytest.raises(grpc.RpcError):
+        call(channel, "Admin/GetClusterInfo", b"")
+
+
+DOCKERFILE = (Path(__file__).resolve().parents[2] / "Dockerfile").read_text().replace("\\\n", "")
+
+
+def is_healthy_by_the_containers_probe(peer: PeerProcess) -> bool:
+    """What the Dockerfile has the container ask."""
+    command = DOCKERFILE.partition("HEALTHCHECK")[2].partition("CMD ")[2].partition("\n")[0]
+    environment = {"Z4_METRICS_PORT": str(peer.ports.metrics)}
+    return subprocess.run(["bash", "-c", command], env=environment, check=False).returncode == 0
+
+
+@pytest.mark.skipif(
+    sys.platform != "linux", reason="reads the processor time of another process as Linux has it"
+)
+def test_the_containers_probe_takes_less_than_a_hundredth_of_a_core(peer: PeerProcess) -> None:
+    """Its own processor time, and the peer's: however busy the machine is."""
+    interval = re.search(r"HEALTHCHECK --interval=(\d+)s", DOCKERFILE)
+    assert interval and peer.pid
+
+    def taken_s() -> float:
+        probes = resource.getrusage(resource.RUSAGE_CHILDREN)
+        of_peer = time.clock_gettime(~peer.pid << 3 | 2)  # clock_getcpuclockid(3)
+        return probes.ru_utime + probes.ru_stime + of_peer
+
+    costs_s = []
+    for _ in range(10):
+        before_s = taken_s()
+        assert is_healthy_by_the_containers_probe(peer)
+        costs_s.append(taken_s() - before_s)
+    assert 0 < min(costs_s) < 0.01 * int(interval[1])
+
+
+@pytest.mark.long
+def test_a_peer_says_why_it_should_get_no_calls(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path, free_ports(2)) as cluster:
+        first, second = cluster.peers
+
+        def obstacle(peer: PeerProcess) -> str:
+            answers = [ask(port, "/readyz") for port in (peer.ports.service, peer.ports.metrics)]
+            assert {answer.status for answer in answers} <= {200, 503}
+            return answers[0].text if answers[0].status == answers[1].status == 503 else ""
+
+        second.start()
+        cluster.wait_healthy(second, leaderless=True)
+        health = ask(second.ports.service, "/z4.Admin/CheckHealth", {})
+        assert (health.status, health.content["code"]) == (503, "unavailable")
+        assert obstacle(second).startswith("joining: ")
+        assert not is_healthy_by_the_containers_probe(second)
+        second.stop()
+        cluster.form()
+        assert ask(second.ports.service, "/readyz").status == 200
+        made = ask(second.ports.service, CREATE, {"namespace": "json"}).content
+        assert made["forwardedTo"] == first.service_address
+        assert is_healthy_by_the_containers_probe(second)
+        first.kill()
+        wait_for(lambda: obstacle(second).startswith("leaderless: "), 10, "the leader is missed")
+        assert ask(second.ports.service, "/livez").status == 200
+        first.start()
+        wait_for(lambda: ask(second.ports.service, "/readyz").status == 200, 20, "a leader again")
+
+
+async def test_a_peer_that_opens_or_stops_refuses_before_it_is_asked_for_more(tmp_path: Path) -> None:
+    config = HostConfig(name="peer1", address="127.0.0.1:1", listen="127.0.0.1:1", data_dir=tmp_path)
+    health = Health(Host(config, PeerState(tmp_path).machine_for))
+    assert (await health.obstacle()).startswith("starting: ")
+    health.opened()
+    assert (await health.obstacle()).startswith("joining: ")
+    health.stopping()
+    assert (await health.obstacle()).startswith("stopping: ")
+
+
+async def test_a_peer_is_ready_once_it_holds_what_was_acknowledged_before_it_met_its_leader() -> None:
+    class Lagging:
+        """As much of a `Host` as `Health` asks: a follower that has not applied all of its leader's log."""
+
+        lacks = True
+        heard: Callable[[ReplicaStatus], None]
+
+        def on_role_change(self, callback: Callable[[ReplicaStatus], None]) -> None:
+            self.heard = callback
+
+        def status(self) -> SimpleNamespace:
+            return SimpleNamespace(leader=2, leader_member="peer2", applied=17)
+
+        async def barrier(self, _timeout_s: float) -> None:
+            if self.lacks:
+                raise ReadFailed("not applied in time")
+
+    host = Lagging()
+    health = Health(host)  # type: ignore[arg-type]  # see there
+    health.opened()
+    assert await health.obstacle() == "joining: 17 entries are applied, and the leader has more"
+    host.lacks = False
+    assert await health.obstacle() == ""
+    host.lacks = True
+    assert await health.obstacle() == "", "a busy leader does not empty a load balancer"
+    host.heard(SimpleNamespace(leader=0))  # type: ignore[arg-type]  # as above
+    assert (await health.obstacle()).startswith("joining: ")
+
+
+def test_tokens_and_roles_are_those_of_grpc(tmp_path: Path) -> None:
+    access = tmp_path / "access.toml"
+    users = {
+        "reader": (READER, '"read"', "*"),
+        "producer": (PRODUCER, '"produce"', "mail_*"),
+        "partial": (PARTIAL, '"read"', "mail_*"),
+    }
+    with access.open("w") as file:
+        for name, (token, roles, namespaces) in users.items():
+            file.write(f'[users.{name}]\nroles = [{roles}]\nnamespaces = ["{namespaces}"]\n')
+            file.write(f'tokens = ["{token_hash(token).hex()}"]\n')
+    with LocalCluster(tmp_path, free_ports(1)) as cluster:
+        peer = cluster.peers[0]
+        peer.environment["Z4_ACCESS_FILE"] = str(access)
+        peer.start()
+        cluster.wait_healthy(peer)
+
+        def status(path: str, token: str, body: object = None) -> int:
+            headers = {"authorization": f"Bearer {token}"} if token else {}
+            return ask(peer.ports.service, path, body, headers).status
+
+        mail, other = {"namespace": "mail_in"}, {"namespace": "other"}
+        assert [status(CREATE, token, mail) for token in ("", "guess", READER, PRODUCER)] == [
+            401,
+            401,
+            403,
+            200,
+        ]
+        assert status(CREATE, PRODUCER, other) == 403
+        assert status(CREATE, "guess", b"not even JSON") == 401, "who may not call is not read"
+        assert [status("/metrics", token) for token in ("", PRODUCER, PARTIAL, READER)] == [
+            401,
+            403,
+            403,
+            200,
+        ]
+        refused = refusal_of(peer, (("authorization", "Bearer "),))
+        assert (refused.code, refused.reason) == (grpc.StatusCode.UNAUTHENTICATED, "TOKEN_REQUIRED")
+        assert [status(path, "") for path in ("/livez", "/readyz", "/")] == [200] * 3
+        assert ask(peer.ports.metrics, "/metrics").status == 200
+
+
+def refusal_of(peer: PeerProcess, metadata: tuple[tuple[str, str], ...]) -> CallError:
+    with grpc.insecure_channel(peer.service_address) as channel, pytest.raises(grpc.RpcError) as refused:
+        channel.unary_unary(CREATE)(b"", metadata=metadata, timeout=60)
+    return CallError.as_said(refused.value)
+
+
+def test_a_header_that_http_2_does_not_allow_is_named_to_its_sender(peer: PeerProcess) -> None:
+    refused = refusal_of(peer, (("x-note", "ends with a blank "),))
+    assert (refused.code, refused.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "MALFORMED")
+
+
+def test_a_create_whose_time_is_over_when_it_comes_harms_nobody(peer: PeerProcess) -> None:
+    for _ in range(5):
+        late = ask(peer.ports.service, CREATE, {"namespace": "late"}, {"connect-timeout-ms": "0"})
+        assert late.status == 504
+    time.sleep(0.5)
+    assert ask(peer.ports.service, CREATE, {"namespace": "late"}).status == 200
+    assert peer.running()
+
+
+@pytest.mark.long
+def test_floods_of_tiny_chunks_and_frames_hold_up_nobody(peer: PeerProcess) -> None:
+    """Each is cheap to send and dear to read: a request in chunks of one byte, and frames that say little."""
+    port = peer.ports.service
+    chunked = b"POST /nope HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
+    chunked += b"1\r\n \r\n" * 100_000
+    updates = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
+    updates += bytes((0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 0, 1)) * 300_000
+    slowest_s = 0.0
+    for flood in (chunked, updates):
+        with socket.create_connection(("127.0.0.1", port), timeout=60) as connection:
+            sending = threading.Thread(target=_send, args=(connection, flood))
+            sending.start()
+            while sending.is_alive():
+                began_s = time.monotonic()
+                assert ask(port, "/livez").status == 200
+                slowest_s = max(slowest_s, time.monotonic() - began_s)
+            sending.join()
+    assert slowest_s < 1.0
+
+
+def _send(connection: socket.socket, data: bytes) -> None:
+    with suppress(OSError):
+        connection.sendall(data)
+        connection.recv(1)

@@ -1,0 +1,208 @@
+"""JSON calls of clients that are slow or leave, beside others."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import json
+import threading
+from collections.abc import Callable
+
+import pytest
+from google.protobuf.message import Message
+from starlette.applications import Starlette
+from starlette.types import ASGIApp
+from starlette.types import Message as Event
+
+from h2rpc.listener import Listener
+from tests.h2rpc.frames import (
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    HEADERS,
+    OPENING,
+    answer_to,
+    frame,
+    literal,
+)
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.methods import Context, Methods
+from z4sql.web import gateway as json_calls
+from z4sql.web.bodies import Bodies
+from z4sql.web.gateway import JsonCalls
+from z4sql.web.json_messages import read_message
+from z4sql.web.kv import KeyPages
+
+pytestmark = pytest.mark.fast
+
+PATH = "/z4.Collection/CreateTask"
+WAIT_S = 20.0
+
+
+class Client:
+    """Sends what it is told to, and keeps the answer."""
+
+    def __init__(
+        self, calls: ASGIApp, path: str = PATH, host: str = "one", *headers: tuple[bytes, bytes]
+    ) -> None:
+        self.status = 0
+        self.body = b""
+        self._events: asyncio.Queue[Event] = asyncio.Queue()
+        scope = {
+            "type": "http",
+            "method": "POST" if path == PATH else "PUT",
+            "path": path,
+            "query_string": b"",
+            "headers": [(b"content-type", b"application/json"), *headers],
+            "client": (host, 1),
+        }
+        self.answered = asyncio.ensure_future(calls(scope, self._events.get, self._take))
+
+    def send(self, data: bytes, *, more: bool = False) -> None:
+        self._events.put_nowait({"type": "http.request", "body": data, "more_body": more})
+
+    def leave(self) -> None:
+        self._events.put_nowait({"type": "http.disconnect"})
+
+    async def _take(self, event: Event) -> None:
+        self.status = event.get("status", self.status)
+        self.body += event.get("body", b"")
+
+
+def answering(bodies: Bodies) -> ASGIApp:
+    """Creates of tasks, and keys that are set."""
+
+    async def create(_data: bytes, _context: Context) -> bytes:
+        return pb.CreateTaskResponse().SerializeToString()
+
+    async def set_key(_data: bytes, _context: Context) -> bytes:
+        return pb.KeysWritten(changed=True).SerializeToString()
+
+    methods = Methods()
+    methods.unary(PATH, create)
+    methods.unary("/z4.KeyValue/SetKey", set_key)
+    pages = Starlette(routes=KeyPages(methods, bodies).routes())
+    pages.router.default = JsonCalls(methods, pb.DESCRIPTOR, bodies, bytes_max=4 << 20)
+    return pages
+
+
+@pytest.fixture
+def calls() -> ASGIApp:
+    return answering(Bodies())
+
+
+@pytest.mark.parametrize("path", [PATH, "/v1/kv/key"])
+async def test_uploads_that_stand_still_make_room_for_others(path: str) -> None:
+    """Whatever they are for: all share one memory."""
+    calls = answering(Bodies(held_bytes_max=400_000))
+    stuck = [Client(calls, path) for _ in range(4)]
+    for client in stuck:
+        client.send(b" " * 100_000, more=True)
+    await asyncio.sleep(0.01)
+    for client in stuck:
+        client.send(b" ", more=True)
+    body = json.dumps({"namespace": "a", "payload_text": "x" * 150_000}).encode()
+    async with asyncio.timeout(WAIT_S):
+        for _ in range(3):
+            client = Client(calls)
+            for at in range(0, len(body), 10_000):
+                client.send(body[at : at + 10_000], more=True)
+                await asyncio.sleep(0)
+            client.send(b"")
+            await client.answered
+            assert client.status == 200
+    assert sorted(client.status for client in stuck) == [0, 0, 429, 429]
+    for client in stuck:
+        client.leave()
+        await client.answered
+
+
+async def test_a_request_is_no_longer_read_once_its_client_has_left(
+    calls: ASGIApp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read(data: bytes, message: Message, on_value: Callable[[], None]) -> None:
+        while b"endless" in data:
+            on_value()
+        read_message(data, message, on_value)
+
+    monkeypatch.setattr(json_calls, "read_message", read)
+    leaving, waiting = Client(calls), Client(calls)
+    leaving.send(b'{"namespace": "endless"}' + b" " * 40_000)
+    waiting.send(b'{"namespace": "a"}' + b" " * 40_000)
+    leaving.leave()
+    async with asyncio.timeout(WAIT_S):
+        await asyncio.gather(leaving.answered, waiting.answered)
+    assert (leaving.status, waiting.status) == (499, 200)
+
+
+async def test_who_sends_much_keeps_nobody_else_waiting(
+    calls: ASGIApp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Large requests of one caller wait for each other, not with those of another; small ones for none."""
+    read: list[str] = []
+    free = threading.Event()
+
+    def counted(data: bytes, message: Message, on_value: Callable[[], None]) -> None:
+        read_message(data, message, on_value)
+        read.append(message.namespace)  # type: ignore[attr-defined]  # of the one method that is called
+        if message.namespace == "much":  # type: ignore[attr-defined]
+            free.wait(WAIT_S)
+
+    def send(namespace: str, host: str, size: int, *, packed: bool = False) -> Client:
+        body = b'{"namespace": "%s"}' % namespace.encode() + b" " * size
+        packing = ((b"content-encoding", b"gzip"),) if packed else ()
+        client = Client(calls, PATH, host, *packing)
+        client.send(gzip.compress(body) if packed else body)
+        return client
+
+    monkeypatch.setattr(json_calls, "read_message", counted)
+    flood = [send("much", "a", 600_000) for _ in range(4)]
+    async with asyncio.timeout(WAIT_S):
+        while not read:
+            await asyncio.sleep(0.001)
+        for size, packed in ((0, False), (0, True), (100_000, False), (100_000, True)):
+            await send("small", "b", size, packed=packed).answered
+        large = send("large", "b", 600_000)
+        await asyncio.sleep(0.05)
+        assert read == ["much", *["small"] * 4]
+        free.set()
+        await asyncio.gather(large.answered, *(one.answered for one in flood))
+    assert read[5] == "large"
+
+
+@pytest.mark.parametrize("path", ["/z4.Collection/CreatTask", "/Collection/CreateTask", "/CreateTask"])
+async def test_a_path_that_is_nearly_right_is_answered_with_the_right_one(calls: ASGIApp, path: str) -> None:
+    client = Client(calls, path)
+    client.send(b"{}")
+    await client.answered
+    assert client.status == 404
+    assert b"; did you mean /z4.Collection/CreateTask?" in client.body
+
+
+@pytest.mark.parametrize("version", ["HTTP/1.1", "HTTP/2"])
+async def test_a_call_that_a_stop_breaks_off_is_told_so(version: str) -> None:
+    begun = asyncio.Event()
+
+    async def wait(_data: bytes, _context: Context) -> bytes:
+        begun.set()
+        await asyncio.sleep(60)
+        raise AssertionError
+
+    methods = Methods()
+    methods.unary(PATH, wait)
+    listener = Listener(JsonCalls(methods, pb.DESCRIPTOR, Bodies(), bytes_max=1 << 20), "127.0.0.1", 0)
+    await listener.start()
+    fields = ((b"content-type", b"application/json"), (b"content-length", b"2"))
+    if version == "HTTP/2":
+        own = ((b":method", b"POST"), (b":scheme", b"http"), (b":path", PATH.encode()), (b":authority", b"a"))
+        block = b"".join(literal(*field) for field in (*own, *fields))
+        sent = OPENING + frame(HEADERS, END_HEADERS, 1, block) + frame(DATA, END_STREAM, 1, b"{}")
+    else:
+        lines = b"".join(b"%b: %b\r\n" % field for field in ((b"host", b"a"), *fields))
+        sent = b"POST %b HTTP/1.1\r\n%b\r\n{}" % (PATH.encode(), lines)
+    answering = asyncio.ensure_future(answer_to(listener.port, sent))
+    async with asyncio.timeout(WAIT_S):
+        await begun.wait()
+        await listener.stop(0.1)
+        assert b'"code": "unavailable"' in (answer := await answering)
+    assert b'"reason": "OUTCOME_UNKNOWN"' in answer

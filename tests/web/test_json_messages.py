@@ -1,0 +1,283 @@
+"""Requests and answers as JSON: what protobuf's mapping says, and errors that name the field."""
+
+from __future__ import annotations
+
+import json
+import warnings
+from base64 import b64encode
+
+import pytest
+from google.protobuf import json_format
+from google.protobuf.message import Message
+from google.protobuf.timestamp_pb2 import Timestamp
+from hypothesis import given
+from hypothesis import strategies as st
+
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import CallError
+from z4sql.web import json_messages
+from z4sql.web.json_messages import read_message, write_message
+
+
+def read(text: str | bytes, kind: type[Message] = pb.CreateTaskRequest) -> Message:
+    message = kind()
+    read_message(text if isinstance(text, bytes) else text.encode(), message)
+    return message
+
+
+_int64 = st.integers(-(1 << 63), (1 << 63) - 1)
+_text = st.text(max_size=8)
+_requests = st.builds(
+    pb.CreateTaskRequest,
+    namespace=_text,
+    metadata=st.dictionaries(_text, _text, max_size=3),
+    payload=st.binary(max_size=8),
+    tts_seconds=_int64,
+    tts_ms=st.integers(0, (1 << 32) - 1),
+)
+
+
+@given(st.lists(_requests, max_size=3), st.booleans())
+def test_whatever_the_library_writes_is_read(tasks: list[pb.CreateTaskRequest], own_names: bool) -> None:
+    batch = pb.CreateTasksRequest(tasks=tasks)
+    for task in batch.tasks:
+        task.deliver_at.FromMilliseconds(1_234_567_890_123)
+    written = json_format.MessageToJson(batch, preserving_proto_field_name=own_names)
+    assert read(written, pb.CreateTasksRequest) == batch
+
+
+def test_a_list_may_have_long_numbers_as_texts() -> None:
+    assert read('{"held": ["18446744073709551615", 7]}', pb.LeaseRequest) == pb.LeaseRequest(
+        held=[(1 << 64) - 1, 7]
+    )
+    with pytest.raises(CallError, match="held: must be a list, each a whole number of 64 bits"):
+        read('{"held": ["1_0"]}', pb.LeaseRequest)
+
+
+@given(st.binary(max_size=12))
+def test_a_payload_comes_back_as_base64_and_when_it_is_text_as_text(payload: bytes) -> None:
+    answer = json.loads(write_message(pb.CreateTaskResponse(task=pb.Task(id="x", payload=payload))))
+    assert answer["task"]["payload"] == b64encode(payload).decode()
+    try:
+        text: str | None = payload.decode()
+    except UnicodeDecodeError:
+        text = None
+    assert answer["task"].get("payloadText") == text
+
+
+def test_a_payload_is_given_as_base64_of_either_alphabet_or_as_text() -> None:
+    for written in ('"payload": "/+7/"', '"payload": "_-7_"', '"payload": "/-7_=="'):
+        assert read(f"{{{written}}}").payload == b"\xff\xee\xff"  # type: ignore[attr-defined]
+    for name in ("payload_text", "payloadText"):
+        assert read(f'{{"{name}": "größer"}}').payload == "größer".encode()  # type: ignore[attr-defined]
+
+
+def test_an_answer_can_be_sent_back() -> None:
+    schedule = pb.Schedule(namespace="a", name="b", payload=b"hello", next_times=[Timestamp(seconds=7)])
+    text = b'{"schedule": ' + write_message(schedule) + b"}"
+    assert read(text, pb.SetScheduleRequest) == pb.SetScheduleRequest(schedule=schedule)
+    with pytest.raises(CallError, match="schedule.payloadText: cannot go with payload: give one of them"):
+        read(text.replace(b"hello", b"changed"), pb.SetScheduleRequest)
+    with pytest.raises(CallError, match="schedule.nextTimes: must be a list, each a time such as"):
+        read('{"schedule": {"nextTimes": "2026-12-24T18:00:00Z"}}', pb.SetScheduleRequest)
+
+
+def test_answers_have_all_fields_so_that_scripts_need_no_defaults() -> None:
+    assert json.loads(write_message(pb.ChangeTasksResponse())) == {"changed": "0", "forwardedTo": ""}
+    assert json.loads(write_message(pb.ListTasksResponse())) == {"tasks": [], "nextPageToken": ""}
+
+
+@pytest.mark.parametrize(
+    ("text", "field", "words"),
+    [
+        ('{"tts_second": 5}', "tts_second", "did you mean tts_seconds?"),
+        ('{"colour": 5}', "colour", "known: request_id, namespace"),
+        ('{"namespace": 5}', "namespace", "must be a text, is 5"),
+        ('{"tts_seconds": "soon"}', "tts_seconds", 'must be a whole number of 64 bits, is "soon"'),
+        ('{"tts_seconds": 1.5}', "tts_seconds", "is 1.5"),
+        ('{"tts_seconds": 99999999999999999999}', "tts_seconds", "of 64 bits"),
+        ('{"tts_seconds": NaN}', "tts_seconds", "whole number"),
+        ('{"tts_ms": -1}', "tts_ms", "0 or more"),
+        ('{"metadata": {"a": 5}}', "metadata", "an object whose values are texts"),
+        ('{"metadata": "a=b"}', "metadata", "an object whose values are texts"),
+        ('{"tts_seconds": "1_0"}', "tts_seconds", 'is "1_0"'),
+        ('{"tts_seconds": "\u0665"}', "tts_seconds", "whole number"),
+        ('{"tts_seconds": "+5"}', "tts_seconds", "whole number"),
+        ('{"tts_seconds": "\\t5"}', "tts_seconds", "whole number"),
+        ('{"tts_seconds": ""}', "tts_seconds", "whole number"),
+        ('{"tts_seconds": "0x10"}', "tts_seconds", "whole number"),
+        ('{"tts_seconds": "1.5"}', "tts_seconds", "whole number"),
+        ('{"tts_seconds": "1e999999999"}', "tts_seconds", "whole number"),
+        ('{"tts_seconds": true}', "tts_seconds", "is true"),
+        ('{"metadata": []}', "metadata", "an object whose values are texts"),
+        ('{"metadata": {"a": null}}', "metadata", "an object whose values are texts"),
+        ('{"deliver_at": "2040-01-01T00:00:00+99:99"}', "deliver_at", "a time such as"),
+        ('{"deliver_at": "2040-01-01T00:00:00+24:00"}', "deliver_at", "a time such as"),
+        ('{"deliver_at": "2040-1-1T0:0:0Z"}', "deliver_at", "a time such as"),
+        ('{"deliver_at": "2040-02-30T00:00:00Z"}', "deliver_at", "a time such as"),
+        ('{"deliver_at": "9999-12-31T23:59:59-10:00"}', "deliver_at", "a time such as"),
+        ('{"deliver_at": "\u0662\u0660\u0664\u0660-01-01T00:00:00Z"}', "deliver_at", "a time such as"),
+        ('{"payload": "AAAA!"}', "payload", "must be base64"),
+        ('{"payload": "AA\\nAA"}', "payload", "must be base64"),
+        ('{"payload": "=="}', "payload", "must be base64"),
+        ('{"payload": "AA=A"}', "payload", "must be base64"),
+        ('{"deliver_at": "2026-12-24"}', "deliver_at", "a time such as 2026-12-24T18:00:00Z"),
+        ('{"deliver_at": 1798135200}', "deliver_at", "a time such as"),
+        ('{"payload": "%%%"}', "payload", "must be base64; for text there is payload_text"),
+        ('{"payload": "plain text"}', "payload", "must be base64"),
+        ('{"payload": {"json": 1}}', "payload", "must be base64"),
+        ('{"payload_text": 5}', "payload_text", "must be a text"),
+        ('{"payload_text": "\\ud800"}', "payload_text", "surrogate"),
+        ('{"payload": "aGk=", "payload_text": "ho"}', "payload_text", "cannot go with payload"),
+        ('{"tts_ms": 5, "ttsMs": 6}', "ttsMs", "cannot go with tts_ms"),
+    ],
+)
+def test_a_wrong_field_is_named_with_what_it_takes(text: str, field: str, words: str) -> None:
+    with pytest.raises(CallError, match=f"^{field}: ") as refused:
+        read(text)
+    assert refused.value.field == field
+    assert words in refused.value.message
+
+
+@pytest.mark.parametrize(
+    ("kind", "field", "value"),
+    [
+        (pb.UpdateNamespaceRequest, "backoff_multiplier", value)
+        for value in ("true", '"1_0"', '" 5"', '"nan"', '"inf"', "Infinity", "1e400", "1" + "0" * 400, "[2]")
+    ]
+    + [(pb.UpdateNamespaceRequest, "paused", value) for value in ("1", '"true"', "0.0")]
+    + [(pb.ChangeTaskRequest, "cancel", value) for value in ("true", "[]", '""')],
+)
+def test_a_value_of_another_kind_is_not_converted(kind: type[Message], field: str, value: str) -> None:
+    with warnings.catch_warnings(), pytest.raises(CallError, match=f"^{field}: must be "):
+        warnings.simplefilter("error")
+        read(f'{{"{field}": {value}}}', kind)
+
+
+def test_a_number_may_be_a_text_and_have_an_exponent() -> None:
+    for written in ("1000", '"1000"', "1e3", '"1e3"', "1000.0", '"1000.0"'):
+        assert read(f'{{"tts_seconds": {written}}}') == pb.CreateTaskRequest(tts_seconds=1000)
+        assert (
+            read(f'{{"backoff_multiplier": {written}}}', pb.UpdateNamespaceRequest).backoff_multiplier == 1e3
+        )  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize(
+    ("text", "field"),
+    [
+        ('{"tasks": [{"namespace": "a"}, {"namespace": 5}]}', "tasks[1].namespace"),
+        ('{"tasks": {"namespace": "a"}}', "tasks"),
+        ('{"tasks": ["a"]}', "tasks[0]"),
+    ],
+)
+def test_a_wrong_field_of_a_batch_is_named_with_its_place(text: str, field: str) -> None:
+    with pytest.raises(CallError) as refused:
+        read(text, pb.CreateTasksRequest)
+    assert refused.value.field == field
+
+
+@pytest.mark.parametrize("kind", [pb.ChangeTasksRequest, pb.ListTasksRequest])
+@pytest.mark.parametrize("given", ['"states": []', '"states": null', '"from": null', '"to": null'])
+def test_a_selection_that_is_empty_is_not_taken_for_all(kind: type[Message], given: str) -> None:
+    with pytest.raises(CallError, match="selects nothing; leave it out for all") as refused:
+        read(f'{{"namespace": "a", {given}}}', kind)
+    assert refused.value.field == given.split('"')[1]
+
+
+def test_a_task_is_changed_in_one_way_only() -> None:
+    change = read(
+        '{"update": {"metadata": {"pairs": {"a": "b"}}, "payload_text": "x"}}', pb.ChangeTaskRequest
+    )
+    assert change == pb.ChangeTaskRequest(
+        update=pb.TaskUpdate(metadata=pb.TaskMetadata(pairs={"a": "b"}), payload=b"x")
+    )
+    assert read('{"cancel": {}}', pb.ChangeTaskRequest).WhichOneof("change") == "cancel"  # type: ignore[arg-type]
+    assert read('{"update": {}}', pb.ChangeTaskRequest).WhichOneof("change") == "update"  # type: ignore[arg-type]
+    with pytest.raises(CallError, match="remove: cannot go with cancel: give one of them"):
+        read('{"cancel": {}, "remove": {}}', pb.ChangeTaskRequest)
+
+
+def test_a_request_has_no_more_values_than_any_task_needs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A few kilobytes of gzip become millions of them."""
+    monkeypatch.setattr(json_messages, "VALUES_MAX", 100_000)
+    read_values = 0
+
+    def count() -> None:
+        nonlocal read_values
+        read_values += 1
+
+    numbers, tasks = b"1," * 50_000 + b"1", b"{}," * 50_000 + b"{}"
+    lists = b"[%b]," % numbers[:16_001] * 50 + b"[]"
+    names = b",".join(b'"%d":""' % n for n in range(50_000))
+    for text, most in (
+        (b'{"states":[%b]}' % numbers, 10_001),
+        (b'{"tasks":[%b]}' % tasks, 10_001),
+        (b'{"tasks":[{"metadata":{%b}}]}' % names, 10_003),
+        (b'{"tasks":[%b]}' % lists, 100_000),
+    ):
+        read_values = 0
+        with pytest.raises(CallError, match="split it"):
+            read_message(text, pb.CreateTasksRequest(), count)
+        assert read_values == most
+
+
+def test_reading_can_be_given_up_before_any_value() -> None:
+    """So other threads run between two of them, too."""
+    read_values = 0
+
+    def leave() -> None:
+        nonlocal read_values
+        read_values += 1
+        if read_values == 100:
+            raise ConnectionError
+
+    with pytest.raises(ConnectionError):
+        read_message(b'{"states":[%b1]}' % (b"1," * 9_000), pb.ListTasksRequest(), leave)
+    assert read_values == 100
+
+
+def test_errors_stay_short_whatever_was_sent() -> None:
+    for text in ('{"%s": 1}', '{"namespace": ["%s"]}', '{"tts_seconds": "%s"}', '{"%s": 1, "%s": 2}'):
+        with pytest.raises(CallError) as refused:
+            read(text.replace("%s", "x" * 1_000_000))
+        assert len(refused.value.message) < 300
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        b"{",
+        b"[]",
+        b"null",
+        b"5",
+        b'{"namespace": "a", "namespace": "b"}',
+        b'{"namespace": "\xff"}',
+        b'{"\\ud800": 1}',
+        b'{"tts_seconds": ' + b"9" * 5000 + b"}",
+        b"[" * 100_000,
+        b'{"tasks":' * 100_000,
+    ],
+)
+def test_what_is_no_request_is_refused(text: bytes) -> None:
+    with pytest.raises(CallError) as refused:
+        read(text)
+    assert refused.value.reason == "MALFORMED"
+
+
+_names = st.sampled_from(
+    ["namespace", "payload", "tasks", "deliver_at", "metadata", "tts_ms", "cancel", "from"]
+)
+_anything = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats() | _text,
+    lambda inner: st.lists(inner) | st.dictionaries(_names | _text, inner),
+)
+
+
+@given(_anything, st.sampled_from([pb.CreateTasksRequest, pb.ChangeTaskRequest, pb.ListTasksRequest]))
+def test_no_json_is_a_defect(value: object, kind: type[Message]) -> None:
+    try:
+        read(json.dumps(value), kind)
+    except CallError as refused:
+        assert refused.reason in ("INVALID_FIELD", "MALFORMED")

@@ -1,0 +1,163 @@
+"""What the overview keeps in mind between two answers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Mapping, Sequence
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, cast
+from urllib.request import urlopen
+
+import pytest
+from grpc import StatusCode
+from starlette.requests import Request
+
+from tests.delivery.streams import wait_for
+from tests.tasks.life_history import History
+from tests.tasks.stores import add_tasks, open_machine
+from z4sql.rpc.errors import CallError
+from z4sql.services.live_tables import LiveTables
+from z4sql.tasks.model import NewTask
+from z4sql.tasks.reader import TaskReader
+from z4sql.testing import TestCluster
+from z4sql.web import overview
+from z4sql.web.overview import FirstDues, Overview
+from z4sql.web.sql import SqlQueries
+
+SECOND_US = 1_000_000
+NOW_US = 1_700_000_000 * SECOND_US
+
+
+def test_a_first_due_time_is_looked_for_when_it_may_be_another(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine = open_machine(tmp_path / "state", with_due_index=True)
+    reader = TaskReader(machine.store)
+    looked: list[str] = []
+    first_due_us = TaskReader.first_due_us
+
+    def counting(self: TaskReader, namespace: str) -> int | None:
+        looked.append(namespace)
+        return first_due_us(self, namespace)
+
+    monkeypatch.setattr(TaskReader, "first_due_us", counting)
+    dues = FirstDues()
+
+    def since(now_us: int) -> int | None:
+        return dues.since(reader, {"mail": reader.counts("mail")}, now_us).get("mail")
+
+    add_tasks(machine, [NewTask("mail", {}, b"", NOW_US + 20 * SECOND_US)])
+    assert [since(NOW_US + second * SECOND_US) for second in range(0, 20, 5)] == [None] * 4
+    assert len(looked) == 1, "nothing has changed"
+    assert since(NOW_US + 21 * SECOND_US) == NOW_US + 20 * SECOND_US
+    assert len(looked) == 2, "its time has come"
+    add_tasks(machine, [NewTask("mail", {}, b"", NOW_US)])
+    assert since(NOW_US + 22 * SECOND_US) == NOW_US, "another one came"
+    assert since(NOW_US + 23 * SECOND_US) == NOW_US
+    assert len(looked) == 3
+    since(NOW_US + 1000 * SECOND_US)
+    assert len(looked) == 4, "now and then, whatever the counts say"
+    machine.close()
+
+
+def test_first_due_times_of_all_namespaces_are_those_of_each(tmp_path: Path) -> None:
+    machine = open_machine(tmp_path / "state", with_due_index=True)
+    history = History(5, machine)
+    history.grow(300)
+    add_tasks(machine, [NewTask(f"n{n}", {}, b"", NOW_US, priority=n) for n in range(10)])
+    add_tasks(machine, [NewTask("grouped", {}, b"", NOW_US, group=str(n)) for n in range(10)])
+    reader = TaskReader(machine.store)
+    each = {name: reader.first_due_us(name) for name in reader.counts_of_namespaces()}
+    assert reader.first_dues_us() == {name: due_us for name, due_us in each.items() if due_us is not None}
+    machine.close()
+
+
+def test_overdue_tasks_are_counted_wherever_they_wait(tmp_path: Path) -> None:
+    machine = open_machine(tmp_path / "state", with_due_index=True)
+    reader = TaskReader(machine.store)
+    due_us, later_us = NOW_US - SECOND_US, NOW_US + SECOND_US
+    add_tasks(machine, [NewTask("mail", {}, b"", due_us)] * 20 + [NewTask("mail", {}, b"", later_us)] * 7)
+    add_tasks(machine, [NewTask("mail", {}, b"", due_us, group="one after another")] * 5)
+    add_tasks(machine, [NewTask("mail", {}, b"", due_us, priority=3)] * 4)
+    assert reader.count_due("mail", NOW_US, 1_000) == 29
+    assert reader.count_due("mail", NOW_US, 12) == 12
+    assert reader.count_due("mail", later_us, 1_000) == 36
+    assert reader.count_due("other", NOW_US, 1_000) == 0
+    machine.close()
+
+
+async def test_nothing_is_said_of_tasks_that_the_charts_lack(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else a page that is opened as the first tasks come says that nothing was delivered, and all is well."""
+
+    class Sql:
+        ready = asyncio.Event()
+        problem: CallError | None = None
+
+        async def rows(self, _user: str, _query: str, _params: Sequence[object]) -> list[Mapping[str, Any]]:
+            await self.ready.wait()
+            if self.problem:
+                raise self.problem
+            return []
+
+    class Leader:
+        async def rows(self, _table: str) -> bytes:
+            return b"[]"
+
+    monkeypatch.setattr(overview, "_AGE_S", 0.0)
+    machine = open_machine(tmp_path / "state", with_due_index=True)
+    reader = TaskReader(machine.store)
+    asked = Overview(
+        lambda: reader,
+        cast(LiveTables, Leader()),
+        cast(SqlQueries, Sql()),
+        None,
+        of_peers=lambda: (),
+        now_us=lambda: NOW_US,
+    )
+
+    async def told() -> dict[str, Any]:
+        return dict(json.loads((await asked.respond(Request({"type": "http"}))).body))
+
+    async def is_complete() -> bool:
+        return bool((await told())["is_complete"])
+
+    assert await is_complete(), "there is nothing to count"
+    add_tasks(machine, [NewTask("mail", {}, b"", NOW_US)])
+    assert not await is_complete()
+    Sql.ready.set()
+    async with asyncio.timeout(20):
+        while not await is_complete():
+            await asyncio.sleep(0.01)
+        Sql.problem = CallError(StatusCode.UNAVAILABLE, "this peer serves no SQL")
+        add_tasks(machine, [NewTask("mail", {}, b"", NOW_US)] * 9)
+        while not (now := await told())["problem"]:
+            await asyncio.sleep(0.01)
+    assert now["problem"] == "this peer serves no SQL" and not now["is_complete"]
+    machine.close()
+
+
+@pytest.mark.long
+def test_a_group_that_stands_still_needs_attention() -> None:
+    """A task of the group that fails holds up all behind it, though a consumer has room."""
+    with TestCluster() as cluster:
+
+        def troubles() -> list[str]:
+            with urlopen(f"http://{cluster.address}/v1/overview", timeout=60) as answer:  # noqa: S310
+                return [one["text"] for one in json.load(answer)["troubles"]]
+
+        cluster.client.namespaces.set("orders", backoff_min_ms=3_600_000)
+        first = cluster.client.create("orders", group="order 7")
+        with cluster.client.consume("orders") as consumer:
+            next(iter(consumer)).nack("out of stock")
+            wait_for(lambda: cluster.client.get("orders", first).last_error, 20, "a failure")
+            for _ in range(12):
+                cluster.client.create("orders", group="order 7")
+            cluster.clock.advance(timedelta(minutes=15))
+            wait_for(lambda: any("'order 7'" in text for text in troubles()), 90, "a word about the group")
+            (told,) = troubles()
+            assert told.startswith("lets 12 tasks wait since ")
+            assert told.endswith(": nothing of its group 'order 7' begins")

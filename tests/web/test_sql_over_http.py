@@ -1,0 +1,266 @@
+"""``POST /v1/sql`` of a peer: the answers of the MySQL port as JSON, under the same rights and limits."""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.delivery.streams import wait_for
+from tests.system.idle_process import within
+from tests.system.peers import children_of, info_of
+from tests.web.test_http import ask
+from z4sql.access.users import new_token, token_hash
+from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.client import Client, NewTask, Outcome
+
+READER, PARTIAL, PRODUCER, CONSUMER = (new_token() for _ in range(4))
+TODAY = "deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW() + INTERVAL 1 DAY"
+
+
+def as_user(token: str) -> dict[str, str]:
+    return {"authorization": f"Bearer {token}"}
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+    """A peer with users, and tasks in two namespaces."""
+    folder: Path = tmp_path_factory.mktemp("sql-http")
+    access = folder / "access.toml"
+    users = {
+        "reader": ('["read"]', '["*"]', READER),
+        "partial": ('["read"]', '["mail_*"]', PARTIAL),
+        "producer": ('["produce"]', '["*"]', PRODUCER),
+        "consumer": ('["consume", "produce"]', '["*"]', CONSUMER),
+    }
+    access.write_text(
+        'peer_token = "between"\n'
+        + "".join(
+            f'[users.{name}]\nroles = {roles}\nnamespaces = {names}\ntokens = ["{token_hash(token).hex()}"]\n'
+            for name, (roles, names, token) in users.items()
+        )
+    )
+    with LocalCluster(folder, free_ports(1)) as cluster:
+        peer = cluster.peers[0]
+        peer.environment["Z4_ACCESS_FILE"] = str(access)
+        cluster.form()
+        port = peer.ports.service
+        wait_for(lambda: ask(port, "/v1/sql", {"query": "DO 1"}, as_user(READER)).status == 200, 20, "SQL")
+        for namespace in ("mail_a", "mail_a", "other"):
+            task = {"namespace": namespace, "tts_seconds": 60, "payload_text": "é"}
+            assert ask(port, "/z4.Collection/CreateTask", task, as_user(PRODUCER)).status == 200
+        yield port
+
+
+def test_rows_columns_and_values_come_as_json_has_them(port: int) -> None:
+    answer = ask(
+        port,
+        "/v1/sql",
+        {
+            "query": "SELECT namespace, payload, 9007199254740993 AS big, 1.50 AS part, NULL AS none, "
+            "COUNT(*) AS n, CAST('2026-01-02 03:04:05' AS DATETIME) AS at, CAST('x' AS SIGNED) AS warned "
+            f"FROM tasks WHERE namespace = ? AND {TODAY} GROUP BY namespace, payload",
+            "params": ["mail_a"],
+            "consistency": "linearizable",
+        },
+        as_user(READER),
+    )
+    told = answer.content
+    assert answer.status == 200, told
+    assert told["rows"] == [["mail_a", "w6k=", "9007199254740993", 1.5, None, 2, "2026-01-02 03:04:05", 0]]
+    assert told["columns"][0] == {"name": "namespace", "type": "string"}  # type: ignore[index]
+    assert told["warnings"][0]["code"] == 1292  # type: ignore[index]
+    assert told["truncated"] is False
+
+
+def test_a_result_ends_at_max_rows_and_says_so(port: int) -> None:
+    query = {"query": f"SELECT id FROM tasks WHERE namespace = 'mail_a' AND {TODAY}", "max_rows": 1}
+    told = ask(port, "/v1/sql", query | {"consistency": "linearizable"}, as_user(READER)).content
+    assert (len(told["rows"]), told["truncated"]) == (1, True)  # type: ignore[arg-type]
+
+
+def test_an_answer_is_shared_while_it_is_young_enough_and_with_nobody_else(port: int) -> None:
+    query = {"query": "SELECT UUID(), USER()", "max_age_ms": 60_000}
+    first, again, other = (ask(port, "/v1/sql", query, as_user(user)) for user in (READER, READER, PARTIAL))
+    assert first.status == 200, first.text
+    assert first.text == again.text != other.text
+    anew = {**query, "max_age_ms": 0}
+    assert ask(port, "/v1/sql", anew, as_user(READER)).content["rows"] != first.content["rows"]
+
+
+def test_many_who_ask_the_same_cost_what_one_does(port: int) -> None:
+    """More than may run at once."""
+    query = {"query": "SELECT UUID(), SLEEP(1)", "max_age_ms": 30_000}
+    with ThreadPoolExecutor(100) as many:
+        answers = list(many.map(lambda _: ask(port, "/v1/sql", query, as_user(READER)), range(100)))
+    assert {answer.status for answer in answers} == {200}
+    assert len({answer.text for answer in answers}) == 1
+
+
+def test_a_query_without_bounds_comes_back_corrected_and_runs_then(port: int) -> None:
+    refused = ask(port, "/v1/sql", {"query": "SELECT * FROM tasks WHERE namespace = 'x';"}, as_user(READER))
+    assert (refused.status, refused.content["code"]) == (400, 1104)
+    corrected = ask(port, "/v1/sql", {"query": refused.content["corrected"]}, as_user(READER))
+    assert corrected.status == 200, corrected.text
+
+
+@pytest.mark.parametrize(
+    ("body", "field"),
+    [
+        ({}, "query"),
+        ({"query": "SELECT 1", "max_rows": 0}, "max_rows"),
+        ({"query": "SELECT 1", "timeout_ms": "5"}, "timeout_ms"),
+        ({"query": "SELECT 1", "params": [1]}, "params"),
+        ({"query": "SELECT 1", "consistency": "' OR 1"}, "consistency"),
+        ({"query": "SELECT 1", "rows": 1}, "rows"),
+    ],
+)
+def test_what_is_wrong_with_a_request_is_named(port: int, body: dict[str, object], field: str) -> None:
+    answer = ask(port, "/v1/sql", body, as_user(READER))
+    assert answer.status == 400
+    assert str(answer.content["message"]).startswith(f"{field}: ")
+
+
+def test_a_query_ends_at_its_timeout(port: int) -> None:
+    answer = ask(port, "/v1/sql", {"query": "SELECT SLEEP(20)", "timeout_ms": 100}, as_user(READER))
+    assert answer.content.get("code") == 3024 or answer.content.get("rows") == [[1]], answer.text
+
+
+def test_a_query_is_listed_with_those_of_mysql_clients_and_can_be_killed(port: int) -> None:
+    def listed() -> list[Any]:
+        running = {"query": "SELECT id, user, command FROM information_schema.processlist WHERE info = ?"}
+        return ask(port, "/v1/sql", running | {"params": [slow]}, as_user(READER)).content["rows"]  # type: ignore[return-value]
+
+    slow = "SELECT SLEEP(20), 'listed'"
+    with ThreadPoolExecutor(1) as pool:
+        asked = pool.submit(ask, port, "/v1/sql", {"query": slow}, as_user(READER))
+        wait_for(listed, 20, "the query is listed")
+        ((number, user, command),) = listed()
+        assert (user, command) == ("reader", "Query")
+        assert (
+            ask(port, "/v1/sql", {"query": f"KILL QUERY {number}"}, as_user(PARTIAL)).content["code"] == 1095
+        )
+        assert ask(port, "/v1/sql", {"query": f"KILL QUERY {number}"}, as_user(READER)).status == 200
+        answer = asked.result(20)
+    assert (answer.status, answer.content["code"]) == (400, 1317)
+    assert listed() == []
+
+
+def test_rights_are_those_of_the_token(port: int) -> None:
+    count = {"query": f"SELECT COUNT(*) FROM tasks WHERE namespace IN ('mail_a', 'other') AND {TODAY}"}
+    named = {"query": "SELECT name FROM namespaces ORDER BY name"}
+    assert ask(port, "/v1/sql", count).status == 401
+    assert ask(port, "/v1/sql", count, as_user(PRODUCER)).status == 403
+    assert ask(port, "/v1/sql", named, as_user(READER)).content["rows"] == [["mail_a"], ["other"]]
+    assert ask(port, "/v1/sql", named, as_user(PARTIAL)).content["rows"] == [["mail_a"]]
+    session = ask(port, "/v1/session", headers=as_user(PARTIAL)).content
+    assert (session["user"], session["roles"], session["namespaces"]) == ("partial", ["read"], ["mail_*"])
+    assert ask(port, "/v1/session").status == 401
+    assert ask(port, "/v1/overview").status == 401
+    assert ask(port, "/v1/overview", headers=as_user(PRODUCER)).status == 403
+    whole, part = (ask(port, "/v1/overview", headers=as_user(user)).content for user in (READER, PARTIAL))
+    assert {one["name"] for one in whole["namespaces"]} == {"mail_a", "other"}  # type: ignore[attr-defined]
+    assert [one["name"] for one in part["namespaces"]] == ["mail_a"] and "other" not in str(part)  # type: ignore[attr-defined]
+
+
+def test_whoever_left_holds_up_no_sign_in(port: int) -> None:
+    asked = b"GET /v1/session HTTP/1.1\r\nHost: localhost\r\nAuthorization: Basic eDp5\r\n\r\n"
+    for _ in range(800):
+        with socket.create_connection(("127.0.0.1", port)) as connection:
+            connection.sendall(asked)
+    # Each wrong password is a quarter of a second: all of them, three minutes.
+    with within(30, "to sign in"):
+        assert ask(port, "/v1/session", headers={"authorization": "Basic eDp5"}).status == 401
+
+
+def test_a_task_is_explained_to_those_who_may_read_it(port: int) -> None:
+    task = {"namespace": "other", "tts_seconds": 600}
+    made = ask(port, "/z4.Collection/CreateTask", task, as_user(PRODUCER)).content["task"]
+    path = f"/v1/explain?namespace=other&task_id={made['id']}"  # type: ignore[index]
+    told = ask(port, path, headers=as_user(READER)).content
+    assert told["lines"][0].startswith("It is not due yet: it will be due at 20") and told["error"] == ""  # type: ignore[index]
+    assert "No consumer of 'other' is connected now" in told["lines"][1]  # type: ignore[index]
+    assert ask(port, path, headers=as_user(PARTIAL)).status == 403
+    assert ask(port, path.replace("other", "mail_a"), headers=as_user(READER)).status == 404
+
+
+def test_fifty_who_look_at_the_overview_cost_sql_what_one_does(port: int) -> None:
+    def statements() -> int:
+        status = ask(port, "/v1/sql", {"query": "SHOW GLOBAL STATUS LIKE 'Questions'"}, as_user(READER))
+        return int(status.content["rows"][0][1])  # type: ignore[index]
+
+    def look(_: int = 0) -> dict[str, object]:
+        return ask(port, "/v1/overview", headers=as_user(READER)).content
+
+    wait_for(lambda: look()["is_complete"], 30, "charts")
+    before = statements()
+    with ThreadPoolExecutor(10) as pool:
+        assert all(told["namespaces"] for told in pool.map(look, range(50)))
+    assert statements() - before < 50, "it may have grown too old once meanwhile"
+
+
+def test_the_overview_says_what_sql_and_prometheus_say(port: int) -> None:
+    number, dead = 300, 12
+    with Client(f"127.0.0.1:{port}", token=CONSUMER, timeout_s=30) as client:
+        client.create_many([NewTask("mail_done")] * number)
+        with client.consume("mail_done", limit=number) as deliveries:
+            for at, delivery in enumerate(deliveries):
+                assert (delivery.dead("no route") if at < dead else delivery.ack()) is Outcome.DONE
+
+    def look() -> dict[str, Any] | None:
+        told: dict[str, Any] = ask(port, "/v1/overview", headers=as_user(READER)).content
+        return told if told["done_last_hour"] >= number - dead else None
+
+    told = wait_for(look, 60, "all that are done are told")
+    assert [(one["example"], one["tasks"]) for one in told["errors"]] == [("no route", dead)]
+    assert (told["dead"], told["done_last_hour"]) == (dead, number - dead)
+    assert [one["text"] for one in told["troubles"]] == [f"lost tasks: {dead} died within the hour"]
+    query = f"SELECT lateness_ms FROM tasks WHERE namespace = 'mail_done' AND {TODAY} ORDER BY lateness_ms"
+    rows = ask(port, "/v1/sql", {"query": query}, as_user(READER)).content["rows"]
+    exact_ms = rows[number * 99 // 100 - 1][0]  # type: ignore[index]
+    (point,) = told["lateness"][-1:]
+    assert exact_ms <= point["most_ms"] <= 1.5 * (exact_ms + 1)
+    buckets = re.findall(
+        r'^z4_task_lateness_seconds_bucket\{le="([0-9.]+)"\} ([0-9.]+)$',
+        ask(port, "/metrics", headers=as_user(READER)).text,
+        re.MULTILINE,
+    )
+    within_s = next(float(le) for le, count in buckets if float(count) >= 0.99 * number)
+    below_s = max((float(le) for le, count in buckets if float(count) < 0.99 * number), default=0)
+    assert below_s / 2 <= point["most_ms"] / 1000 <= 2 * within_s + 0.01
+
+
+@pytest.mark.long
+def test_errors_are_told_however_many_namespaces_wait(port: int) -> None:
+    def look() -> dict[str, Any]:
+        told: dict[str, Any] = ask(port, "/v1/overview", headers=as_user(PARTIAL)).content
+        return told
+
+    an_hour_ago = datetime.now(UTC) - timedelta(hours=1)
+    with Client(f"127.0.0.1:{port}", token=CONSUMER, timeout_s=30) as client:
+        client.create_many([NewTask(f"mail_{n}", deliver_at=an_hour_ago) for n in range(25)])
+        client.create("mail_lost")
+        with client.consume("mail_lost", limit=1) as deliveries:
+            assert next(iter(deliveries)).dead("no such host") is Outcome.DONE
+    before = wait_for(lambda: (told := look())["overdue"] >= 25 and told, 30, "what waits is told")
+    told = wait_for(lambda: (told := look())["from"] > before["from"] and told, 90, "new charts")
+    assert "no such host" in {one["example"] for one in told["errors"]}
+
+
+def test_a_peer_that_serves_no_sql_says_so(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path, free_ports(1), sql=False) as cluster:
+        cluster.form()
+        (peer,) = cluster.peers
+        refused = ask(peer.ports.service, "/v1/sql", {"query": "SELECT 1"})
+        assert refused.status == 503 and "Z4_SQL_ENABLED" in refused.text
+        known = wait_for(
+            lambda: (info := info_of(peer)) and info.members[0].service_address and info, 10, "its addresses"
+        )
+        assert known.members[0].sql_address == ""
+        assert not children_of(peer.pid or 0)

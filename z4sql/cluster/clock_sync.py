@@ -1,0 +1,169 @@
+"""Keeps the cluster's clock right while this peer leads, whatever single wall clocks show.
+
+Time goes on by a count that nobody sets (`raftcore.host.cluster_time`). All voters' wall clocks are compared
+now and then; when the middle one was set, the cluster's clock follows it by a command in the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Final
+
+import structlog
+
+from raftcore.core.errors import RaftError
+from raftcore.host.cluster_time import STEP_US, ClockAnswer, agree
+from raftcore.host.host import Host
+from z4sql.rpc.forwarding import Leadership
+from z4sql.tasks.commands import CommandBuilder
+from z4sql.tasks.machine import TaskMachine
+
+_POLL_S: Final = 0.5
+COMPARE_US: Final = 10_000_000
+_ANSWER_S: Final = 1.0
+_MAJORITY_US: Final = 10_000_000
+"""For a majority to answer a leader that nobody told the time; without one it could not write either."""
+_APPLY_S: Final = 5.0
+
+_log = structlog.get_logger()
+
+
+class ClockWatch:
+    """Watches the clocks for one peer, which may lead once it knows the time: `Leadership.begin`."""
+
+    def __init__(
+        self,
+        host: Host,
+        leadership: Leadership,
+        builder: CommandBuilder,
+        machine: Callable[[], TaskMachine | None],
+        on_begin: Callable[[], None],
+    ) -> None:
+        self._host = host
+        self._leadership = leadership
+        self._builder = builder
+        self._machine = machine
+        self._on_begin = on_begin
+        self._wake = asyncio.Event()
+        self._compare_at_us = 0
+        self._heard: frozenset[int] = frozenset()
+        """The voters whose clocks were compared last, as far as they answered in time."""
+
+    def look(self) -> None:
+        """Role or state changed. Who was told the time goes on at once, and so does who is alone."""
+        machine = self._machine()
+        if machine is None or self._leadership.leads:
+            return
+        time = self._host.time
+        # What the leader stamps tells its followers the count, sooner than it does otherwise.
+        time.at_least(machine.clock_us)
+        if not self._leadership.is_caught_up:
+            return
+        self._compare_at_us = 0
+        if not time.is_in_doubt:
+            self._begin()
+        elif len(self._voters()) == 1 and not agree([time.own()], 0, machine.clock.offset_us).offset_us:
+            self._take({}, machine)
+            time.confirm()
+            self._begin()
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Go on until cancelled. Nobody writes before the time is known: nothing ends the attempts."""
+        while True:
+            try:
+                async with asyncio.timeout(_POLL_S):
+                    await self._wake.wait()
+            except TimeoutError:
+                pass
+            self._wake.clear()
+            try:
+                await self.step()
+            except RaftError as error:
+                _log.info("clocks_not_compared", reason=str(error))
+            except Exception:
+                _log.exception("clocks_not_compared")
+
+    async def step(self) -> None:
+        """Compare clocks, where this peer leads and it is time to.
+
+        :raises RaftError: the clock could not be set, or that is not known.
+        """
+        machine = self._machine()
+        if machine is not None and self._leadership.is_caught_up:
+            time = self._host.time
+            is_due = time.clocks.passed_us() >= self._compare_at_us
+            if is_due or time.is_in_doubt or self._voters() != self._heard:
+                await self._compare(machine)
+
+    async def _compare(self, machine: TaskMachine) -> None:
+        host = self._host
+        was_told, is_awaited = host.time.is_told, not self._leadership.leads
+        answers = await host.ask_clocks(_ANSWER_S, telling=was_told, urgent=is_awaited)
+        until_us = host.time.clocks.passed_us() + _MAJORITY_US
+        while not was_told and 2 * (len(answers) + 1) <= len(self._voters()):
+            if not self._leadership.is_caught_up:
+                return
+            if host.time.clocks.passed_us() >= until_us:
+                _log.warning("clocks_not_answered", answers=len(answers))
+                break
+            answers = await host.ask_clocks(_ANSWER_S, telling=False, urgent=is_awaited)
+        if not self._leadership.is_caught_up:
+            return
+        behind_us = -host.time.ahead_us()
+        former_us, by_us = machine.clock.offset_us, self._take(answers, machine)
+        behind_us += host.time.ahead_us()
+        if by_us:
+            try:
+                await host.apply(self._builder.set_clock(former_us + by_us), _APPLY_S)
+            except RaftError:
+                self._compare_at_us = 0
+                raise
+            _log.warning("clock_set", by=_signed(by_us), by_s=by_us / 1e6)
+        host.time.confirm()
+        if not self._leadership.leads and self._leadership.is_caught_up:
+            self._begin()
+        if not was_told or behind_us > STEP_US:
+            # Whoever leads next goes on from what it was told.
+            await host.ask_clocks(_ANSWER_S, telling=True)
+
+    def _take(self, answers: dict[str, ClockAnswer], machine: TaskMachine) -> int:
+        """Add to the count what has passed, and name who differs; by how much the clock is to be set (us)."""
+        time, offset_us, voters = self._host.time, machine.clock.offset_us, self._voters()
+        own = time.own()
+        every = {self._host.config.name: own, **answers}
+        agreed = agree(every.values(), max(len(voters) - len(every), 0), offset_us)
+        if agreed.count_us > STEP_US and machine.clock_us:
+            _log.info("time_made_up", by=_signed(agreed.count_us), by_s=agreed.count_us / 1e6)
+        if self._leadership.leads and agreed.count_us <= STEP_US:
+            time.make_up(agreed.count_us)
+        else:
+            time.at_least(time.count_us() + agreed.count_us)
+        shown_us = agreed.count_us + offset_us + agreed.offset_us
+        differing = {name: answer.differs_us(shown_us) for name, answer in every.items()}
+        differing = {name: ahead_us for name, ahead_us in differing.items() if abs(ahead_us) > STEP_US}
+        for name in sorted(differing.keys() - time.differing.keys()):
+            _log.warning("peer_clock_differs", peer=name, ahead=_signed(differing[name]))
+        for name in sorted(time.differing.keys() - differing.keys()):
+            _log.info("peer_clock_agrees", peer=name)
+        time.differing = differing
+        passed_us = time.clocks.passed_us()
+        if len(every) >= len(voters) or passed_us >= self._compare_at_us:
+            # Who came just now may not have answered yet; who is silent for longer is not waited for.
+            self._heard, self._compare_at_us = voters, passed_us + COMPARE_US
+        return agreed.offset_us
+
+    def _begin(self) -> None:
+        self._leadership.begin()
+        self._on_begin()
+
+    def _voters(self) -> frozenset[int]:
+        status = self._host.status()
+        return frozenset() if status is None else status.membership.voters
+
+
+def _signed(duration_us: int) -> str:
+    """As people read it: ``-2:00:00``."""
+    return ("-" if duration_us < 0 else "+") + str(timedelta(milliseconds=round(abs(duration_us) / 1000)))

@@ -1,0 +1,333 @@
+"""What members tell their leader of themselves every second, and what follows when their disks fill up.
+
+A peer with less room than its reserve is *low*. It says so in its log, keeps no more than it needs, and
+hands leadership to a member that has room. While those with room are no majority, the leader refuses creates;
+what else is written is small, or frees space, and fits into the reserves. A low peer without which there is a
+majority takes no more entries once it is down to a quarter of its reserve, and catches up when it has room.
+
+The leader tells everybody who is low. For a store that only some peers have, each peer refuses new values
+while most of those are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+import structlog
+from grpc import StatusCode
+
+from raftcore.cluster.copies import ShardPlace, place_of
+from raftcore.cluster.registry import Registry
+from raftcore.core.errors import RaftError
+from raftcore.core.types import Role, ShardId
+from raftcore.host.host import Host
+from raftcore.replica import ReplicaStatus
+from z4sql.cluster.disks import Disks, Room
+from z4sql.cluster.host_metrics import HostReading
+from z4sql.cluster.shards import NAMES, TASKS
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import CallError
+from z4sql.rpc.forwarding import Forwarding
+from z4sql.rpc.messages import parse, set_instant
+from z4sql.rpc.methods import Context, Methods
+
+_PATH: Final = "/z4.Admin/ReportMember"
+_POLL_S: Final = 1.0
+_POLL_FAST_S: Final = 0.1
+"""While less than two reserves are left."""
+_TIMEOUT_S: Final = 1.0
+_VALID_S: Final = 5.0
+"""For how long a report counts, and the leader's answer to it."""
+_SILENT_MS: Final = 3_000
+"""Who was not heard for so long is taken for dead."""
+_HAND_ON_PAUSE_S: Final = 5.0
+_HAND_ON_TIMEOUT_S: Final = 2.0
+_SAID_AGAIN_S: Final = 60.0
+_FLOOR: Final = 4
+"""One part of the reserve in so many is left to what has to be written whatever happens."""
+_SLACK: Final = 16
+"""A disk that was low is well again with so much more than its reserve: one part of that in so many."""
+_MAX_DAMAGE_BYTES: Final = 250
+_MB: Final = 1_000_000
+
+_log = structlog.get_logger()
+
+
+class MemberReports:
+    """Handler of /z4.Admin/ReportMember, and this peer's own reports."""
+
+    def __init__(
+        self,
+        host: Host,
+        forwarding: Forwarding,
+        disks: Disks,
+        reading: Callable[[], HostReading | None],
+        certificate_ends_us: Callable[[], int],
+        *,
+        registry: Registry,
+        state: Callable[[], str],
+        faults: Callable[[], Sequence[str]],
+        sql_is_away: Callable[[], bool],
+        name: str,
+    ) -> None:
+        """``certificate_ends_us``: since the epoch; 0 without certificates. ``faults``: see `Admin`."""
+        self._host = host
+        self._forwarding = forwarding
+        self._registry = registry
+        self._disks = disks
+        self._reading = reading
+        self._certificate_ends_us = certificate_ends_us
+        self._state = state
+        self._faults = faults
+        self._sql_is_away = sql_is_away
+        self._name = name
+        self._told: dict[str, tuple[float, pb.MemberReport]] = {}
+        """By member: when it was, by `time.monotonic`, and what. A follower knows which others are low."""
+        self._is_low = False
+        self._trouble = ""
+        """What is wrong with the disk, where the free bytes do not tell."""
+        self._low_said_s = 0.0
+        self._handed_on_s = 0.0
+        self._spared_s = -math.inf
+        """When the leader last said that there is a majority without this peer."""
+        self._refusal = ""
+
+    def register(self, methods: Methods) -> None:
+        methods.unary(_PATH, self.report_member)
+
+    async def report_member(self, data: bytes, _context: Context) -> bytes:
+        """On the leader; elsewhere it is of no use."""
+        report = parse(pb.MemberReport, data)
+        status = self._host.status()
+        if status is None or status.role is not Role.LEADER:
+            return b""
+        self._note(report)
+        return pb.MemberReportAnswer(
+            others_have_room=self._is_majority(status, self._with_room(status) - {report.member_id}),
+            low=self._low(),
+        ).SerializeToString()
+
+    def of(self, member: str) -> pb.MemberReport | None:
+        """What ``member`` said a moment ago, to this peer."""
+        said_s, report = self._told.get(member, (0.0, None))
+        return report if time.monotonic() - said_s < _VALID_S else None
+
+    @property
+    def has_room(self) -> bool:
+        """Whether `check_room` would let tasks be created."""
+        return not self._refusal
+
+    def check_room(self, shard: ShardId = TASKS) -> None:
+        """Before a shard is given more to keep; of those that every peer has, the leader knows.
+
+        :raises CallError: there is too little room for more.
+        """
+        refusal = self._refusal if shard in NAMES else self._refusal_of_store(shard)
+        if refusal:
+            raise CallError(StatusCode.RESOURCE_EXHAUSTED, refusal, reason="DiskLow")
+
+    def _refusal_of_store(self, shard: ShardId) -> str:
+        """Empty while most of the peers that have it and vote there have room."""
+        if not (low := self._low()):
+            return ""
+        status = self._host.status(shard)
+        known = self._registry.places().get(shard, ShardPlace())
+        voters = (known if status is None else place_of(status.membership)).voters
+        low = [one for one in low if one.member_id in voters]
+        if 2 * (len(voters) - len(low)) > len(voters):
+            return ""
+        return (
+            f"values are refused until most peers that have this store have room on their disks: "
+            f"{_figures(low)}; what is deleted gives room back"
+        )
+
+    def _low(self) -> list[pb.MemberReport]:
+        """What members said whose disks are low, by name."""
+        reports = (self.of(name) for name in sorted(self._told))
+        return [report for report in reports if report is not None and report.disk_is_low]
+
+    async def run(self) -> None:
+        """Look, act and report until it is cancelled."""
+        while True:
+            pause_s = _POLL_S
+            try:
+                room = await asyncio.to_thread(self._look)
+                self._act_on(room)
+                await self._report(room)
+                if room.free_bytes < 2 * room.reserve_bytes:
+                    pause_s = _POLL_FAST_S
+            except OSError as problem:
+                _log.error("disk_not_seen", error=str(problem))
+            except Exception:
+                # Others come and go, and this peer's state with them; nothing may end the reports.
+                _log.exception("member_not_reported")
+            await asyncio.sleep(pause_s)
+
+    @property
+    def _is_spared(self) -> bool:
+        """Whether there is a majority without this peer."""
+        return time.monotonic() - self._spared_s < _VALID_S
+
+    def _look(self) -> Room:
+        # A majority has to write what is purged, before that gives room back.
+        self._disks.share_ballast(needed=not self._is_spared)
+        self._disks.take_ballast()
+        return self._disks.tightest()
+
+    def _act_on(self, room: Room) -> None:
+        slack_bytes = room.reserve_bytes // _SLACK if self._is_low else 0
+        has_little = room.spare_bytes < slack_bytes
+        # Some quotas are told by nobody before a write fails.
+        was_low, self._is_low = self._is_low, has_little or self._host.lacks_room
+        self._trouble = ""
+        if self._is_low and (room.lacks_inodes or not has_little):
+            self._trouble = "few inodes are left" if room.lacks_inodes else "a quota may be used up"
+        now_s = time.monotonic()
+        if self._is_low and (not was_low or now_s - self._low_said_s > _SAID_AGAIN_S):
+            self._low_said_s = now_s
+            _log.warning(
+                "disk_low",
+                directory=str(room.directory),
+                free_bytes=room.free_bytes,
+                reserve_bytes=room.reserve_bytes,
+                trouble=self._trouble or None,
+            )
+        elif was_low and not self._is_low:
+            _log.info("disk_has_room", directory=str(room.directory), free_bytes=room.free_bytes)
+        self._host.save_space(saving=self._is_low)
+        reading = self._reading()
+        # The state needs the room more than the log: it must go on before the log can be cut.
+        is_stuck = self._is_low and reading is not None and reading.report.stalled
+        has_none = room.free_bytes < room.reserve_bytes // _FLOOR
+        self._host.hold_log(held=self._is_spared and (is_stuck or has_none))
+
+    async def _report(self, room: Room) -> None:
+        report = pb.MemberReport(
+            member_id=self._name,
+            disk_free_bytes=room.free_bytes,
+            disk_reserve_bytes=room.reserve_bytes,
+            disk_is_low=self._is_low,
+            disk_trouble=self._trouble,
+            state=self._state(),
+            faults=self._faults(),
+            sql_is_away=self._sql_is_away(),
+            state_damage=self._describe_damage(),
+        )
+        if ends_us := self._certificate_ends_us():
+            set_instant(report.certificate_ends_at, ends_us)
+        self._note(report)
+        status = self._host.status()
+        if status is None:
+            return
+        if self._is_low:
+            await self._leave_stores()
+        if status.role is Role.LEADER:
+            self._spared_s = -math.inf
+            await self._lead(status)
+            return
+        self._refusal = ""
+        if not status.leader:
+            # Without anybody to say so there may be no majority: this peer takes part again.
+            self._spared_s = -math.inf
+            return
+        try:
+            answer = await self._forwarding.ask(_PATH, report.SerializeToString(), _TIMEOUT_S, wait_s=_POLL_S)
+        except CallError as problem:
+            _log.debug("report_unanswered", reason=problem.message)
+            return
+        said = pb.MemberReportAnswer() if answer is None else pb.MemberReportAnswer.FromString(answer.data)
+        self._told.clear()
+        for one in (*said.low, report):
+            self._note(one)
+        can_spare = said.others_have_room and all(self._heirs(store) for _, store in self._stores())
+        self._spared_s = time.monotonic() if can_spare else -math.inf
+
+    def _describe_damage(self) -> str:
+        if not (damage := self._host.damage()):
+            return ""
+        names = ", ".join(NAMES.get(shard, f"shard {shard}") for shard in damage)
+        text = f"{names}: {next(iter(damage.values())).error}"
+        return text.encode()[:_MAX_DAMAGE_BYTES].decode(errors="ignore")
+
+    def _note(self, report: pb.MemberReport) -> None:
+        self._told[report.member_id] = (time.monotonic(), report)
+
+    def _stores(self) -> Iterator[tuple[ShardId, ReplicaStatus]]:
+        """Those in which this peer votes, and which only some peers have."""
+        for created in self._host.created_shards():
+            status = self._host.status(created.shard)
+            if created.shard not in NAMES and status is not None and status.node in status.membership.voters:
+                yield created.shard, status
+
+    def _heirs(self, store: ReplicaStatus) -> set[str]:
+        """Who has room and votes in a store; nobody while these are no majority without this peer."""
+        low = {report.member_id for report in self._low()}
+        heirs = set(place_of(store.membership).voters) - low - {self._name}
+        return heirs if self._is_majority(store, heirs) else set()
+
+    async def _leave_stores(self) -> None:
+        """Let others lead the stores that they can keep without this peer."""
+        for shard, store in self._stores():
+            if store.role is Role.LEADER and (heirs := self._heirs(store)):
+                await self._hand_on(store, heirs, shard)
+
+    async def _lead(self, status: ReplicaStatus) -> None:
+        """As the leader: refuse creates or not, and leave leadership to somebody with room."""
+        with_room = self._with_room(status)
+        low = self._low()
+        refusal = ""
+        if low and not self._is_majority(status, with_room):
+            refusal = (
+                "creates and updates are refused until a majority of the peers has room on its disks: "
+                f"{_figures(low)}; what is purged gives room back"
+            )
+        if bool(refusal) != bool(self._refusal):
+            _log.warning(
+                "creates_refused" if refusal else "creates_accepted", low=[one.member_id for one in low]
+            )
+        self._refusal = refusal
+        now_s = time.monotonic()
+        heirs = with_room - set(self._host.config.avoided())
+        if self._is_low and heirs and now_s - self._handed_on_s > _HAND_ON_PAUSE_S:
+            self._handed_on_s = now_s
+            await self._hand_on(status, heirs)
+
+    async def _hand_on(self, status: ReplicaStatus, heirs: set[str], shard: ShardId = TASKS) -> None:
+        matches = {member.name: status.match.get(member.id, 0) for member in status.membership.members}
+        furthest = max(heirs, key=lambda name: matches[name])
+        try:
+            await self._host.transfer_leadership(furthest, _HAND_ON_TIMEOUT_S, shard)
+        except RaftError as problem:
+            _log.warning("leadership_not_handed_on", to=furthest, reason=str(problem))
+            return
+        _log.info("leadership_handed_on", to=furthest, reason="disk_low")
+
+    def _with_room(self, status: ReplicaStatus) -> set[str]:
+        """Voters that answer and are not known to be low: one of an older release says nothing of it."""
+        reading = self._reading()
+        followers = () if reading is None else reading.report.followers
+        silent = {each.node for each in followers if each.silent_ms > _SILENT_MS}
+        return {
+            member.name
+            for member in status.membership.members
+            if member.id in status.membership.voters
+            and member.id not in silent
+            and not ((report := self.of(member.name)) is not None and report.disk_is_low)
+        }
+
+    def _is_majority(self, status: ReplicaStatus, names: set[str]) -> bool:
+        return 2 * len(names) > len(status.membership.voters)
+
+
+def _figures(low: list[pb.MemberReport]) -> str:
+    return ", ".join(
+        f"{one.member_id}'s is low, as {one.disk_trouble}"
+        if one.disk_trouble
+        else f"{one.member_id} has {one.disk_free_bytes / _MB:.0f} MB left, of a reserve of "
+        f"{one.disk_reserve_bytes / _MB:.0f} MB"
+        for one in low
+    )

@@ -1,0 +1,100 @@
+"""Raises the cluster's version once every member runs a release that knows a newer one.
+
+A registration is no proof: a member that went back to the last release has left it as it was. So the leader
+asks every member what it runs, and one that does not answer holds the rise up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import grpc
+import structlog
+
+from raftcore.host.host import Host
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.forwarding import Forwarding
+from z4sql.tasks.commands import CommandBuilder
+from z4sql.versions import NEWEST, RELEASE
+
+_POLL_S: Final = 1.0
+_REPLACED_S: Final = 10.0
+"""A member whose disk was lost is out for a moment, before it is let in again with what it ran before."""
+_ANSWER_TIMEOUT_S: Final = 1.0
+_COMMIT_TIMEOUT_S: Final = 5.0
+
+_log = structlog.get_logger()
+
+
+class Upgrade:
+    """Looks while this peer leads and there is anything to raise."""
+
+    def __init__(
+        self,
+        host: Host,
+        forwarding: Forwarding,
+        builder: CommandBuilder,
+        service_address_of: Callable[[str], str],
+        channel: Callable[[str], grpc.aio.Channel],
+        *,
+        name: str,
+    ) -> None:
+        self._host = host
+        self._forwarding = forwarding
+        self._builder = builder
+        self._service_address_of = service_address_of
+        self._channel = channel
+        self._name = name
+        self.releases: Mapping[str, str] = {}
+        """What the members said, by their names, when they were last asked."""
+        self._members: frozenset[str] = frozenset()
+        self._left_s = -_REPLACED_S
+        """When somebody was a member no more, or may have been, by `time.monotonic`."""
+
+    async def run(self) -> None:
+        """Go on until cancelled."""
+        while True:
+            try:
+                if self._builder.cluster_version() < NEWEST and self._forwarding.leads:
+                    await self._look()
+                else:
+                    self.releases, self._members = {}, frozenset()
+            except Exception as error:
+                # Members and leaders come and go; nothing may end the attempts.
+                _log.debug("cluster_version_not_raised", reason=f"{type(error).__name__}: {error}")
+            await asyncio.sleep(_POLL_S)
+
+    async def _look(self) -> None:
+        status = self._host.status()
+        names = [] if status is None else [member.name for member in status.membership.members]
+        answers = await asyncio.gather(*map(self._ask, names))
+        self.releases = {name: answer[0] for name, answer in zip(names, answers, strict=True) if answer}
+        known = min((answer[1] if answer else 0 for answer in answers), default=0)
+        former = self._builder.cluster_version()
+        if not self._members or self._members - set(names):
+            # Whoever has just come to lead has not seen who left a moment ago.
+            self._left_s = time.monotonic()
+        self._members = frozenset(names)
+        if known > former and time.monotonic() - self._left_s >= _REPLACED_S:
+            command = self._builder.raise_cluster_version
+            await self._forwarding.carry_out(lambda: command(known), _COMMIT_TIMEOUT_S)
+            _log.info("cluster_version_raised", former=former, version=known)
+
+    async def _ask(self, name: str) -> tuple[str, int] | None:
+        """A member's release and the newest cluster version that it knows; None when it does not answer."""
+        if name == self._name:
+            return RELEASE, NEWEST
+        address = self._service_address_of(name)
+        if not address:
+            return None
+        call = self._channel(address).unary_unary("/z4.Admin/GetClusterInfo")
+        try:
+            info = pb.ClusterInfo.FromString(await call(b"", timeout=_ANSWER_TIMEOUT_S))
+        except grpc.aio.AioRpcError:
+            return None
+        if info.server_id != name:
+            return None
+        return info.version, min(info.cluster_version_max, NEWEST)

@@ -1,0 +1,153 @@
+"""Connects the RPC method table, health checks and reflection to the service port."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Final
+
+from google.protobuf import descriptor_pool
+from google.protobuf.descriptor import FileDescriptor
+from grpc_health.v1 import health, health_pb2_grpc
+from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
+
+from h2rpc.engine import Headers
+from h2rpc.grpc_app import MESSAGE_BYTES_MAX, GrpcApp
+from h2rpc.grpc_direct import UnaryCall
+from h2rpc.grpc_messages import CONTENT_TYPE, CallEnded, status_fields
+from h2rpc.listener import Direct
+from z4sql.access.shares import Shares
+from z4sql.access.users import User
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.auth import Guard, Metadata, token_required
+from z4sql.rpc.errors import CallError, malformed
+from z4sql.rpc.health import HealthService
+from z4sql.rpc.methods import DirectHandler, Methods
+
+SERVICES = tuple(
+    pb.DESCRIPTOR.services_by_name[name].full_name for name in sorted(pb.DESCRIPTOR.services_by_name)
+)
+
+_STRANGERS_MESSAGE_BYTES_MAX: Final = 4 << 10
+"""They ask for health, and for the names of methods."""
+_STANDARD_SERVICES: Final = "/grpc."
+"""Path prefix of health checks and reflection. Their requests have the small limit for every caller."""
+
+
+class Services:
+    """z4's RPC methods together with the standard gRPC health and reflection services."""
+
+    def __init__(self, methods: Methods) -> None:
+        self._methods = methods
+        self._health = HealthService(("", *SERVICES))
+
+    def add_to(self, server: GrpcApp) -> None:
+        server.add_generic_rpc_handlers((self._methods,))
+        health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
+        names = (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME)
+        reflection_pb2_grpc.add_ServerReflectionServicer_to_server(
+            reflection.aio.ReflectionServicer(names, _Symbols()), server
+        )
+
+    def set_serving(self, serving: bool) -> None:
+        """Serving means that this peer is ready for calls."""
+        self._health.set_serving(serving)
+
+    def set_stopping(self) -> None:
+        """Not serving, whatever is said later."""
+        self._health.set_stopping()
+
+
+class _Symbols:
+    """The pool of descriptors, in which methods are found, too: `grpcurl describe` asks for them."""
+
+    def __init__(self) -> None:
+        self._pool = descriptor_pool.Default()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._pool, name)
+
+    def FindFileContainingSymbol(self, name: str) -> FileDescriptor:
+        """:raises KeyError:"""
+        try:
+            return self._pool.FindFileContainingSymbol(name)
+        except KeyError:
+            return self._pool.FindMethodByName(name).containing_service.file
+
+
+def admission(methods: Methods) -> Callable[[str, Metadata, str], int]:
+    """Lets calls in by path, metadata and address, and answers as `GrpcApp` asks. It raises `CallEnded`."""
+
+    def admit(path: str, metadata: Metadata, address: str) -> int:
+        try:
+            is_large_allowed = methods.admit(path, metadata, address) and not path.startswith(
+                _STANDARD_SERVICES
+            )
+            return MESSAGE_BYTES_MAX if is_large_allowed else _STRANGERS_MESSAGE_BYTES_MAX
+        except CallError as refusal:
+            raise _end_with(refusal) from None
+
+    return admit
+
+
+def direct_calls(methods: Methods) -> dict[bytes, Direct]:
+    """For a `Listener`: the methods that are answered by callback."""
+
+    admit = admission(methods)
+
+    def handler(path: str, begin: DirectHandler) -> Direct:
+        def answer(call: UnaryCall, result: bytes | CallError) -> None:
+            if isinstance(result, bytes):
+                call.answer(result)
+            else:
+                call.end(_end_with(result))
+
+        def take(data: bytes, call: UnaryCall) -> None:
+            begin(data, call, partial(answer, call))
+
+        return partial(UnaryCall, begin=take, message_bytes_max=MESSAGE_BYTES_MAX, admit=partial(admit, path))
+
+    return {path.encode(): handler(path, begin) for path, begin in methods.direct.items()}
+
+
+class UserConnections:
+    """Limits each user to a share of the connections of the service port."""
+
+    def __init__(self, guard: Guard) -> None:
+        self._guard = guard
+        self._shares = Shares()
+        self._owners: dict[object, User] = {}
+
+    def acquire(self, connection: object, headers: Iterable[tuple[bytes, bytes]], limit: int) -> bool:
+        """Count `connection` for the user in `headers`. Return False if that exceeds the user's share."""
+        user = self._guard.identify(headers)
+        if user is None or not self._shares.acquire(user, limit):
+            return False
+        self._owners[connection] = user
+        return True
+
+    def release(self, connection: object) -> None:
+        """Stop counting `connection`, if it was counted."""
+        if (user := self._owners.pop(connection, None)) is not None:
+            self._shares.release(user)
+
+
+def malformed_answer(*, guarded: bool) -> Headers:
+    """For a `Listener`: what a request hears whose headers are malformed, and so unread, token included."""
+    error = (
+        token_required()
+        if guarded
+        else malformed(
+            "a header of the request is malformed: over HTTP/2 no value begins or ends with a blank"
+        )
+    )
+    return (
+        (b":status", b"401" if guarded else b"400"),
+        CONTENT_TYPE,
+        *status_fields(_end_with(error)),
+    )
+
+
+def _end_with(error: CallError) -> CallEnded:
+    status = error.to_status()
+    return CallEnded(status.code, status.details, status.trailing_metadata)

@@ -1,0 +1,191 @@
+"""Whether a peer can take calls, and why not: for probes, load balancers and whoever looks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from enum import StrEnum
+from typing import Any, Final
+
+import structlog
+from grpc import StatusCode
+from grpc_health.v1 import health_pb2_grpc
+from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+
+from raftcore.core.errors import RaftError
+from raftcore.host.host import Host
+from raftcore.replica import ReplicaStatus
+from z4sql.web.json_messages import shortened
+
+_TOLD_AT_ONCE: Final = 32
+_CATCH_UP_S: Final = 0.5
+"""For one answer: Kubernetes gives a probe 1 s."""
+_POLL_S: Final = 1.0
+
+_log = structlog.get_logger()
+
+
+class Readiness(StrEnum):
+    """Where a peer stands in its life. Only one that is ready should be sent calls."""
+
+    STARTING = "starting"
+    JOINING = "joining"
+    """It is no member yet, or lacks what was acknowledged before it met its leader."""
+    REPAIRING = "repairing"
+    """Its log has lost synced entries, and it does not vote until a leader has sent them again."""
+    LEADERLESS = "leaderless"
+    READY = "ready"
+    DAMAGED = "damaged"
+    """It cannot apply entries until it has restored its state from another peer."""
+    DRAINING = "draining"
+    STOPPING = "stopping"
+    REMOVED = "removed"
+
+
+class HealthService(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # grpc carries no types
+    """grpc.health.v1, with one status for all ``services``.
+
+    The library's own tells all watchers in one turn of the loop, and waits for each to read: there may be
+    thousands, who have shown no token.
+    """
+
+    def __init__(self, services: Collection[str]) -> None:
+        self._services = frozenset(services)
+        self._status = HealthCheckResponse.NOT_SERVING
+        self._is_stopping = False
+        self._waiting: dict[asyncio.Future[None], None] = {}
+        self._to_tell: deque[asyncio.Future[None]] = deque()
+
+    def set_serving(self, serving: bool) -> None:
+        if not self._is_stopping:
+            self._set(HealthCheckResponse.SERVING if serving else HealthCheckResponse.NOT_SERVING)
+
+    def set_stopping(self) -> None:
+        """Not serving, whatever is said later."""
+        self.set_serving(False)
+        self._is_stopping = True
+
+    async def Check(self, request: HealthCheckRequest, context: Any) -> HealthCheckResponse:
+        if request.service not in self._services:
+            await context.abort(StatusCode.NOT_FOUND, f"there is no service {shortened(request.service)!r}")
+        return HealthCheckResponse(status=self._status)
+
+    async def Watch(self, request: HealthCheckRequest, context: Any) -> None:
+        told = None
+        while True:
+            is_known = request.service in self._services
+            status = self._status if is_known else HealthCheckResponse.SERVICE_UNKNOWN
+            if status != told:
+                told = status
+                await context.write(HealthCheckResponse(status=status))
+                continue  # it may have changed meanwhile
+            change = asyncio.get_running_loop().create_future()
+            self._waiting[change] = None
+            try:
+                await change
+            finally:
+                self._waiting.pop(change, None)
+
+    def _set(self, status: HealthCheckResponse.ServingStatus) -> None:
+        if status == self._status:
+            return
+        self._status = status
+        is_telling = bool(self._to_tell)
+        self._to_tell.extend(self._waiting)
+        self._waiting.clear()
+        if self._to_tell and not is_telling:
+            self._tell_some()
+
+    def _tell_some(self) -> None:
+        for _ in range(min(_TOLD_AT_ONCE, len(self._to_tell))):
+            change = self._to_tell.popleft()
+            if not change.done():
+                change.set_result(None)
+        if self._to_tell:
+            asyncio.get_running_loop().call_soon(self._tell_some)
+
+
+class Health:
+    """Begins with a peer that opens its state. Probes, gRPC's health and its reports say the same."""
+
+    def __init__(self, host: Host, is_draining: Callable[[], bool] = lambda: False) -> None:
+        """``is_draining``: whether this peer is to be emptied, for as long as somebody wishes it."""
+        self._host = host
+        self._is_draining = is_draining
+        self.state = Readiness.STARTING
+        """As it was seen last."""
+        self.on_change: Callable[[Readiness], None] = lambda _state: None
+        self._changed = asyncio.Event()
+        self._phase: tuple[Readiness, str] | None = Readiness.STARTING, "log and state are being read"
+        """What holds whatever the cluster does."""
+        self._caught_up = False
+        self._catching_up: asyncio.Task[None] | None = None
+        host.on_role_change(self._on_role_change)
+
+    def opened(self) -> None:
+        self._phase = None
+
+    def stopping(self) -> None:
+        self._phase = self.state, _ = Readiness.STOPPING, "its calls come to their end"
+
+    async def run(self) -> None:
+        """Look at every change, and now and then: until cancelled."""
+        while True:
+            try:
+                await self.obstacle()
+            except Exception as error:
+                # A snapshot may just now take the place of the registry; nothing may end the looks.
+                _log.debug("state_not_seen", reason=f"{type(error).__name__}: {error}")
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_POLL_S):
+                    await self._changed.wait()
+            self._changed.clear()
+
+    async def obstacle(self) -> str:
+        """The state and its reason, ``joining: it waits for ...``; empty when this peer is ready."""
+        state, reason = self._phase or await self._look()
+        if state is not self.state:
+            self.state = state
+            self.on_change(state)
+        return "" if state is Readiness.READY else f"{state}: {reason}"
+
+    async def _look(self) -> tuple[Readiness, str]:
+        """How this peer stands in its cluster.
+
+        Once after its start, and after each time without a leader, a peer has to hold everything that was
+        acknowledged until then. Later it may fall behind a little: were that told, a busy leader would empty
+        a load balancer of all its peers at once.
+        """
+        status = self._host.status()
+        if status is None:
+            return Readiness.REMOVED if self._host.is_removed else Readiness.JOINING, self._host.absence
+        if damage := self._host.log_damage:
+            return Readiness.REPAIRING, damage
+        if self._host.is_halted():
+            return Readiness.DAMAGED, "this peer is waiting for an intact copy of the state from another peer"
+        if status.leader_member is None:
+            return Readiness.LEADERLESS, "this peer knows no leader"
+        if self._is_draining():
+            return Readiness.DRAINING, "this peer is to be emptied"
+        if not self._caught_up:
+            if self._catching_up is None or self._catching_up.done():
+                self._catching_up = asyncio.create_task(self._catch_up())
+            await asyncio.wait((self._catching_up,), timeout=_CATCH_UP_S)
+        if self._caught_up:
+            return Readiness.READY, ""
+        return Readiness.JOINING, f"{status.applied} entries are applied, and the leader has more"
+
+    async def _catch_up(self) -> None:
+        """One read index is asked for, however many probes wait."""
+        try:
+            await self._host.barrier(_CATCH_UP_S)
+        except RaftError:
+            return
+        self._caught_up = True
+
+    def _on_role_change(self, status: ReplicaStatus) -> None:
+        if not status.leader:
+            self._caught_up = False
+        self._changed.set()

@@ -1,0 +1,292 @@
+"""Size limits for every string, bytes, list and map field of the API's requests.
+
+`z4sql.rpc.messages.parse` enforces the table before a handler sees a request, whichever protocol carried it.
+A new request field needs an entry in `LIMITS`; ``tests/rpc/test_limits.py`` fails without one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cache
+from typing import Any, Final, NamedTuple
+
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.message import Message
+
+from raftcore.kv.shard import BATCH_BYTES_MAX, BATCH_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
+from z4sql.delivery.consumer import NAMESPACES_MAX
+from z4sql.rpc.errors import invalid
+from z4sql.tasks.model import (
+    METADATA_BYTES_MAX,
+    METADATA_PAIRS_MAX,
+    NAME_BYTES_MAX,
+    NAMESPACE_BYTES_MAX,
+    PAYLOAD_BYTES_MAX,
+    REQUEST_ID_BYTES_MAX,
+)
+from z4sql.tasks.record import LAST_ERROR_BYTES_MAX, LEASE_OWNER_BYTES_MAX, RESULT_BYTES_MAX
+from z4sql.tasks.schedules import MAX_CRON_LENGTH
+
+MAX_BATCH_TASKS: Final = 1_000
+"""Tasks in one `CreateTasksRequest`. A batch is one command, which every peer applies without yielding."""
+MAX_BATCH_METADATA_BYTES: Final = 4 << 20
+"""Metadata of all tasks in one `CreateTasksRequest`, together."""
+MAX_SETTLEMENTS: Final = 10_000
+"""Acks, nacks and extensions in one message, together."""
+
+
+class Limit(NamedTuple):
+    """The largest value that a request field accepts."""
+
+    max_bytes: int = 0
+    """Size of a string or bytes value, of each element of a list, or of all keys and values of a map."""
+    max_items: int = 0
+    """Number of elements of a list or map."""
+    per_item: bool = False
+    """True if the handler enforces the limit, because a violation must not fail the rest of a batch."""
+
+
+_NAMESPACE: Final = Limit(NAMESPACE_BYTES_MAX)
+_NAMESPACES: Final = Limit(NAMESPACE_BYTES_MAX, NAMESPACES_MAX)
+_REQUEST_ID: Final = Limit(REQUEST_ID_BYTES_MAX)
+_NAME: Final = Limit(NAME_BYTES_MAX)
+_TOKEN: Final = Limit(64)
+"""A task ID, an etag, a session, a date or a keyword."""
+_STATES: Final = Limit(64, 64)
+_ADDRESS: Final = Limit(1_024)
+_TEXT: Final = Limit(4_096)
+_METADATA: Final = Limit(METADATA_BYTES_MAX, METADATA_PAIRS_MAX)
+_PAYLOAD: Final = Limit(PAYLOAD_BYTES_MAX)
+_CONSUMER: Final = Limit(LEASE_OWNER_BYTES_MAX)
+_LEASE_TOKENS: Final = Limit(max_items=50_000)
+_SETTLEMENTS: Final = dict.fromkeys(("acks", "nacks", "extensions"), Limit(max_items=MAX_SETTLEMENTS))
+_KEY: Final = Limit(KEY_BYTES_MAX)
+_VALUE: Final = Limit(VALUE_BYTES_MAX)
+_KEY_WRITE: Final = {"request_id": _TOKEN, "shard": _NAME}
+
+
+def _per_item(**limits: Limit) -> dict[str, Limit]:
+    return {name: limit._replace(per_item=True) for name, limit in limits.items()}
+
+
+LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
+    # Cluster administration
+    "CheckHealthRequest": {"request_id": _REQUEST_ID},
+    "GetClusterInfoRequest": {"request_id": _REQUEST_ID},
+    "AddClusterMemberRequest": {"member_address": _ADDRESS, "member_id": _NAME},
+    "RemoveClusterMemberRequest": {"member_id": _NAME},
+    "MoveLeaderRequest": {"member_id": _NAME},
+    "DrainMemberRequest": {"member_id": _NAME},
+    "CreateShardRequest": {"name": _NAME, "spread": _NAME, "tags": Limit(NAME_BYTES_MAX, 64)},
+    "DeleteShardRequest": {"name": _NAME},
+    "PlaceReplicaRequest": {"shard": _NAME, "member_id": _NAME},
+    "ShardCall": {"shard": _NAME, "data": Limit(BATCH_BYTES_MAX)},
+    "SetFaultsRequest": {"member_id": _NAME, "other_id": _NAME},
+    "MemberAddresses": {
+        "member_id": _NAME,
+        "peer_address": _ADDRESS,
+        "service_address": _ADDRESS,
+        "sql_address": _ADDRESS,
+        "metrics_address": _ADDRESS,
+        "version": _NAME,
+    },
+    "MemberReport": {
+        "member_id": _NAME,
+        "disk_trouble": _TEXT,
+        "state_damage": _TEXT,
+        "faults": Limit(1_024, 1_000),
+        "state": _TOKEN,
+    },
+    "GetRowsRequest": {"table": _TOKEN, "namespace": _NAMESPACE},
+    # Namespaces
+    "GetNamespaceRequest": {"request_id": _REQUEST_ID, "namespace": _NAMESPACE},
+    "UpdateNamespaceRequest": {"request_id": _REQUEST_ID, "namespace": _NAMESPACE},
+    "ListNamespacesRequest": {"page_token": _NAMESPACE},
+    "DeleteNamespaceRequest": {"namespace": _NAMESPACE},
+    "SetLimitRequest": {"namespace": _NAMESPACE, "limit_key": _NAME},
+    "ListLimitsRequest": {"namespace": _NAMESPACE, "limit_key": _NAME, "page_token": _NAME},
+    "SetQuotaRequest": {"namespace": _NAMESPACE},
+    "ListQuotasRequest": {"namespace": _NAMESPACE, "page_token": _NAMESPACE},
+    # Tasks
+    "CreateTaskRequest": _per_item(
+        request_id=_REQUEST_ID,
+        namespace=_NAMESPACE,
+        metadata=_METADATA,
+        payload=_PAYLOAD,
+        group=_NAME,
+        limit_key=_NAME,
+        unique_key=_NAME,
+        on_existing=_NAME,
+    ),
+    "CreateTasksRequest": {**_per_item(request_id=_REQUEST_ID), "tasks": Limit(max_items=MAX_BATCH_TASKS)},
+    "GetTaskRequest": {"request_id": _REQUEST_ID, "namespace": _NAMESPACE, "task_id": _TOKEN},
+    "WaitTaskRequest": {"namespace": _NAMESPACE, "task_id": _TOKEN},
+    "ListTasksRequest": {"namespace": _NAMESPACE, "states": _STATES, "page_token": _TOKEN},
+    "ChangeTaskRequest": {
+        "request_id": _REQUEST_ID,
+        "namespace": _NAMESPACE,
+        "task_id": _TOKEN,
+        "etag": _TOKEN,
+    },
+    "TaskUpdate": {"payload": _PAYLOAD},
+    "TaskMetadata": {"pairs": _METADATA},
+    "ChangeTasksRequest": {
+        "namespace": _NAMESPACE,
+        "states": _STATES,
+        "change": _TOKEN,
+        "task_ids": Limit(64, 10_000),
+    },
+    # Delivery
+    "ConsumeRequest": {**_SETTLEMENTS, "begun": _LEASE_TOKENS},
+    "ConsumeStart": {
+        "namespaces": _NAMESPACES,
+        "consumer": _CONSUMER,
+        "session": _TOKEN,
+        "held": _LEASE_TOKENS,
+    },
+    "LeaseRequest": {
+        "namespaces": _NAMESPACES,
+        "consumer": _CONSUMER,
+        "session": _TOKEN,
+        "held": _LEASE_TOKENS,
+    },
+    "SettleRequest": {"namespaces": _NAMESPACES, **_SETTLEMENTS},
+    "Ack": _per_item(result=Limit(RESULT_BYTES_MAX)),
+    # A longer error is truncated: rejecting it would lose the nack.
+    "Nack": _per_item(error=Limit(LAST_ERROR_BYTES_MAX)),
+    # The original Go API
+    "StreamTasksRequest": {"request_id": _REQUEST_ID, "namespace": _NAMESPACE},
+    "AckReference": {"namespace": _NAMESPACE, "task_id": _TOKEN},
+    "PushTaskRequest": {
+        "request_id": _REQUEST_ID,
+        "queue": _NAMESPACE,
+        "metadata": _METADATA,
+        "payload": _PAYLOAD,
+    },
+    "TaskReference": {"queue": _NAMESPACE, "task_id": _TOKEN},
+    "TaskLookup": {"request_id": _REQUEST_ID},
+    "TaskDeletion": {"request_id": _REQUEST_ID},
+    # Schedules
+    "Schedule": {
+        "namespace": _NAMESPACE,
+        "name": _NAME,
+        "cron": Limit(MAX_CRON_LENGTH),
+        "time_zone": _TOKEN,
+        "first_day": _TOKEN,
+        "last_day": _TOKEN,
+        "overlap": _TOKEN,
+        "catch_up": _TOKEN,
+        "metadata": _METADATA,
+        "payload": _PAYLOAD,
+        "group": _NAME,
+        "limit_key": _NAME,
+        "next_times": Limit(max_items=64),
+        "error": _TEXT,
+    },
+    "GetScheduleRequest": {"namespace": _NAMESPACE, "name": _NAME},
+    "ListSchedulesRequest": {"namespace": _NAMESPACE, "page_token": _TEXT},
+    "ChangeScheduleRequest": {"request_id": _REQUEST_ID, "namespace": _NAMESPACE, "name": _NAME},
+    # Archives
+    "GetArchiveRequest": {"namespace": _NAMESPACE},
+    "Archive": {
+        "namespace": _NAMESPACE,
+        "location": _TEXT,
+        "after": _TOKEN,
+        "file": _TEXT,
+        "cluster_id": _NAME,
+    },
+    "ReadFinishedRequest": {"namespace": _NAMESPACE, "after": _TOKEN},
+    # Keys
+    "GetKeyRequest": {"key": _KEY, "shard": _NAME},
+    "ListKeysRequest": {"prefix": _KEY, "after": _KEY, "shard": _NAME},
+    "SetKeyRequest": {**_KEY_WRITE, "key": _KEY, "value": _VALUE, "lease": _KEY, "expected_value": _VALUE},
+    "DeleteKeyRequest": {**_KEY_WRITE, "key": _KEY, "expected_value": _VALUE},
+    "WriteKeysRequest": {
+        **_KEY_WRITE,
+        "operations": Limit(max_items=BATCH_MAX),
+        "conditions": Limit(max_items=BATCH_MAX),
+    },
+    "KeySet": {"key": _KEY, "value": _VALUE, "lease": _KEY},
+    "KeyDelete": {"key": _KEY},
+    "KeyCondition": {"key": _KEY, "expected_value": _VALUE},
+    "KeepLeaseRequest": {"name": _KEY, "shard": _NAME},
+    "EndLeaseRequest": {**_KEY_WRITE, "name": _KEY},
+    "WatchKeysRequest": {"prefix": _KEY, "shard": _NAME},
+}
+"""The limits by message name and field name."""
+
+_WRAPPERS: Final = frozenset({"schedule", "archive", "update", "pairs", "set", "delete"})
+"""Fields that errors leave out of a path: handlers report ``cron``, not ``schedule.cron``."""
+
+
+class _Check(NamedTuple):
+    """The work for one field. ``nested`` holds the checks for the fields of a message value."""
+
+    name: str
+    field: FieldDescriptor
+    limit: Limit
+    nested: tuple[_Check, ...]
+
+
+def check_limits(request: Message) -> None:
+    """Enforce `LIMITS` on a request and the messages in it, except for limits that are `Limit.per_item`.
+
+    Args:
+        request: A decoded request.
+
+    Raises:
+        CallError: INVALID_ARGUMENT if a field exceeds its limit. The error names the field and never quotes
+            the value.
+    """
+    if checks := _compile_checks(request.DESCRIPTOR):
+        _run_checks(request, checks, "")
+
+
+@cache
+def _compile_checks(kind: Descriptor) -> tuple[_Check, ...]:
+    """Return the checks for a message type. Fields with nothing to check are left out and cost nothing."""
+    limits = LIMITS.get(kind.full_name.removeprefix("z4."), {})
+    checks = []
+    for field in kind.fields:
+        limit = limits.get(field.name)
+        nested = () if field.message_type is None else _compile_checks(field.message_type)
+        if nested or (limit is not None and not limit.per_item):
+            checks.append(_Check(field.name, field, limit or Limit(), nested))
+    return tuple(checks)
+
+
+def _run_checks(message: Message, checks: tuple[_Check, ...], path: str) -> None:
+    for name, field, limit, nested in checks:
+        if field.is_repeated:
+            if values := getattr(message, name):
+                _check_collection(values, limit, nested, _join(path, name))
+        elif nested:
+            if message.HasField(name):
+                _run_checks(getattr(message, name), nested, _join(path, name))
+        elif (size := _count_bytes(getattr(message, name))) > limit.max_bytes:
+            raise invalid(_join(path, name), f"has {size} bytes; the limit is {limit.max_bytes}")
+
+
+def _check_collection(values: Any, limit: Limit, nested: tuple[_Check, ...], path: str) -> None:
+    """Check a list or a map. Its length is checked first, which bounds the work for its elements."""
+    if len(values) > limit.max_items:
+        raise invalid(path, f"has {len(values)} items; the limit is {limit.max_items}")
+    if nested:
+        for position, value in enumerate(values):
+            _run_checks(value, nested, f"{path}[{position}]")
+    elif isinstance(values, Mapping):
+        size = sum([_count_bytes(key) + _count_bytes(values[key]) for key in values])
+        if size > limit.max_bytes:
+            raise invalid(path, f"has {size} bytes; the limit is {limit.max_bytes}")
+    elif limit.max_bytes and (size := max(map(_count_bytes, values))) > limit.max_bytes:
+        raise invalid(path, f"has an item of {size} bytes; the limit is {limit.max_bytes}")
+
+
+def _count_bytes(value: str | bytes) -> int:
+    return len(value if isinstance(value, bytes) or value.isascii() else value.encode())
+
+
+def _join(path: str, name: str) -> str:
+    if name in _WRAPPERS:
+        return path
+    return f"{path}.{name}" if path else name

@@ -1,0 +1,356 @@
+"""The API's messages: requests from their bytes, and stored tasks and namespaces as messages.
+
+Deliveries are encoded straight from the stored records, without objects between: those were most of what a
+delivery cost the leader (Protocol Buffers manual, Encoding; fields in the order of their numbers).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache, lru_cache
+from json import JSONDecoder
+from typing import Any, Final, TypeVar
+
+from google.protobuf.descriptor import Descriptor
+from google.protobuf.message import DecodeError, Message
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from z4sql.delivery.consumer import Delivery
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import CallError, invalid, malformed
+from z4sql.rpc.limits import check_limits
+from z4sql.tasks.clock_steps import ClockSteps
+from z4sql.tasks.events import EVENT_NAMES
+from z4sql.tasks.keys import BIAS, SUFFIX_BYTES, TIME_BYTES
+from z4sql.tasks.model import NANOS_WRONG_US, Task
+from z4sql.tasks.namespaces import NamespaceSettings
+from z4sql.tasks.record import (
+    FLAG_EXTRAS,
+    HEADER_BYTES,
+    NONE,
+    STATE_NAMES,
+    Extra,
+    Record,
+    etag,
+    read_header,
+)
+
+M = TypeVar("M", bound=Message)
+_STATES: Final = tuple(b"\x52" + bytes((len(name),)) + name.encode() for name in STATE_NAMES)
+_MAX_FIELDS: Final = 100_000
+"""Fields of a request on the wire, including nested ones. The largest valid batch has about 80,000."""
+_MAX_UNCOUNTED_BYTES: Final = 1 << 20
+"""Size up to which a request decodes within milliseconds, whatever it contains."""
+_MAX_FLAT_BYTES: Final = 8
+"""Size up to which a nested message counts as one field."""
+_FIXED_BYTES: Final = {1: 8, 5: 4}
+"""By the type of a field on the wire."""
+_SMALL: Final = tuple(bytes((number,)) for number in range(128))
+_LOW_BITS: Final = 21
+_LOW_MASK: Final = (1 << _LOW_BITS) - 1
+_read = JSONDecoder().raw_decode
+
+
+def set_instant(stamp: Timestamp, instant_us: int) -> None:
+    stamp.seconds, microseconds = divmod(instant_us, 1_000_000)
+    stamp.nanos = microseconds * 1000
+
+
+def instant_us(at: Timestamp) -> int:
+    """Microseconds, UTC. Never early: what is finer than a microsecond is rounded up.
+
+    Impossible nanoseconds are found where instants are checked.
+    """
+    nanos = at.nanos
+    if nanos < 0 or nanos > 999_999_999:
+        return NANOS_WRONG_US
+    return at.seconds * 1_000_000 + -(-nanos // 1000)
+
+
+def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
+    """``with_events`` off: without the events of its life, as deliveries are sent."""
+    message = pb.Task(
+        id=task.id,
+        namespace=task.namespace,
+        metadata=task.metadata,
+        payload=task.payload,
+        state=STATE_NAMES[task.state],
+        attempts=task.attempts,
+        lease_owner=task.lease_owner,
+        last_error=task.last_error,
+        etag=task.etag,
+        request_id=task.request_id,
+        priority=task.priority,
+        group=task.group,
+        limit_key=task.limit_key,
+        unique_key=task.unique_key,
+        held_up_by=task.held_up_by,
+        result=task.result,
+    )
+    set_instant(message.deliver_at, task.deliver_at_us)
+    set_instant(message.created_at, task.created_at_us)
+    for stamp, instant in (
+        (message.last_retry, task.last_attempt_at_us),
+        (message.next_attempt_at, task.next_attempt_at_us),
+        (message.lease_until, task.lease_until_us),
+        (message.finished_at, task.finished_at_us),
+        (message.expire_at, task.expire_at_us),
+    ):
+        if instant is not None:
+            set_instant(stamp, instant)
+    if with_events:
+        for event in task.events:
+            added = message.events.add(
+                kind=EVENT_NAMES[event.kind], attempt=event.attempt, detail=event.detail
+            )
+            set_instant(added.at, event.at_us)
+    return message
+
+
+def namespace_message(name: str, settings: NamespaceSettings, clock: ClockSteps) -> pb.Namespace:
+    message = pb.Namespace(
+        id=name,
+        ack_deadline_seconds=settings.ack_deadline_seconds,
+        attempts_max=settings.attempts_max,
+        backoff_min_ms=settings.backoff_min_ms,
+        backoff_max_ms=settings.backoff_max_ms,
+        backoff_multiplier=settings.backoff_multiplier,
+        retention_seconds=settings.retention_seconds,
+        paused=settings.paused,
+        running_max=settings.running_max,
+        starts_per_second=settings.starts_per_second,
+        key_running_max=settings.key_running_max,
+        key_starts_per_second=settings.key_starts_per_second,
+    )
+    if settings.paused_until_us is not None:
+        set_instant(message.paused_until, settings.paused_until_us)
+    set_instant(message.created_at, clock.shown(settings.created_at_us))
+    return message
+
+
+def parse(kind: type[M], data: bytes) -> M:
+    """Decode a request and enforce the limits of its fields.
+
+    Args:
+        kind: The message type.
+        data: The encoded request.
+
+    Returns:
+        The request.
+
+    Raises:
+        CallError: INVALID_ARGUMENT if the data is not a message of this type or exceeds a limit of
+            `z4sql.rpc.limits`. Fields are counted first, because decoding millions of empty ones would take
+            a second and a gigabyte.
+    """
+    if len(data) > _MAX_UNCOUNTED_BYTES and _count_fields(kind.DESCRIPTOR, data, 0, len(data)) > _MAX_FIELDS:
+        raise malformed(f"the request has more than {_MAX_FIELDS} fields: split it")
+    try:
+        request = kind.FromString(data)
+    except DecodeError:
+        raise malformed(f"the request is not a valid {kind.DESCRIPTOR.full_name} message") from None
+    check_limits(request)
+    return request
+
+
+def _count_fields(kind: Any, data: bytes, at: int, end: int, fields: int = 0) -> int:
+    """Add the number of fields in ``data[at:end]`` to ``fields``, stopping once `_MAX_FIELDS` is exceeded.
+
+    See the Protocol Buffers manual, "Encoding". No request type is recursive, which bounds the depth.
+    """
+    nested = _find_nested_types(kind)
+    with suppress(IndexError):  # The decoder rejects truncated or damaged data.
+        while at < end and fields <= _MAX_FIELDS:
+            fields += 1
+            # One-byte numbers are read inline, because a call for each would take ten times as long.
+            tag, at = (data[at], at + 1) if data[at] <= 0x7F else _varint(data, at)
+            wire_type = tag & 7
+            if wire_type not in (0, 2):
+                at += _FIXED_BYTES.get(wire_type, 0)
+                continue
+            value, at = (data[at], at + 1) if data[at] <= 0x7F else _varint(data, at)
+            if wire_type == 2:
+                if value > _MAX_FLAT_BYTES and tag >> 3 in nested:
+                    fields = _count_fields(nested[tag >> 3], data, at, at + value, fields)
+                at += value
+    return fields
+
+
+@cache
+def _find_nested_types(kind: Descriptor) -> dict[int, Descriptor]:
+    """Return the message types inside ``kind`` that can contain a list or a map, by field number."""
+    types = {field.number: field.message_type for field in kind.fields if field.message_type is not None}
+    return {
+        number: nested
+        for number, nested in types.items()
+        if any(field.is_repeated or field.message_type is not None for field in nested.fields)
+    }
+
+
+def _varint(data: bytes, at: int) -> tuple[int, int]:
+    """A number, and where it ends. :raises IndexError: it has no end."""
+    value = 0
+    for shift in range(0, 70, 7):
+        value |= (data[at] & 0x7F) << shift
+        at += 1
+        if data[at - 1] <= 0x7F:
+            return value, at
+    raise IndexError
+
+
+def subscription_of(data: bytes) -> tuple[str, bool]:
+    """Namespace of the first message of GetTaskStream, and whether acknowledgements will come.
+
+    Either form: only the one without acknowledgements has a field 2. Whoever asks, method or guard, must read
+    the same: what is no message of the one form may be one of the other.
+
+    :raises CallError: when neither names a namespace.
+    """
+    problem: CallError | None = None
+    try:
+        request = parse(pb.StreamTasksRequest, data)
+        if request.namespace:
+            return request.namespace, False
+    except CallError as error:
+        problem = error
+    try:
+        start = parse(pb.PullRequest, data).start_req
+        if start.namespace:
+            return start.namespace, True
+    except CallError as error:
+        if error.field:
+            raise
+        # A message that is malformed in only one of the two forms merely lacks its namespace.
+        if problem is not None and not problem.field:
+            problem = error
+    if problem is not None:
+        raise problem
+    raise invalid("namespace", "is required in the first message")
+
+
+def deliveries_bytes(deliveries: Sequence[Delivery]) -> list[bytes]:
+    """Each as a field of a ConsumeResponse."""
+    parts = []
+    for delivery in deliveries:
+        task = task_bytes(delivery)
+        token = number_bytes(delivery.token)
+        size = _length(len(task))
+        whole = 2 + len(size) + len(task) + len(token)
+        parts.append(b"".join((b"\x0a", _length(whole), b"\x0a", size, task, b"\x10", token)))
+    return parts
+
+
+def done_bytes(token: int) -> bytes:
+    """A lease that ended as its consumer said, as a field of a ConsumeResponse."""
+    number = number_bytes(token)
+    return b"\x12" + _SMALL[1 + len(number)] + b"\x08" + number
+
+
+def task_bytes(delivery: Delivery) -> bytes:
+    """A Task message without the events of its life."""
+    record, place = delivery.record, delivery.place
+    header, at = read_header(record), HEADER_BYTES
+    if clock := delivery.clock:
+        attempt_at_us = header.last_attempt_at_us
+        clock.show(header)
+        if header.lease_until_us != NONE:
+            # The difference is how long the lease lasts, whenever the clock was set.
+            header.last_attempt_at_us = attempt_at_us + clock.offset_us
+    metadata = record[at : (at := at + header.metadata_length)]
+    owner = record[at : (at := at + header.lease_owner_length)]
+    error = record[at : (at := at + header.last_error_length)]
+    request_id = record[at : at + header.request_id_length]
+    deliver_at_us = int.from_bytes(place[-SUFFIX_BYTES:-TIME_BYTES], "big") - BIAS
+    # An id has 26 characters, an etag 16.
+    parts = [b"\x0a\x1a", delivery.task_id.encode(), b"\x12", _length(len(place) - 1 - SUFFIX_BYTES)]
+    parts.append(place[1:-SUFFIX_BYTES])
+    if len(metadata) > 2:
+        parts += _metadata(metadata.decode())
+    if delivery.payload:
+        parts += (b"\x22", _length(len(delivery.payload)), delivery.payload)
+    parts += (b"\x2a", _instant(deliver_at_us))
+    if (at_us := header.last_attempt_at_us) != NONE:
+        parts += (b"\x32", _instant(at_us))
+    parts += (b"\x3a", _instant(header.created_at_us), _STATES[header.state])
+    if attempts := header.attempts:
+        parts += (b"\x58", varint(attempts))
+    if (at_us := header.next_attempt_at_us) != NONE:
+        parts += (b"\x62", _instant(at_us))
+    if owner:
+        parts += (b"\x6a", _length(len(owner)), owner)
+    if (at_us := header.lease_until_us) != NONE:
+        parts += (b"\x72", _instant(at_us))
+    if error:
+        parts += (b"\x7a", _length(len(error)), error)
+    if (at_us := header.finished_at_us) != NONE:
+        parts += (b"\x82\x01", _instant(at_us))
+    if (at_us := header.expire_at_us) != NONE:
+        parts += (b"\x8a\x01", _instant(at_us))
+    parts += (b"\x92\x01\x10", etag(record).hex().encode())
+    if request_id:
+        parts += (b"\x9a\x01", _length(len(request_id)), request_id)
+    if header.flags & FLAG_EXTRAS:
+        extras = Record(record).extras
+        if Extra.PRIORITY in extras:
+            parts += (b"\xc0\x0c", extras[Extra.PRIORITY])
+        for kind, tag in _TEXT_EXTRAS:
+            if kind in extras:
+                parts += (tag, _length(len(extras[kind])), extras[kind])
+    return b"".join(parts)
+
+
+_TEXT_EXTRAS: Final = (
+    (Extra.GROUP, b"\xca\x0c"),
+    (Extra.LIMIT_KEY, b"\xd2\x0c"),
+    (Extra.UNIQUE_KEY, b"\xe2\x0d"),
+    (Extra.RESULT, b"\x82\x0f"),
+)
+"""Their tags in a Task message."""
+
+
+def number_bytes(number: int) -> bytes:
+    """A number that is large and differs from its neighbours in its lower bits only, such as a token."""
+    low = number & _LOW_MASK
+    if low == number:
+        return varint(number)
+    return bytes((low & 127 | 128, low >> 7 & 127 | 128, low >> 14 | 128)) + varint(number >> _LOW_BITS)
+
+
+def _metadata(text: str) -> list[bytes]:
+    found: dict[str, str] = _read(text)[0]
+    parts: list[bytes] = []
+    for name, value in found.items():
+        key, content = name.encode(), value.encode()
+        # What is empty may be left out, and need not be.
+        entry = b"".join((b"\x0a", _length(len(key)), key, b"\x12", _length(len(content)), content))
+        parts += (b"\x1a", _length(len(entry)), entry)
+    return parts
+
+
+def _length(number: int) -> bytes:
+    return _SMALL[number] if number < 128 else varint(number)
+
+
+@lru_cache(4096)
+def _instant(instant_us: int) -> bytes:
+    """A Timestamp with its length: many tasks share their instants."""
+    seconds, microseconds = divmod(instant_us, 1_000_000)
+    message = b""
+    if seconds:
+        message += b"\x08" + varint(seconds)
+    if microseconds:
+        message += b"\x10" + varint(microseconds * 1000)
+    return _SMALL[len(message)] + message
+
+
+@lru_cache(4096)
+def varint(number: int) -> bytes:
+    """A varint; negative numbers as the 64 bits that they are. What is asked for often is remembered."""
+    number &= (1 << 64) - 1
+    digits = bytearray()
+    while number > 127:
+        digits.append(number & 127 | 128)
+        number >>= 7
+    digits.append(number)
+    return bytes(digits)

@@ -1,0 +1,435 @@
+"""The API's methods as functions from bytes to bytes: parsing and its errors are ours, not gRPC's.
+
+A handler that raises `CallError` ends its call with that status; any other exception is a defect and ends
+it with INTERNAL and a number that the log repeats.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
+from itertools import count
+from typing import Final, Protocol
+
+import grpc
+import structlog
+from grpc import StatusCode
+
+from raftcore.core.errors import (
+    MembershipError,
+    NotAccepted,
+    OutcomeUnknown,
+    ReadFailed,
+    Stalled,
+    StoreClosed,
+)
+from z4sql.access.shares import Shares
+from z4sql.access.users import PEER, User
+from z4sql.rpc.auth import Admitted, Guard, Metadata, OpenStreams
+from z4sql.rpc.errors import REMOVED, CallError, from_raft, invalid
+from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.reader import TaskReader
+
+
+class CallHeaders(Protocol):
+    """What a call comes with."""
+
+    def invocation_metadata(self) -> tuple[tuple[str, str | bytes], ...] | None: ...
+
+    def time_remaining(self) -> float | None: ...
+
+    def peer(self) -> str:
+        """The caller's address."""
+        ...
+
+
+class Context(CallHeaders, Protocol):
+    """What is used of grpc.aio's context of a call; the library carries no types."""
+
+    async def read(self) -> object: ...
+
+    async def write(self, message: bytes) -> None: ...
+
+    async def abort_with_status(self, status: object) -> None: ...
+
+
+UnaryHandler = Callable[[bytes, Context], Awaitable[bytes]]
+StreamHandler = Callable[[Context], Awaitable[None]]
+"""Reads and writes the stream through its context."""
+
+Answer = Callable[[bytes | CallError], None]
+DirectHandler = Callable[[bytes, CallHeaders, Answer], None]
+"""Calls the `Answer` once, now or later."""
+
+EVERYBODY: Final = "everybody"
+MAX_OPEN_CALLS = 10_000
+"""Concurrent calls and streams that the users of a peer share.
+
+A follower forwards the calls of all users over one connection, which has this many streams.
+"""
+_SHARE_RETRY_MS: Final = 500
+CLUSTER_ID: Final = "z4-cluster-id"
+"""The request header that names the cluster for which a call is intended."""
+_OPENING_RETRY_MS: Final = 100
+_REMOVED_RETRY_MS: Final = 1_000
+_BROKEN_OFF: Final = CallError(StatusCode.CANCELLED, "the call was broken off")
+_log = structlog.get_logger()
+_defects = count(1)
+
+
+def opening() -> CallError:
+    """What a peer answers that has just started."""
+    return CallError(
+        StatusCode.UNAVAILABLE,
+        "this peer is still opening its state; nothing was done: retry, or ask another",
+        reason="OPENING",
+        retry_ms=_OPENING_RETRY_MS,
+    )
+
+
+def removed(absence: str) -> CallError:
+    """What a peer answers that was removed from its cluster."""
+    return CallError(
+        StatusCode.UNAVAILABLE,
+        f"{absence}; nothing was done: ask another peer",
+        reason=REMOVED,
+        retry_ms=_REMOVED_RETRY_MS,
+    )
+
+
+class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no types
+    """The table of a server's methods by their full path."""
+
+    def __init__(
+        self,
+        guard: Guard | None = None,
+        on_ended: Callable[[str, str], None] = lambda _path, _code: None,
+        on_took: Callable[[str, float], None] = lambda _path, _seconds: None,
+        on_told: Callable[[str, bytes, bytes | CallError, Context], None] = lambda *_: None,
+    ) -> None:
+        """``guard`` None: everybody may call everything. ``on_ended``: path and status name of each call.
+
+        ``on_took``: path and seconds of each unary call. ``on_told``: path, request, answer or error, and
+        context of each; of a stream without request and answer.
+        """
+        self._on_told = on_told
+        self._on_took = on_took
+        self._guard = guard
+        self._shares = Shares()
+        self._open = None if guard is None else OpenStreams(guard)
+        self._on_ended = on_ended
+        self.refusal: Callable[[], CallError | None] = lambda: None
+        """What every call is answered while there is nothing to carry it out on."""
+        self.fault: Callable[[str, CallHeaders], CallError | None] = lambda _path, _headers: None
+        """What a call of a path is answered instead, because somebody wants this peer to be sick."""
+        self.cluster_id: Callable[[], str] = lambda: ""
+        """Returns the ID of this peer's cluster, or an empty string while it has none."""
+        self._streaming: dict[asyncio.Task[object], tuple[str, CallHeaders]] = {}
+        self._handlers: dict[str, grpc.RpcMethodHandler] = {}
+        self._unary: dict[str, UnaryHandler] = {}
+        self._streams: dict[str, StreamHandler] = {}
+        self.direct: dict[str, DirectHandler] = {}
+        """For calls that are answered by a callback instead of a task."""
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler | None:
+        return self._handlers.get(handler_call_details.method)
+
+    @property
+    def unary_calls(self) -> Mapping[str, UnaryHandler]:
+        """For those who are not gRPC: the guard lets them in or not, and they are counted, in the same way.
+
+        They raise `CallError`, and nothing else but cancelling.
+        """
+        return self._unary
+
+    @property
+    def stream_calls(self) -> Mapping[str, StreamHandler]:
+        """As `unary_calls`, for those of a whole stream."""
+        return self._streams
+
+    def admit(self, path: str, metadata: Metadata, address: str) -> str:
+        """Ask the guard before the request is there; the caller's name, `EVERYBODY` where there is no guard.
+
+        Empty at methods that are open to strangers. :raises CallError: who may not call at all.
+        """
+        try:
+            self.check_cluster(metadata)
+            if self._guard is None:
+                return EVERYBODY
+            admitted = self._guard.admit(path, metadata, address)
+            return "" if admitted is None else admitted.user_name
+        except CallError as refusal:
+            self._on_ended(path, refusal.code.name)
+            raise
+
+    def check_cluster(self, metadata: Metadata) -> None:
+        """Reject a call that is intended for another cluster.
+
+        Raises:
+            CallError: The header `z4-cluster-id` is present and does not name this peer's cluster.
+        """
+        for key, value in metadata:
+            if key == CLUSTER_ID and value != (own := self.cluster_id()):
+                raise self.refusal() or CallError(
+                    StatusCode.UNAVAILABLE,
+                    f"the call is for cluster {value[:64]!r}, but this peer belongs to "
+                    f"{f'cluster {own!r}' if own else 'no cluster'}. Nothing was done; check the address.",
+                    reason="WRONG_CLUSTER",
+                    field=CLUSTER_ID,
+                )
+
+    def unary(self, path: str, handler: UnaryHandler) -> None:
+        async def answered(data: bytes, context: Context) -> bytes:
+            begun_s = time.perf_counter()
+            try:
+                admitted = None
+                self._check_open(path, context)
+                if self._guard is not None:
+                    admitted = self._guard.admit(path, context.invocation_metadata() or (), context.peer())
+                    if admitted is not None:
+                        admitted.check(data)
+                        context = Guarded(context, admitted)
+                if admitted is None:
+                    answer = await handler(data, context)
+                else:
+                    with self._hold_share(admitted.user):
+                        answer = await handler(data, context)
+                self._on_ended(path, "OK")
+                self._on_told(path, data, answer, context)
+                return answer if admitted is None else admitted.redact(data, answer)
+            except asyncio.CancelledError:
+                self._on_ended(path, "CANCELLED")
+                self._on_told(path, data, _BROKEN_OFF, context)
+                raise
+            except Exception as problem:
+                error = as_call_error(problem, path)
+                self._on_ended(path, error.code.name)
+                self._on_told(path, data, error, context)
+                raise error from None
+            finally:
+                self._on_took(path, time.perf_counter() - begun_s)
+
+        async def call(data: bytes, context: Context) -> bytes:
+            try:
+                return await answered(data, context)
+            except CallError as error:
+                await context.abort_with_status(error.to_status())
+            return b""
+
+        self._unary[path] = answered
+        self._handlers[path] = grpc.unary_unary_rpc_method_handler(call)
+
+    def unary_direct(self, path: str, begin: DirectHandler) -> None:
+        """A method that is answered by callback: on our own server its calls are no tasks."""
+
+        def call(data: bytes, headers: CallHeaders, answer: Answer) -> None:
+            begun_s = time.perf_counter()
+
+            def ended(result: bytes | CallError) -> None:
+                self._on_ended(path, result.code.name if isinstance(result, CallError) else "OK")
+                self._on_took(path, time.perf_counter() - begun_s)
+                answer(result)
+
+            try:
+                self._check_open(path, headers)
+                # The listener skips `admit` for a request that arrives in one piece.
+                self.check_cluster(headers.invocation_metadata() or ())
+                if self._guard is not None:
+                    admitted = self._guard.admit(path, headers.invocation_metadata() or (), headers.peer())
+                    if admitted is not None:
+                        admitted.check(data)
+                begin(data, headers, ended)
+            except Exception as problem:
+                self._reject(as_call_error(problem, path), headers, ended)
+
+        async def wait(data: bytes, context: Context) -> bytes:
+            future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+
+            def answer(result: bytes | CallError) -> None:
+                if future.done():
+                    return
+                if isinstance(result, CallError):
+                    future.set_exception(result)
+                else:
+                    future.set_result(result)
+
+            begin(data, context, answer)
+            return await future
+
+        self.direct[path] = call
+        self.unary(path, wait)
+
+    def stream(self, path: str, handler: StreamHandler) -> None:
+        async def answered(context: Context) -> None:
+            task = asyncio.current_task()
+            assert task is not None
+            self._streaming[task] = path, context
+            try:
+                admitted = None
+                self._check_open(path, context)
+                if self._guard is not None:
+                    admitted = self._guard.admit(path, context.invocation_metadata() or (), context.peer())
+                if self._open is None or admitted is None:
+                    await handler(context)
+                else:
+                    context = Guarded(context, admitted)
+                    with self._hold_share(admitted.user), self._open.watched(admitted):
+                        await handler(context)
+                self._on_ended(path, "OK")
+                self._on_told(path, b"", b"", context)
+            except asyncio.CancelledError:
+                self._on_ended(path, "CANCELLED")
+                if (fault := self.fault(path, context)) is None:
+                    raise
+                task.uncancel()
+                raise fault from None
+            except Exception as problem:
+                error = as_call_error(problem, path)
+                self._on_ended(path, error.code.name)
+                raise error from None
+            finally:
+                self._streaming.pop(task, None)
+
+        async def call(_requests: object, context: Context) -> None:
+            try:
+                await answered(context)
+            except CallError as error:
+                await context.abort_with_status(error.to_status())
+
+        self._streams[path] = answered
+        self._handlers[path] = grpc.stream_stream_rpc_method_handler(call)
+
+    def end_streams(self) -> None:
+        """Let a new `fault` concern those that are open, too."""
+        for task, call in self._streaming.items():
+            if self.fault(*call) is not None:
+                task.cancel()
+
+    def _reject(self, error: CallError, headers: CallHeaders, answer: Answer) -> None:
+        """End a direct call with `error`, after a delay if the client appears to be guessing tokens."""
+        metadata = headers.invocation_metadata() or ()
+        if self._guard is not None and (
+            delay_s := self._guard.get_rejection_delay_s(metadata, headers.peer())
+        ):
+            asyncio.get_running_loop().call_later(delay_s, answer, error)
+        else:
+            answer(error)
+
+    @contextmanager
+    def _hold_share(self, user: User) -> Iterator[None]:
+        """Count a call or stream against the user's share of `MAX_OPEN_CALLS`.
+
+        Raises:
+            CallError: RESOURCE_EXHAUSTED if the share is exhausted.
+        """
+        if user is PEER:  # The peer that forwarded the call has counted it.
+            yield
+            return
+        if not self._shares.acquire(user, MAX_OPEN_CALLS):
+            raise CallError(
+                StatusCode.RESOURCE_EXHAUSTED,
+                f"user {user.name!r} has exhausted its share of the {MAX_OPEN_CALLS} concurrent calls and "
+                "streams of this peer. Nothing was done; close some streams, or retry on another peer",
+                reason="TOO_MANY_CALLS",
+                retry_ms=_SHARE_RETRY_MS,
+            )
+        try:
+            yield
+        finally:
+            self._shares.release(user)
+
+    def _check_open(self, path: str, headers: CallHeaders) -> None:
+        if (refusal := self.refusal() or self.fault(path, headers)) is not None:
+            raise refusal
+
+
+class LocalCall:
+    """The context of a unary call that does not come over gRPC."""
+
+    def __init__(
+        self, metadata: tuple[tuple[str, str | bytes], ...], timeout_s: float | None, peer: str = ""
+    ) -> None:
+        self._metadata = metadata
+        self._peer = peer
+        self._deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
+
+    async def read(self) -> object:
+        raise NotImplementedError
+
+    async def write(self, message: bytes) -> None:
+        raise NotImplementedError
+
+    async def abort_with_status(self, status: object) -> None:
+        raise NotImplementedError
+
+    def peer(self) -> str:
+        return self._peer
+
+    def invocation_metadata(self) -> tuple[tuple[str, str | bytes], ...]:
+        return self._metadata
+
+    def time_remaining(self) -> float | None:
+        return None if self._deadline_s is None else max(0.0, self._deadline_s - time.monotonic())
+
+
+class Guarded:
+    """The context of an admitted call: the messages of a stream are checked as they are read."""
+
+    def __init__(self, context: Context, admitted: Admitted) -> None:
+        self._context = context
+        self.admitted = admitted
+        self.write = context.write
+        self.abort_with_status = context.abort_with_status
+        self.invocation_metadata = context.invocation_metadata
+        self.time_remaining = context.time_remaining
+        self.peer = context.peer
+
+    async def read(self) -> object:
+        """:raises CallError: as `Admitted.check`."""
+        data = await self._context.read()
+        if isinstance(data, bytes):
+            self.admitted.check(data)
+        return data
+
+
+def may_tell(context: Context, namespace: str) -> bool:
+    """Whether the caller may learn of ``namespace``; everybody may where there is no guard."""
+    return not isinstance(context, Guarded) or context.admitted.may(namespace)
+
+
+def opened(reader: TaskReader | None) -> TaskReader:
+    """:raises CallError: when this peer holds no state yet."""
+    if reader is None:
+        message = "this peer is not a member of a cluster yet, or is restoring its state from another peer"
+        raise CallError(StatusCode.UNAVAILABLE, message, retry_ms=500)
+    return reader
+
+
+def refuse_pattern(reader: TaskReader, namespace: str) -> None:
+    """Release 0.1.0 let tasks into what is a pattern now. :raises CallError: there are none."""
+    if namespace.endswith("*") and not any(reader.counts(namespace).values()):
+        raise invalid("namespace", f"{namespace!r} means all that begin so: name one of them")
+
+
+def as_call_error(problem: Exception, path: str) -> CallError:
+    """How a call ends whose handler raised ``problem``: what nobody expected is a defect."""
+    if isinstance(problem, CallError):
+        return problem
+    if isinstance(problem, InvalidTask):
+        return invalid(problem.field, problem.problem)
+    if isinstance(problem, StoreClosed):
+        # On a peer that was far behind, and never on a leader amid a change.
+        return CallError(
+            StatusCode.UNAVAILABLE,
+            "the state of this peer is being replaced by a newer one: retry, or ask another",
+            reason="STATE_REPLACED",
+            retry_ms=_OPENING_RETRY_MS,
+        )
+    if isinstance(problem, NotAccepted | OutcomeUnknown | ReadFailed | MembershipError | Stalled):
+        # How a host says that it stops, say, or has no state to read just now.
+        return from_raft(problem)
+    number = next(_defects)
+    _log.exception("call_failed", method=path, defect=number)
+    return CallError(StatusCode.INTERNAL, f"internal error {number}: see the log of this peer")

@@ -1,0 +1,7 @@
+"""The RPC handlers, with one module for each group of methods.
+
+A service validates a request, forwards it to the leader if necessary, proposes a command or reads the local
+state, and encodes the response. `Creator` batches creates into commands and is the hot path for writes.
+
+It may import `z4sql.cluster`, `z4sql.rpc` and the packages below them.
+"""

@@ -1,0 +1,295 @@
+"""The Admin service: health, members and leadership. Namespaces, placement and others have modules beside.
+
+Any peer answers; the leader carries changes out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Final
+
+import structlog
+from google.protobuf.empty_pb2 import Empty
+from grpc import StatusCode
+
+from raftcore.cluster.reconciler import Reconciler
+from raftcore.cluster.registry import HostRecord, Registry
+from raftcore.core.errors import (
+    MembershipError,
+    OutcomeUnknown,
+    RaftError,
+    UnknownMember,
+)
+from raftcore.core.types import Member
+from raftcore.host.host import Host
+from raftcore.transport.base import PeerRefused, Unreachable
+from z4sql.cluster.host_metrics import HostReading
+from z4sql.cluster.shards import known_shards
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import NO_LEADER, CallError, from_raft, invalid
+from z4sql.rpc.forwarding import Forwarding, time_left
+from z4sql.rpc.messages import parse, set_instant
+from z4sql.rpc.methods import Context, Methods
+from z4sql.tasks.commands import CommandBuilder
+from z4sql.tasks.model import MemberAddresses
+from z4sql.tasks.reader import TaskReader
+from z4sql.versions import NEWEST, RELEASE
+
+CHANGE_TIMEOUT_S: Final = 60.0
+"""For a change of the members whose caller sets no deadline."""
+_MOVE_S: Final = 5.0
+"""For leadership to move: whoever is to lead has all of the log within an election timeout, or does not."""
+_NAME_BYTES_MAX: Final = 255
+
+_log = structlog.get_logger()
+
+
+class Admin:
+    """Handlers of /z4.Admin."""
+
+    def __init__(
+        self,
+        host: Host,
+        forwarding: Forwarding,
+        builder: CommandBuilder,
+        reader: Callable[[], TaskReader | None],
+        reading: Callable[[], HostReading | None],
+        *,
+        report_of: Callable[[str], pb.MemberReport | None],
+        shards: Reconciler,
+        registry: Registry,
+        faults: Callable[[], Sequence[str]],
+        name: str,
+        peer_address: str,
+        releases: Callable[[], Mapping[str, str]],
+        clock_us: Callable[[], int],
+    ) -> None:
+        """``report_of``: what a member said of itself a moment ago, if it was to this peer.
+
+        ``faults``: what is wrong with this one because somebody wants it to be.
+
+        ``releases`` tells what members said that they run, where it is not what they registered.
+        """
+        self._host = host
+        self._forwarding = forwarding
+        self._builder = builder
+        self._reader = reader
+        self._reading = reading
+        self._clock_us = clock_us
+        self._releases = releases
+        self._report_of = report_of
+        self._faults = faults
+        self._shards = shards
+        self._registry = registry
+        self._name = name
+        self._peer_address = peer_address
+
+    def register(self, methods: Methods) -> None:
+        methods.unary("/z4.Admin/CheckHealth", self.check_health)
+        methods.unary("/z4.Admin/GetClusterInfo", self.get_cluster_info)
+        methods.unary("/z4.Admin/GetClusterId", self.get_cluster_id)
+        methods.unary("/z4.Admin/AddClusterMember", self.add_member)
+        methods.unary("/z4.Admin/RemoveClusterMember", self.remove_member)
+        methods.unary("/z4.Admin/MoveLeader", self.move_leader)
+        methods.unary("/z4.Admin/RegisterMember", self.register_member)
+
+    async def check_health(self, data: bytes, _context: Context) -> bytes:
+        parse(pb.CheckHealthRequest, data)
+        if self._host.leader() is None:
+            # The first generation's code, which its callers look for.
+            raise CallError(StatusCode.INTERNAL, "peer has no leader", reason=NO_LEADER)
+        return b""
+
+    async def get_cluster_id(self, _data: bytes, _context: Context) -> bytes:
+        return pb.ClusterId(
+            cluster_id=self._host.cluster_id, former_cluster_ids=self._host.former_cluster_ids
+        ).SerializeToString()
+
+    async def get_cluster_info(self, data: bytes, context: Context) -> bytes:
+        if parse(pb.GetClusterInfoRequest, data).from_leader:
+            forwarded = await self._passed_on("GetClusterInfo", data, context)
+            if forwarded is not None:
+                return forwarded
+        info = pb.ClusterInfo(
+            server_id=self._name,
+            cluster_id=self._host.cluster_id,
+            version=RELEASE,
+            cluster_version_max=NEWEST,
+            faults=self._faults(),
+        )
+        status, reader = self._host.status(), self._reader()
+        if status is None or (reader is None and not self._host.is_halted()):
+            info.absence = self._host.absence
+            return info.SerializeToString()
+        info.log_damage = self._host.log_damage
+        info.term, info.commit_index, info.applied_index = status.term, status.commit, status.applied
+        info.cluster_version = 0 if reader is None else self._builder.cluster_version()
+        set_instant(info.now, self._clock_us())
+        reading = self._reading()
+        if reading is not None:
+            info.host.CopyFrom(_host_status(reading))
+        hosts, draining = self._registry.hosts(), self._registry.draining()
+        lags = {lag.node: lag for lag in reading.report.followers} if reading is not None else {}
+        for member in sorted(status.membership.members, key=lambda one: one.name):
+            server = info.members.add(
+                id=member.name,
+                address=member.address,
+                voter=member.id in status.membership.voters,
+                match_index=status.match.get(member.id, 0),
+            )
+            if (lag := lags.get(member.id)) is not None:
+                server.lag_entries, server.silent_ms = lag.entries, lag.silent_ms
+                server.needs_snapshot = lag.needs_snapshot
+            if (report := self._report_of(member.name)) is not None:
+                server.report.CopyFrom(report)
+            server.tags.extend(hosts.get(member.name, HostRecord()).tags)
+            server.draining = member.name in draining
+            server.clock_ahead_ms = self._host.time.differing.get(member.name, 0) // 1000
+            addresses = None if reader is None else reader.member(member.name)
+            if addresses is not None:
+                server.service_address = addresses.service_address
+                server.sql_address = addresses.sql_address
+                server.version = self._releases().get(member.name, addresses.version)
+            if member.id == status.leader:
+                info.leader_id, info.leader_address = member.name, member.address
+                info.leader_service_address = server.service_address
+        for shard in known_shards(self._host, self._registry):
+            info.shards.add(
+                name=shard.name,
+                leader_id=shard.place.leader,
+                member_ids=shard.place.voters,
+                listener_ids=shard.place.listeners,
+                applied_index=shard.applied,
+                copies=shard.copies,
+            )
+        return info.SerializeToString()
+
+    async def add_member(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.AddClusterMemberRequest, data)
+        _check_name(request.member_id)
+        host, _, port = request.member_address.rpartition(":")
+        if not host or not port.isdecimal() or not 0 < int(port) < 65536:
+            raise invalid("member_address", f"must be HOST:PORT, is {request.member_address!r}")
+        answer = await self._passed_on("AddClusterMember", data, context)
+        if answer is not None:
+            return answer
+        if request.member_id == self._name or request.member_address == self._peer_address:
+            raise CallError(
+                StatusCode.INVALID_ARGUMENT,
+                f"cannot add leader as duplicate member of cluster: {self._name} leads it",
+                reason="INVALID_FIELD",
+                field="member_id",
+            )
+        status = self._host.status()
+        if status and any(member.name == request.member_id for member in status.membership.members):
+            raise invalid("member_id", f"{request.member_id} is a member already; remove it first")
+        await self._change(
+            self._shards.add_member(request.member_id, request.member_address, _time_left(context)),
+            "add member",
+        )
+        return Empty().SerializeToString()
+
+    async def remove_member(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.RemoveClusterMemberRequest, data)
+        _check_name(request.member_id)
+        answer = await self._passed_on("RemoveClusterMember", data, context)
+        if answer is not None:
+            return answer
+        left_s = _time_left(context)
+        removing = self._shards.remove_member(request.member_id, left_s, force=request.force)
+        await self._change(removing, "remove member")
+        return Empty().SerializeToString()
+
+    async def move_leader(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.MoveLeaderRequest, data)
+        answer = await self._passed_on("MoveLeader", data, context)
+        if answer is not None:
+            return answer
+        if request.member_id in self._registry.draining():
+            raise invalid(
+                "member_id",
+                f"{request.member_id} is to be emptied: `z4t drain {request.member_id} --undo` comes first",
+            )
+        moved: list[Member] = []
+
+        async def move() -> None:
+            timeout_s = min(_time_left(context), _MOVE_S)
+            moved.append(await self._host.transfer_leadership(request.member_id or None, timeout_s))
+
+        await self._change(move(), "move leadership")
+        return pb.MoveLeaderResponse(leader_id=moved[0].name).SerializeToString()
+
+    async def register_member(self, data: bytes, context: Context) -> bytes:
+        """Write a peer's addresses to the replicated state, unless they stand there."""
+        request = parse(pb.MemberAddresses, data)
+        _check_name(request.member_id)
+        answer = await self._passed_on("RegisterMember", data, context)
+        if answer is not None:
+            return answer
+        member = MemberAddresses(
+            request.member_id,
+            request.peer_address,
+            request.service_address,
+            request.sql_address,
+            request.metrics_address,
+            request.version,
+        )
+        reader = self._reader()
+        if reader is not None and reader.member(member.name) == member:
+            return b""
+        await self._forwarding.carry_out(lambda: self._builder.register_member(member), time_left(context))
+        return b""
+
+    async def _passed_on(self, method: str, data: bytes, context: Context) -> bytes | None:
+        """The leader's answer; None when this peer leads and must carry the call out itself."""
+        # Without a deadline a newcomer may take its time: the leader ends the call when it stands still.
+        answer = await self._forwarding.unary(f"/z4.Admin/{method}", data, context, timeout_s=None)
+        return None if answer is None else answer.data
+
+    async def _change(self, change: Awaitable[object], what: str) -> None:
+        try:
+            await change
+        except UnknownMember as error:
+            raise CallError(StatusCode.NOT_FOUND, f"member_id: {error}", reason="UNKNOWN_MEMBER") from None
+        except (Unreachable, PeerRefused) as error:
+            raise CallError(StatusCode.FAILED_PRECONDITION, f"member_address: {error}") from None
+        except (MembershipError, OutcomeUnknown) as error:
+            message = f"could not {what}: {error}"
+            code = (
+                StatusCode.DEADLINE_EXCEEDED
+                if isinstance(error, OutcomeUnknown)
+                else StatusCode.FAILED_PRECONDITION
+            )
+            raise CallError(code, message, reason="MEMBERSHIP") from None
+        except RaftError as error:
+            raise from_raft(error) from None
+
+
+def _check_name(name: str) -> None:
+    if not name or len(name.encode()) > _NAME_BYTES_MAX:
+        raise invalid("member_id", f"must have 1 to {_NAME_BYTES_MAX} bytes")
+
+
+def _host_status(reading: HostReading) -> pb.HostStatus:
+    shares, status, report = reading.shares, reading.status, reading.report
+    return pb.HostStatus(
+        turns_ratio=shares.turns,
+        applying_ratio=shares.applying,
+        flushing_ratio=shares.flushing,
+        queued_commands=status.queued_commands,
+        queued_commands_max=reading.queued_commands_max,
+        pending_commands=status.pending_commands,
+        pending_reads=status.pending_reads,
+        unapplied_entries=report.unapplied,
+        state_stalled=report.stalled,
+        log_first_index=report.first_index,
+        log_last_index=report.last_index,
+        log_bytes=report.log_bytes,
+        snapshot_bytes=report.snapshot_bytes,
+        log_sync_us=round(reading.sync_s * 1e6),
+    )
+
+
+def _time_left(context: Context) -> float:
+    left_s = context.time_remaining()
+    return CHANGE_TIMEOUT_S if left_s is None else max(0.1, min(left_s, CHANGE_TIMEOUT_S) - 0.2)

@@ -1,0 +1,131 @@
+"""The Archives service: finished tasks in the order in which they finished. `z4sql.archive` asks for them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from grpc import StatusCode
+
+from z4sql.archive_paths import folder_of, is_part_of
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import CallError, invalid
+from z4sql.rpc.forwarding import Forwarding, time_left
+from z4sql.rpc.messages import parse, task_message
+from z4sql.rpc.methods import Context, Methods, opened
+from z4sql.tasks._pb import command_pb2
+from z4sql.tasks.archives import SET, check_archive
+from z4sql.tasks.commands import CommandBuilder
+from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.reader import TaskReader
+from z4sql.urls import strip_credentials
+
+PAGE_SIZE: Final = 500
+PAGE_SIZE_MAX: Final = 1_000
+PAGE_BYTES: Final = 2 << 20
+"""A page ends behind the task that reaches it."""
+_DAY_US: Final = 86_400_000_000
+_SET: Final = ("location", "after", "file", "cluster_id")
+"""What archivers say of an archive."""
+
+
+class Archives:
+    """Handlers of /z4.Archives. The leader answers: it alone knows what can still finish before others."""
+
+    def __init__(
+        self, forwarding: Forwarding, builder: CommandBuilder, reader: Callable[[], TaskReader | None]
+    ) -> None:
+        self._forwarding = forwarding
+        self._builder = builder
+        self._reader = reader
+
+    def register(self, methods: Methods) -> None:
+        methods.unary("/z4.Archives/GetArchive", self.get)
+        methods.unary("/z4.Archives/SetArchive", self.set)
+        methods.unary("/z4.Archives/ReadFinished", self.read)
+
+    async def get(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.GetArchiveRequest, data)
+        passed = await self._forwarding.unary("/z4.Archives/GetArchive", data, context)
+        return self._message(request.namespace) if passed is None else passed.data
+
+    async def set(self, data: bytes, context: Context) -> bytes:
+        asked = parse(pb.SetArchiveRequest, data).archive
+        if asked.file and not is_part_of(asked.namespace, asked.file):
+            raise invalid(
+                "file", f"must be empty or match {folder_of(asked.namespace)}/day=YYYY-MM-DD/_*.part"
+            )
+        # Before the call is forwarded, because a leader that runs 0.2.0 would store the credentials.
+        asked.location = strip_credentials(asked.location)
+        data = pb.SetArchiveRequest(archive=asked).SerializeToString()
+        archive = None
+        if asked.location:
+            archive = command_pb2.Archive(**{name: getattr(asked, name) for name in _SET})
+
+        def make() -> bytes:
+            try:
+                if archive is not None:
+                    check_archive(archive, self._builder.stamp_us())
+                return self._builder.set_archive(asked.namespace, asked.revision, archive)
+            except InvalidTask as problem:
+                raise invalid(problem.field, problem.problem) from None
+
+        passed = await self._forwarding.unary("/z4.Archives/SetArchive", data, context)
+        if passed is not None:
+            return passed.data
+        self._check_namespace(asked.namespace)
+        if await self._forwarding.carry_out(make, time_left(context)) != SET:
+            raise CallError(
+                StatusCode.FAILED_PRECONDITION,
+                f"somebody else archives {asked.namespace!r}, or did: read the archive again",
+                reason="ARCHIVE_CHANGED",
+            )
+        return self._message(asked.namespace)
+
+    async def read(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.ReadFinishedRequest, data)
+        if request.page_size > PAGE_SIZE_MAX:
+            raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
+        passed = await self._forwarding.unary("/z4.Archives/ReadFinished", data, context)
+        if passed is not None:
+            return passed.data
+        limit = request.page_size or PAGE_SIZE
+        try:
+            found, end = opened(self._reader()).finishes(request.namespace, request.after, limit)
+        except InvalidTask as problem:
+            raise invalid(problem.field, problem.problem) from None
+        response = pb.ReadFinishedResponse(after=request.after)
+        day = None
+        for one in found:
+            its_day = (one.task.finished_at_us or 0) // _DAY_US
+            if day is not None and its_day != day:
+                end = None
+                break
+            response.tasks.append(task_message(one.task))
+            response.after, day = one.position, its_day
+        if end is not None:
+            response.after, response.is_end = end, True
+        return response.SerializeToString()
+
+    def _check_namespace(self, namespace: str) -> None:
+        """:raises CallError: it is not there: it may be misspelt."""
+        try:
+            found = opened(self._reader()).settings(namespace)
+        except InvalidTask as problem:
+            raise invalid(problem.field, problem.problem) from None
+        if found is None:
+            raise CallError(
+                StatusCode.NOT_FOUND, f"namespace not found: {namespace!r}", reason="NAMESPACE_NOT_FOUND"
+            )
+
+    def _message(self, namespace: str) -> bytes:
+        """How the namespace is archived, as this peer has it."""
+        try:
+            archive = opened(self._reader()).archive(namespace)
+        except InvalidTask as problem:
+            raise invalid(problem.field, problem.problem) from None
+        message = pb.Archive(namespace=namespace)
+        if archive is not None:
+            for name in (*_SET, "revision"):
+                setattr(message, name, getattr(archive, name))
+        return message.SerializeToString()

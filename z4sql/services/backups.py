@@ -1,0 +1,224 @@
+"""Backups over the API: a copy of this peer's state, by hard links, that is sent and then removed.
+
+What it has no copy of comes from the peers that do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import shutil
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import grpc
+from grpc import StatusCode
+
+from raftcore.cluster.registry import Registry
+from raftcore.core.errors import NotLeader, RaftError, ReadFailed, StateDamaged
+from raftcore.core.types import Index, ShardId
+from raftcore.host.host import Host
+from raftcore.host.machine import StateMachine
+from raftcore.kv.machine import KvMachine
+from z4sql.cluster.shards import NAMES, REGISTRY, TASKS, file_of
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import SHARD_MISSING, CallError, from_raft
+from z4sql.rpc.messages import parse
+from z4sql.rpc.methods import Context, Methods
+from z4sql.versions import RELEASE
+
+_CHUNK_BYTES: Final = 3 << 20
+"""A message of less than 4 MiB, which every gRPC client takes."""
+_BYTES_PER_S: Final = 256 << 20
+_UNREAD_S: Final = 300.0
+"""A copy keeps what is purged meanwhile on the disk: who takes nothing for so long is given up."""
+_CURRENT_S: Final = 2.0
+"""Whoever leads has answered by then."""
+_LED_S: Final = 5.0
+"""As long is waited where a leader is heard."""
+
+
+class Backups:
+    """Handler of /z4.Admin/Backup. ``directory``: on the file system of the state, for the copies."""
+
+    def __init__(
+        self,
+        host: Host,
+        directory: Path,
+        cluster_version: Callable[[], int],
+        registry: Registry,
+        others: Callable[[ShardId], Sequence[grpc.aio.Channel]],
+        *,
+        name: str,
+    ) -> None:
+        """``others``: the way to peers that have a shard."""
+        self._host = host
+        self._registry = registry
+        self._others = others
+        self._directory = directory
+        self._name = name
+        self._cluster_version = cluster_version
+
+    def register(self, methods: Methods) -> None:
+        methods.stream("/z4.Admin/Backup", self.backup)
+
+    def start(self) -> None:
+        """Remove what an earlier life left. :raises OSError:"""
+        if self._directory.exists():
+            shutil.rmtree(self._directory)
+        self._directory.mkdir(parents=True)
+
+    async def backup(self, context: Context) -> None:
+        """:raises CallError: UNAVAILABLE while this peer holds no state."""
+        data = await context.read()
+        only = ShardId(parse(pb.BackupRequest, data).shard if isinstance(data, bytes) else 0)
+        copy = self._directory / secrets.token_hex(8)
+        copies = {} if only else {TASKS: copy}
+        try:
+            current = await self._catch_up()
+            index = Index(0) if only else await self._host.checkpoint(copy)
+            created = [each.shard for each in self._host.created_shards()]
+            for shard in created:
+                if only in (0, shard) and self._has_state(shard):
+                    copies[shard] = copy.with_name(f"{copy.name}-{shard}")
+                    await self._host.checkpoint(copies[shard], shard)
+            self._require_intact(only)
+            # A copy that has nothing may be of an empty store, or on its way here: then it is not current.
+            there = copies.keys() | current
+            lacking = [shard for shard in created if shard not in there]
+            is_led = self._host.leader() is not None
+            if (only and only not in there) or (is_led and REGISTRY in lacking):
+                raise CallError(
+                    StatusCode.UNAVAILABLE,
+                    f"{self._name} has yet to get what the others have: ask another peer, or retry",
+                    retry_ms=1_000,
+                )
+            if only:
+                await _send(_parts(copies), context)
+                return
+            info = pb.BackupInfo(
+                version=RELEASE,
+                cluster_id=self._host.cluster_id,
+                former_cluster_ids=self._host.former_cluster_ids,
+                server_id=self._name,
+                applied_index=index,
+                cluster_version=self._cluster_version(),
+            )
+            await context.write(pb.BackupPart(info=info).SerializeToString())
+            await _send(_parts(copies), context)
+            names = NAMES | {shard: wanted.name for shard, wanted in self._registry.shards().items()}
+            for shard in lacking:
+                # Where nobody leads, a survivor that has nothing of a store will get nothing.
+                if shard in names and (is_led or self._host.status(shard) is None):
+                    await self._pass_on(shard, names[shard], context)
+        except RaftError as error:
+            raise from_raft(error) from None
+        finally:
+            for directory in copies.values():
+                await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
+
+    def _require_intact(self, only: ShardId) -> None:
+        """Raise `StateDamaged` if a requested shard is damaged, because a halted one would look empty."""
+        for shard, damage in self._host.damage().items():
+            if only in (0, shard):
+                raise StateDamaged(f"this peer's replica of shard {shard} is damaged: {damage.error}")
+
+    async def _catch_up(self) -> set[ShardId]:
+        """Have all that was acknowledged before; of which other shards this peer has that now.
+
+        `z4t` says so where nobody leads. :raises NotLeader: this peer is a member of nothing.
+        """
+        # From then on it knows which others there are.
+        await self._is_current(TASKS)
+        shards = [each.shard for each in self._host.created_shards()]
+        are_current = await asyncio.gather(*map(self._is_current, shards))
+        return {shard for shard, is_current in zip(shards, are_current, strict=True) if is_current}
+
+    async def _is_current(self, shard: ShardId) -> bool:
+        if self._host.status(shard) is None:
+            return False
+        try:
+            await self._host.barrier(_CURRENT_S if self._host.leader(shard) is None else _LED_S, shard)
+        except RaftError:
+            return False
+        return True
+
+    def _has_state(self, shard: ShardId) -> bool:
+        """Whether this peer has a copy that holds anything, and is not just being replaced."""
+        try:
+            return not _is_blank(self._host.machine(shard))
+        except (NotLeader, ReadFailed):
+            return False
+
+    async def _pass_on(self, shard: ShardId, name: str, context: Context) -> None:
+        """Send what another peer has of a shard. :raises CallError: none answers, and it would be missing."""
+        for other in self._others(shard):
+            call = other.stream_stream("/z4.Admin/Backup")()
+            has_begun = False
+            try:
+                with suppress(asyncio.InvalidStateError):  # It has ended: why is told where it is read.
+                    await call.write(pb.BackupRequest(shard=shard).SerializeToString())
+                while (part := await call.read()) is not grpc.aio.EOF:
+                    has_begun = True
+                    await context.write(part)
+                if await call.code() is StatusCode.OK:
+                    return
+            except grpc.aio.AioRpcError as error:
+                if has_begun:
+                    raise CallError.passed_on(error) from None
+            finally:
+                call.cancel()
+        raise CallError(
+            StatusCode.UNAVAILABLE,
+            f"no peer answers that has a copy of {name}, and it would be missing: see `z4t shards`",
+            reason=SHARD_MISSING,
+        )
+
+
+def used_shards(host: Host) -> list[ShardId]:
+    """Shards beside that of tasks that hold anything here. :raises NotLeader: :raises ReadFailed: not now."""
+    shards = [created.shard for created in host.created_shards() if host.status(created.shard) is not None]
+    return [shard for shard in shards if not _is_blank(host.machine(shard))]
+
+
+def _is_blank(machine: StateMachine) -> bool:
+    return isinstance(machine, KvMachine) and machine.is_blank
+
+
+def _parts(copies: Mapping[ShardId, Path]) -> Iterator[bytes]:
+    """The files of all shards, each with its name before it."""
+    for shard, directory in copies.items():
+        for path in sorted(directory.iterdir()):
+            file = pb.BackupFile(name=file_of(shard, path.name), size_bytes=path.stat().st_size)
+            yield pb.BackupPart(file=file).SerializeToString()
+            with path.open("rb") as content:
+                while data := content.read(_CHUNK_BYTES):
+                    yield pb.BackupPart(content=data).SerializeToString()
+
+
+async def _send(parts: Iterator[bytes], context: Context) -> None:
+    """A thread reads the next part meanwhile: where the loop is busy, each wait for it takes long.
+
+    Not faster than leaves the loop to others for more than half of its time.
+
+    :raises CallError: nobody took a part for `_UNREAD_S`.
+    """
+    loop = asyncio.get_running_loop()
+    free_at_s = loop.time()
+    with ThreadPoolExecutor(1, "backup") as reader:
+        coming = loop.run_in_executor(reader, next, parts, b"")
+        while part := await coming:
+            coming = loop.run_in_executor(reader, next, parts, b"")
+            try:
+                async with asyncio.timeout(_UNREAD_S):
+                    await context.write(part)
+            except TimeoutError:
+                raise CallError(
+                    StatusCode.DEADLINE_EXCEEDED, f"nothing of the backup was read for {_UNREAD_S:.0f} s"
+                ) from None
+            free_at_s = max(loop.time(), free_at_s + len(part) / _BYTES_PER_S)
+            if (pause_s := free_at_s - loop.time()) > 0:
+                await asyncio.sleep(pause_s)

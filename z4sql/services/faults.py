@@ -1,0 +1,159 @@
+"""Fault injection: a peer loses or delays messages, or refuses its clients, because somebody asked for it.
+
+Each peer has its own, in its memory: it is well when it starts again. They work only where somebody has
+allowed them, and never together with credentials.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import grpc
+import structlog
+from google.protobuf.empty_pb2 import Empty
+from grpc import StatusCode
+
+from raftcore.host.host import Host
+from raftcore.transport.faults import LinkFault
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.auth import FORWARDED
+from z4sql.rpc.errors import CallError, invalid
+from z4sql.rpc.forwarding import is_forwarded, time_left
+from z4sql.rpc.messages import parse
+from z4sql.rpc.methods import CallHeaders, Context, Methods
+
+_PATH: Final = "/z4.Admin/SetFaults"
+_ADMIN: Final = "/z4.Admin/"
+"""Calls that go on, so that faults are seen and ended."""
+_REMIND_S: Final = 60.0
+_DELAY_MS_MAX: Final = 60_000
+_OTHERS: Final = "all other peers"
+
+_log = structlog.get_logger()
+
+
+class FaultSwitches:
+    """Handler of /z4.Admin/SetFaults, and what it has set here."""
+
+    def __init__(
+        self,
+        host: Host,
+        service_address_of: Callable[[str], str],
+        channel: Callable[[str], grpc.aio.Channel],
+        *,
+        name: str,
+        are_allowed: bool,
+    ) -> None:
+        self._host = host
+        self._service_address_of = service_address_of
+        self._channel = channel
+        self._name = name
+        self._are_allowed = are_allowed
+        self._links: dict[str, str] = {}
+        """What is wrong, by the name of the other peer."""
+        self._refuses_clients = False
+        self._reminder: asyncio.TimerHandle | None = None
+        self._methods: Methods
+
+    def register(self, methods: Methods) -> None:
+        self._methods = methods
+        methods.fault = self.refusal
+        methods.unary(_PATH, self.set_faults)
+
+    def told(self) -> Sequence[str]:
+        """What is wrong with this peer, in words for people."""
+        faults = [f"{what} {other}" for other, what in sorted(self._links.items())]
+        return (*faults, "it refuses its clients") if self._refuses_clients else faults
+
+    def refusal(self, path: str, headers: CallHeaders) -> CallError | None:
+        """What a call of the method ``path`` is answered instead; peers pass theirs on as before."""
+        if not self._refuses_clients or path.startswith(_ADMIN) or is_forwarded(headers):
+            return None
+        return CallError(
+            StatusCode.UNAVAILABLE,
+            f"a fault that was asked for has {self._name} refuse its clients: `z4t fault none` ends it",
+            reason="FAULT",
+        )
+
+    async def set_faults(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.SetFaultsRequest, data)
+        is_own = is_forwarded(context) or request.member_id in ("", self._name)
+        if is_own and not self._are_allowed:
+            raise CallError(
+                StatusCode.FAILED_PRECONDITION,
+                f"{self._name} takes no faults: start it with Z4_FAULTS=true, if nobody counts on it",
+                reason="FAULTS_OFF",
+            )
+        if request.HasField("delay_ms") and not 0 < request.delay_ms <= _DELAY_MS_MAX:
+            raise invalid("delay_ms", f"must be from 1 to {_DELAY_MS_MAX}")
+        fault = request.WhichOneof("fault")
+        if fault is not None and not getattr(request, fault):
+            raise invalid(fault, "must be true, or left out: without any fault the peer is well again")
+        if request.other_id and request.other_id == request.member_id:
+            raise invalid("other_id", "must be another peer")
+        members = self._members()
+        for field, name in (("member_id", request.member_id), ("other_id", request.other_id)):
+            if name and name not in members:
+                raise CallError(
+                    StatusCode.NOT_FOUND,
+                    f"{field}: nobody is called {name}: there are {', '.join(sorted(members))}",
+                    reason="UNKNOWN_MEMBER",
+                )
+        if not is_own:
+            await self._pass_on(request, request.member_id, time_left(context))
+            return Empty().SerializeToString()
+        self._set(request, members)
+        if not is_forwarded(context) and not request.member_id:
+            others = [name for name in members if name != self._name]
+            # A peer that is down starts without faults, so its error does not matter.
+            await asyncio.gather(
+                *(self._pass_on(request, name, time_left(context)) for name in others), return_exceptions=True
+            )
+        return Empty().SerializeToString()
+
+    def _members(self) -> dict[str, str]:
+        """Addresses of the peers by name."""
+        status = self._host.status()
+        members = () if status is None else status.membership.members
+        return {member.name: member.address for member in members}
+
+    async def _pass_on(self, request: pb.SetFaultsRequest, name: str, timeout_s: float) -> None:
+        """:raises CallError: as the peer said."""
+        address = self._service_address_of(name)
+        call = self._channel(address).unary_unary(_PATH)
+        try:
+            await call(request.SerializeToString(), timeout=timeout_s, metadata=((FORWARDED, "1"),))
+        except grpc.aio.AioRpcError as error:
+            raise CallError.passed_on(error) from None
+
+    def _set(self, request: pb.SetFaultsRequest, members: dict[str, str]) -> None:
+        faults = self._host.faults
+        match request.WhichOneof("fault"):
+            case "drop" | "delay_ms" as kind:
+                fault = LinkFault(kind == "drop", request.delay_ms / 1000)
+                faults.set(fault, members[request.other_id] if request.other_id else None)
+                if not request.other_id:
+                    self._links.clear()
+                what = "it is cut off from" if kind == "drop" else f"{request.delay_ms} ms late to and from"
+                self._links[request.other_id or _OTHERS] = what
+            case "refuse_clients":
+                self._refuses_clients = True
+                self._methods.end_streams()
+            case _:
+                faults.clear()
+                self._links.clear()
+                self._refuses_clients = False
+        if self._reminder is not None:
+            self._reminder.cancel()
+            self._reminder = None
+        if self.told():
+            self._remind()
+        else:
+            _log.warning("faults_off", peer=self._name)
+
+    def _remind(self) -> None:
+        """Say it loudly, and each minute again: nobody is to look for another reason."""
+        _log.warning("faults_on", peer=self._name, faults=list(self.told()), remedy="z4t fault none")
+        self._reminder = asyncio.get_running_loop().call_later(_REMIND_S, self._remind)

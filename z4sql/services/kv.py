@@ -1,0 +1,391 @@
+"""The service `KeyValue`: keys and values beside the tasks, in replicated stores of their own.
+
+A store has a leader of its own, too. Other peers pass writes on to it, with their request ids and as often as
+it takes: callers do not notice an election. A peer that has no copy of a store passes reads on as well.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing, suppress
+from itertools import count
+from typing import Final
+
+import grpc
+from google.protobuf.message import Message
+from grpc import StatusCode
+
+from raftcore.core.errors import OutcomeUnknown, RaftError
+from raftcore.core.types import ShardId
+from raftcore.kv._pb import kv_pb2 as kv
+from raftcore.kv.errors import BadRequest, Full, NotTheLeader, Unavailable
+from raftcore.kv.shard import KvShard
+from z4sql.cluster.kv_stores import KeyStores
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.auth import FORWARDED
+from z4sql.rpc.errors import (
+    OUTCOME_UNKNOWN,
+    CallError,
+    from_raft,
+    invalid,
+    malformed,
+    no_leader,
+    reused,
+    undecided,
+)
+from z4sql.rpc.forwarding import is_forwarded, time_left
+from z4sql.rpc.messages import parse
+from z4sql.rpc.methods import Context, Methods
+from z4sql.services.watch_responses import WatchResponses
+from z4sql.tasks.commands import CommandBuilder
+
+KEY_CHANGED: Final = "KEY_CHANGED"
+"""The reason of an error: a key was not as it was expected."""
+_LIMIT: Final = 100
+_PAUSE_S: Final = 0.03
+_ASKED_PAUSE_S: Final = 0.2
+"""After a peer was asked that knows no leader either."""
+_FOR_HERE: Final = "1"
+_FOR_LEADER: Final = "leader"
+"""A call that was forwarded so may be forwarded once more, to the leader that its receiver knows."""
+_TRY_S: Final = 2.0
+"""For one peer to answer, while there is time to ask another."""
+
+Answer = Callable[[KvShard, float], Awaitable[Message]]
+"""What a store answers within some seconds."""
+
+
+class KeyValue:
+    """Registers the methods of the service."""
+
+    def __init__(
+        self,
+        stores: KeyStores,
+        check_room: Callable[[ShardId], None],
+        builder: CommandBuilder,
+    ) -> None:
+        """``check_room`` raises `CallError` while a store can keep no more."""
+        self._stores = stores
+        self._builder = builder
+        self._watch_responses = WatchResponses()
+        self._check_room = check_room
+
+    def register(self, methods: Methods) -> None:
+        methods.unary("/z4.KeyValue/GetKey", self.get)
+        methods.unary("/z4.KeyValue/ListKeys", self.list)
+        methods.unary("/z4.KeyValue/SetKey", self.set)
+        methods.unary("/z4.KeyValue/DeleteKey", self.delete)
+        methods.unary("/z4.KeyValue/WriteKeys", self.write)
+        methods.unary("/z4.KeyValue/KeepLease", self.keep_lease)
+        methods.unary("/z4.KeyValue/EndLease", self.end_lease)
+        methods.stream("/z4.KeyValue/WatchKeys", self.watch)
+
+    async def get(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.GetKeyRequest, data)
+
+        async def answer(store: KvShard, left_s: float) -> pb.Key:
+            item = await store.get(request.key.encode(), left_s, stale=request.stale)
+            if item is None:
+                raise CallError(StatusCode.NOT_FOUND, f"key: there is no {request.key!r}", field="key")
+            return _key(item)
+
+        return await self._answered("GetKey", request.shard, data, context, answer)
+
+    async def list(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.ListKeysRequest, data)
+
+        async def answer(store: KvShard, left_s: float) -> pb.ListKeysResponse:
+            found = await store.scan(
+                request.prefix.encode(),
+                request.limit or _LIMIT,
+                request.after.encode(),
+                left_s,
+                stale=request.stale,
+            )
+            return pb.ListKeysResponse(keys=map(_key, found.items), more=found.more, index=found.index)
+
+        return await self._answered("ListKeys", request.shard, data, context, answer)
+
+    async def set(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.SetKeyRequest, data)
+        command = kv.Command(set=_set(request))
+        return await self._written("SetKey", request, command, context)
+
+    async def delete(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.DeleteKeyRequest, data)
+        delete = kv.Delete(key=request.key.encode())
+        _expect(request, delete)
+        return await self._written("DeleteKey", request, kv.Command(delete=delete), context)
+
+    async def write(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.WriteKeysRequest, data)
+        batch = kv.Batch()
+        for operation in request.operations:
+            match operation.WhichOneof("operation"):
+                case "set":
+                    batch.operations.add(set=_set(operation.set))
+                case "delete":
+                    batch.operations.add(delete=kv.Delete(key=operation.delete.key.encode()))
+                case _:
+                    batch.operations.add()
+        for condition in request.conditions:
+            _expect(condition, batch.conditions.add(key=condition.key.encode()))
+        return await self._written("WriteKeys", request, kv.Command(batch=batch), context)
+
+    async def keep_lease(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.KeepLeaseRequest, data)
+        command = kv.Command(lease=kv.Lease(name=request.name.encode(), ttl_ms=request.ttl_ms))
+
+        def answer(result: kv.WriteResult) -> pb.KeyLease:
+            return pb.KeyLease(name=request.name, number=result.version)
+
+        return await self._carried_out(
+            "KeepLease", request.shard, data, command, context=context, answer=answer
+        )
+
+    async def end_lease(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.EndLeaseRequest, data)
+        command = kv.Command(end_lease=kv.EndLease(name=request.name.encode()))
+        _identify(request, command)
+        return await self._carried_out(
+            "EndLease",
+            request.shard,
+            request.SerializeToString(),
+            command,
+            context=context,
+            answer=lambda result: pb.KeyLeaseEnded(ended=result.done),
+        )
+
+    async def watch(self, context: Context) -> None:
+        """Until the client leaves, or this peer hears no leader any more."""
+        data = await context.read()
+        if not isinstance(data, bytes):
+            raise malformed("a watch begins with a request")
+        request = parse(pb.WatchKeysRequest, data)
+        shard, prefix = await self._stores.find(request.shard), request.prefix.encode()
+        if not self._stores.has_copy(shard) and not is_forwarded(context):
+            await self._watch_elsewhere(shard, data, context)
+            return
+        store = self._stores.identity(shard)
+        from_index = request.from_index if request.store in (0, store) else 0
+        watched = self._stores.of(shard).watch(prefix, from_index, time_left(context))
+        try:
+            async with aclosing(watched) as watching:
+                async for told in watching:
+                    for response in self._watch_responses.encode(told, store):
+                        await self._watch_responses.write(response, context)
+        except RaftError as error:
+            raise _refused(error) from None
+
+    async def _watch_elsewhere(self, shard: ShardId, data: bytes, context: Context) -> None:
+        """Pass on what a peer tells that has a copy."""
+        others = self._stores.others(shard)
+        if not others:
+            raise no_leader()
+        call = others[0].stream_stream("/z4.KeyValue/WatchKeys")(metadata=((FORWARDED, "1"),))
+        try:
+            with suppress(asyncio.InvalidStateError):  # It has ended: why is told where it is read.
+                await call.write(data)
+            while (told := await call.read()) is not grpc.aio.EOF:
+                await self._watch_responses.write(told, context)
+            await call.code()
+        except grpc.aio.AioRpcError as error:
+            raise CallError.passed_on(error) from None
+        finally:
+            call.cancel()
+        raise no_leader()
+
+    async def _written(
+        self,
+        method: str,
+        request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.WriteKeysRequest,
+        command: kv.Command,
+        context: Context,
+    ) -> bytes:
+        _identify(request, command)
+
+        def answer(result: kv.WriteResult) -> pb.KeysWritten:
+            _check_done(command, result)
+            return pb.KeysWritten(version=result.version, index=result.index, changed=result.done)
+
+        data = request.SerializeToString()
+        return await self._carried_out(method, request.shard, data, command, context=context, answer=answer)
+
+    async def _carried_out(
+        self,
+        method: str,
+        shard: str,
+        data: bytes,
+        command: kv.Command,
+        *,
+        context: Context,
+        answer: Callable[[kv.WriteResult], Message],
+    ) -> bytes:
+        """Have the leader carry out ``command``: here, or there what ``data`` asks for."""
+        command.scope_request_id = self._builder.cluster_version() >= 4
+
+        async def write(store: KvShard, left_s: float) -> Message:
+            return answer(await store.write(command, left_s))
+
+        sets = any(one.HasField("set") for one in (command, *command.batch.operations))
+        return await self._answered(method, shard, data, context, write, sets=sets)
+
+    async def _answered(
+        self,
+        method: str,
+        shard_name: str,
+        data: bytes,
+        context: Context,
+        answer: Answer,
+        *,
+        sets: bool = False,
+    ) -> bytes:
+        """What the store answers here or, if that takes another peer, what that one says to ``data``.
+
+        Asked again while nobody leads and the caller has time left. Writes carry a request id, so that they
+        are done once. ``sets``: the store is given more to keep.
+
+        :raises CallError:
+        """
+        loop, tries = asyncio.get_running_loop(), count()
+        deadline_s = loop.time() + time_left(context)
+        shard = await self._stores.find(shard_name)
+        if sets:
+            self._check_room(shard)
+        may_be_done = False
+        while True:
+            left_s, pause_s = max(deadline_s - loop.time(), _PAUSE_S), _PAUSE_S
+            try:
+                try:
+                    return (await answer(self._stores.of(shard), left_s)).SerializeToString()
+                except NotTheLeader:
+                    leader = None if _is_for_here(context) else self._stores.leader(shard)
+                    others = [] if leader or is_forwarded(context) else self._stores.others(shard)
+                    if not (leader or others):
+                        raise
+                left_s = min(left_s, _TRY_S)
+                if leader:
+                    return await _passed_on(leader, method, data, left_s, _FOR_HERE)
+                pause_s = _ASKED_PAUSE_S
+                return await _passed_on(others[next(tries) % len(others)], method, data, left_s, _FOR_LEADER)
+            except (NotTheLeader, Unavailable) as error:
+                problem = _refused(error)
+            except OutcomeUnknown as error:
+                problem, may_be_done = _refused(error), True
+            except RaftError as error:
+                raise _refused(error) from None
+            except CallError as error:
+                is_unknown = error.is_lost or error.reason == OUTCOME_UNKNOWN
+                if not is_unknown and error.code is not StatusCode.UNAVAILABLE:
+                    raise
+                problem, may_be_done = error, may_be_done or is_unknown
+            if is_forwarded(context) or deadline_s - loop.time() <= _PAUSE_S:
+                raise undecided() if may_be_done else problem
+            await asyncio.sleep(pause_s)
+
+
+def _is_for_here(context: Context) -> bool:
+    """Whether another peer took this one for the leader."""
+    return (FORWARDED, _FOR_HERE) in (context.invocation_metadata() or ())
+
+
+async def _passed_on(other: grpc.aio.Channel, method: str, data: bytes, timeout_s: float, whom: str) -> bytes:
+    """``whom`` it is for. :raises CallError: as the other peer said."""
+    call = other.unary_unary(f"/z4.KeyValue/{method}")
+    try:
+        answer: bytes = await call(data, timeout=timeout_s, metadata=((FORWARDED, whom),))
+    except grpc.aio.AioRpcError as error:
+        raise CallError.passed_on(error) from None
+    return answer
+
+
+def _refused(error: RaftError) -> CallError:
+    """An error of the store, as callers are told."""
+    match error:
+        case BadRequest():
+            field, _, problem = str(error).partition(": ")
+            return invalid(field, problem)
+        case Full():
+            return CallError(StatusCode.RESOURCE_EXHAUSTED, str(error), reason="STORE_FULL")
+        case NotTheLeader():
+            return no_leader()
+        case Unavailable():
+            return CallError(
+                StatusCode.UNAVAILABLE, f"{error}; nothing was done, retry", reason="UNAVAILABLE", retry_ms=50
+            )
+        case _:
+            return from_raft(error)
+
+
+def _check_done(command: kv.Command, result: kv.WriteResult) -> None:
+    """:raises CallError: a condition did not hold, or a lease was missing."""
+    if result.done:
+        return
+    if result.reused:
+        raise reused()
+    if result.missing_lease:
+        raise CallError(
+            StatusCode.FAILED_PRECONDITION,
+            f"lease: there is no {result.missing_lease.decode()!r}: it has ended, or was never begun",
+            reason="LEASE_ENDED",
+            field="lease",
+        )
+    wanted: kv.Set | kv.Delete | kv.Condition
+    if result.failed_condition:
+        field = f"conditions[{result.failed_condition - 1}]"
+        wanted = command.batch.conditions[result.failed_condition - 1]
+    else:
+        wanted = command.delete if command.HasField("delete") else command.set
+        field = "expected_value" if wanted.HasField("expected_value") else "expected_version"
+        if not wanted.HasField(field) or (result.version == wanted.expected_version == 0):
+            return  # There was nothing to delete.
+    now = f"has version {result.version} now" if result.version else "is not there"
+    raise CallError(
+        StatusCode.FAILED_PRECONDITION,
+        f"{field}: the key {wanted.key.decode()!r} {now}",
+        reason=KEY_CHANGED,
+        field=field,
+    )
+
+
+def _identify(
+    request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.WriteKeysRequest | pb.EndLeaseRequest,
+    command: kv.Command,
+) -> None:
+    """One id for both, so that a repeated request is known wherever it was carried out."""
+    request.request_id = request.request_id or secrets.token_hex(8)
+    command.request_id = request.request_id.encode()
+
+
+def _set(request: pb.SetKeyRequest | pb.KeySet) -> kv.Set:
+    wanted = kv.Set(
+        key=request.key.encode(),
+        value=request.value,
+        ttl_ms=request.ttl_ms,
+        lease=request.lease.encode(),
+    )
+    if isinstance(request, pb.SetKeyRequest):
+        _expect(request, wanted)
+    return wanted
+
+
+def _expect(
+    request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.KeyCondition,
+    wanted: kv.Set | kv.Delete | kv.Condition,
+) -> None:
+    if request.HasField("expected_version"):
+        wanted.expected_version = request.expected_version
+    if request.HasField("expected_value"):
+        wanted.expected_value = request.expected_value
+
+
+def _key(item: kv.Item) -> pb.Key:
+    return pb.Key(
+        key=item.key.decode(),
+        value=item.value,
+        version=item.version,
+        lease=item.lease.decode(),
+        ttl_ms=item.ttl_ms,
+    )

@@ -1,0 +1,158 @@
+"""Queue/Lease and Queue/Settle: consuming by plain calls, for workers that are a loop.
+
+The dispatcher, its leases and its sessions are those of `z4sql.services.queue.ConsumeStream`. A lease outlasts the
+call that gave it: it ends when it is settled, or its time is over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+import grpc
+from grpc import StatusCode
+
+from z4sql.delivery.consumer import Claim, Consumer, Delivery
+from z4sql.delivery.dispatcher import Dispatcher
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid
+from z4sql.rpc.forwarding import TIMEOUT_S, Forwarding, broken_stream, time_left
+from z4sql.rpc.messages import deliveries_bytes, parse
+from z4sql.rpc.methods import Context, Methods
+from z4sql.services.collection import ANSWER_S, WAIT_MS_MAX
+from z4sql.services.queue import MESSAGE_BYTES, ConsumeStream, StreamEnd, check_session, registered
+
+TASKS_MAX: Final = 1_000
+_LEASE: Final = "/z4.Queue/Lease"
+_SETTLE: Final = "/z4.Queue/Settle"
+_POLL_S: Final = 0.1
+"""The shortest wait: it takes a moment until the dispatcher has looked for due tasks."""
+
+
+class Leasing:
+    """Handlers of /z4.Queue/Lease and /z4.Queue/Settle."""
+
+    def __init__(
+        self, dispatcher: Dispatcher, forwarding: Forwarding, on_sent: Callable[[str, str, int], None]
+    ) -> None:
+        """``on_sent`` is told method, namespace and count of what was leased from here."""
+        self._dispatcher = dispatcher
+        self._forwarding = forwarding
+        self._on_sent = on_sent
+
+    def register(self, methods: Methods) -> None:
+        methods.unary(_LEASE, self.lease)
+        methods.unary(_SETTLE, self.settle)
+
+    async def lease(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.LeaseRequest, data)
+        if request.wait_ms > WAIT_MS_MAX:
+            raise invalid("wait_ms", f"must not exceed {WAIT_MS_MAX}: call again")
+        if request.tasks_max > TASKS_MAX:
+            raise invalid("tasks_max", f"must not exceed {TASKS_MAX}")
+        check_session(request.session, "session")
+        if request.session and not request.session_call:
+            raise invalid("session_call", "must count the session's calls from 1")
+        count = request.tasks_max if request.HasField("tasks_max") else 1
+        wait_s = request.wait_ms / 1000
+        left_s = context.time_remaining()
+        if left_s is not None:
+            wait_s = min(wait_s, left_s - ANSWER_S)
+        try:
+            passed = await self._forwarding.unary(_LEASE, data, context, wait_s + TIMEOUT_S)
+        except CallError as problem:
+            raise broken_stream() if problem.reason == OUTCOME_UNKNOWN else problem from None
+        if passed is not None:
+            return passed.data
+        if request.session:
+            await self._dispatcher.sessions_found()
+        start = pb.ConsumeStart(
+            namespaces=request.namespaces, consumer=request.consumer, lease_ms=request.lease_ms
+        )
+        claim = Claim(request.session, request.session_call, frozenset(request.held), by_calls=True)
+        end = StreamEnd()
+        consumer = registered(self._dispatcher, start, claim, end, "")
+        try:
+            consumer.add_credit(count)
+            deliveries = await self._first(consumer, end, max(wait_s, _POLL_S)) if count else ()
+        finally:
+            consumer.leave()
+        for namespace, count in Counter([one.namespace for one in deliveries]).items():
+            self._on_sent("Lease", namespace, count)
+        return b"".join(deliveries_bytes(deliveries))
+
+    async def _first(self, consumer: Consumer, end: StreamEnd, wait_s: float) -> Sequence[Delivery]:
+        """What is leased to ``consumer`` within ``wait_s``, or was about to be then. :raises CallError:"""
+        loop = asyncio.get_running_loop()
+        until_s = loop.time() + wait_s
+        while True:
+            end.wake.clear()
+            end.has_come()
+            if consumer.has_ready:
+                async with self._dispatcher.time_slice:
+                    deliveries = consumer.take(TASKS_MAX, MESSAGE_BYTES)
+                if deliveries:
+                    return deliveries
+            left_s = until_s - loop.time()
+            if left_s <= 0 and not consumer.leasing:
+                return ()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(left_s, _POLL_S)):
+                    await end.wake.wait()
+
+    async def settle(self, data: bytes, context: Context) -> bytes:
+        """As a stream that has one message to say."""
+        request = parse(pb.SettleRequest, data)
+        try:
+            passed = await self._forwarding.unary(_SETTLE, data, context)
+            if passed is not None:
+                return passed.data
+            said = _OneMessage(
+                pb.ConsumeRequest(
+                    start=pb.ConsumeStart(namespaces=request.namespaces),
+                    acks=request.acks,
+                    nacks=request.nacks,
+                    extensions=request.extensions,
+                ),
+                context,
+            )
+            async with asyncio.timeout(time_left(context)):
+                await ConsumeStream(self._dispatcher, "", said, lambda *_: None, start_field="").run()
+        except TimeoutError:
+            raise _undecided() from None
+        except CallError as problem:
+            raise _undecided() if problem.reason in _MAY_BE_DONE else problem from None
+        return said.answer.SerializeToString()
+
+
+class _OneMessage:
+    """The context of a stream with a single message, which gathers what is answered."""
+
+    def __init__(self, message: pb.ConsumeRequest, context: Context) -> None:
+        self.answer = pb.SettleResponse()
+        self._message: object = message.SerializeToString()
+        self.invocation_metadata = context.invocation_metadata
+        self.time_remaining = context.time_remaining
+        self.peer = context.peer
+        self.abort_with_status = context.abort_with_status
+
+    async def read(self) -> object:
+        message, self._message = self._message, grpc.aio.EOF
+        return message
+
+    async def write(self, message: bytes) -> None:
+        self.answer.settled.extend(pb.ConsumeResponse.FromString(message).settled)
+
+
+_MAY_BE_DONE: Final = frozenset({OUTCOME_UNKNOWN, "LEADERSHIP_MOVED", "STOPPING"})
+
+
+def _undecided() -> CallError:
+    return CallError(
+        StatusCode.DEADLINE_EXCEEDED,
+        "the outcome is unknown: say it again; an acknowledgement that was carried out is answered as done",
+        reason=OUTCOME_UNKNOWN,
+    )

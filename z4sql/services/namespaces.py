@@ -1,0 +1,288 @@
+"""The Admin service's calls for namespaces: their settings, their quotas, and the limits of keys in them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from grpc import StatusCode
+
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid, no_namespace, old_members, reused
+from z4sql.rpc.forwarding import TIMEOUT_S, Forwarding, time_left
+from z4sql.rpc.messages import instant_us, namespace_message, parse, set_instant
+from z4sql.rpc.methods import Context, Methods, may_tell, opened, refuse_pattern
+from z4sql.services.collection import RANGE_TIMEOUT_S
+from z4sql.tasks.archives import position_us
+from z4sql.tasks.commands import CommandBuilder, settings_outcome
+from z4sql.tasks.errors import InvalidTask, RequestIdReused
+from z4sql.tasks.lanes import group_lane, limit_key_lane
+from z4sql.tasks.model import checked_name
+from z4sql.tasks.namespaces import ANY, NamespaceSettings, SettingsChange
+from z4sql.tasks.quotas import NO_LIMIT, Quota
+from z4sql.tasks.reader import TaskReader
+
+PAGE_SIZE: Final = 100
+PAGE_SIZE_MAX: Final = 1_000
+_MEASURING_S: Final = 1.0
+"""How long SetQuota measures existing tasks before it leaves the rest to the leader's background job."""
+MAX_ATOMIC_MATCHES: Final = 1_000
+"""The number of namespaces that one command changes. A pattern with more matches is applied in steps."""
+_NAMES_PER_STEP: Final = 2_000
+_MESSAGES_PER_STEP: Final = 50
+_SETTINGS: Final = tuple(name for name in SettingsChange.__slots__ if name != "paused_until_us")
+"""They have the same names in requests."""
+
+
+class Namespaces:
+    """Handlers of the part of /z4.Admin that is about namespaces."""
+
+    def __init__(
+        self,
+        forwarding: Forwarding,
+        builder: CommandBuilder,
+        reader: Callable[[], TaskReader | None],
+        clock_us: Callable[[], int],
+    ) -> None:
+        self._clock_us = clock_us
+        self._forwarding = forwarding
+        self._builder = builder
+        self._reader = reader
+
+    def register(self, methods: Methods) -> None:
+        methods.unary("/z4.Admin/GetNamespace", self.get)
+        methods.unary("/z4.Admin/UpdateNamespace", self.update)
+        methods.unary("/z4.Admin/ListNamespaces", self.list)
+        methods.unary("/z4.Admin/SetLimit", self.set_limit)
+        methods.unary("/z4.Admin/ListLimits", self.list_limits)
+        methods.unary("/z4.Admin/SetQuota", self.set_quota)
+        methods.unary("/z4.Admin/ListQuotas", self.list_quotas)
+
+    async def get(self, data: bytes, context: Context) -> bytes:
+        name = parse(pb.GetNamespaceRequest, data).namespace
+        settings = await self._forwarding.find(lambda: self._settings(name), context)
+        return self._message(name, settings).SerializeToString()
+
+    def _settings(self, name: str) -> NamespaceSettings:
+        """:raises CallError:"""
+        try:
+            settings = opened(self._reader()).settings(name)
+        except InvalidTask as problem:
+            raise invalid(problem.field, problem.problem) from None
+        if settings is None:
+            raise no_namespace(name)
+        return settings
+
+    async def update(self, data: bytes, context: Context) -> bytes:
+        """Change the settings of a namespace, or of a pattern and all namespaces that it matches."""
+        request = parse(pb.UpdateNamespaceRequest, data)
+        name, change = request.namespace, _change(request)
+        is_pattern = name.endswith(ANY)
+        timeout_s = RANGE_TIMEOUT_S if is_pattern else TIMEOUT_S
+        passed = await self._forwarding.unary("/z4.Admin/UpdateNamespace", data, context, timeout_s)
+        if passed is not None:
+            return passed.data
+        needs_steps = (
+            is_pattern
+            and self._builder.cluster_version() >= 4
+            and len(await self._find_matches(name)) > MAX_ATOMIC_MATCHES
+        )
+        # The pattern goes first, so that namespaces created during the steps inherit the new settings.
+        settings = await self._set(name, change, context, request.request_id, [name] if needs_steps else [])
+        if needs_steps:
+            await self._set_in_steps(name, change, context)
+        return self._message(name, settings).SerializeToString()
+
+    async def _set(
+        self, name: str, change: SettingsChange, context: Context, request_id: str, targets: Sequence[str]
+    ) -> NamespaceSettings:
+        try:
+            command = partial(self._builder.set_namespace, name, change, request_id, targets)
+            return settings_outcome(await self._forwarding.carry_out(command, time_left(context)))
+        except InvalidTask as problem:
+            raise invalid(problem.field, problem.problem) from None
+        except RequestIdReused:
+            raise reused() from None
+
+    async def _set_in_steps(self, pattern: str, change: SettingsChange, context: Context) -> None:
+        names = await self._find_matches(pattern)
+        for at in range(0, len(names), MAX_ATOMIC_MATCHES):
+            try:
+                await self._set(pattern, change, context, "", names[at : at + MAX_ATOMIC_MATCHES])
+            except CallError as error:
+                progress = f"the pattern and at least {at} of its {len(names)} namespaces were changed"
+                if error.field:
+                    raise invalid(error.field, f"{error.message.partition(': ')[2]}; {progress}") from None
+                raise CallError(
+                    StatusCode.DEADLINE_EXCEEDED,
+                    f"update interrupted ({error.reason}): {progress}. It is safe to retry.",
+                    reason=OUTCOME_UNKNOWN,
+                ) from None
+
+    async def _find_matches(self, pattern: str) -> list[str]:
+        prefix = pattern.removesuffix(ANY)
+        return [name async for names in self._scan_names() for name in names if name.startswith(prefix)]
+
+    async def _scan_names(self) -> AsyncIterator[list[str]]:
+        """Yield the names of all namespaces, one batch per loop iteration."""
+        after = ""
+        while names := opened(self._reader()).namespace_names(after, _NAMES_PER_STEP):
+            yield names
+            after = names[-1]
+            await asyncio.sleep(0)
+
+    async def set_limit(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.SetLimitRequest, data)
+
+        def make() -> bytes:
+            try:
+                return self._builder.set_limit(
+                    request.namespace,
+                    request.limit_key,
+                    running_max=request.running_max if request.HasField("running_max") else None,
+                    starts_per_second=(
+                        request.starts_per_second if request.HasField("starts_per_second") else None
+                    ),
+                )
+            except InvalidTask as problem:
+                raise invalid(problem.field, problem.problem) from None
+
+        passed = await self._forwarding.unary("/z4.Admin/SetLimit", data, context)
+        if passed is not None:
+            return passed.data
+        await self._forwarding.carry_out(make, time_left(context))
+        return self._limit(request.namespace, request.limit_key).SerializeToString()
+
+    async def list_limits(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.ListLimitsRequest, data)
+        if request.page_size > PAGE_SIZE_MAX:
+            raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
+        limit = request.page_size or PAGE_SIZE
+        refuse_pattern(opened(self._reader()), request.namespace)
+        try:
+            if request.limit_key:
+                found = [checked_name("limit_key", request.limit_key).decode()]
+            else:
+                lanes = opened(self._reader()).limit_keys(request.namespace, request.page_token, limit + 1)
+                found = [lane.text for lane in lanes]
+        except InvalidTask as problem:
+            raise invalid(problem.field, problem.problem) from None
+        return pb.ListLimitsResponse(
+            limits=[self._limit(request.namespace, limit_key) for limit_key in found[:limit]],
+            next_page_token=found[limit - 1] if len(found) > limit else "",
+        ).SerializeToString()
+
+    async def set_quota(self, data: bytes, context: Context) -> bytes:
+        """Create, change or delete a quota. The call is idempotent, so it needs no request ID."""
+        request = parse(pb.SetQuotaRequest, data)
+        name = request.namespace
+        limits = {one: getattr(request, one) for one in ("max_tasks", "max_bytes") if request.HasField(one)}
+        if not limits:
+            raise invalid("max_tasks", "is required unless max_bytes is set")
+        if self._builder.cluster_version() < 4:
+            raise old_members("quotas cannot be set")
+        passed = await self._forwarding.unary("/z4.Admin/SetQuota", data, context)
+        if passed is not None:
+            return passed.data
+        deadline_s = time.monotonic() + min(_MEASURING_S, time_left(context) / 2)
+        carry_out = self._forwarding.carry_out
+        result = await carry_out(lambda: self._builder.set_quota(name, **limits), time_left(context))
+        # The limits are in force now, so a failure to measure must not be reported as "nothing was done".
+        with suppress(CallError):
+            while result == b"\1" and time.monotonic() < deadline_s:
+                result = await carry_out(lambda: self._builder.set_quota(name), time_left(context))
+        for quota in opened(self._reader()).quotas_covering(name):
+            if quota.name == name.encode():
+                return _quota_message(quota).SerializeToString()
+        return pb.Quota(namespace=name).SerializeToString()
+
+    async def list_quotas(self, data: bytes, context: Context) -> bytes:
+        """Return the quotas that apply to one namespace, or a page of all that the caller may read."""
+        request = parse(pb.ListQuotasRequest, data)
+        if request.page_size > PAGE_SIZE_MAX:
+            raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
+        reader, limit = opened(self._reader()), request.page_size or PAGE_SIZE
+        if request.namespace:
+            covering = reader.quotas_covering(request.namespace)
+            return pb.ListQuotasResponse(quotas=map(_quota_message, covering)).SerializeToString()
+        visible = (one for one in reader.quotas(request.page_token) if may_tell(context, one.name.decode()))
+        page = list(islice(visible, limit + 1))
+        return pb.ListQuotasResponse(
+            quotas=map(_quota_message, page[:limit]),
+            next_page_token=page[limit - 1].name.decode() if len(page) > limit else "",
+        ).SerializeToString()
+
+    def _limit(self, namespace: str, limit_key: str) -> pb.Limit:
+        """How a limit key stands here now."""
+        reader = opened(self._reader())
+        lane, group = (reader.lane(namespace, name(limit_key)) for name in (limit_key_lane, group_lane))
+        settings = reader.settings(namespace) or NamespaceSettings()
+        return pb.Limit(
+            namespace=namespace,
+            limit_key=limit_key,
+            running_max=settings.key_running_max if lane.running_max is None else lane.running_max,
+            starts_per_second=lane.starts_per_second or settings.key_starts_per_second,
+            running=lane.running,
+            waiting=lane.waiting,
+            is_own=lane.has_own_limits,
+            group_tasks=group.running + group.waiting,
+        )
+
+    async def list(self, data: bytes, context: Context) -> bytes:
+        """Those that the caller may know of."""
+        request = parse(pb.ListNamespacesRequest, data)
+        if request.page_size > PAGE_SIZE_MAX:
+            raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
+        limit = request.page_size or PAGE_SIZE
+        names: Sequence[str] = ()
+        async for some in self._scan_names():
+            visible = [name for name in some if name > request.page_token and may_tell(context, name)]
+            names = sorted([*names, *visible])[: limit + 1]
+        response = pb.ListNamespacesResponse()
+        for count, name in enumerate(names[:limit], 1):
+            if (settings := opened(self._reader()).settings(name)) is not None:
+                response.namespaces.append(self._message(name, settings))
+            if count % _MESSAGES_PER_STEP == 0:
+                await asyncio.sleep(0)
+        if len(names) > limit:
+            response.next_page_token = names[limit - 1]
+        return response.SerializeToString()
+
+    def _message(self, name: str, settings: NamespaceSettings) -> pb.Namespace:
+        """Settings, and how the namespace's tasks stand here now."""
+        reader = opened(self._reader())
+        message = namespace_message(name, settings, reader.clock())
+        for state, count in reader.counts(name).items():
+            message.tasks[state.name.lower()] = count
+        due_since_us = reader.due_since_us(name, self._clock_us())
+        if due_since_us is not None:
+            set_instant(message.due_since, due_since_us)
+        if (archive := reader.archive(name)) is not None:
+            message.archive = archive.location
+            if archive.after:
+                set_instant(message.archived_until, reader.clock().shown(position_us(archive.after)))
+        return message
+
+
+def _quota_message(quota: Quota) -> pb.Quota:
+    return pb.Quota(
+        namespace=quota.name.decode(),
+        max_tasks=None if quota.max_tasks == NO_LIMIT else quota.max_tasks,
+        max_bytes=None if quota.max_bytes == NO_LIMIT else quota.max_bytes,
+        used_tasks=quota.used_tasks,
+        used_bytes=quota.used_bytes,
+        measuring=bool(quota.cursor),
+    )
+
+
+def _change(request: pb.UpdateNamespaceRequest) -> SettingsChange:
+    """What is given. A pause until a time that is not past the epoch lasts until it is ended."""
+    given = {name: getattr(request, name) for name in _SETTINGS if request.HasField(name)}
+    if request.HasField("paused_until"):
+        given["paused_until_us"] = instant_us(request.paused_until)
+    return SettingsChange(**given)

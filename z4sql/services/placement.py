@@ -1,0 +1,155 @@
+"""The Admin service's calls for placement: which peers vote and lead, and the plan of what comes next."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import timedelta
+from typing import Final, assert_never
+
+from google.protobuf.empty_pb2 import Empty
+from grpc import StatusCode
+
+from raftcore.cluster.placement import (
+    REPLACE_AFTER_US,
+    AddReplica,
+    CreateShard,
+    DemoteReplica,
+    EndReplica,
+    MoveLeader,
+    PromoteReplica,
+    RelocateReplica,
+    RemoveReplica,
+    Step,
+)
+from raftcore.cluster.reconciler import Reconciler
+from raftcore.cluster.registry import Registry
+from raftcore.core.errors import MembershipError, RaftError
+from raftcore.host.host import Host
+from z4sql.cluster.shards import REGISTRY, TASKS, names_of_shards
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import CallError, from_raft, invalid, old_members
+from z4sql.rpc.forwarding import Forwarding, time_left
+from z4sql.rpc.messages import parse
+from z4sql.rpc.methods import Context, Methods
+from z4sql.times import format_duration
+
+_SECOND_US: Final = 1_000_000
+_VOTERS_MAX: Final = 1_000
+_CURRENT_S: Final = 1.0
+
+
+class PlacementCalls:
+    """Handlers of the calls for placement. The leader carries them out; it knows who is there."""
+
+    def __init__(
+        self, host: Host, forwarding: Forwarding, reconciler: Reconciler, registry: Registry
+    ) -> None:
+        self._host = host
+        self._forwarding = forwarding
+        self._reconciler = reconciler
+        self._registry = registry
+
+    def register(self, methods: Methods) -> None:
+        methods.unary("/z4.Admin/GetPlan", self.get_plan)
+        methods.unary("/z4.Admin/DrainMember", self.drain_member)
+        methods.unary("/z4.Admin/SetPlacement", self.set_placement)
+
+    async def get_plan(self, data: bytes, context: Context) -> bytes:
+        parse(pb.GetPlanRequest, data)
+        answer = await self._forwarding.unary("/z4.Admin/GetPlan", data, context)
+        if answer is not None:
+            return answer.data
+        with suppress(RaftError):
+            # What was asked for a moment ago; without a leader the registry still says what it knew last.
+            await self._host.barrier(_CURRENT_S, REGISTRY)
+        try:
+            planned = await self._reconciler.plan()
+        except RaftError as error:
+            raise from_raft(error) from None
+        later = [
+            f"{name} is silent: another peer votes in its place in "
+            f"{format_duration(timedelta(microseconds=left_us))}"
+            for name, left_us in planned.replaced_in_us.items()
+        ]
+        desired, names = self._registry.desired_state(), names_of_shards(self._registry)
+        return pb.Plan(
+            steps=[_told(step, names.get(step.shard, f"shard {step.shard}")) for step in planned.steps],
+            obstacles=planned.obstacles,
+            later=later,
+            placement=pb.Placement(
+                voters=desired.voters, replace_after_seconds=desired.replace_after_us // _SECOND_US
+            ),
+        ).SerializeToString()
+
+    async def drain_member(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.DrainMemberRequest, data)
+        answer = await self._forwarding.unary("/z4.Admin/DrainMember", data, context)
+        if answer is not None:
+            return answer.data
+        self._check_registry()
+        status = self._host.status()
+        members = () if status is None else status.membership.members
+        if all(member.name != request.member_id for member in members):
+            raise CallError(
+                StatusCode.NOT_FOUND,
+                f"member_id: nobody is called {request.member_id}",
+                reason="UNKNOWN_MEMBER",
+            )
+        try:
+            if not request.undo:
+                self._reconciler.check_drain(request.member_id)
+            await self._registry.drain(
+                request.member_id, is_draining=not request.undo, timeout_s=time_left(context)
+            )
+        except MembershipError as error:
+            raise CallError(
+                StatusCode.FAILED_PRECONDITION, f"member_id: {error}", reason="MEMBERSHIP"
+            ) from None
+        except RaftError as error:
+            raise from_raft(error) from None
+        return Empty().SerializeToString()
+
+    async def set_placement(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.Placement, data)
+        if request.voters > _VOTERS_MAX:
+            raise invalid("voters", f"must not exceed {_VOTERS_MAX}")
+        answer = await self._forwarding.unary("/z4.Admin/SetPlacement", data, context)
+        if answer is not None:
+            return answer.data
+        self._check_registry()
+        try:
+            await self._registry.place(
+                voters=request.voters,
+                replace_after_us=request.replace_after_seconds * _SECOND_US or REPLACE_AFTER_US,
+                timeout_s=time_left(context),
+            )
+        except RaftError as error:
+            raise from_raft(error) from None
+        return Empty().SerializeToString()
+
+    def _check_registry(self) -> None:
+        """:raises CallError: the cluster keeps nothing of itself yet."""
+        if self._host.status(REGISTRY) is None:
+            raise old_members("there is no registry")
+
+
+def _told(step: Step, shard: str) -> str:
+    match step:
+        case MoveLeader(name, place):
+            return f"{name} leads" if place == TASKS else f"{name} leads {shard}"
+        case CreateShard(_, names):
+            return f"{shard} is created on {' and '.join(names) or 'every peer'}"
+        case AddReplica(_, member, voter):
+            return f"{member.name} gets {shard}, to {'vote' if voter else 'listen'}"
+        case PromoteReplica(_, name):
+            return f"{name} votes in {shard}"
+        case DemoteReplica(_, name):
+            return f"{name} only listens in {shard}"
+        case RemoveReplica(_, name):
+            return f"{name} leaves {shard}"
+        case EndReplica(_, name):
+            return f"{name} deletes its copy of {shard}"
+        case RelocateReplica(_, member):
+            return f"{shard} knows {member.name} at {member.address}"
+        case _:
+            assert_never(step)

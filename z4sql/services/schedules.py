@@ -1,0 +1,261 @@
+"""The Schedules service: tasks that are made again and again. `z4sql.tasks.schedules` says how.
+
+Any peer answers; the leader carries changes out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+from weakref import WeakValueDictionary
+
+from grpc import StatusCode
+
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import CallError, invalid
+from z4sql.rpc.forwarding import Forwarding, time_left
+from z4sql.rpc.messages import parse, set_instant
+from z4sql.rpc.methods import Context, Methods, may_tell, opened
+from z4sql.services.creator import refusal_error
+from z4sql.tasks._pb import command_pb2
+from z4sql.tasks.commands import CommandBuilder, KeyHeld
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded
+from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.schedules import (
+    MAX_CRON_LENGTH,
+    Schedule,
+    ScheduleCommands,
+    checked_plan,
+    find_error,
+    has_same_times,
+    next_times,
+    task_of,
+)
+
+PAGE_SIZE: Final = 100
+PAGE_SIZE_MAX: Final = 1_000
+_PAGE_BYTES: Final = 2 << 20
+"""A page ends with the schedule that reaches this size."""
+_SLICE_S: Final = 0.004
+"""The time that listing may take in one iteration of the event loop."""
+_MAX_CATCH_UP_COMMANDS: Final = 3
+"""The number of commands that a change spends on due tasks before it goes ahead."""
+_NEXT_TIMES: Final = 5
+_PLANNED: Final = (
+    *("cron", "time_zone", "every_ms", "first_day", "last_day", "jitter_ms", "overlap", "catch_up"),
+    *("catch_up_within_ms", "metadata", "payload", "priority", "group", "limit_key"),
+)
+"""What callers say of a schedule, by the names that both messages have."""
+
+
+class Schedules:
+    """Handlers of /z4.Schedules."""
+
+    def __init__(
+        self,
+        forwarding: Forwarding,
+        builder: CommandBuilder,
+        reader: Callable[[], TaskReader | None],
+        check_room: Callable[[], None],
+    ) -> None:
+        """``check_room`` raises `CallError` when there is none for more tasks."""
+        self._forwarding = forwarding
+        self._builder = builder
+        self._commands = ScheduleCommands(builder)
+        self._reader = reader
+        self._check_room = check_room
+        self._turns: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
+        """Changes of one schedule come one after another: each begins from what the one before left."""
+
+    def register(self, methods: Methods) -> None:
+        methods.unary("/z4.Schedules/SetSchedule", self.set)
+        methods.unary("/z4.Schedules/GetSchedule", self.get)
+        methods.unary("/z4.Schedules/ListSchedules", self.list)
+        methods.unary("/z4.Schedules/ChangeSchedule", self.change)
+
+    async def get(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.GetScheduleRequest, data)
+        found = await self._forwarding.find(lambda: self._found(request.namespace, request.name), context)
+        return self._message(found).SerializeToString()
+
+    async def list(self, data: bytes, context: Context) -> bytes:
+        """Those of namespaces that the caller may know of."""
+        request = parse(pb.ListSchedulesRequest, data)
+        if request.page_size > PAGE_SIZE_MAX:
+            raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
+        limit = request.page_size or PAGE_SIZE
+        try:
+            after = bytes.fromhex(request.page_token)
+        except ValueError:
+            raise invalid("page_token", "must be the one that the page before gave") from None
+        try:
+            found = opened(self._reader()).schedules(request.namespace, after)
+        except InvalidTask as problem:
+            raise invalid(problem.field, problem.problem) from None
+        response, size_bytes, last_key = pb.ListSchedulesResponse(), 0, b""
+        yield_at_s = time.perf_counter() + _SLICE_S
+        for schedule in found:
+            if may_tell(context, schedule.namespace):
+                if len(response.schedules) == limit or size_bytes >= _PAGE_BYTES:
+                    response.next_page_token = last_key.hex()
+                    break
+                response.schedules.append(self._message(schedule))
+                size_bytes += response.schedules[-1].ByteSize()
+                last_key = schedule.key
+            if time.perf_counter() > yield_at_s:
+                await asyncio.sleep(0)
+                yield_at_s = time.perf_counter() + _SLICE_S
+        return response.SerializeToString()
+
+    async def set(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.SetScheduleRequest, data)
+        given = request.schedule
+        passed = await self._forwarding.unary("/z4.Schedules/SetSchedule", data, context)
+        if passed is not None:
+            return passed.data
+        self._check_room()
+        plan = command_pb2.Schedule(**{name: getattr(given, name) for name in _PLANNED})
+        name = given.name or given.namespace
+        async with self._turn(given.namespace, name):
+            now_us = await self._make_owed(given.namespace, name, context)
+            former = self._read(given.namespace, name)
+            try:
+                checked = checked_plan(plan, None if former is None else former.plan, now_us)
+            except InvalidTask as problem:
+                raise invalid(problem.field, problem.problem) from None
+            await self._store(given.namespace, name, checked, now_us, context)
+            return self._message(self._found(given.namespace, name)).SerializeToString()
+
+    async def change(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.ChangeScheduleRequest, data)
+        kind = request.WhichOneof("change")
+        if kind is None:
+            raise invalid("change", "is required: one of pause, resume, run_now, delete")
+        passed = await self._forwarding.unary("/z4.Schedules/ChangeSchedule", data, context)
+        if passed is not None:
+            return passed.data
+        namespace, name = request.namespace, request.name or request.namespace
+        async with self._turn(namespace, name):
+            if kind == "delete":
+                schedule = self._found(namespace, name)
+                await self._carry_out(lambda: self._commands.set(namespace, name, None), context)
+                return pb.ChangeScheduleResponse(schedule=self._message(schedule)).SerializeToString()
+            now_us = await self._make_owed(namespace, name, context)
+            schedule = self._found(namespace, name)
+            if kind == "run_now":
+                task_id = await self._run_now(schedule, request.request_id, context)
+                response = pb.ChangeScheduleResponse(schedule=self._message(schedule), task_id=task_id)
+                return response.SerializeToString()
+            if kind == "pause":
+                await self._carry_out(lambda: self._commands.pause(schedule), context)
+            else:
+                schedule.plan.paused = False
+                await self._store(namespace, name, schedule.plan, now_us, context)
+            changed = self._message(self._found(namespace, name))
+            return pb.ChangeScheduleResponse(schedule=changed).SerializeToString()
+
+    async def _store(
+        self, namespace: str, name: str, plan: command_pb2.Schedule, now_us: int, context: Context
+    ) -> None:
+        """Store a plan. A backlog is kept if the times stay the same, and dropped otherwise."""
+        former = self._read(namespace, name)
+        keep_next = former is not None and former.is_due(now_us) and has_same_times(plan, former.plan)
+        if former is not None and keep_next and self._builder.cluster_version() < 4:
+            # No command of version 3 keeps a backlog, but applications repeat their plans at every start.
+            if plan == former.plan:
+                return
+            keep_next = False
+        await self._carry_out(
+            lambda: self._commands.set(namespace, name, plan, now_us, keep_next=keep_next), context
+        )
+
+    def _turn(self, namespace: str, name: str) -> asyncio.Lock:
+        return self._turns.setdefault((namespace, name), asyncio.Lock())
+
+    async def _run_now(self, schedule: Schedule, request_id: str, context: Context) -> str:
+        """The id of a task beside those of the schedule's times."""
+        self._check_room()
+        command = self._builder.create_tasks([task_of(schedule)], request_id)
+        result = None
+        if (data := command.data) is not None:
+            result = await self._forwarding.carry_out(lambda: data, time_left(context))
+        created = command.outcome(result)
+        for problem in created.problems.values():
+            if isinstance(problem, KeyHeld):
+                raise CallError(
+                    StatusCode.FAILED_PRECONDITION,
+                    f"overlap: is skip, and the task {problem.task_id} of this schedule is not finished",
+                    reason="SCHEDULE_RUNS",
+                    field="overlap",
+                )
+            raise refusal_error(problem)
+        return created.ids[0]
+
+    async def _make_owed(self, namespace: str, name: str, context: Context) -> int:
+        """Create the due tasks of a schedule before it changes, unless it is failing or has a large backlog.
+
+        Returns:
+            The cluster time from which the change continues. The caller must propose the change without
+            yielding to the event loop, so that no occurrence is repeated or skipped.
+        """
+        for _ in range(_MAX_CATCH_UP_COMMANDS):
+            now_us, schedule = self._commands.clock_us(), self._read(namespace, name)
+            if schedule is None or not schedule.is_due(now_us):
+                return now_us
+            make = partial(
+                self._commands.make_owed, schedule, opened(self._reader()).quotas_covering(namespace)
+            )
+            try:
+                await self._forwarding.carry_out(make, time_left(context))
+            except (InvalidTask, QuotaExceeded):
+                break
+        return self._commands.clock_us()
+
+    async def _carry_out(self, make: Callable[[], bytes], context: Context) -> None:
+        def made() -> bytes:
+            try:
+                return make()
+            except InvalidTask as problem:
+                raise invalid(problem.field, problem.problem) from None
+
+        await self._forwarding.carry_out(made, time_left(context))
+
+    def _read(self, namespace: str, name: str) -> Schedule | None:
+        try:
+            return opened(self._reader()).schedule(namespace, name)
+        except InvalidTask as problem:
+            raise invalid(problem.field, problem.problem) from None
+
+    def _found(self, namespace: str, name: str) -> Schedule:
+        schedule = self._read(namespace, name or namespace)
+        if schedule is None:
+            raise CallError(
+                StatusCode.NOT_FOUND,
+                f"schedule not found: {name or namespace!r} in namespace {namespace!r}",
+                reason="SCHEDULE_NOT_FOUND",
+            )
+        return schedule
+
+    def _message(self, schedule: Schedule) -> pb.Schedule:
+        plan, now_us = schedule.plan, self._commands.clock_us()
+        error = find_error(schedule, opened(self._reader()).quotas_covering(schedule.namespace), now_us)
+        message = pb.Schedule(
+            namespace=schedule.namespace,
+            name=schedule.name,
+            paused=plan.paused,
+            tasks=schedule.count,
+            error=str(error or ""),
+            lateness_ms=schedule.lateness_us(now_us) // 1_000,
+            **{name: getattr(plan, name) for name in _PLANNED},
+        )
+        # Release 0.2.0 stored expressions that are too large for a response.
+        message.cron = plan.cron[:MAX_CRON_LENGTH]
+        set_instant(message.created_at, plan.created_at_us)
+        if schedule.last_us is not None:
+            set_instant(message.last_at, schedule.last_us)
+        for at_us in next_times(schedule, _NEXT_TIMES):
+            set_instant(message.next_times.add(), at_us)
+        return message

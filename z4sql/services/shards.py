@@ -1,0 +1,303 @@
+"""The Admin service's calls for key-value stores on some of the peers: create, place, query and delete."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+
+from google.protobuf.empty_pb2 import Empty
+from grpc import StatusCode
+
+from raftcore.cluster.bus import Bus, CommandRefused
+from raftcore.cluster.copies import ShardPlace
+from raftcore.cluster.placement import COPIES_MAX, READER, ZONE, DesiredHost, DesiredShard
+from raftcore.cluster.reconciler import Reconciler
+from raftcore.cluster.registry import Registry
+from raftcore.core.errors import NotLeader, RaftError
+from raftcore.core.types import ShardId
+from raftcore.host.host import Host
+from raftcore.kv._pb import kv_pb2 as kv
+from z4sql.cluster.kv_stores import KeyStores
+from z4sql.cluster.shards import NAMES, REGISTRY
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import CallError, from_raft, invalid, old_members
+from z4sql.rpc.forwarding import Forwarding, time_left
+from z4sql.rpc.messages import parse
+from z4sql.rpc.methods import Context, Methods
+from z4sql.web.json_messages import shortened
+
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
+_LOOK_S: Final = 0.1
+_LOOKS_MAX: Final = 40
+_VOTERS_MAX: Final = 7
+"""Each of them takes part in every write."""
+
+
+class ShardCalls:
+    """Handlers of the calls for shards.
+
+    The leader carries out what changes where shards are; any peer speaks for them.
+    """
+
+    def __init__(
+        self,
+        host: Host,
+        forwarding: Forwarding,
+        reconciler: Reconciler,
+        registry: Registry,
+        *,
+        stores: KeyStores,
+        bus: Bus,
+        check_room: Callable[[ShardId], None],
+    ) -> None:
+        """``check_room`` raises `CallError` while a shard can keep no more."""
+        self._host = host
+        self._forwarding = forwarding
+        self._reconciler = reconciler
+        self._registry = registry
+        self._stores = stores
+        self._bus = bus
+        self._check_room = check_room
+
+    def register(self, methods: Methods) -> None:
+        methods.unary("/z4.Admin/CreateShard", self.create_shard)
+        methods.unary("/z4.Admin/DeleteShard", self.delete_shard)
+        methods.unary("/z4.Admin/PlaceReplica", self.place_replica)
+        methods.unary("/z4.Admin/ProposeToShard", self.propose)
+        methods.unary("/z4.Admin/QueryShard", self.query)
+
+    async def create_shard(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.CreateShardRequest, data)
+        if not _NAME.fullmatch(request.name):
+            raise invalid("name", "must be letters, digits, _, . or -, up to 64, and not begin with a sign")
+        if request.name in NAMES.values():
+            raise invalid("name", f"{request.name} is a shard that every cluster has")
+        if not 1 <= request.copies <= _VOTERS_MAX:
+            raise invalid("copies", f"must be 1 to {_VOTERS_MAX}, is {request.copies}")
+        if request.tags and request.any_tags:
+            raise invalid("any_tags", f"contradicts tags: {', '.join(request.tags)}")
+        answer = await self._forwarding.unary("/z4.Admin/CreateShard", data, context)
+        if answer is not None:
+            return answer.data
+        if request.change:
+            return await self._change_shard(request, context)
+        wanted = DesiredShard(request.name, request.copies, request.spread or ZONE, frozenset(request.tags))
+        await self._see_all(context)
+        shard = self._registry.shard(request.name)
+        if shard is not None:
+            there = self._registry.shards()[shard]
+            if replace(there, voters=frozenset(), readers=frozenset(), avoided=frozenset()) == wanted:
+                return Empty().SerializeToString()
+            raise CallError(
+                StatusCode.ALREADY_EXISTS,
+                f"name: there is a shard {request.name}, with other copies: see `z4t shard set`",
+                reason="SHARD_EXISTS",
+                field="name",
+            )
+        try:
+            await self._find_hosts(wanted)
+            await self._registry.create_shard(wanted, time_left(context))
+        except RaftError as error:
+            raise from_raft(error) from None
+        self._reconciler.hurry()
+        return Empty().SerializeToString()
+
+    async def _find_hosts(self, wanted: DesiredShard) -> None:
+        """A new leader has yet to hear its peers. :raises CallError: none can take a copy"""
+        for _ in range(_LOOKS_MAX):
+            if self._reconciler.hosts_for(wanted):
+                return
+            await asyncio.sleep(_LOOK_S)
+        raise _no_host(wanted)
+
+    async def _change_shard(self, request: pb.CreateShardRequest, context: Context) -> bytes:
+        shard, former = await self._find(request.name, "name", context)
+        if request.copies < len(former.voters):
+            raise invalid(
+                "copies",
+                f"{len(former.voters)} were placed by name, on {' and '.join(sorted(former.voters))}: "
+                "`z4t replica remove` comes first",
+            )
+        wanted = replace(
+            former,
+            copies=request.copies,
+            spread=request.spread or former.spread,
+            tags=frozenset() if request.any_tags else frozenset(request.tags) or former.tags,
+        )
+        try:
+            await self._registry.place_shard(shard, former, wanted, time_left(context))
+        except RaftError as error:
+            raise from_raft(error) from None
+        self._reconciler.hurry()
+        return Empty().SerializeToString()
+
+    async def delete_shard(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.DeleteShardRequest, data)
+        answer = await self._forwarding.unary("/z4.Admin/DeleteShard", data, context)
+        if answer is not None:
+            return answer.data
+        await self._see_all(context)
+        if self._registry.is_deleted(request.name):
+            # Whoever lost the leader, and with it the answer, asks again.
+            return Empty().SerializeToString()
+        shard, wanted = await self._find(request.name, "name", context)
+        try:
+            await self._registry.delete_shard(shard, wanted.name, time_left(context))
+        except RaftError as error:
+            raise from_raft(error) from None
+        self._reconciler.hurry()
+        return Empty().SerializeToString()
+
+    async def place_replica(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.PlaceReplicaRequest, data)
+        answer = await self._forwarding.unary("/z4.Admin/PlaceReplica", data, context)
+        if answer is not None:
+            return answer.data
+        shard, wanted = await self._find(request.shard, "shard", context)
+        status = self._host.status()
+        name = request.member_id
+        is_wanted = request.undo and name in wanted.voters | wanted.readers
+        if status is None or not (is_wanted or any(each.name == name for each in status.membership.members)):
+            raise CallError(
+                StatusCode.NOT_FOUND, f"member_id: nobody is called {name}", reason="UNKNOWN_MEMBER"
+            )
+        former, place = wanted, self._reconciler.places().get(shard, ShardPlace())
+        if request.undo:
+            wanted = _without(former, name, place)
+        else:
+            host = self._registry.desired_state().hosts.get(name, DesiredHost())
+            wanted = _with(former, name, host, place, is_reader=request.reader)
+        try:
+            await self._registry.place_shard(shard, former, wanted, time_left(context))
+        except RaftError as error:
+            raise from_raft(error) from None
+        self._reconciler.hurry()
+        return Empty().SerializeToString()
+
+    async def propose(self, data: bytes, context: Context) -> bytes:
+        """From any peer, whether it has the shard or not."""
+        request = parse(pb.ShardCall, data)
+        sets = _checked_sets(request.data)
+        shard = await self._stores.find(request.shard)
+        if sets:
+            self._check_room(shard)
+        try:
+            answer = await self._bus.propose(shard, request.data, time_left(context))
+        except RaftError as error:
+            raise _told(error) from None
+        return pb.ShardAnswer(data=answer).SerializeToString()
+
+    async def query(self, data: bytes, context: Context) -> bytes:
+        """As `propose`."""
+        request = parse(pb.ShardCall, data)
+        shard = await self._stores.find(request.shard)
+        try:
+            answer = await self._bus.query(
+                shard, request.data, time_left(context), linearizable=not request.stale
+            )
+        except RaftError as error:
+            raise _told(error) from None
+        return pb.ShardAnswer(data=answer).SerializeToString()
+
+    async def _find(self, name: str, field: str, context: Context) -> tuple[ShardId, DesiredShard]:
+        """:raises CallError: nobody created one of that name."""
+        await self._see_all(context)
+        shard = self._registry.shard(name)
+        if shard is None:
+            everywhere = ", which is on every peer" if name in NAMES.values() else ""
+            raise CallError(
+                StatusCode.NOT_FOUND,
+                f"{field}: nobody created a shard {name!r}{everywhere}: see `z4t shards`",
+                reason="UNKNOWN_SHARD",
+                field=field,
+            )
+        return shard, self._registry.shards()[shard]
+
+    async def _see_all(self, context: Context) -> None:
+        """Know what was written before. :raises CallError: there is no registry, or nobody leads it."""
+        if self._host.status(REGISTRY) is None:
+            raise old_members("there is no registry")
+        try:
+            await self._host.barrier(time_left(context), REGISTRY)
+        except RaftError as error:
+            raise from_raft(error) from None
+
+
+def _no_host(wanted: DesiredShard) -> CallError:
+    field, which = (
+        ("tags", f" has the tags {', '.join(sorted(wanted.tags))} and") if wanted.tags else ("name", "")
+    )
+    return CallError(
+        StatusCode.FAILED_PRECONDITION,
+        f"{field}: no peer{which} can take a copy; each has {COPIES_MAX} such shards at most",
+        reason="NO_PEER",
+        field=field,
+    )
+
+
+def _with(
+    wanted: DesiredShard, name: str, host: DesiredHost, place: ShardPlace, *, is_reader: bool
+) -> DesiredShard:
+    """One more copy, on the host ``name``. :raises CallError: it has one, or may not have it."""
+    if name in wanted.readers | wanted.voters:
+        if (name in wanted.readers) == is_reader:
+            return wanted
+        raise invalid("member_id", f"{name} has a copy of another kind: `z4t replica remove` comes first")
+    if name in place.voters:
+        raise invalid("member_id", f"{name} has a copy of {wanted.name}, and votes there")
+    if host.is_draining:
+        raise invalid("member_id", f"{name} is to be emptied: `z4t drain {name} --undo` comes first")
+    if is_reader:
+        return replace(wanted, readers=wanted.readers | {name})
+    if READER in host.tags:
+        raise invalid("member_id", f"{name} never votes: say --reader")
+    if wanted.copies == _VOTERS_MAX:
+        raise invalid("shard", f"{wanted.name} has {_VOTERS_MAX} copies that vote, which is the most")
+    return replace(
+        wanted, copies=wanted.copies + 1, voters=wanted.voters | {name}, avoided=wanted.avoided - {name}
+    )
+
+
+def _without(wanted: DesiredShard, name: str, place: ShardPlace) -> DesiredShard:
+    """Without the copy that `_with` added. :raises CallError: it is there for another reason."""
+    if name in wanted.readers:
+        return replace(wanted, readers=wanted.readers - {name})
+    if name in wanted.voters:
+        # Fewer copies may have been asked for since; none at all would be one everywhere.
+        return replace(
+            wanted,
+            copies=max(1, wanted.copies - 1),
+            voters=wanted.voters - {name},
+            avoided=wanted.avoided | {name},
+        )
+    if name in wanted.avoided or name not in place.voters:
+        return wanted
+    raise invalid(
+        "member_id", f"nobody added a copy of {wanted.name} on {name}: `z4t drain {name}` empties a peer"
+    )
+
+
+def _checked_sets(data: bytes) -> list[kv.Set]:
+    """What a command sets. Everybody else is told the names of keys and leases as texts.
+
+    :raises CallError: one is none.
+    """
+    command = parse(kv.Command, data)
+    operations = command.batch.operations
+    sets = [command.set] * command.HasField("set") + [one.set for one in operations if one.HasField("set")]
+    for name in (command.lease.name, *(key.key for key in sets), *(key.lease for key in sets)):
+        try:
+            name.decode()
+        except UnicodeDecodeError:
+            raise invalid("data", f"the name {shortened(repr(name))} is not UTF-8") from None
+    return sets
+
+
+def _told(error: RaftError) -> CallError:
+    """An error of the bus."""
+    if isinstance(error, CommandRefused) and not isinstance(error, NotLeader):
+        return invalid("data", str(error))
+    return from_raft(error)

@@ -1,0 +1,7 @@
+"""The HTTP interface on the service port.
+
+`ServiceApp` routes each request to gRPC, the JSON gateway, a REST endpoint or the console. The console's
+static files are in ``console/``.
+
+It may import `z4sql.services` and the packages below it.
+"""

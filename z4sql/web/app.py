@@ -1,0 +1,195 @@
+"""All that a peer's service port answers, as one ASGI application: gRPC, JSON, health, metrics, pages.
+
+gRPC is told by its content type, all else by its path. A route added to `ServiceApp` is served beside the
+calls, behind the same check of `Host` and `Origin`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from http import HTTPStatus
+from typing import Final
+
+from grpc import StatusCode
+from prometheus_client import REGISTRY
+from prometheus_client.exposition import choose_encoder
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+from starlette.routing import Match, Route
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from h2rpc.grpc_app import MESSAGE_BYTES_MAX
+from h2rpc.grpc_messages import is_grpc
+from h2rpc.sockets import address_text
+from raftcore.core.errors import RaftError
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.auth import METRICS, SQL, Guard, decode_authorization
+from z4sql.rpc.errors import CallError
+from z4sql.rpc.health import Health
+from z4sql.rpc.methods import Methods, as_call_error
+from z4sql.web.bodies import Bodies
+from z4sql.web.console_page import Console
+from z4sql.web.cors import OriginCheck
+from z4sql.web.gateway import JsonCalls, error_response
+from z4sql.web.json_messages import shortened
+from z4sql.web.sql import SqlQueries
+
+_PAGE_HEADERS: Final = {
+    "content-security-policy": (
+        "default-src 'none'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    ),
+    "referrer-policy": "no-referrer",
+    "x-content-type-options": "nosniff",
+    "cache-control": "no-store",
+}
+
+
+Respond = Callable[[Request], Awaitable[Response]]
+
+
+class ServiceApp:
+    """``grpc`` answers gRPC over HTTP/2; the rest is answered here."""
+
+    def __init__(
+        self,
+        grpc: ASGIApp,
+        methods: Methods,
+        health: Health,
+        guard: Guard | None,
+        queries: SqlQueries,
+        *,
+        bodies: Bodies,
+        name: str,
+        cluster_name: str,
+        answers: Mapping[str, Respond],
+        routes: Sequence[Route] = (),
+        hosts: Collection[str],
+        origins: Collection[str],
+    ) -> None:
+        """``name`` of the peer. ``answers`` to GET, by path, which ask the guard themselves.
+        ``routes`` are served beside them.
+
+        ``hosts``, ``origins``: see `OriginCheck`.
+        """
+        self._grpc = grpc
+        self._guard = guard
+        self._metrics_page = _metrics_page()
+        calls = JsonCalls(methods, pb.DESCRIPTOR, bodies, bytes_max=MESSAGE_BYTES_MAX)
+        pages = Starlette(
+            routes=[
+                *Console(name, cluster_name, guard).routes(),
+                Route(SQL, queries.answer, methods=["POST"]),
+                Route(METRICS, self._metrics),
+                *(Route(path, _while_open(methods, answer)) for path, answer in answers.items()),
+                *routes,
+                *_probes(health),
+            ],
+            exception_handlers={
+                HTTPStatus.METHOD_NOT_ALLOWED: _other_method,
+                RaftError: _unable,
+                Exception: _defect,
+            },
+        )
+        pages.router.redirect_slashes = False
+        pages.router.default = calls
+        self._pages = OriginCheck(pages, origins, None if guard else hosts)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if self._guard is not None:
+            address = address_text(scope.get("client"))
+            if delay_s := self._guard.get_rejection_delay_s(decode_authorization(scope["headers"]), address):
+                await asyncio.sleep(delay_s)
+        answering = self._grpc if _is_grpc(scope) else self._pages
+        await answering(scope, receive, send)
+
+    async def _metrics(self, request: Request) -> Response:
+        """They name every namespace: for those who may read them all."""
+        try:
+            admitted = self._guard and self._guard.admit_request(METRICS, request)
+            if admitted:
+                admitted.check(b"")
+        except CallError as error:
+            return error_response(error)
+        return await self._metrics_page(request)
+
+
+def metrics_app(health: Health, *, hosts: Collection[str] | None, origins: Collection[str]) -> ASGIApp:
+    """What the metrics port answers, to whoever reaches it. ``hosts``, ``origins``: see `OriginCheck`."""
+    app = Starlette(
+        routes=[*_probes(health), Route(METRICS, _metrics_page())], exception_handlers={RaftError: _unable}
+    )
+    app.router.redirect_slashes = False
+    return OriginCheck(app, origins, hosts)
+
+
+async def _other_method(request: Request, _error: Exception) -> Response:
+    """Several routes may have the path."""
+    found = (one for one in request.app.routes if one.matches(request.scope)[0] is not Match.NONE)
+    allowed = ", ".join(sorted({method for route in found for method in route.methods or ()}))
+    problem = f"{shortened(request.url.path)} takes {allowed}, and not {shortened(request.method)}"
+    error = CallError(StatusCode.UNIMPLEMENTED, problem)
+    return error_response(error, HTTPStatus.METHOD_NOT_ALLOWED, {"allow": allowed})
+
+
+async def _unable(request: Request, error: Exception) -> Response:
+    """The host stops, say, or its state is being replaced."""
+    return error_response(as_call_error(error, request.url.path))
+
+
+async def _defect(_request: Request, _error: Exception) -> Response:
+    """The listener writes it to the log."""
+    return error_response(CallError(StatusCode.INTERNAL, "internal error: see the log of this peer"))
+
+
+def _while_open(methods: Methods, answer: Respond) -> Respond:
+    """Wrap `answer` so that it fails if the peer rejects all calls or the request is for another cluster."""
+
+    async def respond(request: Request) -> Response:
+        try:
+            methods.check_cluster(request.headers.items())
+        except CallError as error:
+            return error_response(error)
+        refusal = methods.refusal()
+        return await answer(request) if refusal is None else error_response(refusal)
+
+    return respond
+
+
+def _is_grpc(scope: Scope) -> bool:
+    """Over HTTP/1.1 there are no trailers, and only browsers would try."""
+    if scope["type"] != "http" or scope["http_version"].startswith("1") or scope["method"] != "POST":
+        return False
+    for name, value in scope["headers"]:
+        if name == b"content-type":
+            return is_grpc(value)
+    return False
+
+
+def _probes(health: Health) -> list[Route]:
+    """``/livez``: the loop turns. ``/readyz``: this peer can take calls, or why it cannot."""
+
+    async def live(_request: Request) -> Response:
+        return PlainTextResponse("ok\n", headers=_PAGE_HEADERS)
+
+    async def ready(_request: Request) -> Response:
+        obstacle = await health.obstacle()
+        status = HTTPStatus.SERVICE_UNAVAILABLE if obstacle else HTTPStatus.OK
+        return PlainTextResponse(f"{obstacle or 'ok'}\n", status, headers=_PAGE_HEADERS)
+
+    return [Route("/livez", live), Route("/readyz", ready)]
+
+
+def _metrics_page() -> Respond:
+    """In a thread, as there may be thousands of lines; one by one, as each thread holds up the loop."""
+    encoding = asyncio.Lock()
+
+    async def answer(request: Request) -> Response:
+        names = request.query_params.getlist("name[]")
+        registry = REGISTRY.restricted_registry(names) if names else REGISTRY
+        encode, content_type = choose_encoder(request.headers.get("accept", ""))
+        async with encoding:
+            return Response(await asyncio.to_thread(encode, registry), media_type=content_type)
+
+    return answer

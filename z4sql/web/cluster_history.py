@@ -1,0 +1,216 @@
+"""``GET /v1/cluster/history``: what this peer saw of the others in the last day, in its memory.
+
+A point a minute for each peer, how the peers stand now, and what happened: who came to lead, who fell silent
+and came back, each by this peer's clock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Final
+
+import grpc
+import structlog
+from google.protobuf.json_format import MessageToDict
+from starlette.requests import Request
+from starlette.responses import Response
+
+from raftcore.cluster.registry import Registry
+from raftcore.host.host import Host
+from z4sql.cluster.shards import known_shards
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.auth import HISTORY, Guard
+from z4sql.rpc.errors import CallError
+from z4sql.rpc.methods import Context, LocalCall
+from z4sql.rpc.redaction import clear_disk_figures
+from z4sql.tasks.reader import TaskReader
+from z4sql.times import format_instant
+from z4sql.trouble import PeerNow, Trouble, leaderless, of_peers
+from z4sql.web.gateway import CONTENT_TYPE, error_response
+
+_POLL_S: Final = 5.0
+_ANSWER_S: Final = 3.0
+"""A peer that does not answer by then is silent."""
+_POINT: Final = timedelta(minutes=1)
+_POINTS: Final = 24 * 60
+_EVENTS: Final = 200
+
+_log = structlog.get_logger()
+
+
+@dataclass(slots=True)
+class _Peer:
+    """``info`` None: it did not answer when it was last asked. ``since``: when it began or ceased to."""
+
+    info: pb.ClusterInfo | None
+    since: datetime
+    has_answered: bool = False
+    """Ever, while this peer ran."""
+    version: str = ""
+    lag_entries: int | None = None
+    """This and the rest is what the leader knows of it: how far its log is behind, and what it reported."""
+    report: pb.MemberReport | None = None
+
+
+class ClusterHistory:
+    """What this peer saw of the members. `run` looks at them; the route's endpoint is `respond`."""
+
+    def __init__(
+        self,
+        host: Host,
+        own: Callable[[bytes, Context], Awaitable[bytes]],
+        reader: Callable[[], TaskReader | None],
+        registry: Registry,
+        channel: Callable[[str], grpc.aio.Channel],
+        *,
+        guard: Guard | None,
+        name: str,
+    ) -> None:
+        """``own``: GetClusterInfo of the peer ``name``, this one."""
+        self._host = host
+        self._own = own
+        self._reader = reader
+        self._registry = registry
+        self._channel = channel
+        self._guard = guard
+        self._name = name
+        self._leader = ""
+        self._leads_since: datetime | None = None
+        self._peers: dict[str, _Peer] = {}
+        self._points: deque[tuple[datetime, Mapping[str, int]]] = deque(maxlen=_POINTS)
+        """How long syncs of the log took in microseconds, 99 of 100, by peer."""
+        self._events: deque[tuple[datetime, str]] = deque(maxlen=_EVENTS)
+        self._answers: dict[tuple[bool, bool], bytes] = {}
+        """Until the next look, brief and whole: many pages may ask."""
+
+    async def run(self) -> None:
+        """Go on until cancelled."""
+        while True:
+            try:
+                await self._look(datetime.now(UTC))
+            except Exception as error:
+                # A snapshot may just now take the place of the state; nothing may end the looks.
+                _log.debug("members_not_seen", reason=f"{type(error).__name__}: {error}")
+            self._answers.clear()
+            await asyncio.sleep(_POLL_S)
+
+    def troubles(self) -> Sequence[Trouble]:
+        """Shards and peers that need attention."""
+        status = self._host.status()
+        if status is None:
+            return ()
+        voters = {one.name for one in status.membership.members if one.id in status.membership.voters}
+        shards = [shard.name for shard in known_shards(self._host, self._registry) if not shard.place.leader]
+        peers = [_now(name, peer) for name, peer in self._peers.items()]
+        return [*leaderless(shards), *of_peers(peers, voters, datetime.now(UTC))]
+
+    async def respond(self, request: Request) -> Response:
+        try:
+            admitted = None if self._guard is None else self._guard.admit_request(HISTORY, request)
+        except CallError as error:
+            return error_response(error)
+        brief = request.query_params.get("points") == "0"
+        restricted = admitted is not None and admitted.user.restricted
+        answer = self._answers.get((brief, restricted))
+        if answer is None:
+            answer = self._answers[brief, restricted] = self._told(brief=brief, restricted=restricted)
+        return Response(answer, headers={"cache-control": "no-store"}, media_type=CONTENT_TYPE)
+
+    def _told(self, *, brief: bool, restricted: bool) -> bytes:
+        """Encode the response. `brief` omits the history, and `restricted` the load and disk figures."""
+        points = () if brief or restricted else tuple(self._points)
+        told = {
+            "leader": self._leader,
+            "leads_since": self._leads_since and format_instant(self._leads_since),
+            "peers": {
+                name: {
+                    "silent_since": format_instant(peer.since) if peer.info is None else None,
+                    "version": peer.version,
+                    "lag_entries": peer.lag_entries,
+                    "host": None if peer.info is None or restricted else MessageToDict(peer.info.host),
+                    "report": None
+                    if peer.report is None
+                    else _encode_report(peer.report, restricted=restricted),
+                    "sync_us": [syncs.get(name) for _, syncs in points],
+                }
+                for name, peer in sorted(self._peers.items())
+            },
+            "points": [format_instant(at) for at, _ in points],
+            "events": []
+            if brief
+            else [{"at": format_instant(at), "text": text} for at, text in reversed(self._events)],
+        }
+        return json.dumps(told).encode()
+
+    async def _look(self, now: datetime) -> None:
+        status, reader = self._host.status(), self._reader()
+        if status is None or reader is None:
+            return
+        members = {member.name: reader.member(member.name) for member in status.membership.members}
+        leader = "" if status.leader_member is None else status.leader_member.name
+        if leader != self._leader:
+            self._leader, self._leads_since = leader, now
+            self._events.append((now, f"{leader} leads" if leader else "nobody leads"))
+        for name in self._peers.keys() - members.keys():
+            del self._peers[name]
+            self._events.append((now, f"{name} is no member any more"))
+        addresses = {name: one.service_address for name, one in members.items() if one is not None}
+        answers = await asyncio.gather(*(self._ask(name, addresses.get(name, "")) for name in members))
+        for name, answer in zip(members, answers, strict=True):
+            self._seen(name, answer, now)
+        for answer in answers:
+            if answer is not None and answer.leader_id == answer.server_id:
+                for member in answer.members:
+                    if (peer := self._peers.get(member.id)) is not None:
+                        peer.version, peer.report = member.version, member.report
+                        peer.lag_entries = member.lag_entries
+        if not self._points or now - self._points[-1][0] >= _POINT:
+            syncs = {name: one.info.host.log_sync_us for name, one in self._peers.items() if one.info}
+            self._points.append((now, syncs))
+
+    def _seen(self, name: str, info: pb.ClusterInfo | None, now: datetime) -> None:
+        peer = self._peers.setdefault(name, _Peer(info, now))
+        if (peer.info is None) != (info is None):
+            peer.since = now
+            found = "is silent" if info is None else "is back" if peer.has_answered else "is in touch"
+            self._events.append((now, f"{name} {found}"))
+        peer.info = info
+        peer.has_answered |= info is not None
+
+    async def _ask(self, name: str, address: str) -> pb.ClusterInfo | None:
+        if name == self._name:
+            return pb.ClusterInfo.FromString(await self._own(b"", LocalCall((), _ANSWER_S)))
+        if not address:
+            return None
+        call = self._channel(address).unary_unary("/z4.Admin/GetClusterInfo")
+        try:
+            answer: bytes = await call(b"", timeout=_ANSWER_S)
+        except grpc.aio.AioRpcError:
+            return None
+        return pb.ClusterInfo.FromString(answer)
+
+
+def _encode_report(report: pb.MemberReport, *, restricted: bool) -> dict[str, object]:
+    if restricted:
+        report = deepcopy(report)
+        clear_disk_figures(report)
+    return MessageToDict(report)
+
+
+def _now(name: str, peer: _Peer) -> PeerNow:
+    if peer.info is None:
+        return PeerNow(name, silent_since=peer.since)
+    report, faults = peer.report, peer.info.faults
+    ahead_ms = sum(member.clock_ahead_ms for member in peer.info.members if member.id == name)
+    clock_ahead = timedelta(milliseconds=ahead_ms)
+    if report is None:
+        return PeerNow(name, clock_ahead=clock_ahead, faults=faults)
+    ends = report.certificate_ends_at.ToDatetime(UTC) if report.HasField("certificate_ends_at") else None
+    free_bytes, is_low, trouble = report.disk_free_bytes, report.disk_is_low, report.disk_trouble
+    return PeerNow(name, None, free_bytes, is_low, ends, clock_ahead, faults, trouble, report.state_damage)

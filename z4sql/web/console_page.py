@@ -1,0 +1,100 @@
+"""The console, a page for browsers at ``/``; and ``GET /v1/session``, which tells who asks, and what peer.
+
+The page is public and empty; all that it shows it asks for as any client does, with the reader's token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from hashlib import sha256
+from importlib.resources import files
+from typing import Final
+
+from starlette.requests import Request
+from starlette.responses import JSONResponse, PlainTextResponse, Response
+from starlette.routing import Route
+
+from h2rpc.sockets import address_text
+from z4sql.access.users import UserRole
+from z4sql.rpc.auth import Guard
+from z4sql.rpc.errors import CallError
+from z4sql.versions import RELEASE
+from z4sql.web.gateway import error_response, while_connected
+
+_TYPES: Final = {
+    "html": "text/html",
+    "css": "text/css",
+    "js": "text/javascript",
+    "svg": "image/svg+xml",
+}
+_HEADERS: Final = {
+    "content-security-policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "
+        "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
+    ),
+    "referrer-policy": "no-referrer",
+    "x-content-type-options": "nosniff",
+}
+_INDEX: Final = "index.html"
+_LATER: Final = ("codemirror.js", "editor.js")
+"""Large, and only for one view."""
+_YEAR_S: Final = 365 * 86_400
+
+
+class Console:
+    """``peer`` serves it, of the cluster that people call ``cluster``."""
+
+    def __init__(self, peer: str, cluster: str, guard: Guard | None) -> None:
+        self._peer = peer
+        self._cluster = cluster
+        self._guard = guard
+        self._files = {
+            file.name: file.read_bytes()
+            for file in sorted(files("z4sql").joinpath("console").iterdir(), key=lambda file: file.name)
+            if file.name.rpartition(".")[2] in _TYPES
+        }
+        self._release = sha256(b"".join(self._files.values())).hexdigest()[:12]
+        self._files[_INDEX] = self._index()
+
+    def routes(self) -> Sequence[Route]:
+        return (
+            Route("/", self._file),
+            Route("/console/{release}/{name}", self._file),
+            Route("/v1/session", self._session),
+        )
+
+    def _index(self) -> bytes:
+        """The page, whose files are asked for at once, and only once by each browser."""
+        modules = [name for name in self._files if name.endswith(".js") and name not in _LATER]
+        links = "".join(f'<link rel="modulepreload" href="console/{name}">\n' for name in modules)
+        page = self._files[_INDEX].decode().replace("<script", f"{links}<script", 1)
+        return page.replace("console/", f"console/{self._release}/").encode()
+
+    async def _file(self, request: Request) -> Response:
+        name = request.path_params.get("name", _INDEX)
+        content = self._files.get(name)
+        if content is None:
+            return PlainTextResponse("there is no such file\n", 404)
+        # A page of another release may be open still.
+        stays = request.path_params.get("release") == self._release
+        kept = f"public, max-age={_YEAR_S}, immutable" if stays else "no-cache"
+        headers = _HEADERS | {"cache-control": kept}
+        return Response(content, headers=headers, media_type=_TYPES[name.rpartition(".")[2]])
+
+    async def _session(self, request: Request) -> Response:
+        """Without an access file there are no users, and everybody may do everything."""
+        told: dict[str, object] = {"peer": self._peer, "cluster": self._cluster, "version": RELEASE}
+        try:
+            if self._guard is None:
+                told |= {"user": None, "roles": list(UserRole), "namespaces": ["*"]}
+            else:
+                # A throttled attempt is abandoned if its client disconnects.
+                address = address_text(request.scope.get("client"))
+                signing_in = self._guard.sign_in(request.headers.items(), address)
+                user, token = await while_connected(request, signing_in)
+                roles = [role for role in UserRole if user.has(role)]
+                told |= {"user": user.name, "roles": roles, "namespaces": user.grant.patterns}
+                told |= {"token": token} if token else {}
+        except CallError as error:
+            return error_response(error)
+        return JSONResponse(told, headers={"cache-control": "no-store"})

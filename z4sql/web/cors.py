@@ -1,0 +1,119 @@
+"""Which web pages may use a peer: those that it served itself, and those that a setting names.
+
+A browser sends what any page asks to any address that it reaches, also to a developer's own peer on loopback.
+Three things give a foreign page away: ``Origin``, ``Sec-Fetch-Site`` (W3C, Fetch Metadata Request Headers),
+and a ``Host`` that is none of this peer's names (DNS rebinding).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from http import HTTPStatus
+from ipaddress import ip_address
+from typing import Final
+from urllib.parse import urlsplit
+
+from grpc import StatusCode
+from starlette.datastructures import Headers
+from starlette.middleware.cors import CORSMiddleware
+from starlette.responses import Response
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from z4sql.rpc.errors import CallError
+from z4sql.web.gateway import error_response
+
+SETTING: Final = "Z4_HTTP_ORIGINS"
+_HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([^\[\]:/@\s]+))(?::\d*)?", re.IGNORECASE)
+_PORTS: Final = {"http": ":80", "https": ":443"}
+_HARMLESS: Final = ("GET", "HEAD")
+"""They change nothing here, and a foreign page cannot read the answer."""
+_HEADERS: Final = (
+    *("authorization", "connect-protocol-version", "connect-timeout-ms", "queue", "namespace"),
+    *("if-match", "if-none-match", "last-event-id", "content-encoding"),
+)
+
+
+class OriginCheck:
+    """Stands before an application that browsers can reach."""
+
+    def __init__(self, app: ASGIApp, origins: Collection[str], hosts: Collection[str] | None) -> None:
+        """``origins``: of foreign pages that are let in, such as ``https://tools.example``.
+
+        ``hosts``: names of this peer, beside localhost and any IP address; None where calls take credentials:
+        a page under another name has none.
+        """
+        self._origins = frozenset(origins)
+        self._hosts: frozenset[str] | None = None
+        if hosts is not None:
+            trusted = (urlsplit(origin).hostname or "" for origin in origins)
+            self._hosts = frozenset(host.lower() for host in (*hosts, *trusted))
+        self._app = app
+        if origins:
+            self._app = CORSMiddleware(
+                app,
+                allow_origins=self._origins,
+                allow_methods=("GET", "HEAD", "POST", "PUT", "DELETE"),
+                allow_headers=_HEADERS,
+                allow_private_network=True,
+            )
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        refusal = self._refusal(scope["method"], Headers(scope=scope)) if scope["type"] == "http" else None
+        await (refusal or self._app)(scope, receive, send)
+
+    def _refusal(self, method: str, headers: Headers) -> Response | None:
+        hosts = headers.getlist("host")
+        if len(hosts) > 1:
+            return _refused(HTTPStatus.BAD_REQUEST, "host", "is given several times")
+        host = hosts[0].lower() if hosts else ""
+        if self._hosts is not None and host and not self._is_own(host):
+            return _refused(
+                HTTPStatus.MISDIRECTED_REQUEST,
+                "host",
+                f"{host!r} is no name of this peer, and without an access file no others are served: "
+                f"use its address, or add http://{host} to {SETTING}",
+            )
+        origin = headers.get("origin")
+        if origin is not None:
+            if origin in self._origins or _is_same(origin, host):
+                return None
+            return _refused(
+                HTTPStatus.FORBIDDEN,
+                "origin",
+                f"pages of {origin!r} may not call this peer: add it to {SETTING} to let them",
+            )
+        site = headers.get("sec-fetch-site", "same-origin")
+        if method not in _HARMLESS and site != "same-origin":
+            return _refused(
+                HTTPStatus.FORBIDDEN, "sec-fetch-site", "pages of other sites may not call this peer"
+            )
+        return None
+
+    def _is_own(self, host: str) -> bool:
+        matched = _HOST.fullmatch(host)
+        if matched is None:
+            return False
+        name = (matched[1] or matched[2]).removesuffix(".")
+        if name == "localhost" or name.endswith(".localhost") or name in (self._hosts or ()):
+            return True
+        try:
+            ip_address(name)
+        except ValueError:
+            return False
+        return True
+
+
+def _is_same(origin: str, host: str) -> bool:
+    """Whether a page of ``origin`` was served at ``host``. A proxy may have taken off the TLS."""
+    scheme, _, place = origin.lower().partition("://")
+    port = _PORTS.get(scheme, "")
+    return bool(host) and place.removesuffix(port) == host.removesuffix(port)
+
+
+def _refused(status: HTTPStatus, header: str, problem: str) -> Response:
+    """What is refused is the caller's page, or its name for this peer: no token would help."""
+    code = StatusCode.INVALID_ARGUMENT if status == HTTPStatus.BAD_REQUEST else StatusCode.PERMISSION_DENIED
+    return error_response(
+        CallError(code, f"{header}: {problem}", reason="FOREIGN_PAGE", field=header), status
+    )

@@ -1,0 +1,74 @@
+"""``GET /v1/explain``: why a task was, or was not, delivered, as `z4t task explain` says it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from datetime import UTC, datetime
+
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+
+from z4sql.client.model import ConnectedConsumer, Namespace, Task
+from z4sql.explanation import explain
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.auth import EXPLAIN, Guard
+from z4sql.rpc.errors import CallError
+from z4sql.rpc.messages import namespace_message, task_message
+from z4sql.rpc.methods import LocalCall, opened
+from z4sql.services.collection import Collection
+from z4sql.services.live_tables import LiveTables
+from z4sql.tasks.reader import TaskReader
+from z4sql.web.gateway import error_response
+
+
+class Explanations:
+    """Explains single tasks. The route's endpoint is `respond`."""
+
+    def __init__(
+        self,
+        collection: Collection,
+        reader: Callable[[], TaskReader | None],
+        live: LiveTables,
+        guard: Guard | None,
+        now_us: Callable[[], int],
+    ) -> None:
+        self._collection = collection
+        self._reader = reader
+        self._live = live
+        self._guard = guard
+        self._now_us = now_us
+
+    async def respond(self, request: Request) -> Response:
+        """Of task ``task_id`` of ``namespace``: ``lines``, and the ``error`` that one of them ends with."""
+        namespace, task_id = (request.query_params.get(name, "") for name in ("namespace", "task_id"))
+        asked = pb.GetTaskRequest(namespace=namespace, task_id=task_id)
+        try:
+            admitted = self._guard and self._guard.admit_request(EXPLAIN, request)
+            if admitted:
+                admitted.check(asked.SerializeToString())
+            task = await self._collection.find(asked, LocalCall((), None))
+            reader, now_us = opened(self._reader()), self._now_us()
+            settings = reader.settings(namespace)
+        except CallError as error:
+            return error_response(error)
+        shown = None if settings is None else namespace_message(namespace, settings, reader.clock())
+        explanation = explain(
+            Task.from_message(task_message(task)),
+            None if shown is None else Namespace.from_message(shown),
+            datetime.fromtimestamp(now_us / 1e6, UTC),
+            await self._consumers(namespace),
+        )
+        told = {"lines": explanation.lines, "error": task.last_error}
+        return JSONResponse(told, headers={"cache-control": "no-store"})
+
+    async def _consumers(self, namespace: str) -> list[ConnectedConsumer] | None:
+        """None when there is nobody who would know."""
+        rows = await self._live.rows("consumers")
+        if not rows:
+            return None
+        return [
+            ConnectedConsumer(row["name"], row["leases"], row["credit"], row["draining"])
+            for row in json.loads(rows)
+            if row["namespace"] == namespace
+        ]

@@ -1,0 +1,323 @@
+"""Protobuf messages from JSON and as JSON, with errors that name the field and say what it takes.
+
+The form is protobuf's JSON mapping. Beside each field of bytes, which is base64 there, stands one for text:
+``payload_text`` beside ``payload``.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from base64 import urlsafe_b64decode
+from collections import Counter
+from collections.abc import Callable, Iterable
+from difflib import get_close_matches
+from functools import lru_cache
+from itertools import islice
+from json.decoder import JSONArray, JSONObject  # type: ignore[attr-defined]  # typeshed leaves them out
+from json.scanner import py_make_scanner  # type: ignore[attr-defined]
+from typing import Any, Final, NamedTuple
+
+from google.protobuf import json_format
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.message import Message
+
+from z4sql.rpc.errors import invalid, malformed
+
+TEXT: Final = "_text"
+MEMBERS_MAX: Final = 10_000
+"""Of one list or object: no request needs more."""
+VALUES_MAX: Final = 1_000_000
+"""Of a request: as many tasks with all their metadata have fewer."""
+_DIGITS_MAX: Final = 1_000
+"""Of a whole number: far more than any field takes."""
+_SHOWN_MAX: Final = 80
+_WHOLE: Final = "a whole number"
+_TAKES: Final = {
+    FieldDescriptor.CPPTYPE_STRING: "a text",
+    FieldDescriptor.CPPTYPE_BOOL: "true or false",
+    FieldDescriptor.CPPTYPE_DOUBLE: "a number",
+    FieldDescriptor.CPPTYPE_INT32: f"{_WHOLE} of 32 bits",
+    FieldDescriptor.CPPTYPE_INT64: f"{_WHOLE} of 64 bits",
+    FieldDescriptor.CPPTYPE_UINT32: f"{_WHOLE} of 32 bits, 0 or more",
+    FieldDescriptor.CPPTYPE_UINT64: f"{_WHOLE} of 64 bits, 0 or more",
+    FieldDescriptor.CPPTYPE_MESSAGE: "an object",
+}
+_NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
+_TIME: Final = re.compile(
+    r"[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}(\.[0-9]{1,9})?"
+    r"(Z|[+-]([01][0-9]|2[0-3]):[0-5][0-9])"
+)
+_BASE64: Final = re.compile(r"([A-Za-z0-9+/_-]{2,}={0,2})?")
+_BOUNDS: Final = ("from", "to")
+_TIMESTAMP: Final = "google.protobuf.Timestamp"
+
+
+class _Place(NamedTuple):
+    """Where a member of an object belongs; ``as_text``: in a field of bytes, as UTF-8."""
+
+    field: FieldDescriptor
+    as_text: bool
+
+
+def read_message(data: bytes, message: Message, on_value: Callable[[], None] = lambda: None) -> None:
+    """Fill ``message`` from JSON; no text is an empty object. ``on_value`` as for `read_json`.
+
+    :raises CallError: INVALID_ARGUMENT, naming the field: also for fields that do not exist, for a misspelt
+        delay would deliver at once.
+    """
+    _fill(message, read_json(data or b"{}", on_value), "")
+
+
+def read_json(data: bytes, on_value: Callable[[], None]) -> object:
+    """What a request holds. ``on_value`` is called before each value; what it raises ends the reading.
+
+    :raises CallError: INVALID_ARGUMENT
+    """
+    try:
+        return _decoder(on_value).decode(data.decode("utf-8-sig"))
+    except UnicodeDecodeError:
+        raise malformed("the request must be JSON in UTF-8") from None
+    except RecursionError:
+        raise malformed("the request is nested too deeply") from None
+    except ValueError as problem:
+        raise malformed(f"the request is not valid JSON: {problem}") from None
+
+
+def write_message(message: Message) -> bytes:
+    """``message`` as JSON, fields without a value included."""
+    found = json_format.MessageToDict(message, always_print_fields_with_no_presence=True)
+    _add_texts(message, found)
+    return json.dumps(found, ensure_ascii=False, separators=(",", ":")).encode()
+
+
+def did_you_mean(name: str, known: Iterable[str]) -> str:
+    """A question that names the nearest of what is known; empty where nothing is near."""
+    near = nearest(name, known)
+    return f"did you mean {near}?" if near else ""
+
+
+def nearest(name: str, known: Iterable[str]) -> str:
+    """Of what is known; empty where nothing is near. Takes long for long names that are alike."""
+    near = get_close_matches(name, known, n=1) if len(name) <= _SHOWN_MAX else ()
+    return near[0] if near else ""
+
+
+def shortened(text: str) -> str:
+    """What a client sent, for an error: it may have megabytes."""
+    return text if len(text) <= _SHOWN_MAX else text[:_SHOWN_MAX] + "..."
+
+
+def _whole(digits: str) -> int:
+    if len(digits) > _DIGITS_MAX:
+        raise ValueError(f"a number has {len(digits)} digits")
+    return int(digits)
+
+
+def _decoder(on_value: Callable[[], None]) -> json.JSONDecoder:
+    """Reads value by value in Python: the decoder in C lets no other thread run before it is through."""
+    decoder = json.JSONDecoder(object_pairs_hook=_unique, parse_int=_whole)
+    left = VALUES_MAX
+
+    def counting(scan: Callable[[str, int], Any]) -> Callable[[str, int], Any]:
+        members_left = MEMBERS_MAX
+
+        def scan_member(text: str, at: int) -> Any:
+            nonlocal left, members_left
+            left -= 1
+            members_left -= 1
+            if left < 0 or members_left < 0:
+                raise malformed(
+                    f"the request has more than {MEMBERS_MAX} values in one list or object, "
+                    f"or {VALUES_MAX} in all: split it"
+                )
+            on_value()
+            return scan(text, at)
+
+        return scan_member
+
+    def read_array(place: tuple[str, int], scan: Callable[[str, int], Any]) -> Any:
+        return JSONArray(place, counting(scan))
+
+    def read_object(
+        place: tuple[str, int], strict: bool, scan: Callable[[str, int], Any], *hooks: object
+    ) -> Any:
+        return JSONObject(place, strict, counting(scan), *hooks)
+
+    decoder.parse_array, decoder.parse_object = read_array, read_object  # type: ignore[attr-defined]
+    decoder.scan_once = py_make_scanner(decoder)  # type: ignore[attr-defined]
+    return decoder
+
+
+def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    members = dict(pairs)
+    "".join(members).encode()  # half of a surrogate pair is no text, and a ValueError
+    if len(members) != len(pairs):
+        ((twice, _),) = Counter(name for name, _ in pairs).most_common(1)
+        raise ValueError(f"{shortened(twice)!r} is given twice")
+    return members
+
+
+def _fill(message: Message, given: object, within: str) -> None:
+    """``within``: the path to ``message``, empty for the request itself."""
+    if not isinstance(given, dict):
+        where = within.removesuffix(".")
+        raise invalid(where, "must be an object") if where else malformed("the request must be an object")
+    places = _places(message.DESCRIPTOR)
+    filled: dict[str, str] = {}
+    for name, value in given.items():
+        place = places.get(name)
+        if place is None:
+            known = ", ".join(field.name for field in message.DESCRIPTOR.fields) or "none"
+            hint = did_you_mean(name, places) or f"known: {known}"
+            raise invalid(within + shortened(name), f"there is no such field; {hint}")
+        field = place.field
+        if _selects(field) and (value is None or value == []):
+            raise invalid(within + name, "selects nothing; leave it out for all")
+        if value is None:
+            continue
+        choice = field.containing_oneof.name if field.containing_oneof is not None else field.name
+        if choice in filled and not (
+            places[filled[choice]].field is field and _says_again(message, place, value)
+        ):
+            raise invalid(within + name, f"cannot go with {filled[choice]}: give one of them")
+        filled[choice] = name
+        _set(message, place, value, within + name)
+
+
+def _says_again(message: Message, place: _Place, value: object) -> bool:
+    """Answers have bytes twice, as base64 and as text, and may be sent back."""
+    if place.field.type != FieldDescriptor.TYPE_BYTES or not isinstance(value, str):
+        return False
+    before: bytes = getattr(message, place.field.name)
+    try:
+        return before == (value.encode() if place.as_text else _from_base64(value))
+    except ValueError:
+        return False
+
+
+def _selects(field: FieldDescriptor) -> bool:
+    """Whether a request is about all tasks without it. Given and empty, it must never mean all."""
+    return (field.is_repeated and field.message_type is None) or field.name in _BOUNDS
+
+
+def _set(message: Message, place: _Place, value: object, path: str) -> None:
+    field = place.field
+    kind = field.message_type
+    if kind is None or kind.GetOptions().map_entry or kind.file is not message.DESCRIPTOR.file:
+        _set_value(message, place, value, path)
+    elif not field.is_repeated:
+        part = getattr(message, field.name)
+        part.SetInParent()
+        _fill(part, value, f"{path}.")
+    elif isinstance(value, list):
+        for number, one in enumerate(value):
+            _fill(getattr(message, field.name).add(), one, f"{path}[{number}].")
+    else:
+        raise invalid(path, "must be a list")
+
+
+def _set_value(message: Message, place: _Place, value: object, path: str) -> None:
+    """What holds no messages of the API."""
+    field = place.field
+    try:
+        _check_form(field, value)
+        if place.as_text:
+            if not isinstance(value, str):
+                raise invalid(path, "must be a text")
+            setattr(message, field.name, value.encode())
+        elif field.type == FieldDescriptor.TYPE_BYTES:
+            setattr(message, field.name, _from_base64(value))
+        else:
+            json_format.ParseDict({field.name: value}, message)
+    except (json_format.ParseError, ValueError):
+        raise invalid(path, f"must be {_takes(place)}, is {_shown(value)}") from None
+
+
+def _shown(value: object) -> str:
+    """The beginning of ``value`` as JSON, without writing the rest."""
+    return shortened("".join(islice(json.JSONEncoder().iterencode(value), _SHOWN_MAX + 1)))
+
+
+def _check_form(field: FieldDescriptor, value: object) -> None:
+    """Refuse what protobuf's library takes though its JSON mapping does not: ``1_0``, an offset of 99 hours.
+
+    :raises ValueError:
+    """
+    kind = field.message_type
+    if kind is not None and kind.full_name == _TIMESTAMP:
+        times = value if field.is_repeated else [value]
+        is_right = isinstance(times, list) and all(
+            isinstance(one, str) and _TIME.fullmatch(one) is not None for one in times
+        )
+    elif kind is not None:
+        is_right = isinstance(value, dict)
+    elif field.cpp_type in (FieldDescriptor.CPPTYPE_STRING, FieldDescriptor.CPPTYPE_BOOL):
+        is_right = True
+    elif field.is_repeated:
+        is_right = isinstance(value, list) and all(map(_is_number, value))
+    else:
+        is_right = _is_number(value)
+    if not is_right:
+        raise ValueError("another form")
+
+
+def _is_number(value: object) -> bool:
+    number = float(value) if isinstance(value, str) and _NUMBER.fullmatch(value) else value
+    return (
+        isinstance(number, int | float) and not isinstance(number, bool) and abs(number) <= sys.float_info.max
+    )
+
+
+def _takes(place: _Place) -> str:
+    field = place.field
+    if place.as_text:
+        return "a text without half of a surrogate pair"
+    if field.type == FieldDescriptor.TYPE_BYTES:
+        return f"base64; for text there is {field.name}{TEXT}"
+    kind = field.message_type
+    if kind is not None and kind.GetOptions().map_entry:
+        return "an object whose values are texts"
+    if kind is not None and kind.full_name == _TIMESTAMP:
+        one = "a time such as 2026-12-24T18:00:00Z"
+    else:
+        one = _TAKES[field.cpp_type]
+    return f"a list, each {one}" if field.is_repeated else one
+
+
+def _from_base64(value: object) -> bytes:
+    """Either alphabet, with or without padding. :raises ValueError:"""
+    if not isinstance(value, str) or not _BASE64.fullmatch(value):
+        raise ValueError("not base64")
+    bare = value.rstrip("=").replace("+", "-").replace("/", "_")
+    return urlsafe_b64decode(bare + "=" * (-len(bare) % 4))
+
+
+def _add_texts(message: Message, found: dict[str, Any]) -> None:
+    for field in message.DESCRIPTOR.fields:
+        if field.type == FieldDescriptor.TYPE_BYTES and field.json_name in found:
+            try:
+                found[f"{field.json_name}Text"] = getattr(message, field.name).decode()
+            except UnicodeDecodeError:
+                continue
+        elif field.message_type is not None and field.message_type.file is message.DESCRIPTOR.file:
+            if field.message_type.GetOptions().map_entry or field.json_name not in found:
+                continue
+            part = getattr(message, field.name)
+            if field.is_repeated:
+                for one, one_found in zip(part, found[field.json_name], strict=True):
+                    _add_texts(one, one_found)
+            else:
+                _add_texts(part, found[field.json_name])
+
+
+@lru_cache
+def _places(kind: Descriptor) -> dict[str, _Place]:
+    """The fields of a message by both their names."""
+    places = {}
+    for field in kind.fields:
+        places[field.name] = places[field.json_name] = _Place(field, as_text=False)
+        if field.type == FieldDescriptor.TYPE_BYTES:
+            places[field.name + TEXT] = places[f"{field.json_name}Text"] = _Place(field, as_text=True)
+    return places

@@ -1,0 +1,580 @@
+"""``GET /v1/overview``: what needs attention, and how the tasks around now stand. The console begins with it.
+
+It is worked out while anybody asks, once for all who may see the same namespaces: fifty open pages cost what
+one does. Names, counts and what is due come from this peer's state; charts, lateness and errors from SQL, so
+that they are what anybody's own query says.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from datetime import UTC, datetime, timedelta
+from itertools import islice
+from random import random
+from typing import Any, Final, NamedTuple
+
+import structlog
+from grpc import StatusCode
+from starlette.requests import Request
+from starlette.responses import Response
+
+from raftcore.core.errors import StorageError
+from z4sql.access.users import EVERYTHING, Grant
+from z4sql.rpc.auth import OVERVIEW, Guard
+from z4sql.rpc.errors import CallError
+from z4sql.rpc.methods import opened
+from z4sql.services.live_tables import LiveTables
+from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.record import State
+from z4sql.tasks.schedules import find_error
+from z4sql.times import format_instant
+from z4sql.trouble import (
+    TASKS_MIN,
+    ErrorGroup,
+    HeldUp,
+    Trouble,
+    Waiting,
+    failing,
+    held_up,
+    late,
+    late_schedule,
+)
+from z4sql.web.gateway import CONTENT_TYPE, error_response
+from z4sql.web.sql import WITHOUT_ACCOUNTS, SqlQueries
+
+_AGE_S: Final = 4.5
+"""How old an answer may be: pages ask every 5 s."""
+_REST: Final = 20
+"""Charts are worked out again after so many times what they took, a minute at most."""
+_REST_MAX_S: Final = 60.0
+_REST_OUTDATED: Final = 4
+"""The same while they lack half of the tasks, or of those that are over."""
+_CHARTS_WAIT_S: Final = 0.7
+"""What is known without them is told by then."""
+_GRANTS_MAX: Final = 64
+"""Answers that are kept, for users with other namespaces."""
+_CHARTED: Final = 20
+"""Namespaces in the charts: those that wait, then the largest."""
+_LISTED: Final = 12
+_COUNTED: Final = 200
+"""Namespaces that one statement names."""
+_RETRY_MS: Final = 500
+_STEP_S: Final = 600
+"""Of the charts; the statements below have the number."""
+_AROUND: Final = timedelta(hours=6)
+_HOUR: Final = timedelta(hours=1)
+_LATELY: Final = timedelta(minutes=10)
+_LATE_US: Final = 1_000_000
+_DUE_KEPT_US: Final = 300_000_000
+"""A first due time is looked for again after so long, if no count of tasks changed."""
+_READ_ALONE_MAX: Final = 500
+"""Of more namespaces it is quicker to read the first due times of all there are."""
+_LATE: Final = timedelta(microseconds=_LATE_US)
+"""What is due for less is about to be delivered."""
+_OVERDUE_MAX: Final = 100_000
+"""Overdue tasks that are counted, of all namespaces together."""
+_LATE_SCHEDULE_US: Final = 10_000_000
+"""A schedule is reported once it is this late, which is longer than an election takes."""
+
+_CHART: Final = (
+    "SELECT namespace, UNIX_TIMESTAMP(deliver_at) DIV 600 AS slot, state, attempts > 0 AS tried,"
+    " COUNT(*) AS n FROM tasks WHERE {where} GROUP BY namespace, slot, state, tried"
+)
+_LATENESS: Final = (
+    "SELECT UNIX_TIMESTAMP(deliver_at) DIV 600 AS slot, FLOOR(2 * LOG2(lateness_ms + 1)) AS size,"
+    " COUNT(*) AS n FROM tasks WHERE {where} AND attempts = 1 AND lateness_ms IS NOT NULL GROUP BY slot, size"
+)
+"""By size in steps of half a power of two: enough for a scale of powers of ten, and few rows."""
+_LAST_HOUR: Final = (
+    "SELECT namespace, SUM(state = 'done') AS done, SUM(last_attempt_at >= ?) AS tried"
+    " FROM tasks WHERE {where} GROUP BY namespace"
+)
+_ERRORS: Final = (
+    "SELECT REGEXP_REPLACE(last_error, '[0-9]+', '#') AS error, namespace, MIN(last_error) AS example,"
+    " COUNT(*) AS n, SUM(state = 'dead') AS dead, SUM(state = 'dead' AND finished_at >= ?) AS died,"
+    " MIN(deliver_at) AS since, MAX(last_attempt_at) AS last FROM tasks WHERE {where}"
+    " AND state IN ('scheduled', 'dead') AND last_error <> ''"
+    " GROUP BY error, namespace ORDER BY n DESC LIMIT 200"
+)
+_HELD_UP: Final = (
+    "SELECT namespace, group_name, limit_key, SUM(state = 'scheduled' AND next_attempt_at < ?) AS n,"
+    " MIN(IF(state = 'scheduled', deliver_at, NULL)) AS since, MAX(last_attempt_at) AS last FROM tasks"
+    " WHERE {where} AND (group_name IS NOT NULL OR limit_key IS NOT NULL)"
+    " GROUP BY namespace, group_name, limit_key HAVING last IS NULL OR last < ?"
+    " ORDER BY n DESC LIMIT 20"
+)
+
+Row = Mapping[str, Any]
+_log = structlog.get_logger()
+
+
+@dataclass(slots=True, frozen=True)
+class _Namespace:
+    name: str
+    paused: bool
+    tasks: Mapping[State, int]
+    due_since: datetime | None
+    """Since when the task waits that waits longest; None when none is overdue, or the namespace is paused."""
+
+    @property
+    def size(self) -> int:
+        return self.tasks[State.SCHEDULED] + self.tasks[State.LEASED] + self.tasks[State.DEAD]
+
+
+@dataclass(slots=True, frozen=True)
+class _Charts:
+    """The hours around ``at``, as SQL tells them. A bar is how many tasks are done, due, failing, dead."""
+
+    at: datetime
+    bars: Mapping[str, Mapping[int, Sequence[int]]] = field(default_factory=dict)
+    """By namespace and slot of `_STEP_S`."""
+    lateness: Sequence[Row] = ()
+    errors: Sequence[ErrorGroup] = ()
+    done: int = 0
+    """Tasks that were due within the last hour."""
+    tried: Mapping[str, int] = field(default_factory=dict)
+    """Tasks with an attempt of late, by namespace."""
+    held_up: Sequence[HeldUp] = ()
+    counted: tuple[int, int] = (0, 0)
+    """Tasks, and those that were over, when this was worked out."""
+
+    def lacks_most(self, counted: tuple[int, int]) -> bool:
+        """Whether half of the tasks that are ``counted`` now, or of those that are over, came since."""
+        return any(now > 2 * then for now, then in zip(counted, self.counted, strict=True))
+
+
+class _Asked(NamedTuple):
+    """The namespaces that the statements name: of the charts, of the errors, and of the last hour."""
+
+    charted: Sequence[str]
+    erring: Sequence[str]
+    counted: Sequence[str]
+
+
+class _View:
+    """What those see who may see the same namespaces."""
+
+    def __init__(self) -> None:
+        self.begun_s = 0.0
+        self.answer: asyncio.Task[bytes] | None = None
+        self.charts: _Charts | None = None
+        self.problem = ""
+        """Why they could not be worked out, the last time. Empty while SQL is starting: that passes."""
+        self.charting: asyncio.Task[None] | None = None
+        self.charts_again_s = 0.0
+        """When charts are to be worked out anew."""
+        self.outdated_again_s = 0.0
+        """The same when they lack most of what is there now."""
+
+
+class Overview:
+    """Works out the overview. The route's endpoint is `respond`."""
+
+    def __init__(
+        self,
+        reader: Callable[[], TaskReader | None],
+        live: LiveTables,
+        queries: SqlQueries,
+        guard: Guard | None,
+        *,
+        of_peers: Callable[[], Sequence[Trouble]],
+        now_us: Callable[[], int],
+    ) -> None:
+        self._reader = reader
+        self._live = live
+        self._queries = queries
+        self._guard = guard
+        self._of_peers = of_peers
+        self._now_us = now_us
+        self._views: dict[tuple[str, ...], _View] = {}
+        self._dues = FirstDues()
+
+    async def respond(self, request: Request) -> Response:
+        try:
+            admitted = self._guard and self._guard.admit_request(OVERVIEW, request)
+            user, grant = (admitted.user_name, admitted.grant) if admitted else (WITHOUT_ACCOUNTS, EVERYTHING)
+            answer = await asyncio.shield(self._answer(user, grant))
+        except CallError as error:
+            return error_response(error)
+        return Response(answer, headers={"cache-control": "no-store"}, media_type=CONTENT_TYPE)
+
+    def _answer(self, user: str, grant: Grant) -> asyncio.Task[bytes]:
+        """One that is young enough, or under way. It goes on when those who asked for it leave."""
+        key = tuple(sorted(grant.patterns))
+        view = self._views.pop(key, None) or _View()
+        self._views[key] = view
+        while len(self._views) > _GRANTS_MAX:
+            del self._views[next(iter(self._views))]
+        now_s = time.monotonic()
+        kept = view.answer
+        if kept is None or (kept.done() and (now_s - view.begun_s > _AGE_S or kept.exception())):
+            view.begun_s = now_s
+            kept = view.answer = asyncio.create_task(self._work_out(view, user, grant))
+        return kept
+
+    async def _work_out(self, view: _View, user: str, grant: Grant) -> bytes:
+        now = datetime.fromtimestamp(self._now_us() / 1e6, UTC)
+        reader = opened(self._reader())
+        try:
+            spaces = await asyncio.to_thread(_namespaces, reader, grant, now, self._dues)
+        except StorageError:
+            problem = "the state of this peer is being replaced; ask again in a moment"
+            raise CallError(StatusCode.UNAVAILABLE, problem, reason="OPENING", retry_ms=_RETRY_MS) from None
+        consumers = await self._consumers(grant)
+        waiting = await asyncio.to_thread(_waiting, reader, spaces, consumers, now)
+        first = {one.namespace: None for one in waiting}
+        largest = [one.name for one in spaces if not one.paused]
+        charted = [*first, *(name for name in largest if name not in first)][:_CHARTED]
+        # Those with dead tasks, then the largest: errors are looked for whoever else waits.
+        dead = {one.name: one.tasks[State.DEAD] for one in spaces}
+        erring = sorted(largest, key=lambda name: -dead[name])[:_COUNTED]
+        counted = _counted(spaces)
+        charts = view.charts or _Charts(now)
+        if view.charting is None and time.monotonic() >= (
+            view.outdated_again_s if charts.lacks_most(counted) else view.charts_again_s
+        ):
+            asked = _Asked(charted, erring, largest[:_COUNTED])
+            view.charting = asyncio.create_task(self._charts(view, user, asked, counted, now))
+        if view.charting is not None:
+            await asyncio.wait((view.charting,), timeout=_CHARTS_WAIT_S)
+        charts = view.charts or _Charts(now)
+        is_complete = view.charts is not None and not view.problem and not charts.lacks_most(counted)
+        if not is_complete and not view.problem:
+            view.begun_s = 0.0
+        overdue = {one.namespace: one for one in waiting}
+        standing = [lane for lane in charts.held_up if lane.namespace not in overdue]
+        troubles = late(waiting, now) + held_up(standing) + failing(charts.errors, charts.tried)
+        troubles += await asyncio.to_thread(_find_late_schedules, reader, grant, self._now_us())
+        troubles = [*self._of_peers(), *sorted(troubles, key=lambda trouble: -trouble.tasks)]
+        concerned = {name: trouble.kind for trouble in reversed(troubles) for name in trouble.namespaces}
+        # The sort is stable, and `spaces` has the largest first.
+        listed = sorted(spaces, key=lambda one: (one.name not in concerned, one.paused))[:_LISTED]
+        oldest = min(waiting, key=lambda one: one.oldest, default=None)
+        with_dead = max(spaces, key=lambda one: one.tasks[State.DEAD], default=None)
+        told = {
+            "at": format_instant(now),
+            "is_complete": is_complete,
+            "problem": view.problem,
+            "troubles": [asdict(trouble) for trouble in troubles],
+            "namespaces_total": len(spaces),
+            "overdue": sum(one.tasks for one in waiting),
+            "overdue_is_all": len(waiting) == sum(one.due_since is not None for one in spaces)
+            and all(one.is_counted for one in waiting),
+            "oldest_due": oldest and {"at": format_instant(oldest.oldest), "namespace": oldest.namespace},
+            "running": sum(one.tasks[State.LEASED] for one in spaces),
+            "consumers": None if consumers is None else sum(len(some) for some in consumers.values()),
+            "done_last_hour": charts.done,
+            "dead": sum(one.tasks[State.DEAD] for one in spaces),
+            "most_dead": with_dead and {"namespace": with_dead.name, "tasks": with_dead.tasks[State.DEAD]},
+            "charted": len(charted),
+            "step_s": _STEP_S,
+            "from": format_instant(charts.at - _AROUND),
+            "to": format_instant(charts.at + _AROUND),
+            "bars": _sum(charts.bars.values()),
+            "lateness": list(charts.lateness),
+            "namespaces": [
+                {
+                    "name": one.name,
+                    "paused": one.paused,
+                    "trouble": concerned.get(one.name),
+                    "scheduled": one.tasks[State.SCHEDULED],
+                    "leased": one.tasks[State.LEASED],
+                    "dead": one.tasks[State.DEAD],
+                    "due_since": one.due_since and format_instant(one.due_since),
+                    "overdue": overdue[one.name].tasks if one.name in overdue else 0,
+                    "consumers": None if consumers is None else len(consumers.get(one.name, ())),
+                    "bars": charts.bars.get(one.name, {}),
+                }
+                for one in listed
+            ],
+            "errors": [
+                {
+                    "example": group.example,
+                    "namespaces": group.namespaces,
+                    "tasks": group.tasks,
+                    "since": format_instant(group.since),
+                    "last": format_instant(group.last),
+                    "search": group.search,
+                }
+                for group in charts.errors
+            ],
+        }
+        return json.dumps(told).encode()
+
+    async def _consumers(self, grant: Grant) -> dict[str, list[Row]] | None:
+        """By namespace; None while nobody leads who would know them."""
+        rows = await self._live.rows("consumers")
+        if not rows:
+            return None
+        found: dict[str, list[Row]] = defaultdict(list)
+        for row in json.loads(rows):
+            if grant.allows(row["namespace"]):
+                found[row["namespace"]].append(row)
+        return found
+
+    async def _charts(
+        self, view: _View, user: str, asked: _Asked, counted: tuple[int, int], now: datetime
+    ) -> None:
+        """Put new ones into ``view``; when that fails, the former stay."""
+        begun_s = time.monotonic()
+        try:
+            view.charts = replace(await self._charted(user, asked, now), counted=counted)
+            view.problem = ""
+        except CallError as problem:
+            if problem.retry_ms:
+                view.problem = ""
+            elif problem.code is StatusCode.UNAVAILABLE:
+                view.problem = problem.message
+            else:
+                # The message is long, and about a statement that no reader wrote.
+                view.problem = "SQL gave no answer; this peer's log says why"
+            _log.info("overview_without_charts", reason=problem.message)
+        finally:
+            took_s = time.monotonic() - begun_s
+            view.charting, view.charts_again_s = None, begun_s + min(_REST * took_s, _REST_MAX_S)
+            view.outdated_again_s = begun_s + min(_REST_OUTDATED * took_s, _REST_MAX_S)
+
+    async def _charted(self, user: str, asked: _Asked, now: datetime) -> _Charts:
+        begin, end = now - _AROUND, now + _AROUND
+        if not asked.charted:
+            return _Charts(now)
+        lately = _for_sql(now - _LATELY)
+        laned = await asyncio.to_thread(_with_lanes, opened(self._reader()), asked.charted)
+        chart, sizes, errors, hour, held = await asyncio.gather(
+            self._select(user, _CHART, asked.charted, begin, end),
+            self._select(user, _LATENESS, asked.charted, begin, now),
+            self._select(user, _ERRORS, asked.erring, begin, end, before=_for_sql(now - _HOUR)),
+            self._select(user, _LAST_HOUR, asked.counted, now - _HOUR, now, before=lately),
+            self._select(user, _HELD_UP, laned, begin, now, before=lately, after=lately),
+        )
+        return _Charts(
+            now,
+            _bars(chart),
+            _quantiles(sizes),
+            _groups(errors),
+            sum(row["done"] or 0 for row in hour),
+            {row["namespace"]: row["tried"] or 0 for row in hour},
+            [_held_up(row) for row in held if row["n"] >= TASKS_MIN],
+        )
+
+    async def _select(
+        self,
+        user: str,
+        query: str,
+        names: Sequence[str],
+        begin: datetime,
+        end: datetime,
+        *,
+        before: str = "",
+        after: str = "",
+    ) -> list[Row]:
+        """Of tasks of ``names`` due in ``[begin, end)``. ``before``, ``after``: for a ``?`` on that side."""
+        if not names:
+            return []
+        places = ", ".join("?" * len(names))
+        where = f"namespace IN ({places}) AND deliver_at >= ? AND deliver_at < ?"
+        params = [before, *names, _for_sql(begin), _for_sql(end), after]
+        return await self._queries.rows(user, query.format(where=where), [one for one in params if one])
+
+
+class _FirstDue(NamedTuple):
+    due_us: int | None
+    tasks: Mapping[State, int]
+    read_us: int
+    until_us: int
+
+    def holds(self, tasks: Mapping[State, int], now_us: int) -> bool:
+        """False also where its time has come since: the task may have been put off."""
+        has_come = self.due_us is not None and self.read_us < self.due_us <= now_us
+        return self.tasks == tasks and now_us <= self.until_us and not has_come
+
+
+class FirstDues:
+    """When the first task of each namespace is due. To look for all of thousands each time takes too long."""
+
+    def __init__(self) -> None:
+        self._kept: dict[str, _FirstDue] = {}
+
+    def since(
+        self, reader: TaskReader, waiting: Mapping[str, Mapping[State, int]], now_us: int
+    ) -> dict[str, int]:
+        """Since when one is due that nobody has, by namespace. ``waiting``: how many tasks each has now."""
+        outdated = [
+            name
+            for name, tasks in waiting.items()
+            if name not in self._kept or not self._kept[name].holds(tasks, now_us)
+        ]
+        every = reader.first_dues_us() if len(outdated) > _READ_ALONE_MAX else None
+        for name in outdated:
+            due_us = reader.first_due_us(name) if every is None else every.get(name)
+            # Not all at the same time.
+            until_us = now_us + int(_DUE_KEPT_US * (0.5 + random()))  # noqa: S311
+            self._kept[name] = _FirstDue(due_us, waiting[name], now_us, until_us)
+        firsts = {name: self._kept[name].due_us for name in waiting}
+        return {name: due_us for name, due_us in firsts.items() if due_us is not None and due_us <= now_us}
+
+
+def _namespaces(reader: TaskReader, grant: Grant, now: datetime, dues: FirstDues) -> list[_Namespace]:
+    """Those of ``grant``, the largest first. Reads a few keys for some of them: in a thread."""
+    now_us = int(now.timestamp() * 1e6)
+    counts, none = reader.counts_of_namespaces(), dict.fromkeys(State, 0)
+    paused = {
+        name: settings.is_paused(now_us)
+        for name, settings in reader.namespaces().items()
+        if grant.everything or grant.allows(name)
+    }
+    tasks = {name: counts.get(name, none) for name in paused}
+    waiting = {name: some for name, some in tasks.items() if some[State.SCHEDULED] and not paused[name]}
+    since = dues.since(reader, waiting, now_us - _LATE_US)
+    found = [
+        _Namespace(
+            name,
+            paused[name],
+            some,
+            datetime.fromtimestamp(since[name] / 1e6, UTC) if name in since else None,
+        )
+        for name, some in tasks.items()
+    ]
+    return sorted(found, key=lambda one: (-one.size, one.name))
+
+
+def _waiting(
+    reader: TaskReader,
+    spaces: Sequence[_Namespace],
+    consumers: Mapping[str, Sequence[Row]] | None,
+    now: datetime,
+) -> list[Waiting]:
+    """Those whose tasks are overdue, that which waits longest first; at most `_COUNTED`. In a thread."""
+    since = {one.name: one.due_since for one in spaces if one.due_since is not None}
+    names = sorted(since, key=since.__getitem__)[:_COUNTED]
+    late_us = int((now - _LATE).timestamp() * 1e6)
+    found = []
+    for name in names:
+        most = _OVERDUE_MAX // len(names)
+        try:
+            tasks = reader.count_due(name, late_us, most)
+        except StorageError:
+            tasks = 0  # The state is being replaced.
+        there = None if consumers is None else consumers.get(name, ())
+        credit = sum(0 if one["draining"] else one["credit"] for one in there or ())
+        known = None if there is None else len(there)
+        found.append(Waiting(name, max(1, tasks), since[name], known, credit, is_counted=tasks < most))
+    return found
+
+
+def _find_late_schedules(reader: TaskReader, grant: Grant, now_us: int) -> list[Trouble]:
+    """Return the latest schedules in the namespaces of ``grant``. This runs in a thread."""
+    found = []
+    try:
+        names = (one for one in reader.late_schedules(now_us - _LATE_SCHEDULE_US) if grant.allows(one[0]))
+        for namespace, name in islice(names, _LISTED):
+            if (schedule := reader.schedule(namespace, name)) is not None and schedule.is_due(now_us):
+                error = find_error(schedule, reader.quotas_covering(namespace), now_us)
+                lateness = timedelta(microseconds=schedule.lateness_us(now_us))
+                found.append(late_schedule(namespace, name, lateness, str(error or "")))
+    except StorageError:
+        return []  # A snapshot is replacing the state.
+    return found
+
+
+def _with_lanes(reader: TaskReader, names: Iterable[str]) -> list[str]:
+    """Those of ``names`` with groups or limit keys."""
+    try:
+        return [name for name in names if reader.has_lanes(name)]
+    except StorageError:
+        return []  # The state is being replaced: the next charts have them.
+
+
+def _held_up(row: Row) -> HeldUp:
+    kind, name = ("group", row["group_name"]) if row["group_name"] else ("limit key", row["limit_key"])
+    return HeldUp(row["namespace"], kind, name, int(row["n"]), _from_sql(row["since"]))
+
+
+def _counted(spaces: Iterable[_Namespace]) -> tuple[int, int]:
+    """How many tasks there are that are delivered, and how many of them are over."""
+    tasks = [one.tasks for one in spaces if not one.paused]
+    over = sum(each[State.DONE] + each[State.DEAD] for each in tasks)
+    return over + sum(each[State.SCHEDULED] + each[State.LEASED] for each in tasks), over
+
+
+def _bars(rows: Sequence[Row]) -> dict[str, dict[int, list[int]]]:
+    bars: dict[str, dict[int, list[int]]] = defaultdict(lambda: defaultdict(lambda: [0, 0, 0, 0]))
+    for row in rows:
+        match row["state"]:
+            case "done":
+                kind = 0
+            case "dead" | "expired":
+                kind = 3
+            case "canceled":
+                continue
+            case "scheduled" if row["tried"]:
+                kind = 2
+            case _:
+                kind = 1
+        bars[row["namespace"]][row["slot"]][kind] += row["n"]
+    return bars
+
+
+def _sum(of_namespaces: Iterable[Mapping[int, Sequence[int]]]) -> dict[int, list[int]]:
+    total: dict[int, list[int]] = {}
+    for bars in of_namespaces:
+        for slot, bar in bars.items():
+            total[slot] = [a + b for a, b in zip(total.get(slot, (0, 0, 0, 0)), bar, strict=True)]
+    return total
+
+
+def _quantiles(rows: Sequence[Row]) -> list[Row]:
+    """For each step, how late half of the tasks were at most, and 99 of 100."""
+    slots: dict[int, list[tuple[int, int]]] = defaultdict(list)
+    for row in rows:
+        slots[row["slot"]].append((row["size"], row["n"]))
+
+    def within(sizes: Sequence[tuple[int, int]], part: float) -> int:
+        wanted, seen = part * sum(count for _, count in sizes), 0
+        for size, count in sizes:
+            seen += count
+            if seen >= wanted:
+                return round(2 ** ((size + 1) / 2) - 1)
+        return 0
+
+    return [
+        {
+            "at": format_instant(datetime.fromtimestamp((slot + 0.5) * _STEP_S, UTC)),
+            "half_ms": within(sorted(sizes), 0.5),
+            "most_ms": within(sorted(sizes), 0.99),
+        }
+        for slot, sizes in sorted(slots.items())
+    ]
+
+
+def _groups(rows: Sequence[Row]) -> list[ErrorGroup]:
+    """Rows are by error and namespace; the errors of most tasks first."""
+    errors: dict[str, list[Row]] = defaultdict(list)
+    for row in rows:
+        errors[row["error"]].append(row)
+    groups = [
+        ErrorGroup(
+            example=some[0]["example"],
+            namespaces=[row["namespace"] for row in some],
+            tasks=sum(row["n"] for row in some),
+            dead=sum(row["dead"] for row in some),
+            died_of_late=sum(row["died"] or 0 for row in some),
+            since=min(_from_sql(row["since"]) for row in some),
+            last=max(_from_sql(row["last"] or row["since"]) for row in some),
+        )
+        for some in errors.values()
+    ]
+    return sorted(groups, key=lambda group: -group.tasks)[:_CHARTED]
+
+
+def _for_sql(at: datetime) -> str:
+    return at.strftime("%Y-%m-%d %H:%M:%S.%f")
+
+
+def _from_sql(text: str) -> datetime:
+    return datetime.fromisoformat(text).replace(tzinfo=UTC)

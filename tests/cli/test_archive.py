@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from z4sql import archive
+from z4sql.archive import archiver as archive
 from z4sql.cli import archive as command
 
 pytestmark = pytest.mark.fast

@@ -24,7 +24,7 @@ from z4sql.cli.produce import read_line
 from z4sql.cli.status import print_status
 from z4sql.cli.z4t import make_parser
 from z4sql.client import ConnectedConsumer, Namespace, Task, TaskEvent
-from z4sql.explanation import explain
+from z4sql.diagnostics.explanation import explain
 from z4sql.proto import z4_pb2 as pb
 
 NOW = datetime(2022, 4, 16, 10, 0, tzinfo=UTC)

@@ -18,9 +18,9 @@ import pytest
 import yaml
 
 from tests.delivery.streams import wait_for
-from z4sql import config
 from z4sql.cli.local_cluster import LocalCluster, free_ports
 from z4sql.cli.z4t import make_parser
+from z4sql.server import config
 from z4sql.versions import RELEASE
 
 ROOT = Path(__file__).resolve().parents[2]

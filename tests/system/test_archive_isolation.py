@@ -12,8 +12,8 @@ import pymysql
 import pytest
 
 from tests.system.releases import ROOT, run_source, source_of
-from z4sql import archive
-from z4sql.archive_paths import folder_of
+from z4sql.archive import archiver as archive
+from z4sql.archive.paths import folder_of
 from z4sql.cli import z4
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask

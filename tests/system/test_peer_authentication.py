@@ -22,12 +22,12 @@ from raftcore.transport.frames import VERSION
 from tests.system.releases import ROOT, run_source, source_of
 from z4sql.access.certificates import make_set
 from z4sql.access.users import AccessFileError, new_token, token_hash
+from z4sql.backup.restore import CannotRecover, Survivor, who_goes_on
 from z4sql.cli import z4
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
-from z4sql.config import load
 from z4sql.proto import z4_pb2 as pb
-from z4sql.restore import CannotRecover, Survivor, who_goes_on
-from z4sql.security import Security
+from z4sql.server.config import load
+from z4sql.server.security import Security
 
 ADMIN = new_token()
 _TIMEOUT_S = 90.0

@@ -18,7 +18,7 @@ from raftcore.host.host import Host
 from raftcore.storage.kv import Store
 from tests.system.idle_process import within
 from z4sql.changefeed import ChangeFeed
-from z4sql.peer import PeerState, _FeedSource
+from z4sql.server.peer import PeerState, _FeedSource
 from z4sql.sql.scan.follower import FollowerCopy
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.model import NewTask

@@ -28,7 +28,7 @@ def finished(machine: TaskMachine, namespace: str) -> set[Finished]:
 
 
 def archive(history: History, machine: TaskMachine, namespace: str, limit: int) -> list[Finished]:
-    """Archive at most ``limit`` more tasks, as `z4sql.archive` does."""
+    """Archive at most ``limit`` more tasks, as `z4sql.archive.archiver` does."""
     reader = TaskReader(machine.store)
     known = reader.archive(namespace) or pb.Archive()
     # Later stamps than those of all that has finished.

@@ -33,10 +33,10 @@ from tests.rpc.plain_calls import call
 from tests.system.idle_process import within
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
-from z4sql.peer import PeerState
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.health import Health
+from z4sql.server.peer import PeerState
 
 JSON = {"content-type": "application/json"}
 CREATE = "/z4.Collection/CreateTask"

@@ -17,7 +17,7 @@ from z4sql.times import format_duration
 from z4sql.urls import strip_credentials
 
 if TYPE_CHECKING:
-    from z4sql.archive import Archiver
+    from z4sql.archive.archiver import Archiver
     from z4sql.client.connection import ClusterConnection
 
 _EVERY: Final = timedelta(minutes=10)
@@ -39,7 +39,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Until a signal comes; what is not archived then is when it runs again."""
-    from z4sql.archive import ArchiveProblem
+    from z4sql.archive.archiver import ArchiveProblem
     from z4sql.client import Z4Error
 
     try:
@@ -57,7 +57,7 @@ def run(options: argparse.Namespace) -> int:
 
 async def _run(options: argparse.Namespace) -> int:
     """:raises CommandError: :raises ArchiveProblem: :raises Z4Error: :raises OSError:"""
-    from z4sql.archive import Archiver, Destination
+    from z4sql.archive.archiver import Archiver, Destination
     from z4sql.client.connection import ClusterConnection
 
     if not options.every:
@@ -108,7 +108,7 @@ async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: as
 
 async def _keep_on(options: argparse.Namespace, connection: ClusterConnection) -> None:
     """What fails is tried again in the next round, with the object store's credentials as they are then."""
-    from z4sql.archive import ArchiveProblem, Archiver, Destination
+    from z4sql.archive.archiver import ArchiveProblem, Archiver, Destination
     from z4sql.client import Z4Error
 
     stopping = asyncio.Event()

@@ -28,7 +28,7 @@ from z4sql.cli.command import (
 )
 
 if TYPE_CHECKING:
-    from z4sql.backup import BackupInfo, StateFile
+    from z4sql.backup.format import BackupInfo, StateFile
     from z4sql.proto import z4_pb2 as pb
 
 
@@ -47,7 +47,7 @@ def add(commands: Commands) -> None:
 
 
 def _backup(options: argparse.Namespace) -> None:
-    from z4sql.backup import BrokenBackup
+    from z4sql.backup.format import BrokenBackup
 
     match options.words:
         case ["verify", file]:
@@ -63,7 +63,7 @@ def _backup(options: argparse.Namespace) -> None:
 
 
 def _verified(file: str) -> BackupInfo:
-    from z4sql.restore import verify_backup
+    from z4sql.backup.restore import verify_backup
 
     with _path(file).open("rb") as source:
         return verify_backup(source)
@@ -104,7 +104,7 @@ def _received(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo
 
     One that knows no leader may have been cut off for long: that is said, since cron keeps the newest files.
     """
-    from z4sql.backup import BackupInfo, write_backup
+    from z4sql.backup.format import BackupInfo, write_backup
     from z4sql.proto import z4_pb2 as pb
 
     peer, cluster = asked(options)
@@ -136,7 +136,7 @@ def _received(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo
 
 def _files(parts: Iterator[pb.BackupPart]) -> Iterator[StateFile]:
     """The files among ``parts``. Each is read to its end before the next one."""
-    from z4sql.backup import StateFile
+    from z4sql.backup.format import StateFile
 
     def content(size_bytes: int) -> Iterator[bytes]:
         while size_bytes > 0:
@@ -172,10 +172,10 @@ def add_restore_flags(parser: argparse.ArgumentParser) -> None:
 
 def restore(options: argparse.Namespace) -> int:
     """Run ``z4 restore``; the exit code."""
-    from z4sql import config
-    from z4sql.backup import BrokenBackup
-    from z4sql.restore import CannotRecover, owners_kept
-    from z4sql.restore import restore as restored
+    from z4sql.backup.format import BrokenBackup
+    from z4sql.backup.restore import CannotRecover, owners_kept
+    from z4sql.backup.restore import restore as restored
+    from z4sql.server import config
 
     try:
         state_dir, log_dir = config.data_directories(vars(options), os.environ)
@@ -207,7 +207,7 @@ def restore(options: argparse.Namespace) -> int:
 
 def add_recover_flags(parser: argparse.ArgumentParser) -> None:
     """Of ``z4 recover``, which takes the settings of ``z4 server``."""
-    from z4sql.config import add_flags
+    from z4sql.server.config import add_flags
 
     add_flags(parser)
     parser.add_argument("--yes", action="store_true", help="do not ask")
@@ -217,10 +217,10 @@ def recover(options: argparse.Namespace) -> int:
     """Run ``z4 recover``; the exit code."""
     import asyncio
 
-    from z4sql import config
     from z4sql.access.users import AccessFileError
-    from z4sql.restore import CannotRecover, make_cluster_of_one, owners_kept, survivor, who_goes_on
-    from z4sql.security import Security
+    from z4sql.backup.restore import CannotRecover, make_cluster_of_one, owners_kept, survivor, who_goes_on
+    from z4sql.server import config
+    from z4sql.server.security import Security
 
     try:
         settings = config.load(vars(options), os.environ)

@@ -123,7 +123,7 @@ def _quote_formula(value: object) -> object:
 
 
 def _parquet(file: IO[bytes]) -> TaskWriter:
-    from z4sql.task_files import ParquetWriter
+    from z4sql.archive.parquet import ParquetWriter
 
     return ParquetWriter(file)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import IO, Self
 
 from z4sql.cli import z4t
-from z4sql.config import without_settings
+from z4sql.server.config import without_settings
 from z4sql.testing import ClusterFailed
 from z4sql.testing.ports import free_ports as free_port_numbers
 from z4sql.testing.ports import take as take_port

@@ -71,7 +71,7 @@ def _parse_max_tasks(text: str) -> int | None:
 
 
 def _parse_max_bytes(text: str) -> int | None:
-    from z4sql.config import parse_size
+    from z4sql.server.config import parse_size
 
     try:
         return None if text == "none" else parse_size(text)

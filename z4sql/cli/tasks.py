@@ -40,7 +40,7 @@ from z4sql.cli.output import (
     task_row,
 )
 from z4sql.cli.terminal import data_stdout
-from z4sql.explanation import explain
+from z4sql.diagnostics.explanation import explain
 
 if TYPE_CHECKING:
     from z4sql.client import Client, ConnectedConsumer, Namespace, Task

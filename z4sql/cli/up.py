@@ -28,7 +28,7 @@ from z4sql.cli.local_cluster import (
     usual_ports,
 )
 from z4sql.cli.output import print_table
-from z4sql.config import PREFIX, ConfigError, check_setting, load
+from z4sql.server.config import PREFIX, ConfigError, check_setting, load
 from z4sql.testing import ClusterFailed
 
 _FIELDS: Final = ("data", "settings", "peers")

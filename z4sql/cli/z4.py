@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
-from z4sql.lean_imports import Without
+from z4sql.runtime.lean_imports import Without
 
 with Without("rich"):
     from z4sql.access.users import (
@@ -111,7 +111,7 @@ def _run(arguments: Sequence[str] | None) -> int:
 
 
 def _add_server(parser: argparse.ArgumentParser) -> None:
-    from z4sql.config import add_flags
+    from z4sql.server.config import add_flags
 
     add_flags(parser)
     parser.add_argument(
@@ -135,7 +135,7 @@ def _server(options: argparse.Namespace) -> int:
     if not sys.stderr.isatty():
         # Until the peer listens for it: what it asks to be read again is not read yet.
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    from z4sql.config import ConfigError, load
+    from z4sql.server.config import ConfigError, load
 
     read_settings = partial(load, vars(options), os.environ)
     try:
@@ -145,7 +145,7 @@ def _server(options: argparse.Namespace) -> int:
         return 2
     # Nothing of what is imported becomes garbage, and looking for it takes a tenth of the time.
     gc.disable()
-    from z4sql.peer import run
+    from z4sql.server.peer import run
 
     gc.enable()
     if options.until_input_ends:

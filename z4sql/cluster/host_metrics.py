@@ -12,7 +12,7 @@ from raftcore.core.errors import NotLeader
 from raftcore.host.host import Host
 from raftcore.host.metrics import HostReport, Shares
 from raftcore.replica import ReplicaStatus
-from z4sql.telemetry import Spread
+from z4sql.runtime.telemetry import Spread
 
 _SYNC_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5)
 _MADE_S: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)

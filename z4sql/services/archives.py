@@ -1,4 +1,4 @@
-"""The Archives service: finished tasks in the order in which they finished. `z4sql.archive` asks for them."""
+"""The Archives service: finished tasks in the order in which they finished. `z4sql.archive.archiver` asks for them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 
 from grpc import StatusCode
 
-from z4sql.archive_paths import folder_of, is_part_of
+from z4sql.archive.paths import folder_of, is_part_of
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import Forwarding, time_left

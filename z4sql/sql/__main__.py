@@ -9,7 +9,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from z4sql.lean_imports import Without
+from z4sql.runtime.lean_imports import Without
 
 # For good: pyarrow looks for pandas when it makes its first array.
 sys.meta_path.insert(0, Without("pandas", "rich"))

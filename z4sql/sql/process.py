@@ -30,7 +30,8 @@ import uvloop
 
 from z4sql.access.tls import TlsFiles, server_context
 from z4sql.access.users import AccessBook
-from z4sql.allocator import keep_freed_memory
+from z4sql.runtime.allocator import keep_freed_memory
+from z4sql.runtime.telemetry import configure_logging
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.executor.executor import QueryService, QuerySettings
@@ -43,7 +44,6 @@ from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.json_queries import JsonQueries
 from z4sql.sql.wire.server import WireServer
 from z4sql.sql.wire.stream import WireSettings
-from z4sql.telemetry import configure_logging
 
 _NICENESS: Final = 5
 _OOM_SCORE: Final = 300

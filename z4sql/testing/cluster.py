@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import IO, Final, Self
 
 from z4sql.client import AsyncClient, Client
-from z4sql.config import without_settings
+from z4sql.server.config import without_settings
 from z4sql.testing.clock import Clock
 from z4sql.testing.ports import free_ports
 

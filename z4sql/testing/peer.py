@@ -8,16 +8,16 @@ import sys
 import threading
 from pathlib import Path
 
-from z4sql.lean_imports import Without
+from z4sql.runtime.lean_imports import Without
 
 with Without("rich"):
-    from z4sql.config import load
+    from z4sql.server.config import load
 
 
 def main(directory: Path, ports: list[int]) -> int:
     """Run a peer in ``directory`` until the standard input ends; ``ports``: service, peer, SQL, metrics."""
     from raftcore.host.cluster_time import HostClocks
-    from z4sql.peer import run
+    from z4sql.server.peer import run
     from z4sql.testing.clock import Clock
 
     service_port, peer_port, sql_port, metrics_port = ports

@@ -24,6 +24,7 @@ from starlette.responses import Response
 from raftcore.cluster.registry import Registry
 from raftcore.host.host import Host
 from z4sql.cluster.shards import known_shards
+from z4sql.diagnostics.alerts import PeerNow, Trouble, leaderless, of_peers
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import HISTORY, Guard
 from z4sql.rpc.errors import CallError
@@ -31,7 +32,6 @@ from z4sql.rpc.methods import Context, LocalCall
 from z4sql.rpc.redaction import clear_disk_figures
 from z4sql.tasks.reader import TaskReader
 from z4sql.times import format_instant
-from z4sql.trouble import PeerNow, Trouble, leaderless, of_peers
 from z4sql.web.gateway import CONTENT_TYPE, error_response
 
 _POLL_S: Final = 5.0

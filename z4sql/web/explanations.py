@@ -10,7 +10,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from z4sql.client.model import ConnectedConsumer, Namespace, Task
-from z4sql.explanation import explain
+from z4sql.diagnostics.explanation import explain
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import EXPLAIN, Guard
 from z4sql.rpc.errors import CallError

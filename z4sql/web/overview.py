@@ -25,15 +25,7 @@ from starlette.responses import Response
 
 from raftcore.core.errors import StorageError
 from z4sql.access.users import EVERYTHING, Grant
-from z4sql.rpc.auth import OVERVIEW, Guard
-from z4sql.rpc.errors import CallError
-from z4sql.rpc.methods import opened
-from z4sql.services.live_tables import LiveTables
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import State
-from z4sql.tasks.schedules import find_error
-from z4sql.times import format_instant
-from z4sql.trouble import (
+from z4sql.diagnostics.alerts import (
     TASKS_MIN,
     ErrorGroup,
     HeldUp,
@@ -44,6 +36,14 @@ from z4sql.trouble import (
     late,
     late_schedule,
 )
+from z4sql.rpc.auth import OVERVIEW, Guard
+from z4sql.rpc.errors import CallError
+from z4sql.rpc.methods import opened
+from z4sql.services.live_tables import LiveTables
+from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.record import State
+from z4sql.tasks.schedules import find_error
+from z4sql.times import format_instant
 from z4sql.web.gateway import CONTENT_TYPE, error_response
 from z4sql.web.sql import WITHOUT_ACCOUNTS, SqlQueries
 

@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from z4sql.lean_imports import Without
+from z4sql.runtime.lean_imports import Without
 
 with Without("rich"):
     import structlog

@@ -42,7 +42,7 @@ from raftcore.storage.tables import MemoryTable
 from raftcore.storage.verification import verify_checkpoint
 from raftcore.storage.watermark_file import WatermarkFile, open_log_store
 from raftcore.transport.grpc_transport import GrpcTransport, GrpcTransportConfig
-from z4sql.backup import BackupInfo, BrokenBackup, read_backup
+from z4sql.backup.format import BackupInfo, BrokenBackup, read_backup
 from z4sql.cluster.shards import REGISTRY, TASKS, shard_of, store_of_keys
 from z4sql.tasks._pb import command_pb2 as command_pb
 from z4sql.tasks.commands import CommandBuilder, LifeCommands

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from z4sql.config import ConfigError, load, split_address, unknown_variables
+from z4sql.server.config import ConfigError, load, split_address, unknown_variables
 
 pytestmark = pytest.mark.fast
 
@@ -184,7 +184,7 @@ def test_a_peer_finds_its_own_address_in_the_list_that_all_are_given(
 
 
 def test_a_peer_is_told_by_its_name_or_by_that_of_its_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("z4sql.config.gethostname", lambda: "Node-7.example")
+    monkeypatch.setattr("z4sql.server.config.gethostname", lambda: "Node-7.example")
     join = "z4-0.z4.default.svc:6356,node-7:6356,node-8:6356"
     open_to_all = {"Z4_INSECURE": "true", "Z4_JOIN": join}
     assert load({}, {"Z4_PEER_ID": "c"} | open_to_all).peer_advertise_addr == "node-7:6356"

@@ -17,7 +17,7 @@ import structlog
 from raftcore.core.errors import RaftError
 from raftcore.host.host import Host
 from raftcore.storage.directory import sync_directory
-from z4sql.config import Settings
+from z4sql.server.config import Settings
 
 _AUTHENTICATED_VERSION: Final = 4
 _REQUIRED_MARKER: Final = "peer-authentication-required"

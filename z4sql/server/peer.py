@@ -37,7 +37,7 @@ from raftcore.replica import ReplicaStatus
 from raftcore.storage.directory import PRIVATE, directory_bytes
 from raftcore.storage.kv import Store
 from z4sql.access.users import AccessFileError
-from z4sql.allocator import keep_freed_memory
+from z4sql.backup.restore import UNFINISHED, WATERMARK_FILE, remedy
 from z4sql.changefeed import ChangeFeed
 from z4sql.cluster.clock_sync import ClockWatch
 from z4sql.cluster.disks import Disks, disk_bytes
@@ -47,11 +47,8 @@ from z4sql.cluster.member_reports import MemberReports
 from z4sql.cluster.registration import Registration
 from z4sql.cluster.shards import BUILT_IN, REGISTRY, TASKS, store_of_keys
 from z4sql.cluster.upgrade import Upgrade
-from z4sql.config import PREFIX, ConfigError, Settings, is_loopback, unknown_variables
 from z4sql.delivery.dispatcher import Dispatcher
-from z4sql.peer_trust import PeerTrust
 from z4sql.proto import z4_pb2 as pb
-from z4sql.restore import UNFINISHED, WATERMARK_FILE, remedy
 from z4sql.rpc.audit_log import AuditLog
 from z4sql.rpc.auth import EXPLAIN, HISTORY, OVERVIEW
 from z4sql.rpc.errors import CallError
@@ -59,7 +56,11 @@ from z4sql.rpc.forwarding import Forwarding, Leadership
 from z4sql.rpc.grpc_services import Services, UserConnections, admission, direct_calls, malformed_answer
 from z4sql.rpc.health import Health, Readiness
 from z4sql.rpc.methods import LocalCall, Methods, opening, removed
-from z4sql.security import Security
+from z4sql.runtime.allocator import keep_freed_memory
+from z4sql.runtime.telemetry import Metrics, configure_logging, set_log_level
+from z4sql.server.config import PREFIX, ConfigError, Settings, is_loopback, unknown_variables
+from z4sql.server.peer_trust import PeerTrust
+from z4sql.server.security import Security
 from z4sql.services.admin import Admin
 from z4sql.services.archives import Archives
 from z4sql.services.backups import Backups
@@ -81,7 +82,6 @@ from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import MemberAddresses
 from z4sql.tasks.reader import TaskReader
-from z4sql.telemetry import Metrics, configure_logging, set_log_level
 from z4sql.versions import NEWEST, RELEASE
 from z4sql.web.app import ServiceApp, metrics_app
 from z4sql.web.bodies import Bodies

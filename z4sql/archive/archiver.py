@@ -35,11 +35,11 @@ import pyarrow as pa
 import pyarrow.fs
 import pyarrow.parquet
 
-from z4sql.archive_paths import DAY_PREFIX, PART_SUFFIX, folder_of, is_part_of, name_of
+from z4sql.archive.parquet import SCHEMA, ParquetWriter
+from z4sql.archive.paths import DAY_PREFIX, PART_SUFFIX, folder_of, is_part_of, name_of
 from z4sql.client import Task
 from z4sql.client.connection import ClusterConnection
 from z4sql.proto import z4_pb2 as pb
-from z4sql.task_files import SCHEMA, ParquetWriter
 from z4sql.urls import Redactor, is_ambiguous, strip_credentials
 
 ROWS_MAX: Final = 1_000_000

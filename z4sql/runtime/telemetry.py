@@ -24,7 +24,7 @@ from structlog.typing import EventDict
 
 from raftcore.core.types import Role
 from raftcore.replica import ReplicaStatus
-from z4sql.namespace_metrics import NamespaceLabels, NamespaceSurvey
+from z4sql.runtime.namespace_metrics import NamespaceLabels, NamespaceSurvey
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.reader import TaskReader
 from z4sql.versions import RELEASE

@@ -12,9 +12,9 @@ import pytest
 from raftcore.core.errors import StoreClosed
 from raftcore.kv.shard import KvShard
 from z4sql.cluster.member_reports import MemberReports
-from z4sql.config import load
-from z4sql.peer import Peer, PeerState, Unusable, _check_directories
 from z4sql.rpc.health import Health
+from z4sql.server.config import load
+from z4sql.server.peer import Peer, PeerState, Unusable, _check_directories
 from z4sql.web.cluster_history import ClusterHistory
 
 pytestmark = pytest.mark.fast
@@ -64,7 +64,7 @@ async def test_a_look_that_fails_is_followed_by_others(
         )._sweep(),
     }
     for module in (
-        "z4sql.peer",
+        "z4sql.server.peer",
         "z4sql.rpc.health",
         "z4sql.cluster.member_reports",
         "z4sql.web.cluster_history",

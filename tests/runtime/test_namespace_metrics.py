@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from z4sql.namespace_metrics import MAX_LABELS, MAX_OVERDUE_LABELS, OTHER, NamespaceLabels, NamespaceSurvey
+from z4sql.runtime.namespace_metrics import (
+    MAX_LABELS,
+    MAX_OVERDUE_LABELS,
+    OTHER,
+    NamespaceLabels,
+    NamespaceSurvey,
+)
 
 
 def run_survey(survey: NamespaceSurvey, ages_s: dict[str, float]) -> list[dict[str, float]]:

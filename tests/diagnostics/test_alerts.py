@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from z4sql.trouble import ErrorGroup, PeerNow, Waiting, failing, late, of_peers
+from z4sql.diagnostics.alerts import ErrorGroup, PeerNow, Waiting, failing, late, of_peers
 
 pytestmark = pytest.mark.fast
 

@@ -24,7 +24,7 @@ import uvloop
 
 from benchmarks import writes
 from benchmarks.queues import Work, processes_of
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
 BATCH: Final = 500

@@ -29,7 +29,7 @@ from typing import Final
 import uvloop
 
 from benchmarks import http2
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.limits import MAX_BATCH_TASKS
 

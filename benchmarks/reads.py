@@ -35,7 +35,7 @@ import uvloop
 
 from benchmarks.reference import Reference
 from tests.sql.reference.reference_server import server_program
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import AsyncClient, NewTask
 
 START: Final = datetime(2030, 1, 1, tzinfo=UTC)

@@ -23,7 +23,7 @@ import grpc
 from google.protobuf.message import Message
 
 from raftcore.core.config import CoreConfig
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.limits import MAX_BATCH_TASKS, MAX_SETTLEMENTS
 from z4sql.rpc.messages import varint

@@ -18,7 +18,7 @@ import uvloop
 
 from benchmarks import etcd, http2
 from benchmarks.load import Figures, closed_loop
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
 BATCH = 500

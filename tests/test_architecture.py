@@ -215,8 +215,8 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     ),
     "z4sql/server/peer.py": ("raftcore.", "z4sql."),
     "z4sql/cli": ("z4sql.",),
-    "z4sql/cli/command.py": ("h2rpc.certificates", "z4sql."),
-    "z4sql/cli/shards.py": ("raftcore.kv._pb", "z4sql."),
+    "z4sql/cli/base/command.py": ("h2rpc.certificates", "z4sql."),
+    "z4sql/cli/cluster/shards.py": ("raftcore.kv._pb", "z4sql."),
 }
 NEVER_IMPORTED = ("z4sql.cli.",)
 

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from z4sql.cli import z4, z4t
-from z4sql.cli.push import Endpoint
+from z4sql.cli.tasks.push import Endpoint
 from z4sql.client import Client, Retry, Task
 from z4sql.proto import z4_pb2 as pb
 from z4sql.urls import Redactor, strip_credentials

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from z4sql.archive import archiver as archive
-from z4sql.cli import archive as command
+from z4sql.cli.tasks import archive as command
 
 pytestmark = pytest.mark.fast
 

@@ -7,8 +7,8 @@ import pytest
 
 from tests.cli.test_members import answering
 from tests.system.idle_process import within
-from z4sql.cli import members
-from z4sql.cli.members import DIFFERENT, EQUAL, NOT_COMPARED, MemberState, check, judge, table
+from z4sql.cli.cluster import members
+from z4sql.cli.cluster.members import DIFFERENT, EQUAL, NOT_COMPARED, MemberState, check, judge, table
 from z4sql.proto import z4_pb2 as pb
 
 _TIMEOUT_S = 5.0

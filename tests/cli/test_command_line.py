@@ -17,8 +17,8 @@ import pytest
 
 from tests.cli.called import called
 from z4sql.cli import z4
-from z4sql.cli.command import clock_problem
-from z4sql.cli.local_cluster import free_ports
+from z4sql.cli.base.command import clock_problem
+from z4sql.cli.dev.local_cluster import free_ports
 from z4sql.cli.z4t import make_parser
 from z4sql.versions import RELEASE
 

@@ -16,8 +16,9 @@ import pytest
 
 from tests.system.idle_process import within
 from tests.system.peers import wait_for
-from z4sql.cli import members, status, z4t
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli import z4t
+from z4sql.cli.cluster import members, status
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
 
 _TIMEOUT_S = 5.0

@@ -15,13 +15,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from z4sql.cli.bench import quantile
-from z4sql.cli.command import CommandError, confirm
-from z4sql.cli.completion import places, script
-from z4sql.cli.consume import first_generation
-from z4sql.cli.output import bytes_json, clip, print_pairs, print_table, task_json, width
-from z4sql.cli.produce import read_line
-from z4sql.cli.status import print_status
+from z4sql.cli.base.command import CommandError, confirm
+from z4sql.cli.base.completion import places, script
+from z4sql.cli.base.output import bytes_json, clip, print_pairs, print_table, task_json, width
+from z4sql.cli.cluster.status import print_status
+from z4sql.cli.tasks.bench import quantile
+from z4sql.cli.tasks.consume import first_generation
+from z4sql.cli.tasks.produce import read_line
 from z4sql.cli.z4t import make_parser
 from z4sql.client import ConnectedConsumer, Namespace, Task, TaskEvent
 from z4sql.diagnostics.explanation import explain

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from z4sql.cli.programs import Programs
+from z4sql.cli.tasks.programs import Programs
 
 pytestmark = pytest.mark.fast
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from standardwebhooks import Webhook
 
-from z4sql.cli.push import retry_after_s
+from z4sql.cli.tasks.push import retry_after_s
 from z4sql.client import Client, NotDone
 from z4sql.testing import TestCluster
 from z4sql.testing.ports import free_ports

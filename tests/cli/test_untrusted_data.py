@@ -13,7 +13,7 @@ import pytest
 
 from tests.cli.called import called
 from z4sql.cli import z4t
-from z4sql.cli.terminal import escape_controls
+from z4sql.cli.base.terminal import escape_controls
 from z4sql.testing import TestCluster
 
 HOSTILE = "\x1b]0;title\x07\x9b2J\x7f\r\u202e"

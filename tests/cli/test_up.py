@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from z4sql.cli import up, z4
+from z4sql.cli import z4
+from z4sql.cli.dev import up
 
 pytestmark = pytest.mark.fast
 

@@ -17,7 +17,7 @@ from tests.system.idle_process import within
 from z4sql.access.certificates import make_set
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli import z4t
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Outcome, Tls, TokenFile, Unavailable
 from z4sql.client.connection import ClusterConnection
 

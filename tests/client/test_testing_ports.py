@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from z4sql.cli.local_cluster import PeerPorts, take
+from z4sql.cli.dev.local_cluster import PeerPorts, take
 from z4sql.testing import ports
 
 
@@ -42,7 +42,7 @@ def test_no_port_is_given_to_two_processes_that_are_there(monkeypatch: pytest.Mo
     first = 10_000 + 20 * secrets.randbelow(1_000)
     some = range(first, first + 20)
     program = f"""
-from z4sql.cli.local_cluster import PeerPorts, take
+from z4sql.cli.dev.local_cluster import PeerPorts, take
 from z4sql.testing import ports
 ports._candidates = lambda _ephemeral: {some}
 print(*ports.free_ports(8), flush=True)
@@ -64,7 +64,7 @@ input()
 def test_clusters_that_start_at_once_do_not_take_the_same_ports() -> None:
     """Each finds that nobody listens yet."""
     program = """
-from z4sql.cli.local_cluster import free_ports, take
+from z4sql.cli.dev.local_cluster import free_ports, take
 own = free_ports(1)
 assert not take(own)
 print(own[0].service, own[0].peer, own[0].sql, own[0].metrics, flush=True)

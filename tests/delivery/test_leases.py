@@ -12,7 +12,7 @@ import pytest
 
 from tests.delivery.streams import ConsumeCall, wait_for
 from tests.rpc.plain_calls import call, create, create_in_batches
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
 FAILED_PRECONDITION = grpc.StatusCode.FAILED_PRECONDITION.value[0]

@@ -15,7 +15,7 @@ import pytest
 from raftcore.core.config import CoreConfig
 from tests.delivery.streams import ConsumeCall, StuckConsumer, wait_for
 from tests.system.idle_process import IdleProcess
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
 from z4sql.proto import z4_pb2 as pb
 

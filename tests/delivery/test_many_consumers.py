@@ -14,7 +14,7 @@ import pytest
 from tests.delivery.test_loads import ELECTION_TIMEOUT_S, elections, metrics
 from tests.system.idle_process import IdleProcess
 from tests.waiting import wait_for
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient
 
 CONSUMERS_PER_CLIENT = 50

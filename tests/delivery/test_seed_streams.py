@@ -16,7 +16,7 @@ import pytest
 from tests.delivery.streams import ConsumeCall, TaskStream, wait_for
 from tests.rpc.plain_calls import call, create
 from tests.system.idle_process import within
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
 _names = count()

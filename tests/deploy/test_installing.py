@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from z4sql.cli import demo_flights
+from z4sql.cli.dev import demo_flights
 
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]

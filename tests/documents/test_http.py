@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = ("http.md", "cluster.md")

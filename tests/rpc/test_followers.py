@@ -19,7 +19,7 @@ from grpc_status import rpc_status
 
 from tests.delivery.streams import wait_for
 from tests.rpc.plain_calls import call
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, InvalidTask, NewTask
 from z4sql.proto import z4_pb2 as pb
 

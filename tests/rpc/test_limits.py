@@ -16,7 +16,7 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc import StatusCode
 
 from tests.rpc.plain_calls import call, create, create_in_batches
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import TOO_LARGE, CallError
 from z4sql.rpc.limits import LIMITS, Limit

@@ -24,7 +24,7 @@ from tests.waiting import wait_for
 from z4sql.access.throttle import FIRST_DELAY_S
 from z4sql.access.users import new_token, password_hashes, password_text, token_hash
 from z4sql.cli import z4t
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports, serves_sql
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, serves_sql
 from z4sql.proto import z4_pb2 as pb
 from z4sql.runtime.namespace_metrics import MAX_LABELS
 

@@ -16,7 +16,7 @@ from grpc_status import rpc_status
 
 from tests.delivery.streams import ConsumeCall, Stream, wait_for
 from tests.rpc.plain_calls import call, create_in_batches
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
 _names = count()

@@ -21,7 +21,7 @@ from tests.cli.called import called
 from tests.delivery.streams import wait_for
 from tests.tasks.task_log import TaskLog
 from tests.web.test_http import Answer, ask
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, InvalidTask, PreconditionFailed
 from z4sql.cluster.kv_stores import KeyStores
 from z4sql.cluster.shards import KEYS

@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 from tests.cli.called import called
 from tests.delivery.streams import wait_for
 from z4sql.access.users import token_hash
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AccessDenied, Client, Conflict, InvalidTask, NewTask, Quota, QuotaExceeded
 from z4sql.proto import z4_pb2 as pb
 

@@ -13,7 +13,7 @@ from grpc_health.v1 import health_pb2
 from grpc_status import rpc_status
 
 from tests.rpc.plain_calls import call
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
 Request = pb.CreateTaskRequest

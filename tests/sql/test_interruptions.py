@@ -16,7 +16,7 @@ import pymysql.cursors
 import pytest
 
 from tests.system.idle_process import IdleProcess
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask
 
 TASKS = 1_000

@@ -18,7 +18,7 @@ import pytest
 
 from tests.delivery.test_loads import ELECTION_TIMEOUT_S
 from tests.system.idle_process import IdleProcess
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
 
 TASKS = 4_000

@@ -12,8 +12,8 @@ from datetime import UTC, datetime
 import grpc
 
 from tests.waiting import BUSY_TIMES
-from z4sql.cli.local_cluster import PeerProcess
-from z4sql.cli.members import EQUAL, check
+from z4sql.cli.cluster.members import EQUAL, check
+from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.client import Client, NewTask, Z4Error
 from z4sql.proto import z4_pb2 as pb
 

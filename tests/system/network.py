@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 
 from tests.system.peers import FaultyCluster, FaultyPeer, namespace_of, wait_for
-from z4sql.cli.local_cluster import PeerPorts, PeerProcess
+from z4sql.cli.dev.local_cluster import PeerPorts, PeerProcess
 
 _PORTS = PeerPorts(6355, 6356, 3306, 2112)
 _FRESH_NAMESPACE = ["unshare", "--net", "sh", "-c", 'read -r _ < "$0"; exec "$@"']

@@ -18,7 +18,7 @@ import pytest
 
 from tests.system.acknowledged import Ledger
 from tests.waiting import BUSY_TIMES, wait_for
-from z4sql.cli.local_cluster import LocalCluster, PeerPorts, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerPorts, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
 
 SYNCS = "fdatasync,fsync"

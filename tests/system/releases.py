@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from z4sql.cli.local_cluster import PeerProcess
+from z4sql.cli.dev.local_cluster import PeerProcess
 
 ROOT = Path(__file__).resolve().parents[2]
 COMMITS = {"0.2.0": "5cdcf85"}

@@ -15,7 +15,7 @@ from tests.system.releases import ROOT, run_source, source_of
 from z4sql.archive import archiver as archive
 from z4sql.archive.paths import folder_of
 from z4sql.cli import z4
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
 from z4sql.proto import z4_pb2 as pb
 

@@ -21,7 +21,7 @@ import pytest
 from tests.cli.called import called
 from tests.system.idle_process import within
 from z4sql.archive.archiver import Archiver, Destination
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
 from z4sql.client.connection import Access, ClusterConnection
 from z4sql.proto import z4_pb2 as pb

@@ -27,8 +27,8 @@ from tests.system.peers import wait_for
 from z4sql.access.certificates import make_set
 from z4sql.backup.format import BackupInfo, write_backup
 from z4sql.backup.restore import CannotRecover, Survivor, restore, who_goes_on
-from z4sql.cli import backup
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.cluster import backup
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 from z4sql.versions import NEWEST, RELEASE
 

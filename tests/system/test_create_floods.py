@@ -8,7 +8,7 @@ import pytest
 import uvloop
 
 from benchmarks.writes import beside_a_flood
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 
 
 @pytest.mark.long

@@ -26,7 +26,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from tests.system.peers import children_of, readiness, wait_for
 from z4sql.cli import z4t
-from z4sql.cli.local_cluster import PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import PeerProcess, free_ports
 from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.system.peers import readiness, wait_for
 from z4sql.cli import z4t
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 
 

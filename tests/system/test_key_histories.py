@@ -15,7 +15,7 @@ import pytest
 from raftcore.sim.linearizability import CallKind, Operation, check
 from tests.cli.called import called
 from tests.system.peers import info_of, wait_for
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, Z4Error
 
 CLIENTS = 4

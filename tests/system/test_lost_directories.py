@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.system.peers import FaultyCluster, info_of, wait_for
-from z4sql.cli.local_cluster import PeerProcess
+from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.client import Client, OutcomeUnknown, Unavailable
 
 pytestmark = pytest.mark.long

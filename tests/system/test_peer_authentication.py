@@ -24,7 +24,7 @@ from z4sql.access.certificates import make_set
 from z4sql.access.users import AccessFileError, new_token, token_hash
 from z4sql.backup.restore import CannotRecover, Survivor, who_goes_on
 from z4sql.cli import z4
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
 from z4sql.server.config import load
 from z4sql.server.security import Security

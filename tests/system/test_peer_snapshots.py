@@ -12,7 +12,7 @@ from pathlib import Path
 import pymysql
 import pytest
 
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 
 WAIT_S = 40.0

@@ -8,7 +8,7 @@ import pymysql
 
 from tests.system.peers import FaultyCluster
 from tests.waiting import wait_for
-from z4sql.cli.local_cluster import serves_sql
+from z4sql.cli.dev.local_cluster import serves_sql
 from z4sql.client import Client
 
 WITHOUT_LINUX = """

@@ -12,7 +12,7 @@ from tests.rpc.plain_calls import call
 from tests.system.peers import FaultyCluster, FaultyPeer, wait_for
 from tests.system.releases import ROOT, run_source, source_of
 from tests.system.test_upgrades import replace, versions_of
-from z4sql.cli.members import EQUAL, check
+from z4sql.cli.cluster.members import EQUAL, check
 from z4sql.client import Client, NewTask, Quota, QuotaExceeded
 from z4sql.proto import z4_pb2 as pb
 

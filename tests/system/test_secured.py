@@ -27,7 +27,7 @@ from tests.system.idle_process import within
 from z4sql.access.certificates import make_set
 from z4sql.access.users import new_token, password_hashes, password_text, token_hash
 from z4sql.cli import z4t
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
 ADMIN, MAILER, EATER, LEAVER, VIEWER = (new_token() for _ in range(5))

@@ -12,7 +12,7 @@ import pytest
 
 from tests.cli.called import called
 from tests.system.peers import info_of, wait_for
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 
 ROOT = Path(__file__).parents[2]
 ZONES = ("a", "b", "c", "c")

@@ -27,7 +27,7 @@ from tests.h2rpc.frames import (
     request,
 )
 from z4sql.access.users import new_token, token_hash
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
 CREATE = "/z4.Collection/CreateTask"

@@ -18,7 +18,7 @@ import pytest
 from tests.system.peers import children_of, wait_for
 from z4sql.access.users import new_token, password_hashes, password_text, token_hash
 from z4sql.cli import z4t
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.forwarding import Dialer

@@ -14,7 +14,7 @@ from tests.system.peers import FaultyCluster, info_of, wait_for
 from tests.system.releases import ROOT, run_source, source_of
 from tests.system.test_ledger_histories import chosen_seed
 from z4sql.cli import z4t
-from z4sql.cli.members import EQUAL, check
+from z4sql.cli.cluster.members import EQUAL, check
 from z4sql.client import Client
 from z4sql.versions import NEWEST, OLDEST, RELEASE, RELEASES
 

@@ -19,7 +19,7 @@ from tests.cli.called import called
 from tests.system.idle_process import within
 from tests.system.peers import info_of, wait_for
 from z4sql.backup.format import read_backup
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, OutcomeUnknown, Unavailable
 from z4sql.proto import z4_pb2 as pb
 from z4sql.versions import NEWEST, RELEASE

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.system.releases import ROOT
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.testing import TestCluster
 
 

@@ -32,7 +32,7 @@ from tests.delivery.streams import wait_for
 from tests.rpc.plain_calls import call
 from tests.system.idle_process import within
 from z4sql.access.users import new_token, token_hash
-from z4sql.cli.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.health import Health

@@ -17,7 +17,7 @@ from tests.system.idle_process import within
 from tests.system.peers import children_of, info_of
 from tests.web.test_http import ask
 from z4sql.access.users import new_token, token_hash
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask, Outcome
 
 READER, PARTIAL, PRODUCER, CONSUMER = (new_token() for _ in range(4))

@@ -27,9 +27,10 @@ with Without("rich"):
         read_directory,
         token_hash,
     )
-from z4sql.cli import archive, backup, push
-from z4sql.cli.command import CommandError, Parser, PrintVersion, common_flags, endpoints, redact_stderr
-from z4sql.cli.terminal import escaped_output
+from z4sql.cli.base.command import CommandError, Parser, PrintVersion, common_flags, endpoints, redact_stderr
+from z4sql.cli.base.terminal import escaped_output
+from z4sql.cli.cluster import backup
+from z4sql.cli.tasks import archive, push
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -156,7 +157,7 @@ def _server(options: argparse.Namespace) -> int:
 
 
 def _demo(options: argparse.Namespace) -> int:
-    from z4sql.cli.demo import accompany, run
+    from z4sql.cli.dev.demo import accompany, run
 
     if not options.endpoints:
         return run(once=options.once, data_dir=options.data_dir)
@@ -170,7 +171,7 @@ def _demo(options: argparse.Namespace) -> int:
 
 
 def _up(options: argparse.Namespace) -> int:
-    from z4sql.cli.up import run
+    from z4sql.cli.dev.up import run
 
     return run(options.file)
 

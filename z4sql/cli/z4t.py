@@ -13,8 +13,8 @@ import os
 import sys
 from collections.abc import Sequence
 
-from z4sql.cli.command import FAILED, INTERRUPTED, OK, Parser, PrintVersion, common_flags, redact_stderr
-from z4sql.cli.terminal import escaped_output
+from z4sql.cli.base.command import FAILED, INTERRUPTED, OK, Parser, PrintVersion, common_flags, redact_stderr
+from z4sql.cli.base.terminal import escaped_output
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -39,33 +39,16 @@ def _run(arguments: Sequence[str] | None) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return FAILED
     except Exception as error:
-        from z4sql.cli.command import failed
+        from z4sql.cli.base.command import failed
 
         return failed(error)
 
 
 def make_parser() -> argparse.ArgumentParser:
     """All commands. What they do is imported when they run: help must not wait for it."""
-    from z4sql.cli import (
-        backup,
-        bench,
-        completion,
-        consume,
-        export,
-        faults,
-        keys,
-        leader,
-        members,
-        namespaces,
-        placement,
-        produce,
-        quotas,
-        schedules,
-        shards,
-        status,
-        tasks,
-        top,
-    )
+    from z4sql.cli.base import completion
+    from z4sql.cli.cluster import backup, faults, keys, leader, members, placement, shards, status, top
+    from z4sql.cli.tasks import bench, consume, export, namespaces, produce, quotas, schedules, tasks
 
     parser = Parser(
         prog="z4t",

@@ -14,7 +14,7 @@ import pymysql
 
 from z4sql.access.certificates import make_set
 from z4sql.access.users import new_token, password_hashes, password_text, token_hash
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask, Tls
 
 USER, PASSWORD = "reader", "se'cr\\et é"

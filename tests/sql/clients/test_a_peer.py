@@ -11,7 +11,7 @@ import mysql.connector
 import pymysql
 import pytest
 
-from z4sql.cli.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask
 
 ANSWERED = (

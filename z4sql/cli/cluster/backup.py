@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
-from z4sql.cli.command import (
+from z4sql.cli.base.command import (
     FAILED,
     INTERRUPTED,
     USAGE,

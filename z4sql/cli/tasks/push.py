@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
-from z4sql.cli.command import (
+from z4sql.cli.base.command import (
     OK,
     USAGE,
     CommandError,

@@ -17,9 +17,9 @@ from pathlib import Path
 import pymysql
 from tqdm import tqdm
 
-from z4sql.cli import demo_traffic
-from z4sql.cli.demo_flights import data_file, flights, flights_count
-from z4sql.cli.local_cluster import LocalCluster, free_ports, take, usual_ports
+from z4sql.cli.dev import demo_traffic
+from z4sql.cli.dev.demo_flights import data_file, flights, flights_count
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports, take, usual_ports
 from z4sql.client import AsyncClient, Client, NewTask, OutcomeUnknown, Unavailable, Z4Error
 from z4sql.testing import ClusterFailed
 

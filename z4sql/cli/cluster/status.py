@@ -6,7 +6,7 @@ import argparse
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
-from z4sql.cli.command import (
+from z4sql.cli.base.command import (
     ANSWER_TIMEOUT_S,
     FAILED,
     OK,
@@ -22,8 +22,8 @@ from z4sql.cli.command import (
     print_json,
     report,
 )
-from z4sql.cli.members import call_admin
-from z4sql.cli.output import pause_text, print_table
+from z4sql.cli.base.output import pause_text, print_table
+from z4sql.cli.cluster.members import call_admin
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:

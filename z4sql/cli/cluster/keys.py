@@ -9,9 +9,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from z4sql.cli.command import FAILED, OK, Commands, add_command, connected, duration, positive, print_json
-from z4sql.cli.output import bytes_json, clean
-from z4sql.cli.terminal import data_stdout
+from z4sql.cli.base.command import (
+    FAILED,
+    OK,
+    Commands,
+    add_command,
+    connected,
+    duration,
+    positive,
+    print_json,
+)
+from z4sql.cli.base.output import bytes_json, clean
+from z4sql.cli.base.terminal import data_stdout
 
 if TYPE_CHECKING:
     from z4sql.client import Key, KeyChange

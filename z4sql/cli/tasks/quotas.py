@@ -8,7 +8,7 @@ from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from z4sql.cli.command import (
+from z4sql.cli.base.command import (
     NOT_FOUND,
     USAGE,
     CommandError,
@@ -18,7 +18,7 @@ from z4sql.cli.command import (
     namespace_of,
     print_json,
 )
-from z4sql.cli.output import print_table
+from z4sql.cli.base.output import print_table
 
 if TYPE_CHECKING:
     from z4sql.client import Quota

@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING
 
-from z4sql.cli.command import (
+from z4sql.cli.base.command import (
     OK,
     USAGE,
     CommandError,
@@ -26,7 +26,7 @@ from z4sql.cli.command import (
     positive,
     print_json,
 )
-from z4sql.cli.output import (
+from z4sql.cli.base.output import (
     LIMIT_TITLES,
     NAMESPACE_TITLES,
     limit_json,
@@ -37,7 +37,7 @@ from z4sql.cli.output import (
     print_pairs,
     print_table,
 )
-from z4sql.cli.tasks import change_range, changed_text
+from z4sql.cli.tasks.tasks import change_range, changed_text
 
 _DAY_S = 86_400.0
 

@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import Final
 
-from z4sql.cli.demo_flights import flight, flight_rows
+from z4sql.cli.dev.demo_flights import flight, flight_rows
 from z4sql.client import Client, Dead, NewTask, Task, Worker
 
 _WEEK: Final = range(1, 8)

@@ -18,7 +18,7 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NoReturn
 
-from z4sql.cli.terminal import data_stdout
+from z4sql.cli.base.terminal import data_stdout
 from z4sql.times import format_duration, parse_duration, parse_instant
 from z4sql.urls import Redactor
 from z4sql.versions import RELEASE

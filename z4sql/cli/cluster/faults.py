@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING
 
-from z4sql.cli.command import Commands, add_command, duration
-from z4sql.cli.members import call_admin
+from z4sql.cli.base.command import Commands, add_command, duration
+from z4sql.cli.cluster.members import call_admin
 
 if TYPE_CHECKING:
     from z4sql.proto import z4_pb2 as pb

@@ -8,8 +8,16 @@ import time
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final
 
-from z4sql.cli.command import UNAVAILABLE, USAGE, CommandError, Commands, add_command, duration, print_json
-from z4sql.cli.members import call_admin
+from z4sql.cli.base.command import (
+    UNAVAILABLE,
+    USAGE,
+    CommandError,
+    Commands,
+    add_command,
+    duration,
+    print_json,
+)
+from z4sql.cli.cluster.members import call_admin
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
-from z4sql.cli.command import (
+from z4sql.cli.base.command import (
     FAILED,
     OK,
     CommandError,
@@ -21,7 +21,7 @@ from z4sql.cli.command import (
     print_json,
     reached,
 )
-from z4sql.cli.output import print_pairs
+from z4sql.cli.base.output import print_pairs
 
 if TYPE_CHECKING:
     from z4sql.client import AsyncClient

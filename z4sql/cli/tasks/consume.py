@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from z4sql.cli.command import (
+from z4sql.cli.base.command import (
     INTERRUPTED,
     OK,
     TIMEOUT_S,
@@ -112,7 +112,7 @@ async def _take(
     """Handle every delivery beside the others; the credit bounds how many."""
     import asyncio
 
-    from z4sql.cli.programs import Programs
+    from z4sql.cli.tasks.programs import Programs
 
     programs = None
     if options.program is not None:
@@ -198,7 +198,7 @@ async def _give_back(delivery: Delivery, looked: asyncio.Event) -> None:
 
 def _text(options: argparse.Namespace, task: Task) -> str:
     if options.output == "json":
-        from z4sql.cli.output import task_json
+        from z4sql.cli.base.output import task_json
 
         return json.dumps(task_json(task), separators=(",", ":"), ensure_ascii=False)
     return json.dumps(first_generation(task, later=options.queue is not None), indent=2, ensure_ascii=False)

@@ -11,7 +11,7 @@ from dataclasses import asdict
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Final, TextIO
 
-from z4sql.cli.command import counted
+from z4sql.cli.base.command import counted
 from z4sql.times import format_both, format_duration, format_instant, format_relative
 
 if TYPE_CHECKING:

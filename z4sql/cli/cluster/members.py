@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from z4sql.cli.command import (
+from z4sql.cli.base.command import (
     ANSWER_TIMEOUT_S,
     UNAVAILABLE,
     CommandError,
@@ -24,7 +24,7 @@ from z4sql.cli.command import (
     print_json,
     silence,
 )
-from z4sql.cli.output import print_table
+from z4sql.cli.base.output import print_table
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message

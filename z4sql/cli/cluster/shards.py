@@ -9,7 +9,7 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from z4sql.cli.command import (
+from z4sql.cli.base.command import (
     USAGE,
     CommandError,
     Commands,
@@ -19,8 +19,8 @@ from z4sql.cli.command import (
     positive,
     print_json,
 )
-from z4sql.cli.members import call_admin
-from z4sql.cli.placement import planned, recorded
+from z4sql.cli.cluster.members import call_admin
+from z4sql.cli.cluster.placement import planned, recorded
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message

@@ -8,7 +8,7 @@ from datetime import UTC, date, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from z4sql.cli.command import (
+from z4sql.cli.base.command import (
     USAGE,
     CommandError,
     Commands,
@@ -18,8 +18,8 @@ from z4sql.cli.command import (
     namespace_of,
     print_json,
 )
-from z4sql.cli.output import bytes_json, print_pairs, print_table
-from z4sql.cli.tasks import add_content_flags, given_metadata, given_payload
+from z4sql.cli.base.output import bytes_json, print_pairs, print_table
+from z4sql.cli.tasks.tasks import add_content_flags, given_metadata, given_payload
 from z4sql.times import format_both, format_duration, format_instant
 
 if TYPE_CHECKING:

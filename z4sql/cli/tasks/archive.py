@@ -12,7 +12,17 @@ from collections import deque
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
-from z4sql.cli.command import FAILED, OK, USAGE, CommandError, access, code_of, counted, duration, reached
+from z4sql.cli.base.command import (
+    FAILED,
+    OK,
+    USAGE,
+    CommandError,
+    access,
+    code_of,
+    counted,
+    duration,
+    reached,
+)
 from z4sql.times import format_duration
 from z4sql.urls import strip_credentials
 

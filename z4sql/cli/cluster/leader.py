@@ -6,8 +6,8 @@ import argparse
 import time
 from datetime import timedelta
 
-from z4sql.cli.command import Commands, add_command, duration
-from z4sql.cli.members import call_admin
+from z4sql.cli.base.command import Commands, add_command, duration
+from z4sql.cli.cluster.members import call_admin
 
 
 def add(commands: Commands) -> None:

@@ -10,7 +10,7 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from z4sql.cli.command import (
+from z4sql.cli.base.command import (
     FAILED,
     OK,
     USAGE,
@@ -28,7 +28,7 @@ from z4sql.cli.command import (
     print_json,
     references,
 )
-from z4sql.cli.output import (
+from z4sql.cli.base.output import (
     EVENT_TITLES,
     LIST_TITLES,
     bytes_json,
@@ -39,7 +39,7 @@ from z4sql.cli.output import (
     task_pairs,
     task_row,
 )
-from z4sql.cli.terminal import data_stdout
+from z4sql.cli.base.terminal import data_stdout
 from z4sql.diagnostics.explanation import explain
 
 if TYPE_CHECKING:
@@ -345,7 +345,7 @@ def _each(
     namespace: str,
     ids: Iterable[str],
 ) -> int:
-    from z4sql.cli.command import code_of, report
+    from z4sql.cli.base.command import code_of, report
     from z4sql.client import InvalidTask, NotFound, PreconditionFailed
 
     worst = OK

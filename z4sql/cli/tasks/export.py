@@ -13,7 +13,7 @@ from itertools import islice
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, Protocol
 
-from z4sql.cli.command import (
+from z4sql.cli.base.command import (
     Commands,
     add_command,
     add_range_flags,
@@ -22,7 +22,7 @@ from z4sql.cli.command import (
     namespace_of,
     output_file,
 )
-from z4sql.cli.output import task_json
+from z4sql.cli.base.output import task_json
 
 if TYPE_CHECKING:
     from z4sql.client import Task

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import TYPE_CHECKING, Any, Final
 
-from z4sql.cli.command import (
+from z4sql.cli.base.command import (
     ANSWER_TIMEOUT_S,
     DENIED,
     OK,
@@ -27,8 +27,8 @@ from z4sql.cli.command import (
     print_json,
     reached,
 )
-from z4sql.cli.output import clean
-from z4sql.cli.terminal import unescaped_stdout
+from z4sql.cli.base.output import clean
+from z4sql.cli.base.terminal import unescaped_stdout
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:

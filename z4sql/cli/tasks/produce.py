@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from typing import IO, TYPE_CHECKING, Final, TypeVar
 
-from z4sql.cli.command import (
+from z4sql.cli.base.command import (
     FAILED,
     INTERRUPTED,
     OK,

@@ -19,7 +19,8 @@ from urllib.request import ProxyHandler, build_opener
 
 import yaml
 
-from z4sql.cli.local_cluster import (
+from z4sql.cli.base.output import print_table
+from z4sql.cli.dev.local_cluster import (
     LocalCluster,
     PeerPorts,
     PeerProcess,
@@ -27,7 +28,6 @@ from z4sql.cli.local_cluster import (
     taken,
     usual_ports,
 )
-from z4sql.cli.output import print_table
 from z4sql.server.config import PREFIX, ConfigError, check_setting, load
 from z4sql.testing import ClusterFailed
 

@@ -17,7 +17,7 @@ TABLE = TESTS.parent / "docs" / "raft-checks.md"
 ROW = re.compile(r"^\| (\d+) \| (.+?) \| (.+) \|$", re.MULTILINE)
 ROWS = [(int(number), text, shown) for number, text, shown in ROW.findall(TABLE.read_text())]
 COUNT = 120
-KILLS = "cluster/test_kills.py"
+KILLS = "system/test_kills.py"
 
 
 def test_every_check_has_one_row() -> None:

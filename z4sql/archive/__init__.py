@@ -1,7 +1,7 @@
 """Copies finished tasks to Parquet files.
 
-The ``archiver`` module implements ``z4 archive`` as an ordinary client of the cluster. ``parquet`` defines the
-file schema, and ``paths`` defines which files belong to a namespace.
+The ``archiver`` module implements ``z4 archive`` as an ordinary client of the cluster. ``parquet`` defines
+the file schema, and ``paths`` defines which files belong to a namespace.
 
 It may import `z4sql.client` and the packages below it.
 """

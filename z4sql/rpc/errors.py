@@ -266,3 +266,18 @@ def from_raft(error: RaftError) -> CallError:
             )
         case _:
             return CallError(StatusCode.UNAVAILABLE, str(error), reason="STORAGE")
+
+
+def busy() -> CallError:
+    """Return the error for a request that finds no free buffer memory. It is safe to retry."""
+    return CallError(
+        StatusCode.RESOURCE_EXHAUSTED,
+        "too many large requests arrive at once; nothing was done, retry after a pause",
+        reason="BUSY",
+        retry_ms=500,
+    )
+
+
+def shortened(text: str, max_chars: int = 80) -> str:
+    """Return a client's input truncated to ``max_chars``, for quoting in an error message."""
+    return text if len(text) <= max_chars else text[:max_chars] + "..."

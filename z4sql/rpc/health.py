@@ -17,7 +17,7 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from raftcore.core.errors import RaftError
 from raftcore.host.host import Host
 from raftcore.replica import ReplicaStatus
-from z4sql.web.json_messages import shortened
+from z4sql.rpc.errors import shortened
 
 _TOLD_AT_ONCE: Final = 32
 _CATCH_UP_S: Final = 0.5

@@ -1,4 +1,4 @@
-"""The Archives service: finished tasks in the order in which they finished. `z4sql.archive.archiver` asks for them."""
+"""The Archives service, through which the archiver reads finished tasks in the order they finished."""
 
 from __future__ import annotations
 

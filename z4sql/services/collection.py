@@ -22,6 +22,7 @@ from z4sql.rpc.errors import (
     MALFORMED,
     OUTCOME_UNKNOWN,
     CallError,
+    busy,
     invalid,
     no_leader,
     no_namespace,
@@ -63,7 +64,6 @@ from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FINISHED, STATE_NAMES, State
 from z4sql.times import format_instant
-from z4sql.web.bodies import busy
 
 T = TypeVar("T")
 

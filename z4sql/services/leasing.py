@@ -1,6 +1,6 @@
 """Queue/Lease and Queue/Settle: consuming by plain calls, for workers that are a loop.
 
-The dispatcher, its leases and its sessions are those of `z4sql.services.queue.ConsumeStream`. A lease outlasts the
+The dispatcher, its leases and its sessions are those of `ConsumeStream`. A lease outlasts the
 call that gave it: it ends when it is settled, or its time is over.
 """
 

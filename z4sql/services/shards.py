@@ -23,11 +23,10 @@ from raftcore.kv._pb import kv_pb2 as kv
 from z4sql.cluster.kv_stores import KeyStores
 from z4sql.cluster.shards import NAMES, REGISTRY
 from z4sql.proto import z4_pb2 as pb
-from z4sql.rpc.errors import CallError, from_raft, invalid, old_members
+from z4sql.rpc.errors import CallError, from_raft, invalid, old_members, shortened
 from z4sql.rpc.forwarding import Forwarding, time_left
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, Methods
-from z4sql.web.json_messages import shortened
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _LOOK_S: Final = 0.1

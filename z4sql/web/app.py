@@ -26,14 +26,13 @@ from h2rpc.sockets import address_text
 from raftcore.core.errors import RaftError
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import METRICS, SQL, Guard, decode_authorization
-from z4sql.rpc.errors import CallError
+from z4sql.rpc.errors import CallError, shortened
 from z4sql.rpc.health import Health
 from z4sql.rpc.methods import Methods, as_call_error
 from z4sql.web.bodies import Bodies
 from z4sql.web.console_page import Console
 from z4sql.web.cors import OriginCheck
 from z4sql.web.gateway import JsonCalls, error_response
-from z4sql.web.json_messages import shortened
 from z4sql.web.sql import SqlQueries
 
 _PAGE_HEADERS: Final = {

@@ -9,7 +9,7 @@ from typing import Final
 from grpc import StatusCode
 from starlette.requests import ClientDisconnect, Request
 
-from z4sql.rpc.errors import TOO_LARGE, CallError, malformed
+from z4sql.rpc.errors import TOO_LARGE, CallError, busy, malformed
 from z4sql.rpc.request_memory import Holder, RequestMemory
 
 HELD_BYTES_MAX: Final = 64 << 20
@@ -18,7 +18,6 @@ _PATIENCE_S: Final = 60.0
 _PROGRESS_BYTES: Final = 64 << 10
 _LENGTH_DIGITS: Final = 20
 """Of an announced length that are read: it may have thousands."""
-_BUSY_RETRY_MS: Final = 500
 
 
 class Bodies:
@@ -71,12 +70,3 @@ def too_large(bytes_max: int) -> CallError:
 
 def client_left() -> CallError:
     return CallError(StatusCode.CANCELLED, "the client went away")
-
-
-def busy() -> CallError:
-    return CallError(
-        StatusCode.RESOURCE_EXHAUSTED,
-        "too many large requests arrive at once; nothing was done, retry after a pause",
-        reason="BUSY",
-        retry_ms=_BUSY_RETRY_MS,
-    )

@@ -50,7 +50,7 @@ class Console:
         self._guard = guard
         self._files = {
             file.name: file.read_bytes()
-            for file in sorted(files("z4sql").joinpath("console").iterdir(), key=lambda file: file.name)
+            for file in sorted(files("z4sql.web").joinpath("console").iterdir(), key=lambda file: file.name)
             if file.name.rpartition(".")[2] in _TYPES
         }
         self._release = sha256(b"".join(self._files.values())).hexdigest()[:12]

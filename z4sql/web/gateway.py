@@ -31,10 +31,19 @@ from starlette.types import Receive, Scope, Send
 
 from h2rpc.read_scheduler import Share, call_task
 from h2rpc.sockets import address_text
-from z4sql.rpc.errors import NO_LEADER, OUTCOME_UNKNOWN, TOO_LARGE, CallError, invalid, malformed, stopped
+from z4sql.rpc.errors import (
+    NO_LEADER,
+    OUTCOME_UNKNOWN,
+    TOO_LARGE,
+    CallError,
+    invalid,
+    malformed,
+    shortened,
+    stopped,
+)
 from z4sql.rpc.methods import LocalCall, Methods
 from z4sql.web.bodies import Bodies, client_left, too_large
-from z4sql.web.json_messages import nearest, read_message, shortened, write_message
+from z4sql.web.json_messages import nearest, read_message, write_message
 
 T = TypeVar("T")
 

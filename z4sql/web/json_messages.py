@@ -23,7 +23,7 @@ from google.protobuf import json_format
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from z4sql.rpc.errors import invalid, malformed
+from z4sql.rpc.errors import invalid, malformed, shortened
 
 TEXT: Final = "_text"
 MEMBERS_MAX: Final = 10_000
@@ -102,11 +102,6 @@ def nearest(name: str, known: Iterable[str]) -> str:
     """Of what is known; empty where nothing is near. Takes long for long names that are alike."""
     near = get_close_matches(name, known, n=1) if len(name) <= _SHOWN_MAX else ()
     return near[0] if near else ""
-
-
-def shortened(text: str) -> str:
-    """What a client sent, for an error: it may have megabytes."""
-    return text if len(text) <= _SHOWN_MAX else text[:_SHOWN_MAX] + "..."
 
 
 def _whole(digits: str) -> int:

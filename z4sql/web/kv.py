@@ -21,12 +21,12 @@ from starlette.types import Receive, Scope, Send
 
 from h2rpc.sockets import address_text
 from z4sql.proto import z4_pb2 as pb
-from z4sql.rpc.errors import CallError, invalid, malformed
+from z4sql.rpc.errors import CallError, invalid, malformed, shortened
 from z4sql.rpc.methods import LocalCall, Methods
 from z4sql.services.kv import KEY_CHANGED
 from z4sql.web.bodies import Bodies
 from z4sql.web.gateway import CONTENT_TYPE, error_response, is_json, timeout_of, while_connected
-from z4sql.web.json_messages import did_you_mean, read_json, shortened
+from z4sql.web.json_messages import did_you_mean, read_json
 
 RAW: Final = "application/octet-stream"
 _BODY_BYTES_MAX: Final = 7 << 20

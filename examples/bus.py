@@ -7,7 +7,7 @@ import asyncio
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from raftcore.application import Host, HostConfig, Index, MemoryTable, TableMachine, state_directory
+from raftcore import Host, HostConfig, Index, MemoryTable, TableMachine, state_directory
 from raftcore.cluster.bus import Bus
 
 SHARDS = {"votes": 1}

@@ -1,0 +1,106 @@
+"""A Raft library with a pure core, a RocksDB log store and a gRPC transport.
+
+An application creates a `Host` from a `HostConfig` and a factory of `StateMachine` objects. It proposes
+commands to the host and asks it for read barriers. A `TableMachine` is a ready-made state machine, and
+`Store` is the RocksDB wrapper for applications that write their own. Errors derive from `RaftError`.
+
+The names in this module are the public API. `raftcore.kv` (a key-value store) and `raftcore.cluster` (shard
+placement) are public packages that are built on these names alone. All other subpackages are internal.
+raftcore may import `h2rpc`, and knows nothing about tasks.
+
+Names are imported on first use, so that a program that needs only an error class does not load RocksDB.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from raftcore.core.codec import decode_entries, decode_group, encode_entry
+    from raftcore.core.config import CoreConfig
+    from raftcore.core.errors import (
+        Busy,
+        Corrupt,
+        InvariantViolation,
+        MembershipError,
+        NotAccepted,
+        NotLeader,
+        OtherFormat,
+        OutcomeUnknown,
+        PayloadTooLarge,
+        RaftError,
+        ReadFailed,
+        Stalled,
+        StateDamaged,
+        StorageError,
+        StoreClosed,
+        UnknownMember,
+        require,
+    )
+    from raftcore.core.membership import decode_membership, encode_membership
+    from raftcore.core.types import Entry, EntryKind, Index, Member, Membership, NodeId, Role, ShardId, Term
+    from raftcore.host.batching import OpenBatch
+    from raftcore.host.cluster_time import STEP_US, ClockAnswer, HostClocks, agree
+    from raftcore.host.config import FORMATION_WAIT_S, HostConfig
+    from raftcore.host.context import FIRST_SHARD
+    from raftcore.host.host import Host
+    from raftcore.host.machine import StateMachine, TableMachine
+    from raftcore.host.metrics import HostReport, Shares
+    from raftcore.host.shard_creation import CreatedShard
+    from raftcore.host.states import state_directory
+    from raftcore.pacer import Pacer
+    from raftcore.replica import ReplicaStatus
+    from raftcore.storage.directory import (
+        PRIVATE,
+        directory_bytes,
+        replace_directory,
+        settle_directory,
+        sync_directory,
+    )
+    from raftcore.storage.kv import Batch, Item, Keys, Scan, Store, StoreCursor, StoreSnapshot
+    from raftcore.storage.tables import MemoryTable, RocksTable
+    from raftcore.storage.verification import verify_in_background
+    from raftcore.transport.authentication import PeerAuthenticator
+    from raftcore.transport.base import PeerRefused, Unreachable
+    from raftcore.transport.faults import LinkFault
+
+_EXPORTS = {
+    "core.codec": "decode_entries decode_group encode_entry",
+    "core.config": "CoreConfig",
+    "core.errors": (
+        "Busy Corrupt InvariantViolation MembershipError NotAccepted NotLeader "
+        "OtherFormat OutcomeUnknown PayloadTooLarge RaftError ReadFailed Stalled "
+        "StateDamaged StorageError StoreClosed UnknownMember require"
+    ),
+    "core.membership": "decode_membership encode_membership",
+    "core.types": "Entry EntryKind Index Member Membership NodeId Role ShardId Term",
+    "host.batching": "OpenBatch",
+    "host.cluster_time": "ClockAnswer HostClocks STEP_US agree",
+    "host.config": "FORMATION_WAIT_S HostConfig",
+    "host.context": "FIRST_SHARD",
+    "host.host": "Host",
+    "host.machine": "StateMachine TableMachine",
+    "host.metrics": "HostReport Shares",
+    "host.shard_creation": "CreatedShard",
+    "host.states": "state_directory",
+    "pacer": "Pacer",
+    "replica": "ReplicaStatus",
+    "storage.directory": "PRIVATE directory_bytes replace_directory settle_directory sync_directory",
+    "storage.kv": "Batch Item Keys Scan Store StoreCursor StoreSnapshot",
+    "storage.tables": "MemoryTable RocksTable",
+    "storage.verification": "verify_in_background",
+    "transport.authentication": "PeerAuthenticator",
+    "transport.base": "PeerRefused Unreachable",
+    "transport.faults": "LinkFault",
+}
+_MODULE_BY_NAME = {name: module for module, names in _EXPORTS.items() for name in names.split()}
+
+if not TYPE_CHECKING:
+    __all__ = list(_MODULE_BY_NAME)
+
+    def __getattr__(name: str) -> object:
+        if name not in _MODULE_BY_NAME:
+            raise AttributeError(f"module 'raftcore' has no attribute {name!r}")
+        value = globals()[name] = getattr(import_module(f"raftcore.{_MODULE_BY_NAME[name]}"), name)
+        return value

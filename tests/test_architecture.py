@@ -1,230 +1,119 @@
-"""The folders are the architecture: imports point one way and form no circle, the core stays pure."""
+"""The packages form layers without cycles, the Raft core is pure, and the guide matches the code."""
 
 from __future__ import annotations
 
 import ast
 import re
+from collections import Counter
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 
+import raftcore
+
 pytestmark = pytest.mark.fast
 
 ROOT = Path(__file__).resolve().parents[1]
+PACKAGES = ("h2rpc", "raftcore", "z4sql")
 MODULES = [
     path
-    for package in ("raftcore", "z4sql")
+    for package in PACKAGES
     for path in sorted((ROOT / package).rglob("*.py"))
-    if "_pb" not in path.parts
+    if "_pb" not in path.parts and not path.stem.endswith("_pb2")
 ]
 
 PURE = ("raftcore/core", "raftcore/replica")
 IMPURE = {"asyncio", "time", "random", "os", "threading", "socket", "grpc", "rocksdict", "datetime", "uuid"}
 
 
-def sql_modules(names: str) -> tuple[str, ...]:
-    """Return the import prefixes for the space-separated names of modules or packages in `z4sql.sql`."""
-    return tuple(f"z4sql.sql.{name}." for name in names.split())
-
-
-MAY_IMPORT: dict[str, tuple[str, ...]] = {
-    # folder or module -> prefixes of our own that it may import; the longest match decides
-    "raftcore/core": ("raftcore.core",),
-    "raftcore/replica.py": ("raftcore.core",),
-    "raftcore/storage": ("raftcore.core", "raftcore.storage"),
-    "raftcore/pacer.py": (),
-    "h2rpc/sockets.py": (),
-    "h2rpc": ("h2rpc", "raftcore.pacer", "h2rpc.sockets"),
-    "raftcore/transport": (
-        "raftcore.core",
-        "h2rpc",
-        "h2rpc.sockets",
-        "raftcore.storage",
-        "raftcore.transport",
-    ),
-    "raftcore/host": ("raftcore.",),
-    "raftcore/sim": ("raftcore.",),
-    "raftcore/application.py": (
-        "raftcore.core",
-        "raftcore.host",
-        "raftcore.replica",
-        "raftcore.storage",
-        "raftcore.transport.base",
-    ),
-    "raftcore/kv": ("raftcore.application", "raftcore.kv", "raftcore.pacer"),
-    "raftcore/cluster": ("raftcore.application", "raftcore.cluster", "raftcore.kv"),
-    "z4sql/__init__.py": (),
-    "z4sql/versions.py": (),
-    "z4sql/urls.py": (),
-    "z4sql/archive/paths.py": (),
-    "z4sql/tasks": (
-        "raftcore.core",
-        "raftcore.storage.directory",
-        "raftcore.storage.kv",
-        "raftcore.host.shard_creation",
-        "raftcore.host.machine",
-        "z4sql.tasks",
-        "z4sql.urls",
-        "z4sql.versions",
-    ),
-    "z4sql/sql/errors.py": (),
-    "z4sql/sql/memory.py": sql_modules("errors"),
-    "z4sql/sql/values": sql_modules("values errors memory"),
-    "z4sql/sql/context.py": (*sql_modules("values"), "z4sql.access.users"),
-    "z4sql/sql/parser": sql_modules("parser errors values"),
-    "z4sql/sql/catalog": (*sql_modules("catalog errors values"), "z4sql.tasks.record"),
-    "z4sql/sql/binder": sql_modules("binder errors context values parser catalog"),
-    "z4sql/sql/planner": (*sql_modules("planner errors context values parser catalog binder"), "z4sql.tasks"),
-    "z4sql/sql/lowering/functions": (
-        *sql_modules("lowering.functions lowering.expressions lowering.typed lowering.tree"),
-        *sql_modules("errors memory context values parser catalog binder planner"),
-    ),
-    "z4sql/sql/lowering": sql_modules("lowering errors memory context values parser catalog binder planner"),
-    "z4sql/sql/engine": sql_modules("engine errors memory lowering"),
-    "z4sql/sql/scan": (
-        *sql_modules("scan errors context values catalog planner.requests"),
-        "raftcore.core",
-        "h2rpc.sockets",
-        "raftcore.storage.verification",
-        "raftcore.storage.kv",
-        "z4sql.changefeed",
-        "z4sql.tasks",
-        "z4sql.versions",
-    ),
-    "z4sql/sql/executor": (
-        *sql_modules("executor errors memory context values parser catalog"),
-        *sql_modules("binder planner lowering engine scan"),
-        "raftcore.core",
-        "raftcore.storage.kv",
-        "z4sql.tasks",
-    ),
-    "z4sql/sql/statements": (
-        *sql_modules("statements errors context values parser catalog lowering scan executor"),
-        "z4sql.access.users",
-    ),
-    "z4sql/sql/wire": (
-        *sql_modules("wire errors context values catalog executor.result statements"),
-        "h2rpc.sockets",
-        "z4sql.access",
-    ),
-    "z4sql/sql/process.py": (
-        *sql_modules("memory catalog engine scan executor statements wire"),
-        "z4sql.access",
-        "z4sql.runtime.allocator",
-        "z4sql.runtime.telemetry",
-    ),
-    "z4sql/sql/__main__.py": (*sql_modules("process"), "z4sql.access.tls", "z4sql.runtime.lean_imports"),
-    "z4sql/sql/supervisor.py": (),
-    "z4sql/delivery": (
-        "raftcore.pacer",
-        "raftcore.core",
-        "raftcore.storage.kv",
-        "z4sql.tasks",
-        "z4sql.delivery",
-    ),
-    "z4sql/access": ("z4sql.access",),
-    "z4sql/api": (
-        "raftcore.",
-        "z4sql.access",
-        "z4sql.tasks",
-        "z4sql.delivery",
-        "z4sql.cluster.disks",
-        "z4sql.cluster.host_metrics",
-        "z4sql.client.model",
-        "z4sql.diagnostics.explanation",
-        "z4sql.cluster.shards",
-        "z4sql.times",
-        "z4sql.diagnostics.alerts",
-        "z4sql.urls",
-        "z4sql.archive.paths",
-        "z4sql.api",
-        "z4sql.versions",
-    ),
-    "z4sql/cluster/shards.py": (
-        "raftcore.cluster",
-        "raftcore.core.types",
-        "raftcore.host",
-        "raftcore.kv",
-        "raftcore.replica",
-    ),
-    "z4sql/times.py": (),
-    "z4sql/diagnostics/explanation.py": ("z4sql.client.model", "z4sql.times"),
-    "z4sql/diagnostics/alerts.py": ("z4sql.times",),
-    "z4sql/testing": (
-        "raftcore.host.cluster_time",
-        "z4sql.testing",
-        "z4sql.client",
-        "z4sql.server.config",
-        "z4sql.runtime.lean_imports",
-        "z4sql.server.peer",
-    ),
-    "z4sql/client": ("z4sql.urls", "z4sql.client", "z4sql.proto"),
-    "z4sql/changefeed.py": ("raftcore.core", "h2rpc.sockets"),
-    "z4sql/runtime/allocator.py": (),
-    "z4sql/runtime/lean_imports.py": (),
-    "z4sql/cluster/disks.py": (),
-    "z4sql/server/config.py": (
-        "z4sql.times",
-        "z4sql.urls",
-        "z4sql.access.tls",
-    ),
-    "z4sql/server/security.py": ("h2rpc", "z4sql.access", "z4sql.api", "z4sql.server.config"),
-    "z4sql/server/peer_trust.py": (
-        "raftcore.core.errors",
-        "raftcore.host.host",
-        "raftcore.storage",
-        "z4sql.server.config",
-    ),
-    "z4sql/backup/format.py": (),
-    "z4sql/archive/parquet.py": ("z4sql.client",),
-    "z4sql/archive/archiver.py": (
-        "z4sql.archive.paths",
-        "z4sql.urls",
-        "z4sql.proto",
-        "z4sql.client",
-        "z4sql.archive.parquet",
-    ),
-    "z4sql/backup/restore.py": (
-        "raftcore.",
-        "z4sql.backup.format",
-        "z4sql.cluster.shards",
-        "z4sql.tasks",
-        "z4sql.versions",
-    ),
-    "z4sql/cluster/clock_sync.py": (
-        "raftcore.core.errors",
-        "raftcore.host",
-        "z4sql.rpc.forwarding",
-        "z4sql.tasks",
-    ),
-    "z4sql/cluster/host_metrics.py": (
-        "raftcore.core.errors",
-        "raftcore.host.host",
-        "raftcore.host.metrics",
-        "raftcore.replica",
-        "z4sql.runtime.telemetry",
-    ),
-    "z4sql/runtime/namespace_metrics.py": (),
-    "z4sql/runtime/telemetry.py": (
-        "raftcore.core.types",
-        "raftcore.replica",
-        "z4sql.runtime.namespace_metrics",
-        "z4sql.tasks",
-        "z4sql.versions",
-    ),
-    "z4sql/server/peer.py": ("raftcore.", "z4sql."),
-    "z4sql/cli": ("z4sql.",),
-    "z4sql/cli/base/command.py": ("h2rpc.certificates", "z4sql."),
-    "z4sql/cli/cluster/shards.py": ("raftcore.kv._pb", "z4sql."),
+LAYERS = {
+    # Each component lists the components that it may import. A module belongs to the component with the
+    # longest matching name, and a name does not cover components that are nested in it.
+    "h2rpc": "",
+    "raftcore.core": "",
+    "raftcore.pacer": "",
+    "raftcore.replica": "raftcore.core",
+    "raftcore.storage": "raftcore.core",
+    "raftcore.transport": "h2rpc raftcore.core",
+    "raftcore.host": "raftcore.core raftcore.replica raftcore.storage raftcore.transport",
+    "raftcore": "raftcore.core raftcore.pacer raftcore.replica raftcore.storage raftcore.transport raftcore.host",
+    "raftcore.kv": "raftcore",
+    "raftcore.cluster": "raftcore raftcore.kv",
+    "raftcore.sim": "raftcore.core raftcore.replica raftcore.storage raftcore.transport raftcore.host "
+    "raftcore.cluster",
+    "z4sql": "",
+    "versions": "",
+    "times": "",
+    "urls": "",
+    "proto": "",
+    "changefeed": "h2rpc raftcore",
+    "access": "",
+    "tasks": "raftcore versions urls",
+    "runtime": "raftcore versions tasks",
+    "client": "urls proto",
+    "diagnostics": "times client",
+    "archive": "urls proto client",
+    "delivery": "raftcore tasks",
+    "sql.errors": "",
+    "sql.memory": "sql.errors",
+    "sql.values": "sql.errors sql.memory",
+    "sql.context": "access sql.values",
+    "sql.parser": "sql.errors sql.values",
+    "sql.catalog": "tasks sql.errors sql.values",
+    "sql.binder": "sql.errors sql.values sql.context sql.parser sql.catalog",
+    "sql.planner": "tasks sql.errors sql.values sql.context sql.parser sql.catalog sql.binder",
+    "sql.lowering": "sql.errors sql.memory sql.values sql.context sql.parser sql.catalog sql.binder "
+    "sql.planner",
+    "sql.engine": "sql.errors sql.memory sql.lowering",
+    "sql.scan": "h2rpc raftcore versions changefeed tasks sql.errors sql.values sql.context "
+    "sql.catalog sql.planner",
+    "sql.executor": "raftcore tasks sql.errors sql.memory sql.values sql.context sql.parser sql.catalog "
+    "sql.binder sql.planner sql.lowering sql.engine sql.scan",
+    "sql.statements": "access sql.errors sql.values sql.context sql.parser sql.catalog sql.lowering sql.scan "
+    "sql.executor",
+    "sql.wire": "h2rpc access sql.errors sql.values sql.context sql.catalog sql.executor sql.statements",
+    "sql": "access runtime sql.memory sql.catalog sql.engine sql.scan sql.executor sql.statements sql.wire",
+    "rpc": "h2rpc raftcore raftcore.kv urls proto access tasks delivery",
+    "cluster": "raftcore raftcore.kv raftcore.cluster versions proto tasks runtime rpc",
+    "backup": "h2rpc raftcore raftcore.kv raftcore.cluster versions tasks cluster",
+    "services": "h2rpc raftcore raftcore.kv raftcore.cluster versions times urls proto tasks archive "
+    "delivery rpc cluster",
+    "web": "h2rpc raftcore raftcore.cluster versions times proto access tasks client diagnostics "
+    "rpc cluster services",
+    "server": "h2rpc raftcore raftcore.cluster versions times urls proto changefeed access tasks "
+    "runtime delivery sql rpc cluster backup services web",
+    "testing": "raftcore runtime client server",
+    "cli.base": "h2rpc versions times urls proto client rpc",
+    "cli.tasks": "times urls client diagnostics archive server cli.base",
+    "cli.cluster": "raftcore.kv times proto access client rpc backup server cli.base",
+    "cli.z4t": "cli.base cli.tasks cli.cluster",
+    "cli.dev": "client server testing cli.base cli.z4t",
+    "cli.z4": "access runtime server testing cli.base cli.tasks cli.cluster cli.dev",
+    "cli": "",
 }
-NEVER_IMPORTED = ("z4sql.cli.",)
+EXCEPTIONS = {
+    # Restore and recovery rewrite the log of a stopped peer, which the API of a running host does not offer.
+    "z4sql.backup.restore": "raftcore.core raftcore.storage raftcore.transport raftcore.host",
+}
+"""Modules that may import raftcore's internal packages."""
 
 
-def rule(path: Path) -> tuple[str, ...] | None:
-    name = path.relative_to(ROOT).as_posix()
-    matches = [place for place in MAY_IMPORT if name == place or name.startswith(place + "/")]
-    return MAY_IMPORT[max(matches, key=len)] if matches else None
+def name_module(path: Path) -> str:
+    return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+
+
+def expand(name: str) -> str:
+    """Return the full name of a component. `LAYERS` omits the prefix ``z4sql.``."""
+    return name if name.partition(".")[0] in PACKAGES else f"z4sql.{name}"
+
+
+def find_component(name: str) -> str:
+    components = set(map(expand, LAYERS))
+    while name not in components:
+        name = name.rpartition(".")[0]
+    return name
 
 
 @cache
@@ -239,17 +128,39 @@ def imports(path: Path) -> frozenset[str]:
     return frozenset(names)
 
 
-@pytest.mark.parametrize("path", MODULES, ids=lambda path: path.relative_to(ROOT).as_posix())
-def test_imports_point_one_way(path: Path) -> None:
-    allowed = rule(path)
-    if allowed is None:
-        assert path.name == "__init__.py" and not imports(path), f"{path} has no place in the architecture"
-        return
-    for name in imports(path):
-        if name.split(".")[0] in ("raftcore", "z4sql"):
-            assert any((name + ".").startswith(prefix) or name.startswith(prefix) for prefix in allowed), (
-                f"{path.relative_to(ROOT)} imports {name}"
-            )
+def test_modules_import_only_the_components_listed_for_them() -> None:
+    allowed = {expand(name): set(map(expand, names.split())) for name, names in LAYERS.items()}
+    violations = []
+    for path in MODULES:
+        module = name_module(path)
+        own = find_component(module)
+        assert own == module or own not in ("raftcore", "z4sql", "z4sql.cli"), f"add {module} to LAYERS"
+        permitted = {own, *allowed[own], *EXCEPTIONS.get(module, "").split()}
+        violations += [
+            f"{module} imports {name}"
+            for name in imports(path)
+            if name.partition(".")[0] in PACKAGES and find_component(name) not in permitted
+        ]
+    assert not violations
+
+
+def test_components_import_only_components_listed_before_them() -> None:
+    earlier: set[str] = set()
+    for name, names in LAYERS.items():
+        assert set(names.split()) <= earlier, name
+        earlier.add(name)
+
+
+def test_no_folder_has_more_than_twenty_modules() -> None:
+    counts = Counter(path.parent for path in MODULES if path.name != "__init__.py")
+    assert max(counts.values()) <= 20, counts.most_common(1)
+
+
+def test_raftcore_exports_the_same_names_at_run_time_as_for_type_checkers() -> None:
+    declared = {name for name in imports(ROOT / "raftcore" / "__init__.py") if name.startswith("raftcore.")}
+    assert sorted(name.rpartition(".")[2] for name in declared) == sorted(raftcore.__all__)
+    for module, _, name in (each.rpartition(".") for each in declared):
+        assert getattr(raftcore, name) is getattr(import_module(module), name)
 
 
 @pytest.mark.parametrize(
@@ -308,21 +219,6 @@ def import_graph() -> dict[str, set[str]]:
     }
 
 
-def test_sql_rules_allow_only_lower_layers() -> None:
-    order = (
-        "errors memory values context parser catalog binder planner lowering engine scan executor statements"
-        " wire process __main__ supervisor"
-    )
-    rank = {name: position for position, name in enumerate(order.split())}
-    for place, allowed in MAY_IMPORT.items():
-        if place.startswith("z4sql/sql"):
-            own = rank[place.split("/")[2].removesuffix(".py")]
-            assert not {"z4sql.", "z4sql.sql", "z4sql.sql."} & set(allowed), place
-            assert all(rank[one.split(".")[2]] <= own for one in allowed if one.startswith("z4sql.sql.")), (
-                place
-            )
-
-
 def test_circles_are_found() -> None:
     graph = {"a": {"b"}, "b": {"c"}, "c": {"a", "d"}, "d": {"e"}, "e": {"d"}, "f": {"a"}}
     assert circles(graph) == {frozenset("abc"), frozenset("de")}
@@ -330,19 +226,6 @@ def test_circles_are_found() -> None:
 
 def test_no_circle_of_imports() -> None:
     assert not circles(import_graph())
-
-
-def test_nothing_imports_the_command_line() -> None:
-    for path in MODULES:
-        if "cli" not in path.parts:
-            assert not [name for name in imports(path) if (name + ".").startswith(NEVER_IMPORTED)], path
-
-
-def test_the_library_knows_nothing_of_its_example() -> None:
-    for path in MODULES:
-        place = path.relative_to(ROOT).parts
-        if place[0] == "raftcore" and place[1] not in ("kv", "cluster"):
-            assert not [name for name in imports(path) if (name + ".").startswith("raftcore.kv.")], path
 
 
 def test_the_map_of_the_library_names_every_module() -> None:

@@ -23,9 +23,7 @@ from typing import Any, Final, Protocol
 import structlog
 
 from h2rpc.sockets import socket_name
-from raftcore.core.codec import encode_entry
-from raftcore.core.errors import RaftError, StateDamaged
-from raftcore.core.types import Entry, Index
+from raftcore import Entry, Index, RaftError, StateDamaged, encode_entry
 
 FEED_VERSION: Final = 5
 FRAME_BYTES_MAX: Final = 64 << 20

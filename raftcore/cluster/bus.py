@@ -13,7 +13,7 @@ from enum import IntEnum
 from types import MappingProxyType
 from typing import Final, Protocol, runtime_checkable
 
-from raftcore.application import (
+from raftcore import (
     FIRST_SHARD,
     Host,
     NotAccepted,

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final, assert_never, get_args
 
-from raftcore.application import (
+from raftcore import (
     CreatedShard,
     Host,
     Index,

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, assert_never
 
-from raftcore.application import FIRST_SHARD, Member, Membership, NodeId, ShardId
+from raftcore import FIRST_SHARD, Member, Membership, NodeId, ShardId
 
 READER: Final = "reader"
 """The tag of hosts that never vote."""

@@ -18,7 +18,7 @@ from typing import Final
 
 import structlog
 
-from raftcore.application import (
+from raftcore import (
     FIRST_SHARD,
     CreatedShard,
     Host,

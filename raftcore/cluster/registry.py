@@ -21,7 +21,7 @@ from typing import Any, Final
 
 import structlog
 
-from raftcore.application import FIRST_SHARD, Host, NotAccepted, NotLeader, ReadFailed, Role, ShardId
+from raftcore import FIRST_SHARD, Host, NotAccepted, NotLeader, ReadFailed, Role, ShardId
 from raftcore.cluster.bus import Bus
 from raftcore.cluster.copies import ShardPlace, place_of
 from raftcore.cluster.placement import (

@@ -22,7 +22,7 @@ import structlog
 import uvloop
 from google.protobuf.message import Message
 
-import raftcore.application as raft
+import raftcore as raft
 from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.client import KvClient
 from raftcore.kv.errors import BadRequest, Full, NotTheLeader, Refused, Unavailable

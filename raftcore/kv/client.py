@@ -9,7 +9,7 @@ from typing import Any
 
 import grpc
 
-from raftcore.application import OutcomeUnknown
+from raftcore import OutcomeUnknown
 from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.errors import NotTheLeader, Unavailable, error_of
 from raftcore.kv.node import CALL, WATCH

@@ -14,7 +14,7 @@
 
 from __future__ import annotations
 
-from raftcore.application import OutcomeUnknown, RaftError
+from raftcore import OutcomeUnknown, RaftError
 from raftcore.kv._pb import kv_pb2 as pb
 
 

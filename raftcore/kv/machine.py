@@ -26,7 +26,7 @@ from hashlib import blake2b
 from itertools import islice
 from zlib import crc32
 
-from raftcore.application import Index, RocksTable, TableMachine
+from raftcore import Index, RocksTable, TableMachine
 from raftcore.kv._pb import kv_pb2 as pb
 
 ANSWER_BYTES_MAX = 2 << 20

@@ -12,8 +12,8 @@ from typing import Any
 
 import grpc
 
-import raftcore.application as raft
-from raftcore.application import RaftError
+import raftcore as raft
+from raftcore import RaftError
 from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.errors import BadRequest, Unavailable, failure
 from raftcore.kv.shard import STORE_BYTES_MAX, KvShard

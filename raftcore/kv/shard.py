@@ -14,7 +14,7 @@ from pathlib import Path
 import structlog
 from google.protobuf.message import DecodeError
 
-import raftcore.application as raft
+import raftcore as raft
 from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.errors import BadRequest, Full, NotTheLeader, Refused, Unavailable
 from raftcore.kv.machine import SWEEP_LIMIT, KvMachine

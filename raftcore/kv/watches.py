@@ -16,7 +16,7 @@ from functools import cached_property
 from itertools import accumulate
 from operator import itemgetter
 
-from raftcore.application import RaftError
+from raftcore import RaftError
 from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.errors import Unavailable
 from raftcore.kv.machine import KvMachine

@@ -18,27 +18,33 @@ from typing import BinaryIO, Final, ParamSpec, TypeVar
 
 from h2rpc.certificates import certificate_at
 from h2rpc.grpc_client import Tls
-from raftcore.cluster.registry import forgetting_hosts, shards_in
-from raftcore.core.codec import decode_group, encode_group
-from raftcore.core.errors import (
+from raftcore import (
+    PRIVATE,
     Corrupt,
-    DataLost,
-    DiskFull,
-    Diverged,
-    OnlyCopyDamaged,
+    Entry,
+    EntryKind,
+    Index,
+    MemoryTable,
+    NodeId,
     OtherFormat,
+    ShardId,
     StorageError,
-    StoreInUse,
+    Term,
+    decode_group,
+    state_directory,
+    sync_directory,
 )
-from raftcore.core.types import NO_LOG, Entry, EntryKind, Index, NodeId, ShardId, Term
+from raftcore.cluster.registry import forgetting_hosts, shards_in
+from raftcore.core.codec import encode_group
+from raftcore.core.errors import DataLost, DiskFull, Diverged, OnlyCopyDamaged, StoreInUse
+from raftcore.core.types import NO_LOG
 from raftcore.host.joining import ask_who_is_there
 from raftcore.host.replicas import FIRST_NODE, begun, leave_others
-from raftcore.host.states import check_state, state_directory
+from raftcore.host.states import check_state
 from raftcore.kv.shard import KvShard
 from raftcore.storage.base import HostIdentity, Seed
-from raftcore.storage.directory import PRIVATE, sync_directory, sync_tree
+from raftcore.storage.directory import sync_tree
 from raftcore.storage.log_store import RocksLogStore
-from raftcore.storage.tables import MemoryTable
 from raftcore.storage.verification import verify_checkpoint
 from raftcore.storage.watermark_file import WatermarkFile, open_log_store
 from raftcore.transport.grpc_transport import GrpcTransport, GrpcTransportConfig

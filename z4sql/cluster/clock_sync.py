@@ -13,9 +13,7 @@ from typing import Final
 
 import structlog
 
-from raftcore.core.errors import RaftError
-from raftcore.host.cluster_time import STEP_US, ClockAnswer, agree
-from raftcore.host.host import Host
+from raftcore import STEP_US, ClockAnswer, Host, RaftError, agree
 from z4sql.rpc.forwarding import Leadership
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.machine import TaskMachine

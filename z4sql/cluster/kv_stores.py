@@ -9,10 +9,8 @@ from typing import Final
 import grpc
 from grpc import StatusCode
 
+from raftcore import Host, RaftError, ShardId
 from raftcore.cluster.registry import Registry
-from raftcore.core.errors import RaftError
-from raftcore.core.types import ShardId
-from raftcore.host.host import Host
 from raftcore.kv.shard import KvShard
 from z4sql.cluster.shards import KEYS, NAMES, REGISTRY, TASKS
 from z4sql.rpc.errors import CallError, invalid

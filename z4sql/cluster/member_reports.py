@@ -20,12 +20,9 @@ from typing import Final
 import structlog
 from grpc import StatusCode
 
+from raftcore import Host, RaftError, ReplicaStatus, Role, ShardId
 from raftcore.cluster.copies import ShardPlace, place_of
 from raftcore.cluster.registry import Registry
-from raftcore.core.errors import RaftError
-from raftcore.core.types import Role, ShardId
-from raftcore.host.host import Host
-from raftcore.replica import ReplicaStatus
 from z4sql.cluster.disks import Disks, Room
 from z4sql.cluster.host_metrics import HostReading
 from z4sql.cluster.shards import NAMES, TASKS

@@ -10,14 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from raftcore import FIRST_SHARD, Host, NodeId, ReplicaStatus, ShardId
 from raftcore.cluster.copies import ShardPlace, place_of
 from raftcore.cluster.registry import Registry
-from raftcore.core.types import NodeId, ShardId
-from raftcore.host.context import FIRST_SHARD
-from raftcore.host.host import Host
 from raftcore.kv.machine import KvMachine
 from raftcore.kv.shard import KvShard
-from raftcore.replica import ReplicaStatus
 
 TASKS: Final = FIRST_SHARD
 REGISTRY: Final = ShardId(2)

@@ -14,7 +14,7 @@ from typing import Final
 import grpc
 import structlog
 
-from raftcore.host.host import Host
+from raftcore import Host
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.forwarding import Forwarding
 from z4sql.tasks.commands import CommandBuilder

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
-from raftcore.core.errors import RaftError
-from raftcore.core.types import Entry, Index
-from raftcore.storage.kv import Store
+from raftcore import Entry, Index, RaftError, Store
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.commands import LifeCommands
 from z4sql.tasks.due import DueReader

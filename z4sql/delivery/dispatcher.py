@@ -17,8 +17,7 @@ from typing import Final
 
 import structlog
 
-from raftcore.core.types import Entry
-from raftcore.storage.kv import Store
+from raftcore import Entry, Store
 from z4sql.delivery.consumer import NO_SESSION, Claim, Closing, Consumer
 from z4sql.delivery.context import DeliveryContext, DeliveryObserver, Entries, LeaderClock, Propose
 from z4sql.delivery.due_queue import DueQueues

@@ -11,10 +11,7 @@ from heapq import heappop, heappush, nsmallest
 from itertools import islice
 from typing import Final
 
-from raftcore.core.codec import decode_group
-from raftcore.core.errors import NotAccepted, RaftError
-from raftcore.core.types import Entry, EntryKind
-from raftcore.pacer import Pacer
+from raftcore import Entry, EntryKind, NotAccepted, Pacer, RaftError, decode_group
 from z4sql.delivery.consumer import Consumer, Subscription
 from z4sql.delivery.context import DeliveryContext
 from z4sql.delivery.leases import LeaseTable, TaskLease

@@ -16,10 +16,7 @@ from functools import partial
 from itertools import groupby, islice
 from typing import Final, NamedTuple, Protocol
 
-from raftcore.core.codec import decode_group
-from raftcore.core.errors import NotAccepted, RaftError
-from raftcore.core.types import Entry, EntryKind, Index
-from raftcore.pacer import Pacer
+from raftcore import Entry, EntryKind, Index, NotAccepted, Pacer, RaftError, decode_group
 from z4sql.delivery.context import DeliveryContext, DeliveryObserver, Entries, Propose, namespace_of
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment

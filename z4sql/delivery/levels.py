@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Final
 from zlib import crc32
 
-from raftcore.storage.kv import Store
+from raftcore import Store
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.due import Due, DueReader
 from z4sql.tasks.keys import BIAS, LANE, SUFFIX_BYTES, TIME_BYTES, level_part, time_bytes

@@ -12,7 +12,7 @@ from typing import Final
 
 import structlog
 
-from raftcore.core.errors import NotAccepted, RaftError
+from raftcore import NotAccepted, RaftError
 from z4sql.delivery.context import DeliveryContext
 from z4sql.delivery.due_queue import Arrivals, DueQueues
 from z4sql.delivery.leases import LeaseTable

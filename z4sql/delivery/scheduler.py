@@ -18,7 +18,7 @@ from typing import Final
 
 import structlog
 
-from raftcore.core.errors import NotAccepted, PayloadTooLarge, RaftError
+from raftcore import NotAccepted, PayloadTooLarge, RaftError
 from z4sql.delivery.context import DeliveryContext
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.commands import CommandBuilder

@@ -15,8 +15,7 @@ from typing import Final
 
 import structlog
 
-from raftcore.core.errors import RaftError, require
-from raftcore.core.types import Entry, Index
+from raftcore import Entry, Index, RaftError, require
 from z4sql.delivery.consumer import Consumer
 from z4sql.delivery.context import DeliveryContext, namespace_of
 from z4sql.delivery.leases import LeaseTable, TaskLease, leases_of_sessions

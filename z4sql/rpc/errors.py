@@ -23,7 +23,7 @@ from google.rpc.status_pb2 import Status
 from grpc import StatusCode
 from grpc_status import rpc_status
 
-from raftcore.core.errors import (
+from raftcore import (
     Busy,
     MembershipError,
     NotAccepted,

@@ -17,11 +17,7 @@ import grpc
 from grpc import StatusCode
 
 from h2rpc.read_scheduler import call_task
-from raftcore.core.errors import NotAccepted, RaftError
-from raftcore.core.types import Member, Role
-from raftcore.host.host import Host
-from raftcore.replica import ReplicaStatus
-from raftcore.transport.authentication import PeerAuthenticator
+from raftcore import Host, Member, NotAccepted, PeerAuthenticator, RaftError, ReplicaStatus, Role
 from z4sql.access.tls import TlsFiles, channel_credentials
 from z4sql.rpc.auth import AUTHORIZATION, FORWARDED, NAMESPACE_KEYS, Metadata
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, from_raft, no_leader, old_members

@@ -14,9 +14,7 @@ from grpc import StatusCode
 from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
-from raftcore.core.errors import RaftError
-from raftcore.host.host import Host
-from raftcore.replica import ReplicaStatus
+from raftcore import Host, RaftError, ReplicaStatus
 from z4sql.rpc.errors import shortened
 
 _TOLD_AT_ONCE: Final = 32

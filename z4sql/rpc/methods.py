@@ -17,14 +17,7 @@ import grpc
 import structlog
 from grpc import StatusCode
 
-from raftcore.core.errors import (
-    MembershipError,
-    NotAccepted,
-    OutcomeUnknown,
-    ReadFailed,
-    Stalled,
-    StoreClosed,
-)
+from raftcore import MembershipError, NotAccepted, OutcomeUnknown, ReadFailed, Stalled, StoreClosed
 from z4sql.access.shares import Shares
 from z4sql.access.users import PEER, User
 from z4sql.rpc.auth import Admitted, Guard, Metadata, OpenStreams

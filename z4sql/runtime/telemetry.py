@@ -22,8 +22,7 @@ from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily
 from prometheus_client.registry import Collector
 from structlog.typing import EventDict
 
-from raftcore.core.types import Role
-from raftcore.replica import ReplicaStatus
+from raftcore import ReplicaStatus, Role
 from z4sql.runtime.namespace_metrics import NamespaceLabels, NamespaceSurvey
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.reader import TaskReader

@@ -22,20 +22,27 @@ import uvloop
 from h2rpc.grpc_app import GrpcApp
 from h2rpc.listener import Listener, ListenerConfig
 from h2rpc.sockets import CannotListen, allow_open_files
+from raftcore import (
+    FORMATION_WAIT_S,
+    PRIVATE,
+    Entry,
+    Host,
+    HostClocks,
+    HostConfig,
+    Index,
+    NodeId,
+    ReplicaStatus,
+    ShardId,
+    StateMachine,
+    StorageError,
+    Store,
+    directory_bytes,
+    state_directory,
+)
 from raftcore.cluster.bus import Bus
 from raftcore.cluster.placement import READER
 from raftcore.cluster.reconciler import Reconciler
 from raftcore.cluster.registry import HostRecord, Registry
-from raftcore.core.errors import StorageError
-from raftcore.core.types import Entry, Index, NodeId, ShardId
-from raftcore.host.cluster_time import HostClocks
-from raftcore.host.config import FORMATION_WAIT_S, HostConfig
-from raftcore.host.host import Host
-from raftcore.host.machine import StateMachine
-from raftcore.host.states import state_directory
-from raftcore.replica import ReplicaStatus
-from raftcore.storage.directory import PRIVATE, directory_bytes
-from raftcore.storage.kv import Store
 from z4sql.access.users import AccessFileError
 from z4sql.backup.restore import UNFINISHED, WATERMARK_FILE, remedy
 from z4sql.changefeed import ChangeFeed

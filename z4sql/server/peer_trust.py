@@ -14,9 +14,7 @@ from typing import Final
 
 import structlog
 
-from raftcore.core.errors import RaftError
-from raftcore.host.host import Host
-from raftcore.storage.directory import sync_directory
+from raftcore import Host, RaftError, sync_directory
 from z4sql.server.config import Settings
 
 _AUTHENTICATED_VERSION: Final = 4

@@ -12,17 +12,18 @@ import structlog
 from google.protobuf.empty_pb2 import Empty
 from grpc import StatusCode
 
-from raftcore.cluster.reconciler import Reconciler
-from raftcore.cluster.registry import HostRecord, Registry
-from raftcore.core.errors import (
+from raftcore import (
+    Host,
+    Member,
     MembershipError,
     OutcomeUnknown,
+    PeerRefused,
     RaftError,
     UnknownMember,
+    Unreachable,
 )
-from raftcore.core.types import Member
-from raftcore.host.host import Host
-from raftcore.transport.base import PeerRefused, Unreachable
+from raftcore.cluster.reconciler import Reconciler
+from raftcore.cluster.registry import HostRecord, Registry
 from z4sql.cluster.host_metrics import HostReading
 from z4sql.cluster.shards import known_shards
 from z4sql.proto import z4_pb2 as pb

@@ -17,11 +17,8 @@ from typing import Final
 import grpc
 from grpc import StatusCode
 
+from raftcore import Host, Index, NotLeader, RaftError, ReadFailed, ShardId, StateDamaged, StateMachine
 from raftcore.cluster.registry import Registry
-from raftcore.core.errors import NotLeader, RaftError, ReadFailed, StateDamaged
-from raftcore.core.types import Index, ShardId
-from raftcore.host.host import Host
-from raftcore.host.machine import StateMachine
 from raftcore.kv.machine import KvMachine
 from z4sql.cluster.shards import NAMES, REGISTRY, TASKS, file_of
 from z4sql.proto import z4_pb2 as pb

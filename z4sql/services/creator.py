@@ -12,9 +12,7 @@ from typing import Final, NamedTuple
 from google.protobuf.unknown_fields import UnknownFieldSet
 from grpc import StatusCode
 
-from raftcore.core.errors import NotAccepted, NotLeader, OutcomeUnknown, PayloadTooLarge, RaftError
-from raftcore.host.batching import OpenBatch
-from raftcore.host.host import Host
+from raftcore import Host, NotAccepted, NotLeader, OpenBatch, OutcomeUnknown, PayloadTooLarge, RaftError
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import (
     OUTCOME_UNKNOWN,

@@ -15,8 +15,7 @@ import structlog
 from google.protobuf.empty_pb2 import Empty
 from grpc import StatusCode
 
-from raftcore.host.host import Host
-from raftcore.transport.faults import LinkFault
+from raftcore import Host, LinkFault
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import FORWARDED
 from z4sql.rpc.errors import CallError, invalid

@@ -17,8 +17,7 @@ import grpc
 from google.protobuf.message import Message
 from grpc import StatusCode
 
-from raftcore.core.errors import OutcomeUnknown, RaftError
-from raftcore.core.types import ShardId
+from raftcore import OutcomeUnknown, RaftError, ShardId
 from raftcore.kv._pb import kv_pb2 as kv
 from raftcore.kv.errors import BadRequest, Full, NotTheLeader, Unavailable
 from raftcore.kv.shard import KvShard

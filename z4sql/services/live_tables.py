@@ -15,8 +15,7 @@ import grpc
 from grpc import StatusCode
 from prometheus_client import REGISTRY
 
-from raftcore.core.types import Role
-from raftcore.host.host import Host
+from raftcore import Host, Role
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.delivery.leases import TaskLease
 from z4sql.proto import z4_pb2 as pb

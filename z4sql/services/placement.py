@@ -9,6 +9,7 @@ from typing import Final, assert_never
 from google.protobuf.empty_pb2 import Empty
 from grpc import StatusCode
 
+from raftcore import Host, MembershipError, RaftError
 from raftcore.cluster.placement import (
     REPLACE_AFTER_US,
     AddReplica,
@@ -23,8 +24,6 @@ from raftcore.cluster.placement import (
 )
 from raftcore.cluster.reconciler import Reconciler
 from raftcore.cluster.registry import Registry
-from raftcore.core.errors import MembershipError, RaftError
-from raftcore.host.host import Host
 from z4sql.cluster.shards import REGISTRY, TASKS, names_of_shards
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError, from_raft, invalid, old_members

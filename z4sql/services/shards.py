@@ -11,14 +11,12 @@ from typing import Final
 from google.protobuf.empty_pb2 import Empty
 from grpc import StatusCode
 
+from raftcore import Host, NotLeader, RaftError, ShardId
 from raftcore.cluster.bus import Bus, CommandRefused
 from raftcore.cluster.copies import ShardPlace
 from raftcore.cluster.placement import COPIES_MAX, READER, ZONE, DesiredHost, DesiredShard
 from raftcore.cluster.reconciler import Reconciler
 from raftcore.cluster.registry import Registry
-from raftcore.core.errors import NotLeader, RaftError
-from raftcore.core.types import ShardId
-from raftcore.host.host import Host
 from raftcore.kv._pb import kv_pb2 as kv
 from z4sql.cluster.kv_stores import KeyStores
 from z4sql.cluster.shards import NAMES, REGISTRY

@@ -11,14 +11,8 @@ from typing import Final
 
 from grpc import StatusCode
 
+from raftcore import Host, RaftError, ShardId, StorageError, Store
 from raftcore.cluster.registry import Registry
-from raftcore.core.errors import (
-    RaftError,
-    StorageError,
-)
-from raftcore.core.types import ShardId
-from raftcore.host.host import Host
-from raftcore.storage.kv import Store
 from z4sql.cluster.shards import names_of_shards
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError

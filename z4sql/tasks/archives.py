@@ -14,7 +14,7 @@ from heapq import merge
 from itertools import islice
 from typing import Final, NamedTuple
 
-from raftcore.storage.kv import Batch, Store
+from raftcore import Batch, Store
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.keys import ARCHIVE, BIAS, FINISH, KEPT, SUFFIX_BYTES, TASK, TIME_BYTES, index_key

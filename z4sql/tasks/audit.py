@@ -8,8 +8,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from raftcore.core.errors import InvariantViolation
-from raftcore.storage.kv import Store
+from raftcore import InvariantViolation, Store
 from z4sql.tasks.events import decode_events
 from z4sql.tasks.keys import (
     AT_TIME,

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from raftcore.storage.kv import Store
+from raftcore import Store
 from z4sql.tasks.keys import META
 from z4sql.tasks.record import FLAG_BY_CLOCK, NONE, Header
 

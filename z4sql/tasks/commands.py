@@ -19,9 +19,7 @@ from hashlib import blake2b
 
 import numpy as np
 
-from raftcore.core.errors import require
-from raftcore.core.membership import encode_membership
-from raftcore.core.types import Membership, ShardId
+from raftcore import Membership, ShardId, encode_membership, require
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.due import Due
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, RequestIdReused

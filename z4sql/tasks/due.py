@@ -16,7 +16,7 @@ from heapq import merge
 from itertools import islice
 from typing import Final, NamedTuple
 
-from raftcore.storage.kv import Store
+from raftcore import Store
 from z4sql.tasks.clock_steps import read_clock
 from z4sql.tasks.keys import (
     AT_TIME,

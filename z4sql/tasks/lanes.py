@@ -25,8 +25,7 @@ from functools import lru_cache
 from itertools import islice
 from typing import Final, NamedTuple
 
-from raftcore.core.errors import require
-from raftcore.storage.kv import Batch, Store
+from raftcore import Batch, Store, require
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.keys import (
     AT_TIME,

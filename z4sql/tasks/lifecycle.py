@@ -17,7 +17,7 @@ from datetime import UTC, datetime, timedelta
 from enum import IntEnum
 from typing import Final, NamedTuple, TypeVar, assert_never
 
-from raftcore.core.errors import require
+from raftcore import require
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.errors import NewerCommand, QuotaExceeded

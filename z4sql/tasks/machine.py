@@ -20,13 +20,24 @@ from typing import Protocol, assert_never
 
 from google.protobuf.message import DecodeError
 
-from raftcore.core.codec import decode_group
-from raftcore.core.errors import OtherFormat, Stalled, require
-from raftcore.core.membership import decode_membership
-from raftcore.core.types import Entry, EntryKind, Index, Membership, NodeId, ShardId
-from raftcore.host.shard_creation import CreatedShard
-from raftcore.storage.directory import replace_directory, settle_directory
-from raftcore.storage.kv import Batch, Store
+from raftcore import (
+    Batch,
+    CreatedShard,
+    Entry,
+    EntryKind,
+    Index,
+    Membership,
+    NodeId,
+    OtherFormat,
+    ShardId,
+    Stalled,
+    Store,
+    decode_group,
+    decode_membership,
+    replace_directory,
+    require,
+    settle_directory,
+)
 from z4sql.tasks import requests
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.archives import ArchiveTable

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Final
 
-from raftcore.storage.kv import Batch, Store
+from raftcore import Batch, Store
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.keys import NAMESPACE

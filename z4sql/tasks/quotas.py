@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from raftcore.storage.kv import Batch, Store
+from raftcore import Batch, Store
 from z4sql.tasks.errors import QuotaExceeded
 from z4sql.tasks.keys import QUOTA, SUFFIX_BYTES
 from z4sql.tasks.model import NAMESPACE_BYTES_MAX

@@ -10,8 +10,7 @@ from hashlib import blake2b
 from itertools import islice, takewhile
 from typing import NamedTuple
 
-from raftcore.core.errors import require
-from raftcore.storage.kv import Store
+from raftcore import Store, require
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.archives import archive_of, finishes
 from z4sql.tasks.clock_steps import ClockSteps, read_clock

@@ -26,7 +26,7 @@ from hashlib import blake2b
 from json.encoder import encode_basestring as _quote
 from typing import Annotated, Final, Self, get_type_hints
 
-from raftcore.core.errors import require
+from raftcore import require
 from z4sql.tasks.events import EVENT, ROOM_BYTES, EventKind, appended
 from z4sql.tasks.keys import SUFFIX_BYTES, format_id, unpack_place
 

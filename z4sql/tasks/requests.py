@@ -13,7 +13,7 @@ from heapq import merge
 from itertools import islice
 from typing import Final, NamedTuple
 
-from raftcore.storage.kv import Batch, Store
+from raftcore import Batch, Store
 from z4sql.tasks.keys import BIAS, EXPIRY, REQUEST, time_bytes
 
 WINDOW_US: Final = 15 * 60 * 1_000_000

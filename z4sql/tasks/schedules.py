@@ -23,8 +23,7 @@ from zoneinfo import ZoneInfo, available_timezones
 
 from cronsim import CronSim, CronSimError
 
-from raftcore.core.errors import require
-from raftcore.storage.kv import Batch, Store
+from raftcore import Batch, Store, require
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded

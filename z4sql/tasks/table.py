@@ -14,8 +14,7 @@ from heapq import merge
 from itertools import islice
 from typing import Final
 
-from raftcore.core.errors import require
-from raftcore.storage.kv import Batch, Store
+from raftcore import Batch, Store, require
 from z4sql.tasks.archives import ArchiveTable
 from z4sql.tasks.keys import (
     AT_TIME,

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from raftcore.storage.kv import Batch
+from raftcore import Batch
 from z4sql.tasks.keys import SUFFIX_BYTES, UNIQUE
 from z4sql.tasks.record import STATE_AT, State
 from z4sql.tasks.requests import WINDOW_US, RequestTable

@@ -16,7 +16,7 @@ with Without("rich"):
 
 def main(directory: Path, ports: list[int]) -> int:
     """Run a peer in ``directory`` until the standard input ends; ``ports``: service, peer, SQL, metrics."""
-    from raftcore.host.cluster_time import HostClocks
+    from raftcore import HostClocks
     from z4sql.server.peer import run
     from z4sql.testing.clock import Clock
 

@@ -23,7 +23,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from h2rpc.grpc_app import MESSAGE_BYTES_MAX
 from h2rpc.grpc_messages import is_grpc
 from h2rpc.sockets import address_text
-from raftcore.core.errors import RaftError
+from raftcore import RaftError
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import METRICS, SQL, Guard, decode_authorization
 from z4sql.rpc.errors import CallError, shortened

@@ -21,8 +21,8 @@ from google.protobuf.json_format import MessageToDict
 from starlette.requests import Request
 from starlette.responses import Response
 
+from raftcore import Host
 from raftcore.cluster.registry import Registry
-from raftcore.host.host import Host
 from z4sql.cluster.shards import known_shards
 from z4sql.diagnostics.alerts import PeerNow, Trouble, leaderless, of_peers
 from z4sql.proto import z4_pb2 as pb

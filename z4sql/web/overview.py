@@ -23,7 +23,7 @@ from grpc import StatusCode
 from starlette.requests import Request
 from starlette.responses import Response
 
-from raftcore.core.errors import StorageError
+from raftcore import StorageError
 from z4sql.access.users import EVERYTHING, Grant
 from z4sql.diagnostics.alerts import (
     TASKS_MIN,

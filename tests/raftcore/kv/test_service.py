@@ -10,7 +10,7 @@ import pytest
 
 from h2rpc.connection import ConnectionLimits
 from h2rpc.grpc_client import Channel
-from raftcore.application import HostConfig
+from raftcore import HostConfig
 from raftcore.kv.__main__ import ABSENT, DONE, FAILED, REFUSED, UNAVAILABLE, USAGE, main
 from raftcore.kv._pb.kv_pb2 import Answer, AskInfo, Request
 from raftcore.kv.client import KvClient

@@ -14,7 +14,7 @@ from typing import Final, ParamSpec, Protocol, TypeVar
 import pyarrow as pa
 from sqlglot import exp
 
-from raftcore.core.errors import RaftError
+from raftcore import RaftError
 from z4sql.sql.binder.bind import bind
 from z4sql.sql.catalog.z4_tables import DATABASE, LANES, SCHEDULES, VIEWS
 from z4sql.sql.context import Catalog, Consistency, StatementContext

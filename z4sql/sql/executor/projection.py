@@ -14,7 +14,7 @@ from typing import Final
 import pyarrow as pa
 from sqlglot import exp
 
-from raftcore.storage.kv import Store
+from raftcore import Store
 from z4sql.sql.context import StatementContext
 from z4sql.sql.lowering.statement import Lowered
 from z4sql.sql.planner.plan import Plan, TablePlan

@@ -20,7 +20,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import structlog
 
-from raftcore.core.errors import require
+from raftcore import require
 from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import RunningQuery
 from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, TimedOut, mysql_error

@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 import structlog
 
-from raftcore.storage.kv import Store
+from raftcore import Store
 from z4sql.sql.errors import CopyUnavailable, Interrupted
 from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, TimeRange
 from z4sql.sql.scan.cached_scan import CachedSource

@@ -17,8 +17,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from raftcore.core.errors import require
-from raftcore.storage.kv import Keys, Scan, Store, StoreSnapshot
+from raftcore import Keys, Scan, Store, StoreSnapshot, require
 from z4sql.sql.planner.requests import (
     INSTANT_MAX,
     INSTANT_MIN,

@@ -24,8 +24,7 @@ from typing import Final, NamedTuple
 
 import pyarrow as pa
 
-from raftcore.core.errors import require
-from raftcore.storage.kv import Store
+from raftcore import Store, require
 from z4sql.sql.planner.requests import INSTANT_MAX, TimeRange, is_member
 from z4sql.sql.scan.counted_rows import Counting, Tally
 from z4sql.sql.scan.first_rows import Extremes

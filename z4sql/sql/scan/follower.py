@@ -25,10 +25,7 @@ from typing import Final
 import structlog
 
 from h2rpc.sockets import socket_name
-from raftcore.core.codec import decode_entries
-from raftcore.core.errors import Corrupt, RaftError, Stalled, StorageError
-from raftcore.core.types import Entry
-from raftcore.storage.verification import verify_in_background
+from raftcore import Corrupt, Entry, RaftError, Stalled, StorageError, decode_entries, verify_in_background
 from z4sql.changefeed import (
     APPLIED,
     CONTACT,

@@ -15,7 +15,7 @@ from typing import Final
 import numpy as np
 import pyarrow as pa
 
-from raftcore.storage.kv import Item, StoreCursor
+from raftcore import Item, StoreCursor
 from z4sql.sql.catalog.z4_tables import VIEW_ROWS_MAX, View
 from z4sql.sql.context import StatementContext
 from z4sql.sql.planner.requests import INSTANT_MAX, INSTANT_MIN, ScanRequest

@@ -18,7 +18,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from raftcore.core.errors import require
+from raftcore import require
 from z4sql.sql.planner.requests import (
     MEMBER_PREFIX,
     MINUTE,

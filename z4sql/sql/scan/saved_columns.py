@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import pyarrow as pa
 
-from raftcore.storage.kv import Batch, Store
+from raftcore import Batch, Store
 from z4sql.tasks.clock_steps import read_clock
 from z4sql.tasks.keys import COLUMNS, SUFFIX_BYTES
 

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from raftcore.storage.kv import Item, Store
+from raftcore import Item, Store
 from z4sql.sql.catalog.z4_tables import VIEW_ROWS_MAX, View
 from z4sql.sql.scan.record_columns import instants
 from z4sql.tasks.clock_steps import ClockSteps, read_clock

@@ -15,8 +15,7 @@ from typing import Any, Final
 import numpy as np
 import pyarrow as pa
 
-from raftcore.core.errors import RaftError, require
-from raftcore.storage.kv import Keys, Scan, Store, StoreCursor
+from raftcore import Keys, RaftError, Scan, Store, StoreCursor, require
 from z4sql.sql.catalog.z4_tables import LANES_MAX
 from z4sql.sql.errors import mysql_error
 from z4sql.sql.planner.requests import OrderedBy, ScanRequest, TimeRange

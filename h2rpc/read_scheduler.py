@@ -15,7 +15,7 @@ from itertools import count
 from time import perf_counter, thread_time
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from raftcore.pacer import Pacer
+from h2rpc.pacer import Pacer
 
 T = TypeVar("T")
 

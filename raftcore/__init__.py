@@ -17,6 +17,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from h2rpc.pacer import Pacer
     from raftcore.core.codec import decode_entries, decode_group, encode_entry
     from raftcore.core.config import CoreConfig
     from raftcore.core.errors import (
@@ -49,7 +50,6 @@ if TYPE_CHECKING:
     from raftcore.host.metrics import HostReport, Shares
     from raftcore.host.shard_creation import CreatedShard
     from raftcore.host.states import state_directory
-    from raftcore.pacer import Pacer
     from raftcore.replica import ReplicaStatus
     from raftcore.storage.directory import (
         PRIVATE,
@@ -66,33 +66,33 @@ if TYPE_CHECKING:
     from raftcore.transport.faults import LinkFault
 
 _EXPORTS = {
-    "core.codec": "decode_entries decode_group encode_entry",
-    "core.config": "CoreConfig",
-    "core.errors": (
+    "raftcore.core.codec": "decode_entries decode_group encode_entry",
+    "raftcore.core.config": "CoreConfig",
+    "raftcore.core.errors": (
         "Busy Corrupt InvariantViolation MembershipError NotAccepted NotLeader "
         "OtherFormat OutcomeUnknown PayloadTooLarge RaftError ReadFailed Stalled "
         "StateDamaged StorageError StoreClosed UnknownMember require"
     ),
-    "core.membership": "decode_membership encode_membership",
-    "core.types": "Entry EntryKind Index Member Membership NodeId Role ShardId Term",
-    "host.batching": "OpenBatch",
-    "host.cluster_time": "ClockAnswer HostClocks STEP_US agree",
-    "host.config": "FORMATION_WAIT_S HostConfig",
-    "host.context": "FIRST_SHARD",
-    "host.host": "Host",
-    "host.machine": "StateMachine TableMachine",
-    "host.metrics": "HostReport Shares",
-    "host.shard_creation": "CreatedShard",
-    "host.states": "state_directory",
-    "pacer": "Pacer",
-    "replica": "ReplicaStatus",
-    "storage.directory": "PRIVATE directory_bytes replace_directory settle_directory sync_directory",
-    "storage.kv": "Batch Item Keys Scan Store StoreCursor StoreSnapshot",
-    "storage.tables": "MemoryTable RocksTable",
-    "storage.verification": "verify_in_background",
-    "transport.authentication": "PeerAuthenticator",
-    "transport.base": "PeerRefused Unreachable",
-    "transport.faults": "LinkFault",
+    "raftcore.core.membership": "decode_membership encode_membership",
+    "raftcore.core.types": "Entry EntryKind Index Member Membership NodeId Role ShardId Term",
+    "raftcore.host.batching": "OpenBatch",
+    "raftcore.host.cluster_time": "ClockAnswer HostClocks STEP_US agree",
+    "raftcore.host.config": "FORMATION_WAIT_S HostConfig",
+    "raftcore.host.context": "FIRST_SHARD",
+    "raftcore.host.host": "Host",
+    "raftcore.host.machine": "StateMachine TableMachine",
+    "raftcore.host.metrics": "HostReport Shares",
+    "raftcore.host.shard_creation": "CreatedShard",
+    "raftcore.host.states": "state_directory",
+    "h2rpc.pacer": "Pacer",
+    "raftcore.replica": "ReplicaStatus",
+    "raftcore.storage.directory": "PRIVATE directory_bytes replace_directory settle_directory sync_directory",
+    "raftcore.storage.kv": "Batch Item Keys Scan Store StoreCursor StoreSnapshot",
+    "raftcore.storage.tables": "MemoryTable RocksTable",
+    "raftcore.storage.verification": "verify_in_background",
+    "raftcore.transport.authentication": "PeerAuthenticator",
+    "raftcore.transport.base": "PeerRefused Unreachable",
+    "raftcore.transport.faults": "LinkFault",
 }
 _MODULE_BY_NAME = {name: module for module, names in _EXPORTS.items() for name in names.split()}
 
@@ -102,5 +102,5 @@ if not TYPE_CHECKING:
     def __getattr__(name: str) -> object:
         if name not in _MODULE_BY_NAME:
             raise AttributeError(f"module 'raftcore' has no attribute {name!r}")
-        value = globals()[name] = getattr(import_module(f"raftcore.{_MODULE_BY_NAME[name]}"), name)
+        value = globals()[name] = getattr(import_module(_MODULE_BY_NAME[name]), name)
         return value

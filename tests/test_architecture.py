@@ -33,12 +33,11 @@ LAYERS = {
     # longest matching name, and a name does not cover components that are nested in it.
     "h2rpc": "",
     "raftcore.core": "",
-    "raftcore.pacer": "",
     "raftcore.replica": "raftcore.core",
     "raftcore.storage": "raftcore.core",
     "raftcore.transport": "h2rpc raftcore.core",
     "raftcore.host": "raftcore.core raftcore.replica raftcore.storage raftcore.transport",
-    "raftcore": "raftcore.core raftcore.pacer raftcore.replica raftcore.storage raftcore.transport raftcore.host",
+    "raftcore": "h2rpc raftcore.core raftcore.replica raftcore.storage raftcore.transport raftcore.host",
     "raftcore.kv": "raftcore",
     "raftcore.cluster": "raftcore raftcore.kv",
     "raftcore.sim": "raftcore.core raftcore.replica raftcore.storage raftcore.transport raftcore.host "
@@ -157,7 +156,7 @@ def test_no_folder_has_more_than_twenty_modules() -> None:
 
 
 def test_raftcore_exports_the_same_names_at_run_time_as_for_type_checkers() -> None:
-    declared = {name for name in imports(ROOT / "raftcore" / "__init__.py") if name.startswith("raftcore.")}
+    declared = {name for name in imports(ROOT / "raftcore" / "__init__.py") if name.startswith(PACKAGES)}
     assert sorted(name.rpartition(".")[2] for name in declared) == sorted(raftcore.__all__)
     for module, _, name in (each.rpartition(".") for each in declared):
         assert getattr(raftcore, name) is getattr(import_module(module), name)

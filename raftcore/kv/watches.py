@@ -16,11 +16,10 @@ from functools import cached_property
 from itertools import accumulate
 from operator import itemgetter
 
-from raftcore import RaftError
+from raftcore import Pacer, RaftError
 from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.errors import Unavailable
 from raftcore.kv.machine import KvMachine
-from raftcore.pacer import Pacer
 
 _CHANGES = 1_000
 """So many are told at once; of the entry in which they are reached, all."""

@@ -25,8 +25,8 @@ from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from raftcore.host.cluster_time import ClockAnswer, ClusterTime, HostClocks
 from tests.samples import first_seed
+from tests.tasks.audit import audit
 from z4sql.cluster.clock_sync import ClockWatch
-from z4sql.tasks.audit import audit
 from z4sql.tasks.commands import CommandBuilder, LifeCommands
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.lifecycle import lease_outcome

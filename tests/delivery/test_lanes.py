@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.delivery.world import World, run
+from tests.tasks.audit import audit
 from z4sql.delivery.consumer import Consumer, Delivery
-from z4sql.tasks.audit import audit
 from z4sql.tasks.lifecycle import SettleKind
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.namespaces import SettingsChange

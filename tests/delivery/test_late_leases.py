@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.delivery.world import World, run
+from tests.tasks.audit import audit
 from z4sql.delivery.consumer import Consumer, Delivery
 from z4sql.delivery.leases import Settled, TaskLease
-from z4sql.tasks.audit import audit
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.events import EventKind
 from z4sql.tasks.lifecycle import SettleKind, Settlement, SettleOutcome, lease_outcome, settle_outcome

@@ -13,6 +13,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.delivery.world import World, run
+from tests.tasks.audit import audit
 from z4sql.proto import z4_pb2 as api_pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.forwarding import Forwarding
@@ -20,7 +21,6 @@ from z4sql.rpc.methods import Context
 from z4sql.services.schedules import Schedules
 from z4sql.tasks import table
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.audit import audit
 from z4sql.tasks.model import NewTask, Task
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.schedules import ScheduleCommands, checked_plan, shown_times

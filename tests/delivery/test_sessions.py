@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.delivery.world import World, run
+from tests.tasks.audit import audit
 from z4sql.delivery.consumer import SILENT_S_MAX, Claim, Closing, Consumer
 from z4sql.delivery.sessions import RETURN_S, RETURN_TO_LEADER_S, SessionTakenOver
-from z4sql.tasks.audit import audit
 from z4sql.tasks.model import NewTask
 
 pytestmark = pytest.mark.fast

@@ -10,8 +10,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.delivery.world import LEASE_MS, Caller, Worker, World, run
+from tests.tasks.audit import audit
 from z4sql.delivery.consumer import SILENT_S_MAX
-from z4sql.tasks.audit import audit
 from z4sql.tasks.lifecycle import ChangeKind
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.namespaces import SettingsChange

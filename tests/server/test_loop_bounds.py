@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from h2rpc.grpc_messages import Messages, Packed
+from h2rpc.pacer import Pacer
 from raftcore.core.codec import decode_group
 from raftcore.core.types import Index, NodeId, ShardId
 from raftcore.host.runner import ReplicaRunner
 from raftcore.kv import watches
 from raftcore.kv._pb import kv_pb2 as kv
-from raftcore.pacer import Pacer
 from tests.delivery.test_turns import Steady
 from tests.delivery.world import World, run
 from tests.raftcore.kv.test_shard import command, serving

@@ -27,11 +27,11 @@ from tests.system.ledger_actors import Actors, instant_us
 from tests.system.ledger_checks import Limits, violations
 from tests.system.network import NetworkCluster
 from tests.system.peers import FaultyCluster, FaultyPeer, info_of, wait_for
+from tests.tasks.audit import audit
 from z4sql.cli.cluster.members import DIFFERENT, EQUAL, check
 from z4sql.client import AsyncClient
 from z4sql.client.model import Task
 from z4sql.proto import z4_pb2 as pb
-from z4sql.tasks.audit import audit
 from z4sql.tasks.machine import TaskMachine
 
 ATTEMPTS_MAX = 12

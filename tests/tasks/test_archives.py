@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.tasks.audit import audit
 from tests.tasks.life_history import NAMESPACES, History
 from tests.tasks.task_log import opened
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.archives import SET
-from z4sql.tasks.audit import audit
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FINISHED

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from raftcore.storage.kv import Batch, Store
+from tests.tasks.audit import DIFFERENCES_MAX, audit
 from tests.tasks.life_history import History
 from tests.tasks.task_log import opened
 from z4sql.tasks import keys
-from z4sql.tasks.audit import DIFFERENCES_MAX, audit
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.record import FINISHED, STATE_AT, State
 

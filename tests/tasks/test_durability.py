@@ -11,8 +11,8 @@ import pytest
 
 from raftcore.core.types import Entry
 from tests.samples import sampled
+from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.tasks.audit import audit
 from z4sql.tasks.commands import LifeCommands
 from z4sql.tasks.due import Due
 from z4sql.tasks.keys import namespace_part, place, sequence_of

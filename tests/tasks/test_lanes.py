@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
+from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks import lanes, machine
-from z4sql.tasks.audit import audit
 from z4sql.tasks.commands import LifeCommands
 from z4sql.tasks.due import Due
 from z4sql.tasks.keys import AT_TIME, DUE, LANE, WAITING, split_index_key

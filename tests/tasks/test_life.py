@@ -10,9 +10,9 @@ import pytest
 
 from raftcore.core.errors import Stalled
 from raftcore.storage.kv import Batch, Store
+from tests.tasks.audit import audit
 from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.audit import audit
 from z4sql.tasks.commands import LifeCommands, settings_outcome
 from z4sql.tasks.due import Due, DueReader, cursor_before
 from z4sql.tasks.errors import InvalidTask, NewerCommand

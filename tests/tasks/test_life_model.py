@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from tests.samples import sampled
+from tests.tasks.audit import audit
 from tests.tasks.life_history import NAMESPACES, History, place_of
 from tests.tasks.life_model import LifeModel, ModelTask
 from tests.tasks.task_log import opened
-from z4sql.tasks.audit import audit
 from z4sql.tasks.due import Due, DueReader
 from z4sql.tasks.events import EventKind
 from z4sql.tasks.keys import format_id

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.audit import audit
 from z4sql.tasks.commands import LifeCommands, settings_outcome
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.lifecycle import RangeChange, RangeKind

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks import table
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.audit import audit
 from z4sql.tasks.commands import LifeCommands
 from z4sql.tasks.errors import QuotaExceeded
 from z4sql.tasks.lifecycle import ChangeKind, RangeChange, RangeKind, TaskChange, change_outcome

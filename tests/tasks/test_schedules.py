@@ -10,9 +10,9 @@ from zoneinfo import ZoneInfo
 import pytest
 from croniter import croniter
 
+from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.audit import audit
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reader import TaskReader

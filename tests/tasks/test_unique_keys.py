@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.tasks.audit import audit
 from z4sql.tasks.commands import Created, KeyHeld, LifeCommands
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.keys import UNIQUE

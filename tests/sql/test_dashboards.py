@@ -11,7 +11,7 @@ import pytest
 from prometheus_client import REGISTRY
 
 from tests.sql.cookbook import Kitchen
-from z4sql.runtime.telemetry import Metrics
+from z4sql.runtime.metrics import Metrics
 
 pytestmark = pytest.mark.fast
 

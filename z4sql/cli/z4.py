@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import gc
 import getpass
 import json
 import os
@@ -14,9 +13,9 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
-from z4sql.runtime.lean_imports import Without
+from z4sql.runtime.tuning import ImportBlocker, pause_garbage_collection
 
-with Without("rich"):
+with ImportBlocker("rich"):
     from z4sql.access.users import (
         AccessFileError,
         UserRole,
@@ -144,11 +143,8 @@ def _server(options: argparse.Namespace) -> int:
     except ConfigError as problem:
         print(f"z4 server: {problem}", file=sys.stderr)
         return 2
-    # Nothing of what is imported becomes garbage, and looking for it takes a tenth of the time.
-    gc.disable()
-    from z4sql.server.peer import run
-
-    gc.enable()
+    with pause_garbage_collection():
+        from z4sql.server.peer import run
     if options.until_input_ends:
         from z4sql.testing.peer import stop_with_input
 

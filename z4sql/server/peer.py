@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import os
 import signal
 import sys
@@ -63,8 +62,9 @@ from z4sql.rpc.forwarding import Forwarding, Leadership
 from z4sql.rpc.grpc_services import Services, UserConnections, admission, direct_calls, malformed_answer
 from z4sql.rpc.health import Health, Readiness
 from z4sql.rpc.methods import LocalCall, Methods, opening, removed
-from z4sql.runtime.allocator import keep_freed_memory
-from z4sql.runtime.telemetry import Metrics, configure_logging, set_log_level
+from z4sql.runtime.logging import configure_logging, set_log_level
+from z4sql.runtime.metrics import Metrics
+from z4sql.runtime.tuning import tune_memory
 from z4sql.server.config import PREFIX, ConfigError, Settings, is_loopback, unknown_variables
 from z4sql.server.peer_trust import PeerTrust
 from z4sql.server.security import Security
@@ -126,12 +126,8 @@ def run(
     configure_logging(debug=settings.debug_logging_enabled)
     for variable, nearest in unknown_variables(os.environ).items():
         _log.warning("variable_unknown", variable=variable, nearest=nearest or None)
-    keep_freed_memory()
+    tune_memory(middle_generation_threshold=3)
     allow_open_files()
-    # What was imported stays, and calls leave few cycles: the collector's usual pace costs 8 % of a call.
-    gc.freeze()
-    # The second number bounds the objects that one collection of the middle generation visits, and its pause.
-    gc.set_threshold(50_000, 3, 100)
     try:
         return uvloop.run(
             _serve(settings, read_settings or (lambda: settings), clocks or HostClocks(), formation_wait_s)

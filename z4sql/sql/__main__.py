@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 import argparse
-import gc
 import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from z4sql.runtime.lean_imports import Without
+from z4sql.runtime.tuning import ImportBlocker, pause_garbage_collection
 
-# For good: pyarrow looks for pandas when it makes its first array.
-sys.meta_path.insert(0, Without("pandas", "rich"))
-# Nothing of what is imported becomes garbage, and looking for it takes a tenth of the time.
-gc.disable()
-
-from z4sql.access.tls import TlsFiles  # noqa: E402
-from z4sql.sql.process import ProcessOptions, run  # noqa: E402
-
-gc.enable()
+# The block is permanent because pyarrow imports pandas only when it creates its first array.
+sys.meta_path.insert(0, ImportBlocker("pandas", "rich"))
+with pause_garbage_collection():
+    from z4sql.access.tls import TlsFiles
+    from z4sql.sql.process import ProcessOptions, run
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

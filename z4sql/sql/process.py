@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ctypes
-import gc
 import json
 import os
 import resource
@@ -30,8 +29,8 @@ import uvloop
 
 from z4sql.access.tls import TlsFiles, server_context
 from z4sql.access.users import AccessBook
-from z4sql.runtime.allocator import keep_freed_memory
-from z4sql.runtime.telemetry import configure_logging
+from z4sql.runtime.logging import configure_logging
+from z4sql.runtime.tuning import tune_memory
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.executor.executor import QueryService, QuerySettings
@@ -83,10 +82,7 @@ class ProcessOptions:
 def run(options: ProcessOptions) -> int:
     """Serve until a signal, or the end of standard input or of the parent. Returns the exit code."""
     configure_logging(debug=options.debug)
-    keep_freed_memory()
-    # What was imported stays; queries leave few cycles.
-    gc.freeze()
-    gc.set_threshold(50_000, 20, 100)
+    tune_memory(middle_generation_threshold=20)
     _bind_to_parent()
     _lower_priority()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

@@ -8,9 +8,9 @@ import sys
 import threading
 from pathlib import Path
 
-from z4sql.runtime.lean_imports import Without
+from z4sql.runtime.tuning import ImportBlocker
 
-with Without("rich"):
+with ImportBlocker("rich"):
     from z4sql.server.config import load
 
 

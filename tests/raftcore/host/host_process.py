@@ -16,9 +16,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from z4sql.runtime.lean_imports import Without
+from z4sql.runtime.tuning import ImportBlocker
 
-with Without("rich"):
+with ImportBlocker("rich"):
     import structlog
 
 import uvloop

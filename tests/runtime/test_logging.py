@@ -8,7 +8,7 @@ import sys
 
 PROGRAM = """
 import structlog
-from z4sql.runtime.telemetry import configure_logging
+from z4sql.runtime.logging import configure_logging
 configure_logging(debug=False)
 log = structlog.get_logger()
 for number in range(3_000):
@@ -20,7 +20,7 @@ log.info("read again")
 
 LEVELS = """
 import structlog
-from z4sql.runtime.telemetry import configure_logging, set_log_level
+from z4sql.runtime.logging import configure_logging, set_log_level
 configure_logging(debug=False)
 log = structlog.get_logger()
 for debug in (False, True, False):

@@ -1,26 +1,18 @@
-"""Logging and metrics of a process: structlog to stderr, Prometheus on its own port."""
+"""The Prometheus metrics of a peer, and collectors that are cheap enough for the hot paths."""
 
 from __future__ import annotations
 
-import json
-import logging
-import os
 import platform
-import sys
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from enum import IntEnum
 from itertools import accumulate
-from select import PIPE_BUF, select
-from threading import Lock
-from typing import Any, Final, TextIO, cast
+from typing import Any, Final
 
-import structlog
 from prometheus_client import REGISTRY, Counter, Gauge
 from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily
 from prometheus_client.registry import Collector
-from structlog.typing import EventDict
 
 from raftcore import ReplicaStatus, Role
 from z4sql.runtime.namespace_metrics import NamespaceLabels, NamespaceSurvey
@@ -28,90 +20,13 @@ from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.reader import TaskReader
 from z4sql.versions import RELEASE
 
-_LEVEL_OF: Final = "z4.events"
-"""The logger of the standard library that holds the level of all events."""
-
-
-class _LossyStream:
-    """Text to a file that may not take it: its disk is full, or nobody reads the pipe or terminal.
-
-    What it does not take is lost, and holds up nobody. How many texts that were is said later.
-    """
-
-    def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
-        self._lost = 0
-        self._is_cut = False
-        """The last text ends amid a line."""
-        self._lock = Lock()
-
-    def write(self, text: str) -> int:
-        with self._lock:
-            if self._lost:
-                told = json.dumps({"event": "log_lines_lost", "count": self._lost, "level": "warning"})
-                text = "\n" * self._is_cut + f"{told}\n{text}"
-            data = text.encode(errors="backslashreplace")
-            for at in range(0, len(data), PIPE_BUF):
-                try:
-                    # A pipe that is ready takes PIPE_BUF bytes without blocking: pipe(7).
-                    if not select((), (self._descriptor,), (), 0)[1]:
-                        raise BlockingIOError
-                    os.write(self._descriptor, data[at : at + PIPE_BUF])
-                except OSError:
-                    self._lost += 1
-                    self._is_cut |= at > 0
-                    break
-            else:
-                self._lost, self._is_cut = 0, False
-        return len(text)
-
-    def flush(self) -> None:
-        """Nothing is held back."""
-
-
-def set_log_level(*, debug: bool) -> None:
-    """From now on write events of the debug level, or no more of them."""
-    logging.getLogger(_LEVEL_OF).setLevel(logging.DEBUG if debug else logging.INFO)
-
-
-def _drop_unwanted(_logger: object, method: str, event: EventDict) -> EventDict:
-    """Loggers are made once, for all levels: what is written may change while the process runs."""
-    if method == "debug" and not logging.getLogger(_LEVEL_OF).isEnabledFor(logging.DEBUG):
-        raise structlog.DropEvent
-    return event
-
-
-def configure_logging(*, debug: bool) -> None:
-    """One line per event on stderr: JSON, or ``key=value`` when stderr is a terminal."""
-    set_log_level(debug=debug)
-    terminal, stream = sys.stderr.isatty(), cast(TextIO, _LossyStream(sys.stderr.fileno()))
-    renderer: structlog.typing.Processor = (
-        structlog.dev.ConsoleRenderer() if terminal else structlog.processors.JSONRenderer()
-    )
-    structlog.configure(
-        processors=[
-            _drop_unwanted,
-            structlog.contextvars.merge_contextvars,
-            structlog.processors.add_log_level,
-            structlog.processors.TimeStamper(fmt="iso", utc=True),
-            structlog.processors.StackInfoRenderer(),
-            structlog.processors.format_exc_info,
-            renderer,
-        ],
-        wrapper_class=structlog.make_filtering_bound_logger(logging.DEBUG),
-        logger_factory=structlog.WriteLoggerFactory(stream),
-        cache_logger_on_first_use=True,
-    )
-    logging.basicConfig(level=logging.WARNING, stream=stream, format="%(name)s %(message)s")
-
-
 _LATENESS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 60, 600, 3600)
 _CALL_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
 _ACK_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 30, 60, 300, 3600)
 
 
 class Tally(Collector):
-    """Counts by labels, shown under every one of ``names``: old names stay, and counting costs once."""
+    """A labeled counter that is updated once and exported under each of `names`, including legacy ones."""
 
     def __init__(self, names: Sequence[str], documentation: str, labels: Sequence[str]) -> None:
         self._names = tuple(names)
@@ -130,14 +45,14 @@ class Tally(Collector):
     def collect(self) -> Iterator[CounterMetricFamily]:
         for name in self._names:
             family = CounterMetricFamily(name, self._documentation, labels=self._labels)
-            # Copied in one step: the scraper is another thread.
+            # The scrape runs in another thread, so iterate over an atomic copy.
             for labels, count in dict(self._counts).items():
                 family.add_metric(labels, count)
             yield family
 
 
 class Spread(Collector):
-    """A histogram of what comes many at a time, for each combination of labels."""
+    """A labeled histogram that records a batch of observations in one call."""
 
     def __init__(
         self, name: str, documentation: str, bounds: Sequence[float], labels: Sequence[str] = ()
@@ -163,7 +78,7 @@ class Spread(Collector):
     def collect(self) -> Iterator[HistogramMetricFamily]:
         edges = [*(str(float(bound)) for bound in self._bounds), "+Inf"]
         family = HistogramMetricFamily(self._name, self._documentation, labels=self._labels)
-        # Copied in one step: the scraper is another thread.
+        # The scrape runs in another thread, so iterate over an atomic copy.
         for labels, counts in dict(self._counts).items():
             buckets = list(zip(edges, accumulate(counts), strict=True))
             family.add_metric(labels, buckets, self._sums.get(labels, 0.0))
@@ -171,25 +86,27 @@ class Spread(Collector):
 
 
 class Metrics:
-    """What a peer counts. Names are part of the API. Those without ``z4_`` are of the first generation."""
+    """The metrics of a peer.
+
+    Metric names are part of the public API. Names without the ``z4_`` prefix are inherited from the original
+    Go server or follow gRPC conventions.
+    """
 
     def __init__(self) -> None:
-        self._is_leader = Gauge("z4_is_leader", "1 while this peer leads")
-        self._term = Gauge("z4_raft_term", "the log's present term")
-        self._commit = Gauge("z4_raft_commit_index", "newest entry known to be committed")
-        self._applied = Gauge("z4_raft_applied_index", "newest entry applied to the state")
-        self._waiting = Gauge("z4_raft_queued_commands", "commands that wait for a place in the log")
+        self._is_leader = Gauge("z4_is_leader", "1 if this peer is the leader")
+        self._term = Gauge("z4_raft_term", "current Raft term")
+        self._commit = Gauge("z4_raft_commit_index", "index of the last entry known to be committed")
+        self._applied = Gauge("z4_raft_applied_index", "index of the last applied entry")
+        self._waiting = Gauge("z4_raft_queued_commands", "commands waiting to be appended to the log")
         self._received_logs = [
-            Gauge(name, "newest entry of this peer's log") for name in _with_prefix("received_log_count")
+            Gauge(name, "index of the last entry in this peer's log")
+            for name in _with_prefix("received_log_count")
         ]
         self._applied_logs = [
-            Gauge(name, "newest entry applied to the state") for name in _with_prefix("applied_log_count")
+            Gauge(name, "index of the last applied entry") for name in _with_prefix("applied_log_count")
         ]
         self._snapshots = [
-            Gauge(
-                name,
-                "when a copy of the state was last made or taken over, seconds since the epoch; 0: not yet",
-            )
+            Gauge(name, "Unix time of the last snapshot created or installed, or 0")
             for name in _with_prefix("last_fsm_snapshot")
         ]
         self._created = Tally(
@@ -210,24 +127,24 @@ class Metrics:
         )
         self._removed = Tally(
             ["z4_removed_task_total"],
-            "tasks that are over: acknowledged, removed, expired, or forgotten after their retention",
+            "tasks acknowledged, removed, expired, or deleted after their retention period",
             ["method", "task_namespace"],
         )
         self._settled = Tally(
             ["z4_settled_lease_total"],
-            "what was said of leases, and whether they still lasted",
+            "lease operations by kind and outcome",
             ["kind", "outcome"],
         )
-        self._redelivered = Tally(["z4_redelivered_task_total"], "deliveries that were not the first", [])
+        self._redelivered = Tally(["z4_redelivered_task_total"], "repeated deliveries of tasks", [])
         self._lateness = Spread(
-            "z4_task_lateness_seconds", "from when a task was due until it was sent", _LATENESS_S
+            "z4_task_lateness_seconds", "delay between a task's due time and its delivery", _LATENESS_S
         )
         self._acknowledged = Spread(
-            "z4_ack_latency_seconds", "from when a task was sent until it was done, durably", _ACK_S
+            "z4_ack_latency_seconds", "time between a task's delivery and its durable ack", _ACK_S
         )
-        self._credits = Gauge("z4_credits", "tasks that the consumers of this leader still take")
-        self._leases = Gauge("z4_leases", "leases of the consumers of this leader")
-        self._consumers = Gauge("z4_consumers", "consumers of this leader")
+        self._credits = Gauge("z4_credits", "additional tasks that this leader's consumers can accept")
+        self._leases = Gauge("z4_leases", "leases held by this leader's consumers")
+        self._consumers = Gauge("z4_consumers", "consumers connected to this leader")
         self._labels = NamespaceLabels()
         self._survey = NamespaceSurvey(self._labels)
         REGISTRY.register(self._survey)
@@ -235,73 +152,75 @@ class Metrics:
             "z4_schedule_lateness_seconds",
             "age of the oldest occurrence of any schedule that has no task yet",
         )
-        self._calls = Tally(["grpc_server_handled_total"], "calls by how they ended", ["method", "code"])
-        self._calls_took = Spread(
-            "grpc_server_handling_seconds", "how long unary calls took", _CALL_S, ["method"]
+        self._calls = Tally(
+            ["grpc_server_handled_total"], "completed calls by status code", ["method", "code"]
         )
-        self._elections = Counter("z4_raft_elections_total", "elections that this peer stood in")
-        self._leader_changes = Counter("z4_raft_leader_changes_total", "times that another peer came to lead")
+        self._calls_took = Spread(
+            "grpc_server_handling_seconds", "duration of unary calls", _CALL_S, ["method"]
+        )
+        self._elections = Counter("z4_raft_elections_total", "elections in which this peer was a candidate")
+        self._leader_changes = Counter("z4_raft_leader_changes_total", "leader changes observed by this peer")
         self._last_leader = 0
         self._last_election = 0
         self._collected = [
-            Gauge(name, "when finished tasks were last forgotten, seconds since the epoch; 0: not yet")
+            Gauge(name, "Unix time at which finished tasks were last deleted, or 0")
             for name in _with_prefix("last_db_gc")
         ]
         self._sql_statements = Tally(
             ["z4_sql_statements_total"],
-            "statements by their first word and how they ended",
+            "SQL statements by first keyword and outcome",
             ["verb", "outcome"],
         )
         self._sql_took = Spread(
-            "z4_sql_statement_seconds", "how long statements took, rows included", _CALL_S
+            "z4_sql_statement_seconds", "duration of SQL statements, including sending the rows", _CALL_S
         )
-        self._sql_rows = Tally(["z4_sql_rows_total"], "rows that clients were given", [])
-        self._sql_scanned = Tally(["z4_sql_scanned_rows_total"], "rows that queries read to answer", [])
+        self._sql_rows = Tally(["z4_sql_rows_total"], "rows returned to SQL clients", [])
+        self._sql_scanned = Tally(["z4_sql_scanned_rows_total"], "rows read by SQL queries", [])
         self._sql_connections = Gauge("z4_sql_connections", "open connections of SQL clients")
-        self._state_bytes = Gauge("z4_state_bytes", "the state on the disk, with what SQL reads")
+        self._state_bytes = Gauge("z4_state_bytes", "size of the state on disk, including the data for SQL")
         self._background_errors = Gauge(
             "z4_state_background_errors",
-            "flushes and merges of the state's files that failed since the start",
+            "failed flushes and compactions of the state since startup",
         )
         self._free_bytes = Gauge(
-            "z4_disk_free_bytes", "room that is left where a directory lies", ["directory"]
+            "z4_disk_free_bytes", "free space on the directory's file system", ["directory"]
         )
         self._reserve_bytes = Gauge(
             "z4_disk_reserve_bytes",
-            "with less room than this a peer is low, and creates may end",
+            "free space below which the disk is low and creates may be rejected",
             ["directory"],
         )
         self._certificate_ends = Gauge(
             "z4_certificate_ends_seconds",
-            "when this peer's certificate ends, seconds since the epoch; 0: it has none",
+            "Unix time at which this peer's certificate expires, or 0 if it has none",
         )
         Gauge("z4_build_info", "1", ["version", "python"]).labels(RELEASE, platform.python_version()).set(1)
 
     def created(self, method: str, namespace: str, count: int) -> None:
-        """Tasks that were created through this peer."""
+        """Count tasks that were created through this peer."""
         namespace = self._labels.assign(namespace)
         self._created.add(count, method, namespace)
         self._pushed.add(count, method, namespace)
 
     def streamed(self, method: str, namespace: str, count: int) -> None:
-        """Tasks sent by a stream of this peer."""
+        """Count tasks that this peer sent on a stream."""
         namespace = self._labels.assign(namespace)
         self._streamed.add(count, method, namespace)
         self._pulled.add(count, method, namespace)
 
     def delivered(self, lateness_s: Sequence[float], again: int) -> None:
-        """Tasks on their way to a consumer, some of them ``again``."""
+        """Record the lateness of delivered tasks, of which `again` were redeliveries."""
         self._lateness.add(lateness_s)
         self._redelivered.add(again)
 
     def settled(self, kind: str, outcome: IntEnum, namespace: str, count: int) -> None:
-        """What was said of leases; ``outcome`` 0: it was done."""
+        """Count lease operations of one kind, such as ``ack``. An `outcome` of 0 means success."""
         self._settled.add(count, kind, outcome.name.lower())
         if kind == "ack" and not outcome:
             self._removed.add(count, kind, self._labels.assign(namespace))
 
     def removed(self, why: str, namespace: str, count: int) -> None:
-        """Tasks that are over without an acknowledgement."""
+        """Count tasks that were removed for the reason `why` instead of being acknowledged."""
         if why == "retention":
             for gauge in self._collected:
                 gauge.set_to_current_time()
@@ -332,15 +251,15 @@ class Metrics:
         self._schedule_lateness.set(lateness_s)
 
     def called(self, method: str, code: str) -> None:
-        """A call ended; ``code`` is the name of its gRPC status."""
+        """Count a completed call. `code` is the name of its gRPC status."""
         self._calls.add(1, method, code)
 
     def acknowledged(self, took_s: Sequence[float]) -> None:
-        """Tasks are done, so long after they were sent."""
+        """Record the time between delivery and ack for a batch of tasks."""
         self._acknowledged.add(took_s)
 
     def took(self, method: str, seconds: float) -> None:
-        """A unary call took so long."""
+        """Record the duration of a unary call."""
         self._calls_took.add((seconds,), method)
 
     def delivering(self, consumers: int, leases: int, credits: int) -> None:
@@ -359,30 +278,30 @@ class Metrics:
         self._sql_scanned.add(counts.get("scanned_rows", 0))
 
     def state(self, state_bytes: int, errors: int) -> None:
-        """What the state takes on the disk; ``errors``: see the metric."""
+        """Record the state's size on disk and the number of failed flushes and compactions."""
         self._background_errors.set(errors)
         self._state_bytes.set(state_bytes)
 
     def disk(self, directory: str, free_bytes: int, reserve_bytes: int) -> None:
-        """Where a directory lies, by what that is for."""
+        """Record the free space for a directory. `directory` is its purpose, not its path."""
         self._free_bytes.labels(directory).set(free_bytes)
         self._reserve_bytes.labels(directory).set(reserve_bytes)
 
     def certificate(self, ends_us: int) -> None:
-        """``ends_us``: 0 without one."""
+        """Record the Unix time at which the peer's certificate expires, or 0 if it has none."""
         self._certificate_ends.set(ends_us / 1e6)
 
     def role(self, status: ReplicaStatus) -> None:
-        leads = status.role is Role.LEADER
-        self._is_leader.set(leads)
+        is_leader = status.role is Role.LEADER
+        self._is_leader.set(is_leader)
         if status.role is Role.CANDIDATE and status.term != self._last_election:
             self._last_election = status.term
             self._elections.inc()
         if status.leader not in (0, self._last_leader):
             self._last_leader = status.leader
             self._leader_changes.inc()
-        if not leads:
-            # Only the leader counts; what this peer knew grows old.
+        if not is_leader:
+            # Only the leader refreshes these gauges, so they would become stale.
             self._survey.clear()
             self._schedule_lateness.set(0)
         self._term.set(status.term)
@@ -397,7 +316,7 @@ class Metrics:
             gauge.set(status.applied)
 
     def copied(self, snapshot_at_s: float) -> None:
-        """A copy of the state was made or taken over at that time, by the wall clock."""
+        """Record the Unix time at which a snapshot was last created or installed."""
         for gauge in self._snapshots:
             gauge.set(snapshot_at_s)
 

@@ -1,0 +1,95 @@
+"""Structured logging to standard error that never blocks the process."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import sys
+from select import PIPE_BUF, select
+from threading import Lock
+from typing import Final, TextIO, cast
+
+import structlog
+from structlog.typing import EventDict
+
+_LEVEL_LOGGER: Final = "z4.events"
+"""Name of the standard library logger whose level applies to all structlog events."""
+
+
+class _LossyStream:
+    """A text stream that drops writes instead of blocking or failing.
+
+    A write is dropped if the disk is full or the pipe or terminal is not being read. The next successful
+    write reports the number of dropped writes in a ``log_lines_lost`` event.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._lost = 0
+        self._is_cut = False
+        """True if a dropped write left an incomplete line in the output."""
+        self._lock = Lock()
+
+    def write(self, text: str) -> int:
+        with self._lock:
+            if self._lost:
+                notice = json.dumps({"event": "log_lines_lost", "count": self._lost, "level": "warning"})
+                text = "\n" * self._is_cut + f"{notice}\n{text}"
+            data = text.encode(errors="backslashreplace")
+            for at in range(0, len(data), PIPE_BUF):
+                try:
+                    # A writable pipe accepts PIPE_BUF bytes without blocking; see pipe(7).
+                    if not select((), (self._descriptor,), (), 0)[1]:
+                        raise BlockingIOError
+                    os.write(self._descriptor, data[at : at + PIPE_BUF])
+                except OSError:
+                    self._lost += 1
+                    self._is_cut |= at > 0
+                    break
+            else:
+                self._lost, self._is_cut = 0, False
+        return len(text)
+
+    def flush(self) -> None:
+        """Do nothing, because the stream is unbuffered."""
+
+
+def set_log_level(*, debug: bool) -> None:
+    """Enable or disable debug events in the running process."""
+    logging.getLogger(_LEVEL_LOGGER).setLevel(logging.DEBUG if debug else logging.INFO)
+
+
+def _filter_debug_events(_logger: object, method: str, event: EventDict) -> EventDict:
+    """Apply the current level to each event, because cached loggers do not see a change of level."""
+    if method == "debug" and not logging.getLogger(_LEVEL_LOGGER).isEnabledFor(logging.DEBUG):
+        raise structlog.DropEvent
+    return event
+
+
+def configure_logging(*, debug: bool) -> None:
+    """Write one line per event to standard error, as JSON or, on a terminal, as ``key=value`` pairs.
+
+    Args:
+        debug: Whether to write debug events. `set_log_level` can change this later.
+    """
+    set_log_level(debug=debug)
+    terminal, stream = sys.stderr.isatty(), cast(TextIO, _LossyStream(sys.stderr.fileno()))
+    renderer: structlog.typing.Processor = (
+        structlog.dev.ConsoleRenderer() if terminal else structlog.processors.JSONRenderer()
+    )
+    structlog.configure(
+        processors=[
+            _filter_debug_events,
+            structlog.contextvars.merge_contextvars,
+            structlog.processors.add_log_level,
+            structlog.processors.TimeStamper(fmt="iso", utc=True),
+            structlog.processors.StackInfoRenderer(),
+            structlog.processors.format_exc_info,
+            renderer,
+        ],
+        wrapper_class=structlog.make_filtering_bound_logger(logging.DEBUG),
+        logger_factory=structlog.WriteLoggerFactory(stream),
+        cache_logger_on_first_use=True,
+    )
+    logging.basicConfig(level=logging.WARNING, stream=stream, format="%(name)s %(message)s")

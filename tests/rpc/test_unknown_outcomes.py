@@ -16,8 +16,8 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, no_leader
 from z4sql.rpc.forwarding import Forwarding, LeaderAddress, moved
 from z4sql.rpc.methods import LocalCall
-from z4sql.services.collection import RANGE_TIMEOUT_S, TaskChanges
-from z4sql.services.creator import Forwarder
+from z4sql.services.change_tasks import RANGE_TIMEOUT_S, TaskChanges
+from z4sql.services.creation.forwarder import Forwarder
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.lifecycle import RangeChanged, range_result
 from z4sql.versions import NEWEST

@@ -29,7 +29,7 @@ from z4sql.delivery import due_queue, leases
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import LocalCall
-from z4sql.services import queue
+from z4sql.services import consume
 from z4sql.services.leasing import _OneMessage
 from z4sql.services.watch_responses import MAX_CONCURRENT_WRITES, WatchResponses
 from z4sql.tasks.commands import LifeCommands
@@ -246,11 +246,11 @@ def test_settlements_yield_when_their_time_slice_is_over(
                 items.add(lease_token=next(tokens))
         call = _OneMessage(request, LocalCall((), None))
         with count_calls(leases.LeaseLog, "find") as counter:
-            await queue.ConsumeStream(world.dispatcher, "", call, lambda *_: None).run()
+            await consume.ConsumeStream(world.dispatcher, "", call, lambda *_: None).run()
         counter.check(30, 1)
         assert len(call.answer.settled) == 30
 
-    monkeypatch.setattr(queue, "SLICE_S", 0)
+    monkeypatch.setattr(consume, "SLICE_S", 0)
     run(play())
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from z4sql.proto import z4_pb2 as pb
-from z4sql.services.creator import created_task, task_field
+from z4sql.services.creation.responses import created_task, task_field
 from z4sql.tasks.keys import format_id
 
 pytestmark = pytest.mark.fast

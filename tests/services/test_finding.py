@@ -16,8 +16,8 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.forwarding import Forwarding
 from z4sql.rpc.methods import Context, LocalCall
-from z4sql.services.collection import Collection
 from z4sql.services.namespaces import Namespaces
+from z4sql.services.read_tasks import TaskReads
 from z4sql.services.schedules import Schedules
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.model import NewTask
@@ -51,21 +51,13 @@ def finds(follower: Follower) -> dict[str, tuple[Find, bytes]]:
     """What is asked for by a name or an id, and a request for what is nowhere."""
     forwarding = Forwarding(cast("Host", follower), None)  # type: ignore[arg-type]  # nothing is passed on
     reader = TaskReader(follower.machine.store)
-    collection = Collection(
-        forwarding,
-        None,  # type: ignore[arg-type]  # nothing is created
-        lambda: reader,
-        lambda *_: None,
-        lambda *_: None,
-        on_stream=lambda _: lambda _: None,
-        clock_us=lambda: NOW_US,
-    )
+    reads = TaskReads(forwarding, lambda: reader, lambda: NOW_US)
     task = pb.GetTaskRequest(namespace="mail", task_id="400SHNE50V6H6G0000000S0000")
     builder, room = None, lambda: None
     schedules = Schedules(forwarding, builder, lambda: reader, room)  # type: ignore[arg-type]  # as above
     namespaces = Namespaces(forwarding, builder, lambda: reader, lambda: NOW_US)  # type: ignore[arg-type]
     return {
-        "task": (collection.get_task, task.SerializeToString()),
+        "task": (reads.get_task, task.SerializeToString()),
         "schedule": (schedules.get, pb.GetScheduleRequest(namespace="mail").SerializeToString()),
         "namespace": (namespaces.get, pb.GetNamespaceRequest(namespace="mail").SerializeToString()),
     }

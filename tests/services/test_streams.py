@@ -12,9 +12,12 @@ import pytest
 
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError
-from z4sql.services import collection
-from z4sql.services.collection import STREAM_SHARE, STREAMS_WINDOW, Collection, pause_s
-from z4sql.services.creator import BatchAnswer, Made
+from z4sql.rpc.ordered_responses import STREAM_SHARE
+from z4sql.services import create_tasks
+from z4sql.services.create_tasks import STREAMS_WINDOW, TaskCreates
+from z4sql.services.creation.forwarder import Made
+from z4sql.services.creation.responses import BatchAnswer
+from z4sql.services.read_tasks import pause_s
 
 pytestmark = pytest.mark.fast
 
@@ -62,16 +65,14 @@ def creator() -> Creator:
 @pytest.fixture
 def begin(creator: Creator) -> Begin:
     """Begins a stream of creates."""
-    collection = Collection(
-        SimpleNamespace(),  # type: ignore[arg-type]
+    creates = TaskCreates(
         creator,  # type: ignore[arg-type]
-        lambda: None,
         lambda *_: None,
         lambda *_: None,
         on_stream=lambda _: lambda _: None,
         clock_us=lambda: 0,
     )
-    return lambda sender: asyncio.create_task(collection.create_task_stream(sender))  # type: ignore[arg-type]
+    return lambda sender: asyncio.create_task(creates.create_task_stream(sender))  # type: ignore[arg-type]
 
 
 async def settled() -> None:
@@ -149,11 +150,9 @@ class Idler(Sender):
 
 async def test_streams_of_batches_have_one_memory_together(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who takes no answers gives way to the others, unless it is next to nothing that it holds."""
-    monkeypatch.setattr(collection, "CREATES_BYTES_MAX", 2_000_000)
-    batches = Collection(
-        SimpleNamespace(),  # type: ignore[arg-type]
+    monkeypatch.setattr(create_tasks, "CREATES_BYTES_MAX", 2_000_000)
+    batches = TaskCreates(
         Batches(),  # type: ignore[arg-type]
-        lambda: None,
         lambda *_: None,
         lambda *_: None,
         on_stream=lambda _: lambda _: None,

@@ -71,15 +71,18 @@ from z4sql.server.security import Security
 from z4sql.services.admin import Admin
 from z4sql.services.archives import Archives
 from z4sql.services.backups import Backups
-from z4sql.services.collection import Collection, TaskChanges
-from z4sql.services.creator import Creator
+from z4sql.services.change_tasks import TaskChanges
+from z4sql.services.consume import ConsumeService
+from z4sql.services.create_tasks import TaskCreates
+from z4sql.services.creation.creator import Creator
 from z4sql.services.faults import FaultSwitches
 from z4sql.services.kv import KeyValue
 from z4sql.services.leasing import Leasing
+from z4sql.services.legacy import LegacyQueue
 from z4sql.services.live_tables import LiveTables
 from z4sql.services.namespaces import Namespaces
 from z4sql.services.placement import PlacementCalls
-from z4sql.services.queue import Queue
+from z4sql.services.read_tasks import TaskReads
 from z4sql.services.schedules import Schedules
 from z4sql.services.shards import ShardCalls
 from z4sql.services.state_check import StateCheck
@@ -489,10 +492,9 @@ class Peer:
             reader=self._state.reader,
             applied_index=self._state.applied_index,
         )
-        self._collection = Collection(
-            forwarding,
+        self._reads = TaskReads(forwarding, self._state.reader, self._clock_us)
+        self._creates = TaskCreates(
             self._creator,
-            self._state.reader,
             self._metrics.created,
             self._audit_log.created,
             on_stream=self._audit_log.stream,
@@ -516,12 +518,14 @@ class Peer:
             forwarding, builder, self._state.reader, self._metrics.removed, self._reports.check_room
         )
         self._keys = KeyValue(self._stores, self._reports.check_room, builder)
-        self._queue = Queue(
+        self._consume = ConsumeService(self._dispatcher, forwarding, self._metrics.streamed)
+        self._legacy = LegacyQueue(
             self._dispatcher,
             forwarding,
-            self._collection,
+            self._creates,
+            self._reads,
             self._changing,
-            self._metrics.streamed,
+            on_streamed=self._metrics.streamed,
         )
         self._leasing = Leasing(self._dispatcher, forwarding, self._metrics.streamed)
         feed_dir = settings.db_data_dir / "sql"
@@ -597,11 +601,13 @@ class Peer:
             self._check,
             self._backups,
             self._namespaces,
-            self._collection,
+            self._creates,
+            self._reads,
             self._changing,
             self._schedules,
             self._archives,
-            self._queue,
+            self._consume,
+            self._legacy,
             self._leasing,
             self._live,
             self._keys,
@@ -717,7 +723,7 @@ class Peer:
             cluster_name=settings.cluster_name,
             answers={
                 OVERVIEW: overview.respond,
-                EXPLAIN: Explanations(self._collection, reader, self._live, guard, self._clock_us).respond,
+                EXPLAIN: Explanations(self._reads, reader, self._live, guard, self._clock_us).respond,
                 HISTORY: self._history.respond,
             },
             routes=KeyPages(methods, bodies).routes(),

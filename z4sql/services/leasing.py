@@ -22,8 +22,8 @@ from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid
 from z4sql.rpc.forwarding import TIMEOUT_S, Forwarding, broken_stream, time_left
 from z4sql.rpc.messages import deliveries_bytes, parse
 from z4sql.rpc.methods import Context, Methods
-from z4sql.services.collection import ANSWER_S, WAIT_MS_MAX
-from z4sql.services.queue import MESSAGE_BYTES, ConsumeStream, StreamEnd, check_session, registered
+from z4sql.services.consume import MESSAGE_BYTES, ConsumeStream, StreamEnd, check_session, registered
+from z4sql.services.read_tasks import ANSWER_S, WAIT_MS_MAX
 
 TASKS_MAX: Final = 1_000
 _LEASE: Final = "/z4.Queue/Lease"

@@ -17,7 +17,7 @@ from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid, no_namespace, 
 from z4sql.rpc.forwarding import TIMEOUT_S, Forwarding, time_left
 from z4sql.rpc.messages import instant_us, namespace_message, parse, set_instant
 from z4sql.rpc.methods import Context, Methods, may_tell, opened, refuse_pattern
-from z4sql.services.collection import RANGE_TIMEOUT_S
+from z4sql.services.change_tasks import RANGE_TIMEOUT_S
 from z4sql.tasks.archives import position_us
 from z4sql.tasks.commands import CommandBuilder, settings_outcome
 from z4sql.tasks.errors import InvalidTask, RequestIdReused

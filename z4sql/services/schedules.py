@@ -19,7 +19,7 @@ from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import Forwarding, time_left
 from z4sql.rpc.messages import parse, set_instant
 from z4sql.rpc.methods import Context, Methods, may_tell, opened
-from z4sql.services.creator import refusal_error
+from z4sql.services.creation.responses import refusal_error
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.commands import CommandBuilder, KeyHeld
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded

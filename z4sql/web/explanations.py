@@ -16,8 +16,8 @@ from z4sql.rpc.auth import EXPLAIN, Guard
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.messages import namespace_message, task_message
 from z4sql.rpc.methods import LocalCall, opened
-from z4sql.services.collection import Collection
 from z4sql.services.live_tables import LiveTables
+from z4sql.services.read_tasks import TaskReads
 from z4sql.tasks.reader import TaskReader
 from z4sql.web.gateway import error_response
 
@@ -27,13 +27,13 @@ class Explanations:
 
     def __init__(
         self,
-        collection: Collection,
+        reads: TaskReads,
         reader: Callable[[], TaskReader | None],
         live: LiveTables,
         guard: Guard | None,
         now_us: Callable[[], int],
     ) -> None:
-        self._collection = collection
+        self._reads = reads
         self._reader = reader
         self._live = live
         self._guard = guard
@@ -47,7 +47,7 @@ class Explanations:
             admitted = self._guard and self._guard.admit_request(EXPLAIN, request)
             if admitted:
                 admitted.check(asked.SerializeToString())
-            task = await self._collection.find(asked, LocalCall((), None))
+            task = await self._reads.find(asked, LocalCall((), None))
             reader, now_us = opened(self._reader()), self._now_us()
             settings = reader.settings(namespace)
         except CallError as error:

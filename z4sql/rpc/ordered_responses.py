@@ -1,0 +1,126 @@
+"""Sends the responses of a stream in request order while later requests are in flight."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable
+from typing import Final
+
+from h2rpc.read_scheduler import call_task
+from z4sql.rpc.methods import Context
+from z4sql.rpc.request_memory import Holder
+
+STREAM_SHARE: Final = 4
+"""What a stream may have under way however many there are, and however large its items."""
+_STREAM_BYTES: Final = 4 << 20
+"""Of items for whose answers one stream waits: an answer has the payload, too.
+
+More only in its `STREAM_SHARE`, while all together need little.
+"""
+
+
+class Slot:
+    """The place of one answer in its stream."""
+
+    __slots__ = ("answer", "size")
+
+    def __init__(self, size: int) -> None:
+        self.answer: bytes | None = None
+        self.size = size
+
+
+class Window:
+    """How many items may be under way at once, in equal parts for the streams that have any."""
+
+    __slots__ = ("items", "size", "streams")
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+        self.items = self.streams = 0
+
+
+class OrderedResponses:
+    """Answers of a stream, given in the order of the requests."""
+
+    def __init__(self, window: Window, holder: Holder) -> None:
+        """``window`` may be shared with other streams; ``holder`` is this one's."""
+        self._holder = holder
+        self._slots: deque[Slot] = deque()
+        self._bytes = 0
+        """Of the items that have a slot."""
+        self._window = window
+        self._under_way = 0
+        self._room = asyncio.Event()
+        self._changed = asyncio.Event()
+        self._finished = False
+        self._failure: BaseException | None = None
+
+    async def open(self, size: int) -> Slot:
+        """A place for the answer to one more item, of ``size`` bytes, once there is room."""
+        self._holder.hold(size)
+        # Most of the time there is, and waiting for what is there costs as much as parsing the item.
+        while not self._has_room(size):
+            self._room.clear()
+            await self._room.wait()
+        window = self._window
+        window.items += 1
+        window.streams += not self._under_way
+        self._under_way += 1
+        slot = Slot(size)
+        self._slots.append(slot)
+        self._bytes += size
+        return slot
+
+    def _has_room(self, size: int) -> bool:
+        count, window = len(self._slots), self._window
+        has_little = self._bytes + size <= _STREAM_BYTES
+        if count < STREAM_SHARE:
+            return has_little or not count or not self._holder.memory.is_crowded
+        return has_little and window.items < window.size and count * window.streams < window.size
+
+    def fill(self, slot: Slot, answer: bytes) -> None:
+        slot.answer = answer
+        more_bytes = len(answer) - slot.size
+        slot.size += more_bytes
+        self._bytes += more_bytes
+        self._holder.hold(more_bytes)
+        self._window.items -= 1
+        self._under_way -= 1
+        self._window.streams -= not self._under_way
+        if self._slots and self._slots[0] is slot:
+            self._changed.set()
+
+    def finish(self) -> None:
+        """No further requests come."""
+        self._finished = True
+        self._changed.set()
+
+    def fail(self, error: BaseException) -> None:
+        """An answer will never come."""
+        self._failure = error
+        self._changed.set()
+
+    async def write(self, context: Context, reading: Awaitable[None]) -> None:
+        """Write them as the client takes them, while ``reading`` opens more. Raises what `fail` was told."""
+        reader = call_task(reading)
+        try:
+            while True:
+                if self._failure is not None:
+                    raise self._failure
+                answer = self._slots[0].answer if self._slots else None
+                if answer is not None:
+                    size = self._slots.popleft().size
+                    self._bytes -= size
+                    self._room.set()
+                    await context.write(answer)
+                    self._holder.hold(-size)
+                    self._holder.goes_on()
+                elif self._slots or not self._finished:
+                    self._changed.clear()
+                    await self._changed.wait()
+                else:
+                    break
+            await reader
+        finally:
+            reader.cancel()

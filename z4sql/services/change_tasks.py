@@ -1,0 +1,328 @@
+"""The RPCs that change or delete tasks: ChangeTask, ChangeTasks and DeleteNamespace."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from typing import Final, assert_never
+
+from grpc import StatusCode
+
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import (
+    OUTCOME_UNKNOWN,
+    CallError,
+    invalid,
+    no_namespace,
+    quota_exceeded,
+    reused,
+    unique_key_held,
+)
+from z4sql.rpc.forwarding import Forwarding, time_left
+from z4sql.rpc.messages import instant_us, parse, task_message
+from z4sql.rpc.methods import Context, Methods, opened, refuse_pattern
+from z4sql.services.read_tasks import states_of, time_range
+from z4sql.tasks.commands import CommandBuilder, LifeCommands
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded
+from z4sql.tasks.keys import SUFFIX_BYTES, format_id, unpack_place
+from z4sql.tasks.lifecycle import (
+    ALLOWED_STATES,
+    CHANGE_OF_RANGE,
+    RANGE_LIMIT_MAX,
+    ChangeKind,
+    ChangeProblem,
+    RangeChange,
+    RangeKind,
+    TaskChange,
+    change_outcome,
+    range_outcome,
+)
+from z4sql.tasks.model import (
+    DELIVER_AT_MAX_US,
+    DELIVER_AT_MIN_US,
+    Task,
+    id_place,
+    range_places,
+)
+from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.record import STATE_NAMES, State
+
+_NAMED_IN_ONE_GO: Final = 250
+RANGE_TIMEOUT_S: Final = 600.0
+"""How long a change of a range may take for a caller that sets no deadline."""
+_RANGE_KINDS: Final = {kind.name.lower(): kind for kind in RangeKind}
+_KINDS: Final = {kind.name.lower(): kind for kind in ChangeKind}
+
+
+class TaskChanges:
+    """The handlers of ChangeTask, ChangeTasks and DeleteNamespace."""
+
+    def __init__(
+        self,
+        forwarding: Forwarding,
+        builder: CommandBuilder,
+        reader: Callable[[], TaskReader | None],
+        on_removed: Callable[[str, str, int], None],
+        check_room: Callable[[], None] = lambda: None,
+    ) -> None:
+        """``on_removed`` is told method, namespace and count of the tasks that were forgotten.
+
+        ``check_room`` is called before a task gets other content, and raises `CallError` when none may.
+        """
+        self._forwarding = forwarding
+        self._builder = builder
+        self._commands = LifeCommands(builder.stamp_us, builder.cluster_version)
+        self._reader = reader
+        self._on_removed = on_removed
+        self._check_room = check_room
+
+    def register(self, methods: Methods) -> None:
+        methods.unary("/z4.Collection/ChangeTask", self.change_task)
+        methods.unary("/z4.Collection/ChangeTasks", self.change_tasks)
+        methods.unary("/z4.Admin/DeleteNamespace", self.delete_namespace)
+
+    async def change_task(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.ChangeTaskRequest, data)
+        change = _change(request)
+        passed = await self._forwarding.unary("/z4.Collection/ChangeTask", data, context)
+        if passed is not None:
+            answer, address = passed
+            return answer + pb.ChangeTaskResponse(forwarded_to=address).SerializeToString()
+        if change.kind is ChangeKind.UPDATE:
+            self._check_room()
+        before = self._open_reader().get(request.namespace, request.task_id)
+
+        def make() -> bytes:
+            try:
+                return self._commands.change_task(change, request.request_id)
+            except InvalidTask as problem:
+                raise invalid(problem.field, problem.problem) from None
+
+        try:
+            changed = change_outcome(await self._forwarding.carry_out(make, time_left(context)))
+        except QuotaExceeded as violation:
+            raise quota_exceeded(violation) from None
+        if changed.problem is ChangeProblem.UNIQUE_KEY_HELD and changed.place is not None:
+            rival = format_id(*unpack_place(changed.place[-SUFFIX_BYTES:]))
+            raise unique_key_held(rival, StatusCode.FAILED_PRECONDITION)
+        if changed.problem is not None or changed.place is None:
+            raise self._refusal(request, change.kind, changed.problem or ChangeProblem.NOT_FOUND)
+        if change.kind is ChangeKind.REMOVE:
+            self._on_removed("ChangeTask", request.namespace, 1)
+            task = before
+        else:
+            task = self._open_reader().task_at(changed.place)
+        response = pb.ChangeTaskResponse()
+        if task is not None:
+            response.task.CopyFrom(task_message(task))
+        return response.SerializeToString()
+
+    async def change_tasks(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.ChangeTasksRequest, data)
+        kind = _RANGE_KINDS.get(request.change)
+        if kind is None:
+            raise invalid("change", f"must be one of {', '.join(_RANGE_KINDS)}")
+        allowed = ALLOWED_STATES[CHANGE_OF_RANGE[kind]]
+        wanted = allowed & (states_of(request.states) or allowed)
+        from_us, to_us = time_range(request)
+        try:
+            lo, hi = range_places(request.namespace, from_us, to_us)
+            _check_named(request)
+        except InvalidTask as problem:
+            field = "task_ids" if problem.field == "task_id" else problem.field
+            raise invalid(field, problem.problem) from None
+        passed = await self._forwarding.unary("/z4.Collection/ChangeTasks", data, context, RANGE_TIMEOUT_S)
+        if passed is not None:
+            answer, address = passed
+            return answer + pb.ChangeTasksResponse(forwarded_to=address).SerializeToString()
+        refuse_pattern(self._open_reader(), request.namespace)
+        if request.dry_run:
+            if request.task_ids:
+                count = sum([len(tasks) async for tasks in self._named(request, wanted)])
+            else:
+                count = await self._count(request.namespace, from_us, to_us, wanted)
+            return pb.ChangeTasksResponse(changed=count).SerializeToString()
+        count = 0
+        if not wanted:
+            return pb.ChangeTasksResponse().SerializeToString()
+        if request.task_ids:
+            steps = self._named_steps(request, kind, wanted, context)
+        else:
+            # What comes into the range while it is changed is changed, too; the caller's deadline ends it.
+            steps = self._steps(lo, hi, kind, wanted, context)
+        try:
+            async for changed in steps:
+                count += changed
+        except CallError as error:
+            raise _broken_off(error, count) if count else error from None
+        finally:
+            if kind is RangeKind.PURGE:
+                self._on_removed("ChangeTasks", request.namespace, count)
+        return pb.ChangeTasksResponse(changed=count).SerializeToString()
+
+    async def delete_namespace(self, data: bytes, context: Context) -> bytes:
+        """Purge it until nothing is left, and forget it then."""
+        request = parse(pb.DeleteNamespaceRequest, data)
+        passed = await self._forwarding.unary("/z4.Admin/DeleteNamespace", data, context, RANGE_TIMEOUT_S)
+        if passed is not None:
+            return passed.data
+
+        def make() -> bytes:
+            return self._builder.delete_namespace(request.namespace)
+
+        try:
+            make()
+            lo, hi = range_places(request.namespace, DELIVER_AT_MIN_US, DELIVER_AT_MAX_US + 1)
+        except InvalidTask as problem:
+            raise invalid(problem.field, problem.problem) from None
+        if self._open_reader().settings(request.namespace) is None:
+            raise no_namespace(request.namespace)
+        count = 0
+        try:
+            # The command deletes schedules first. Otherwise a backlog could add tasks faster than the purge.
+            while (result := await self._forwarding.carry_out(make, time_left(context))) != b"\1":
+                if result == b"\2":
+                    continue
+                async for changed in self._steps(lo, hi, RangeKind.PURGE, frozenset(State), context):
+                    count += changed
+        except CallError as error:
+            raise _broken_off(error, count) if count else error from None
+        finally:
+            self._on_removed("DeleteNamespace", request.namespace, count)
+        return pb.DeleteNamespaceResponse(tasks=count).SerializeToString()
+
+    async def _steps(
+        self, lo: bytes, hi: bytes, kind: RangeKind, states: frozenset[State], context: Context
+    ) -> AsyncIterator[int]:
+        """Change a range of places in bounded commands; how many tasks each of them changed."""
+        place: bytes | None = lo
+        while place is not None:
+            step = RangeChange(place, hi, kind, states, RANGE_LIMIT_MAX)
+            result = await self._forwarding.carry_out(
+                lambda step=step: self._commands.change_tasks(step),  # type: ignore[misc]  # bound early
+                time_left(context),
+            )
+            outcome = range_outcome(result)
+            yield outcome.changed
+            place = outcome.next_place
+
+    async def _named_steps(
+        self, request: pb.ChangeTasksRequest, kind: RangeKind, states: frozenset[State], context: Context
+    ) -> AsyncIterator[int]:
+        """Change the tasks that are named, each as it was read here: how many, again and again.
+
+        One that goes another way meanwhile is left alone.
+        """
+
+        async def changed(task: Task) -> bool:
+            change = TaskChange(id_place(task.namespace, task.id), CHANGE_OF_RANGE[kind], task.etag)
+            result = await self._forwarding.carry_out(
+                lambda: self._commands.change_task(change), time_left(context)
+            )
+            return change_outcome(result).problem is None
+
+        async for tasks in self._named(request, states):
+            outcomes = await asyncio.gather(*map(changed, tasks), return_exceptions=True)
+            yield outcomes.count(True)
+            for outcome in outcomes:
+                if isinstance(outcome, BaseException):
+                    raise outcome
+
+    async def _named(
+        self, request: pb.ChangeTasksRequest, states: frozenset[State]
+    ) -> AsyncIterator[list[Task]]:
+        """The tasks that ``request`` names, in one of ``states``, some at a time; without payloads."""
+        ids = list(dict.fromkeys(request.task_ids))
+        for at in range(0, len(ids), _NAMED_IN_ONE_GO):
+            reader = self._open_reader()
+            found = [
+                reader.get(request.namespace, task_id, with_payload=False)
+                for task_id in ids[at : at + _NAMED_IN_ONE_GO]
+            ]
+            yield [task for task in found if task is not None and task.state in states]
+            await asyncio.sleep(0)
+
+    async def _count(self, namespace: str, from_us: int, to_us: int, wanted: frozenset[State]) -> int:
+        """How many tasks a change would change, now."""
+        count, after = 0, None
+        while True:
+            page = self._open_reader().page(
+                namespace, from_us, to_us, limit=500, after=after, states=wanted, with_payload=False
+            )
+            count += len(page.tasks)
+            after = page.after
+            if after is None:
+                return count
+            await asyncio.sleep(0)
+
+    def _open_reader(self) -> TaskReader:
+        return opened(self._reader())
+
+    def _refusal(self, request: pb.ChangeTaskRequest, kind: ChangeKind, problem: ChangeProblem) -> CallError:
+        match problem:
+            case ChangeProblem.NOT_FOUND | ChangeProblem.UNIQUE_KEY_HELD:
+                return CallError(
+                    StatusCode.NOT_FOUND,
+                    f"task not found: {request.task_id} in namespace {request.namespace!r}",
+                    reason="TASK_NOT_FOUND",
+                )
+            case ChangeProblem.WRONG_STATE:
+                task = self._open_reader().get(request.namespace, request.task_id)
+                state = "gone" if task is None else STATE_NAMES[task.state]
+                allowed = " or ".join(STATE_NAMES[one] for one in sorted(ALLOWED_STATES[kind]))
+                return CallError(
+                    StatusCode.FAILED_PRECONDITION,
+                    f"state: the task is {state}; {kind.name.lower()} needs one that is {allowed}",
+                    reason="WRONG_STATE",
+                    field="state",
+                )
+            case ChangeProblem.WRONG_ETAG:
+                return CallError(
+                    StatusCode.FAILED_PRECONDITION,
+                    "etag: the task was changed since it was read; read it again",
+                    reason="WRONG_ETAG",
+                    field="etag",
+                )
+            case ChangeProblem.CONFLICT:
+                return reused()
+            case _:
+                assert_never(problem)
+
+
+def _check_named(request: pb.ChangeTasksRequest) -> None:
+    """:raises CallError: :raises InvalidTask: when tasks are named that cannot exist."""
+    if not request.task_ids:
+        return
+    if request.HasField("from") or request.HasField("to"):
+        raise invalid("task_ids", "cannot go with from or to: name the tasks, or a range of time")
+    for task_id in request.task_ids:
+        id_place(request.namespace, task_id)
+
+
+def _broken_off(error: CallError, count: int) -> CallError:
+    """A change of a range ended amid its steps: it may not be said any more that nothing was done."""
+    return CallError(
+        StatusCode.DEADLINE_EXCEEDED,
+        f"broken off ({error.reason}) after {count} tasks were changed; ask again for the rest",
+        reason=OUTCOME_UNKNOWN,
+    )
+
+
+def _change(request: pb.ChangeTaskRequest) -> TaskChange:
+    """What is asked for. :raises CallError:"""
+    name = request.WhichOneof("change")
+    if name is None:
+        raise invalid("change", f"is required: one of {', '.join(_KINDS)}")
+    kind = _KINDS[name]
+    update = request.update
+    try:
+        return TaskChange(
+            id_place(request.namespace, request.task_id),
+            kind,
+            request.etag,
+            instant_us(request.reschedule),
+            dict(update.metadata.pairs) if update.HasField("metadata") else None,
+            update.payload if update.HasField("payload") else None,
+        )
+    except InvalidTask as problem:
+        raise invalid(problem.field, problem.problem) from None

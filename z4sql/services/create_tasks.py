@@ -1,0 +1,279 @@
+"""The RPCs that create tasks individually, in batches or over streams."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
+from typing import Final, NamedTuple, TypeVar
+
+import grpc
+from grpc import StatusCode
+
+from h2rpc.read_scheduler import call_task
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import (
+    MALFORMED,
+    OUTCOME_UNKNOWN,
+    CallError,
+    busy,
+    no_leader,
+    undecided,
+)
+from z4sql.rpc.forwarding import TIMEOUT_S, is_forwarded, time_left
+from z4sql.rpc.messages import parse
+from z4sql.rpc.methods import Answer, CallHeaders, Context, Methods
+from z4sql.rpc.ordered_responses import OrderedResponses, Slot, Window
+from z4sql.rpc.request_memory import RequestMemory
+from z4sql.services.creation.creator import Creator
+from z4sql.services.creation.forwarder import ForLeader, Made
+from z4sql.services.creation.responses import created_task, refused_result, task_field
+from z4sql.tasks.model import (
+    REQUEST_ID_BYTES_MAX,
+)
+
+T = TypeVar("T")
+
+STREAMS_WINDOW: Final = 768
+"""Items that may be under way at once, shared by all streams; then senders are held back.
+
+Whoever creates beside streams that flood waits for all of theirs.
+"""
+CREATES_BYTES_MAX = 256 << 20
+"""Of all batches and streamed tasks that are under way, and of answers that their clients have not taken."""
+_STREAM_BATCHES: Final = 8
+_LAST_WORDS_S: Final = 0.1
+_UNREAD: Final = pb.CreateTaskRequest()
+
+
+class StreamItems(NamedTuple):
+    """What a stream of creates consists of; ``method`` counts them."""
+
+    method: str
+    request_of: Callable[[bytes], bytes] = lambda data: data
+    """Makes an encoded CreateTaskRequest of an item."""
+    error_of: Callable[[CallError], CallError] = lambda error: error
+    """Names fields as the item does."""
+
+
+class TaskCreates:
+    """The handlers of CreateTask, CreateTasks and their streaming variants."""
+
+    def __init__(
+        self,
+        creator: Creator,
+        on_created: Callable[[str, str, int], None],
+        on_batch: Callable[[Mapping[str, int], Context], None],
+        *,
+        on_stream: Callable[[Context], Callable[[str], None]],
+        clock_us: Callable[[], int],
+    ) -> None:
+        """``on_created`` is told method, namespace and count of the tasks that were created through here.
+
+        ``on_batch``: of each batch, how many by their namespaces, and its call. ``on_stream`` gives what is
+        told the namespace of each task that a stream creates. ``clock_us``: the cluster's.
+        """
+        self._clock_us = clock_us
+        self._on_batch = on_batch
+        self._on_stream = on_stream
+        self._creator = creator
+        self._on_created = on_created
+        self._streamed = Window(STREAMS_WINDOW)
+        self._memory = RequestMemory(CREATES_BYTES_MAX)
+
+    def register(self, methods: Methods) -> None:
+        methods.unary_direct("/z4.Collection/CreateTask", self.create_task)
+        methods.unary_direct("/z4.Collection/CreateTaskAsync", self.create_task)
+        methods.stream("/z4.Collection/CreateTaskStream", self.create_task_stream)
+        methods.stream("/z4.Collection/CreateTaskStreamAsync", self.create_task_stream)
+        methods.unary("/z4.Collection/CreateTasks", self.create_tasks)
+        methods.stream("/z4.Collection/CreateTasksStream", self.create_tasks_stream)
+
+    def create_task(self, data: bytes, headers: CallHeaders, answer: Answer) -> None:
+        self.create_one(data, headers, "CreateTask", answer)
+
+    def create_one(self, data: bytes, headers: CallHeaders, method: str, answer: Answer) -> None:
+        """Answer with the encoded CreateTaskResponse, in time; counted as ``method``. :raises CallError:"""
+        request = parse(pb.CreateTaskRequest, data)
+        is_over = False
+
+        waiting: ForLeader | None = None
+
+        def late() -> None:
+            nonlocal is_over
+            is_over = True
+            answer(no_leader() if waiting is not None and waiting.withdraw() else undecided())
+
+        def done(made: Made | CallError) -> None:
+            nonlocal is_over
+            if is_over:
+                return
+            is_over = True
+            timer.cancel()
+            if isinstance(made, CallError):
+                answer(made)
+                return
+            self._on_created(method, request.namespace, 1)
+            task = created_task(data, request, made.task_id, made.etag, clock_us=self._clock_us)
+            created = task_field(task)
+            if made.forwarded_to:
+                created += pb.CreateTaskResponse(forwarded_to=made.forwarded_to).SerializeToString()
+            answer(created)
+
+        timer = asyncio.get_running_loop().call_later(time_left(headers), late)
+        try:
+            waiting = self._creator.create(data, request, done)
+        except CallError:
+            timer.cancel()
+            raise
+
+    async def create_task_stream(self, context: Context) -> None:
+        await self.create_stream(context, StreamItems("CreateTaskStream"))
+
+    async def create_stream(self, context: Context, items: StreamItems) -> None:
+        """Items are answered in order while later ones are under way; a bad item does not end the stream."""
+        tell = self._on_stream(context)
+
+        def created(namespace: str) -> None:
+            self._on_created(items.method, namespace, 1)
+            tell(namespace)
+
+        async with self._answers(self._streamed) as answers:
+            await answers.write(context, self._read_items(context, answers, items, created))
+
+    @asynccontextmanager
+    async def _answers(self, window: Window) -> AsyncIterator[OrderedResponses]:
+        """Of a stream. :raises CallError: it took none for longer than all others, who need its memory."""
+        with self._memory.holder() as holder:
+            async with holder.yielding(_gave_way()):
+                yield OrderedResponses(window, holder)
+
+    async def _read_items(
+        self, context: Context, answers: OrderedResponses, items: StreamItems, created: Callable[[str], None]
+    ) -> None:
+        try:
+            while (data := await context.read()) is not grpc.aio.EOF:
+                assert isinstance(data, bytes)
+                slot = await answers.open(len(data))
+                self._start_item(data, answers, slot, items, created)
+        finally:
+            answers.finish()
+
+    def _start_item(
+        self,
+        data: bytes,
+        answers: OrderedResponses,
+        slot: Slot,
+        items: StreamItems,
+        created: Callable[[str], None],
+    ) -> None:
+        request = _UNREAD
+
+        def done(made: Made | CallError) -> None:
+            if isinstance(made, CallError):
+                made = items.error_of(made)
+                answer = pb.TaskStreamResponse(
+                    status=made.code.value[0],
+                    message=made.message,
+                    request_id=request.request_id[:REQUEST_ID_BYTES_MAX],
+                    reason=made.reason,
+                    field=made.field,
+                ).SerializeToString()
+            else:
+                created(request.namespace)
+                task = created_task(data, request, made.task_id, made.etag, clock_us=self._clock_us)
+                answer = task_field(task)
+                if made.forwarded_to or request.request_id:
+                    answer += pb.TaskStreamResponse(
+                        forwarded_to=made.forwarded_to, request_id=request.request_id
+                    ).SerializeToString()
+            answers.fill(slot, answer)
+
+        try:
+            data = items.request_of(data)
+            request = parse(pb.CreateTaskRequest, data)
+            self._creator.create(data, request, done, pipelined=True)
+        except CallError as error:
+            done(error)
+
+    async def create_tasks(self, data: bytes, context: Context) -> bytes:
+        with self._memory.holder() as holder:
+            async with holder.yielding(busy()):  # not once it has begun
+                holder.hold(len(data))
+            if is_forwarded(context):
+                return await _within(call_task(self._creator.lead_batch(data)), context)
+            timeout_s = time_left(context)
+            answer = await _within(call_task(self._creator.create_batch(data, timeout_s)), context)
+        self._count("CreateTasks", answer.counts, context)
+        return answer.data
+
+    async def create_tasks_stream(self, context: Context) -> None:
+        """Batches, answered in order, several under way."""
+        batches: set[asyncio.Task[None]] = set()
+        async with self._answers(Window(_STREAM_BATCHES)) as answers:
+            try:
+                await answers.write(context, self._read_batches(context, answers, batches))
+            finally:
+                for batch in batches:
+                    batch.cancel()
+
+    async def _read_batches(
+        self, context: Context, answers: OrderedResponses, batches: set[asyncio.Task[None]]
+    ) -> None:
+        """``batches``: those under way. What ends the reading does not end them: they are answered."""
+
+        def ended(batch: asyncio.Task[None]) -> None:
+            batches.discard(batch)
+            if not batch.cancelled() and (error := batch.exception()) is not None:
+                answers.fail(error)
+
+        try:
+            while (data := await context.read()) is not grpc.aio.EOF:
+                assert isinstance(data, bytes)
+                batch = call_task(self._run_batch(data, answers, await answers.open(len(data)), context))
+                batches.add(batch)
+                batch.add_done_callback(ended)
+        finally:
+            answers.finish()
+
+    async def _run_batch(self, data: bytes, answers: OrderedResponses, slot: Slot, context: Context) -> None:
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                response, counts = await self._creator.create_batch(data, TIMEOUT_S)
+            self._count("CreateTasksStream", counts, context)
+        except TimeoutError:
+            response = _refused_batch(data, undecided())
+        except CallError as error:
+            response = _refused_batch(data, error)
+        answers.fill(slot, response)
+
+    def _count(self, method: str, counts: Mapping[str, int], context: Context) -> None:
+        self._on_batch(counts, context)
+        for namespace, count in counts.items():
+            self._on_created(method, namespace, count)
+
+
+def _refused_batch(data: bytes, error: CallError) -> bytes:
+    """The answer in which every task has the error of its batch."""
+    count = 0 if error.reason == MALFORMED else len(pb.CreateTasksRequest.FromString(data).tasks)
+    return pb.CreateTasksResponse(results=[refused_result(error)] * count).SerializeToString()
+
+
+def _gave_way() -> CallError:
+    return CallError(
+        StatusCode.DEADLINE_EXCEEDED,
+        "others need the memory of this stream, whose client took no answer for longer than theirs; what has "
+        "none yet may have been created: retry it with the same request_id",
+        reason=OUTCOME_UNKNOWN,
+    )
+
+
+async def _within(future: asyncio.Future[T], context: Context) -> T:
+    """Wait for ``future`` until the caller's deadline, or ours when the caller has none.
+
+    And a moment longer: it knows whether anything was done.
+    """
+    try:
+        return await asyncio.wait_for(future, time_left(context) + _LAST_WORDS_S)
+    except TimeoutError:
+        raise undecided() from None

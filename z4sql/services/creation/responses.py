@@ -1,0 +1,154 @@
+"""Encodes the responses to creates, mostly by concatenating bytes, which is faster than protobuf."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from google.protobuf.unknown_fields import UnknownFieldSet
+from grpc import StatusCode
+
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import (
+    CallError,
+    quota_exceeded,
+    unique_key_held,
+)
+from z4sql.rpc.messages import instant_us, set_instant, varint
+from z4sql.tasks.commands import CreateCommand, KeyHeld, Refusal
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded
+from z4sql.tasks.keys import parse_id
+
+_RESULT_HEAD = bytes([pb.CreateTasksResponse.DESCRIPTOR.fields_by_name["results"].number << 3 | 2, 28])
+_TASK_FIELD = bytes([pb.CreateTaskResponse.DESCRIPTOR.fields_by_name["task"].number << 3 | 2])
+_TASK_ID_HEAD = bytes([pb.Task.DESCRIPTOR.fields_by_name["id"].number << 3 | 2, 26])
+_TASK_ETAG_HEAD = pb.Task(etag="e" * 16).SerializeToString()[:-16]
+_TASK_SCHEDULED = pb.Task(state="scheduled").SerializeToString()
+_ID_HEAD = bytes([pb.CreateTaskResult.DESCRIPTOR.fields_by_name["task_id"].number << 3 | 2, 26])
+
+
+_RESULT_BYTES = 30
+_TAGGED_HEAD = bytes([_RESULT_HEAD[0], 46]) + _ID_HEAD
+_ETAG_HEAD = pb.CreateTaskResult(etag="e" * 16).SerializeToString()[:-16]
+
+
+class BatchAnswer(NamedTuple):
+    """The encoded CreateTasksResponse, and how many tasks there are by their namespaces."""
+
+    data: bytes
+    counts: Mapping[str, int]
+
+
+def created_task(
+    data: bytes,
+    request: pb.CreateTaskRequest,
+    task_id: str,
+    etag: str = "",
+    *,
+    clock_us: Callable[[], int] = lambda: 0,
+) -> bytes:
+    """The encoded Task that the first generation's calls answer; ``data`` is the encoded ``request``.
+
+    ``clock_us``: what the cluster's clock shows. Who comes after its expire_at is told so.
+
+    Namespace, metadata, payload and deliver_at have the same numbers and types in both messages: where a
+    request holds nothing else, its bytes are the task's, and most of the cost of an answer is saved.
+    Of a task that was there before, and has the unique key, the id is told and what both have.
+    """
+    if request.unique_key and not etag:
+        return pb.Task(
+            id=task_id, namespace=request.namespace, unique_key=request.unique_key
+        ).SerializeToString()
+    if (
+        request.HasField("deliver_at")
+        and not request.deliver_at.nanos
+        and not (request.request_id or request.tts_seconds or request.tts_ms or request.HasField("expire_at"))
+        and not request.unique_key
+        and not UnknownFieldSet(request)
+    ):
+        tail = _TASK_ETAG_HEAD + etag.encode() if etag else b""
+        return b"".join((_TASK_ID_HEAD, task_id.encode(), data, _TASK_SCHEDULED, tail))
+    task = pb.Task(
+        id=task_id,
+        namespace=request.namespace,
+        metadata=request.metadata,
+        payload=request.payload,
+        priority=request.priority,
+        group=request.group,
+        limit_key=request.limit_key,
+        unique_key=request.unique_key,
+        state="scheduled",
+        etag=etag,
+        request_id=request.request_id,
+    )
+    set_instant(task.deliver_at, parse_id(task_id)[0])
+    if request.HasField("expire_at"):
+        expire_at_us = instant_us(request.expire_at)
+        set_instant(task.expire_at, expire_at_us)
+        if expire_at_us <= clock_us():
+            task.state = "expired"
+    return task.SerializeToString()
+
+
+def task_field(task: bytes) -> bytes:
+    """An encoded task as field 1 of its answer, unary or streamed."""
+    return b"".join((_TASK_FIELD, varint(len(task)), task))
+
+
+def refusal_error(problem: Refusal) -> CallError:
+    """How a call ends whose task was not created."""
+    if isinstance(problem, InvalidTask):
+        return CallError(
+            StatusCode.INVALID_ARGUMENT, str(problem), reason="INVALID_FIELD", field=problem.field
+        )
+    if isinstance(problem, KeyHeld):
+        return unique_key_held(problem.task_id)
+    if isinstance(problem, QuotaExceeded):
+        return quota_exceeded(problem)
+    made = f" made task {problem.task_id}" if problem.task_id else " was used for another batch"
+    return CallError(
+        StatusCode.ALREADY_EXISTS,
+        f"request_id: an earlier request with other content{made}",
+        reason="REQUEST_ID_REUSED",
+        field="request_id",
+    )
+
+
+def encode_batch_response(command: CreateCommand, result: bytes | None) -> BatchAnswer:
+    """All well: every result is the same bytes around an id, and an etag if it was asked for."""
+    created = command.outcome(result)
+    counts = command.counts(created)
+    if not created.problems and all(created.etags) and created.etags:
+        pairs = zip(created.ids, created.etags, strict=True)
+        parts = [b"".join((_TAGGED_HEAD, one.encode(), _ETAG_HEAD, etag.encode())) for one, etag in pairs]
+        return BatchAnswer(b"".join(parts), counts)
+    if not created.problems and not created.etags:
+        head = _RESULT_HEAD + _ID_HEAD
+        return BatchAnswer(b"".join([head + task_id.encode() for task_id in created.ids]), counts)
+    response = pb.CreateTasksResponse()
+    for position, task_id in enumerate(created.ids):
+        problem = created.problems.get(position)
+        if problem is None:
+            response.results.add(task_id=task_id, etag=created.etags[position] if created.etags else "")
+        else:
+            refused = refused_result(refusal_error(problem))
+            refused.task_id = problem.task_id if isinstance(problem, KeyHeld) else ""
+            response.results.append(refused)
+    return BatchAnswer(response.SerializeToString(), counts)
+
+
+def refused_result(error: CallError) -> pb.CreateTaskResult:
+    """An error of one task of a batch."""
+    return pb.CreateTaskResult(
+        status=error.code.value[0], message=error.message, reason=error.reason, field=error.field
+    )
+
+
+def count_created(request: pb.CreateTasksRequest, response: bytes) -> Mapping[str, int]:
+    """How many tasks of ``request`` there are, by their namespaces, as the leader's ``response`` says."""
+    namespaces = [task.namespace for task in request.tasks]
+    if len(response) != _RESULT_BYTES * len(namespaces):
+        results = pb.CreateTasksResponse.FromString(response).results
+        namespaces = [name for name, one in zip(namespaces, results, strict=True) if not one.status]
+    return Counter(namespaces)

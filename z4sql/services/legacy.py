@@ -1,0 +1,299 @@
+"""The RPCs of the original Go API: GetTaskStream, Pull, Push, PushStream, Get and Delete."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import structlog
+from google.protobuf.empty_pb2 import Empty
+from grpc import StatusCode
+
+from h2rpc.read_scheduler import call_task
+from z4sql.delivery.consumer import (
+    Consumer,
+    Delivery,
+)
+from z4sql.delivery.dispatcher import Dispatcher, NotLeading
+from z4sql.delivery.leases import Settled, TaskLease
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.auth import NAMESPACE_KEYS
+from z4sql.rpc.errors import CallError, invalid
+from z4sql.rpc.forwarding import Forwarding, is_plain, moved
+from z4sql.rpc.messages import parse, subscription_of, task_bytes
+from z4sql.rpc.methods import Answer, CallHeaders, Context, Methods
+from z4sql.services.change_tasks import TaskChanges
+from z4sql.services.consume import DELIVERIES_PER_MESSAGE_MAX, MESSAGE_BYTES, StreamEnd
+from z4sql.services.create_tasks import StreamItems, TaskCreates
+from z4sql.services.read_tasks import TaskReads
+from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.lifecycle import SettleKind
+from z4sql.tasks.model import checked_namespace, id_place
+
+OPEN_TASKS_MAX: Final = 256
+"""Tasks that a client may have open at once."""
+_PUSH_FIELDS: Final = {"namespace": "queue", "deliver_at": "schedule_time"}
+NextAck = Callable[[], Awaitable[tuple[str, str] | None]]
+"""Waits for a client's next acknowledgement: namespace and task id; None when no more will come."""
+
+_log = structlog.get_logger()
+
+
+class LegacyQueue:
+    """The handlers of the RPCs of the original Go API."""
+
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        forwarding: Forwarding,
+        creates: TaskCreates,
+        reads: TaskReads,
+        changing: TaskChanges,
+        *,
+        on_streamed: Callable[[str, str, int], None],
+    ) -> None:
+        """``on_streamed`` is told method, namespace and count of what streams of tasks sent from here."""
+        self._dispatcher = dispatcher
+        self._forwarding = forwarding
+        self._creates = creates
+        self._reads = reads
+        self._changing = changing
+        self._on_streamed = on_streamed
+
+    def register(self, methods: Methods) -> None:
+        methods.stream("/z4.Collection/GetTaskStream", self.get_task_stream)
+        methods.stream("/z4.Queue/Pull", self.pull)
+        methods.unary_direct("/z4.Queue/Push", self.push)
+        methods.stream("/z4.Queue/PushStream", self.push_stream)
+        methods.unary("/z4.Queue/Get", self.get)
+        methods.unary("/z4.Queue/Delete", self.delete)
+
+    async def get_task_stream(self, context: Context) -> None:
+        """The first message tells the form."""
+        if await self._forwarding.stream("/z4.Collection/GetTaskStream", context):
+            return
+        data = await context.read()
+        if not isinstance(data, bytes):
+            return
+        namespace, acknowledging = subscription_of(data)
+
+        async def next_ack() -> tuple[str, str] | None:
+            while isinstance(message := await context.read(), bytes):
+                request = parse(pb.PullRequest, message)
+                if request.WhichOneof("kind") == "ack":
+                    return request.ack.namespace, request.ack.task_id
+            return None
+
+        await TaskStream(
+            self._dispatcher,
+            namespace,
+            context,
+            next_ack=next_ack if acknowledging else None,
+            on_sent=lambda count: self._on_streamed("GetTaskStream", namespace, count),
+        ).run()
+
+    async def pull(self, context: Context) -> None:
+        namespace = queue_of(context)
+        if namespace is None:
+            raise CallError(StatusCode.INVALID_ARGUMENT, "missing metadata", field="queue")
+        if await self._forwarding.stream("/z4.Queue/Pull", context):
+            return
+
+        async def next_ack() -> tuple[str, str] | None:
+            message = await context.read()
+            if not isinstance(message, bytes):
+                return None
+            reference = parse(pb.PullAck, message).reference
+            return reference.queue, reference.task_id
+
+        await TaskStream(
+            self._dispatcher,
+            namespace,
+            context,
+            next_ack=next_ack,
+            on_sent=lambda count: self._on_streamed("Pull", namespace, count),
+        ).run()
+
+    def push(self, data: bytes, headers: CallHeaders, answer: Answer) -> None:
+        request = created_request(parse(pb.PushTaskRequest, data), queue_of(headers))
+
+        def pushed(result: bytes | CallError) -> None:
+            answer(_push_error(result) if isinstance(result, CallError) else result)
+
+        # Both answers have the task in field 1 and forwarded_to in field 2.
+        try:
+            self._creates.create_one(request.SerializeToString(), headers, "Push", pushed)
+        except CallError as error:
+            raise _push_error(error) from None
+
+    async def push_stream(self, context: Context) -> None:
+        namespace = queue_of(context)
+
+        def converted(data: bytes) -> bytes:
+            return created_request(parse(pb.PushTaskRequest, data), namespace).SerializeToString()
+
+        await self._creates.create_stream(context, StreamItems("PushStream", converted, _push_error))
+
+    async def get(self, data: bytes, context: Context) -> bytes:
+        reference = self._reference(parse(pb.TaskLookup, data).reference, context)
+        request = pb.GetTaskRequest(namespace=reference.queue, task_id=reference.task_id, linearizable=True)
+        return await self._reads.get_task(request.SerializeToString(), context)
+
+    async def delete(self, data: bytes, context: Context) -> bytes:
+        """Forget a task; one that is not there is as good as deleted."""
+        asked = parse(pb.TaskDeletion, data)
+        reference = self._reference(asked.reference, context)
+        change = pb.ChangeTaskRequest(
+            request_id=asked.request_id,
+            namespace=reference.queue,
+            task_id=reference.task_id,
+            remove=Empty(),
+        )
+        try:
+            answer = await self._changing.change_task(change.SerializeToString(), context)
+        except CallError as error:
+            if error.code is not StatusCode.NOT_FOUND:
+                raise
+            return b""
+        return pb.TaskDeleted(
+            forwarded_to=pb.ChangeTaskResponse.FromString(answer).forwarded_to
+        ).SerializeToString()
+
+    def _reference(self, reference: pb.TaskReference, context: Context) -> pb.TaskReference:
+        namespace = reference.queue or queue_of(context) or ""
+        try:
+            id_place(namespace, reference.task_id)
+        except InvalidTask as problem:
+            if problem.field != "task_id":
+                raise invalid("reference.queue", problem.problem) from None
+            raise CallError(
+                StatusCode.INVALID_ARGUMENT,
+                f"invalid task id: {problem.problem}",
+                reason="INVALID_FIELD",
+                field="reference.task_id",
+            ) from None
+        return pb.TaskReference(queue=namespace, task_id=reference.task_id)
+
+
+def queue_of(context: CallHeaders) -> str | None:
+    """The namespace that the call's metadata name; None when they name none.
+
+    :raises CallError: when they name several, or one that metadata cannot carry to the leader.
+    """
+    found = [value for key, value in context.invocation_metadata() or () if key in NAMESPACE_KEYS]
+    if not found:
+        return None
+    if len(found) > 1:
+        raise CallError(StatusCode.INVALID_ARGUMENT, "expected one queue in metadata", field="queue")
+    value = found[0].decode(errors="replace") if isinstance(found[0], bytes) else found[0]
+    if not is_plain(value):
+        raise invalid("queue", "metadata carry printable ASCII only: name this one in the request")
+    return value
+
+
+def created_request(request: pb.PushTaskRequest, namespace: str | None) -> pb.CreateTaskRequest:
+    """A push as a create; ``namespace`` is that of the metadata, for requests that name none."""
+    created = pb.CreateTaskRequest(
+        request_id=request.request_id,
+        namespace=request.queue or namespace or "",
+        metadata=request.metadata,
+        payload=request.payload,
+        tts_seconds=request.tts_seconds,
+    )
+    if request.HasField("schedule_time"):
+        created.deliver_at.CopyFrom(request.schedule_time)
+    return created
+
+
+def _push_error(error: CallError) -> CallError:
+    """``error`` of a create, with the field as a push has it."""
+    field = _PUSH_FIELDS.get(error.field)
+    return error if field is None else invalid(field, error.message.removeprefix(f"{error.field}: "))
+
+
+class TaskStream:
+    """``on_sent`` is told how many tasks were sent."""
+
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        namespace: str,
+        context: Context,
+        *,
+        next_ack: NextAck | None,
+        on_sent: Callable[[int], None],
+    ) -> None:
+        """``next_ack`` None: a task is done once it was sent."""
+        self._dispatcher = dispatcher
+        self._namespace = namespace
+        self._context = context
+        self._next_ack = next_ack
+        self._on_sent = on_sent
+        self._end = StreamEnd()
+        self._open: dict[str, int] = {}
+        """Tokens of what waits for its acknowledgement, by task id."""
+
+    async def run(self) -> None:
+        """Until the client or the leadership ends. :raises CallError:"""
+        try:
+            checked_namespace(self._namespace)
+        except InvalidTask as problem:
+            raise invalid(problem.field, problem.problem) from None
+        try:
+            consumer = self._dispatcher.register(
+                (self._namespace,),
+                f"stream-{uuid.uuid4().hex[:12]}",
+                credit=OPEN_TASKS_MAX,
+                on_ready=self._end.wake.set,
+                on_lost=self._on_lost,
+                on_closed=self._end.closed,
+            )
+        except NotLeading:
+            raise moved() from None
+        self._consumer = consumer
+        try:
+            if self._next_ack is not None:
+                self._end.ends_with(call_task(self._read(consumer, self._next_ack)))
+            await self._write(consumer)
+        finally:
+            self._end.cancel()
+            consumer.leave()
+
+    async def _write(self, consumer: Consumer) -> None:
+        while True:
+            self._end.wake.clear()
+            while consumer.has_ready:
+                async with self._dispatcher.time_slice:
+                    deliveries = consumer.take(DELIVERIES_PER_MESSAGE_MAX, MESSAGE_BYTES)
+                for delivery in deliveries:
+                    await self._send(consumer, delivery)
+                self._on_sent(len(deliveries))
+            if self._end.has_come():
+                return
+            await self._end.wake.wait()
+
+    async def _send(self, consumer: Consumer, delivery: Delivery) -> None:
+        if self._next_ack is not None:
+            self._open[delivery.task_id] = delivery.token
+        await self._context.write(task_bytes(delivery))
+        if self._next_ack is None and not consumer.closed:
+            consumer.settle(delivery.token, SettleKind.ACK, self._on_settled)
+
+    async def _read(self, consumer: Consumer, next_ack: NextAck) -> None:
+        while (ack := await next_ack()) is not None:
+            namespace, task_id = ack
+            token = self._open.pop(task_id, None) if namespace == self._namespace else None
+            if token is None:
+                _log.debug("unknown_task_acknowledged", namespace=namespace, task=task_id)
+            elif not consumer.closed:
+                consumer.settle(token, SettleKind.ACK, self._on_settled)
+
+    def _on_settled(self, _: Settled) -> None:
+        self._consumer.add_credit(1)
+
+    def _on_lost(self, lease: TaskLease) -> None:
+        """The lease ended: the task comes again, here or to another."""
+        if self._open.get(lease.task_id) == lease.token:
+            del self._open[lease.task_id]
+        self._consumer.add_credit(1)

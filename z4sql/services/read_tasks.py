@@ -1,0 +1,211 @@
+"""The RPCs that read tasks: GetTask, WaitTask and ListTasks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Final
+
+from grpc import StatusCode
+
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import (
+    CallError,
+    invalid,
+)
+from z4sql.rpc.forwarding import Forwarding
+from z4sql.rpc.messages import instant_us, parse, task_message
+from z4sql.rpc.methods import CallHeaders, Context, Methods, opened, refuse_pattern
+from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.keys import SUFFIX_BYTES
+from z4sql.tasks.model import (
+    DELIVER_AT_MAX_US,
+    DELIVER_AT_MIN_US,
+    Task,
+    out_of_range,
+)
+from z4sql.tasks.namespaces import NamespaceSettings
+from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.record import FINISHED, STATE_NAMES, State
+from z4sql.times import format_instant
+
+PAGE_SIZE: Final = 100
+PAGE_SIZE_MAX: Final = 1_000
+PAYLOADS_PER_PAGE_MAX: Final = 64
+WAIT_MS_MAX: Final = 60_000
+"""For a call that waits: proxies give up on longer ones."""
+ANSWER_S: Final = 0.25
+"""So much before a caller's deadline such a call is answered."""
+_WAIT_S_MIN: Final = 0.01
+_WAIT_S_MAX: Final = 1.0
+_WAIT_SHARE: Final = 0.1
+"""Of the time that was waited, until the next look."""
+_LOOKS_A_SECOND: Final = 2_000
+"""Of all calls that wait: each takes some 50 us."""
+_STATES: Final = {name: State(number) for number, name in enumerate(STATE_NAMES)}
+
+
+class TaskReads:
+    """The handlers of GetTask, WaitTask and ListTasks, which read this peer's replica."""
+
+    def __init__(
+        self, forwarding: Forwarding, reader: Callable[[], TaskReader | None], clock_us: Callable[[], int]
+    ) -> None:
+        self._forwarding = forwarding
+        self._reader = reader
+        self._clock_us = clock_us
+        self._waiting = 0
+
+    def register(self, methods: Methods) -> None:
+        methods.unary("/z4.Collection/GetTask", self.get_task)
+        methods.unary("/z4.Collection/WaitTask", self.wait_task)
+        methods.unary("/z4.Collection/ListTasks", self.list_tasks)
+
+    async def get_task(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.GetTaskRequest, data)
+        return task_message(await self.find(request, context)).SerializeToString()
+
+    async def find(self, request: pb.GetTaskRequest, context: CallHeaders) -> Task:
+        """The task that ``request`` names. :raises CallError: as `Forwarding.find`, and `read_task`."""
+
+        def read() -> Task:
+            return read_task(opened(self._reader()), request, self._clock_us())
+
+        if not request.linearizable:
+            return await self._forwarding.find(read, context)
+        await self._forwarding.catch_up(context)
+        return read()
+
+    async def wait_task(self, data: bytes, context: Context) -> bytes:
+        """Looks at the state that is applied here, less often the longer it takes."""
+        request = parse(pb.WaitTaskRequest, data)
+        if request.wait_ms > WAIT_MS_MAX:
+            raise invalid("wait_ms", f"must not exceed {WAIT_MS_MAX}: call again")
+        left_s = context.time_remaining()
+        wait_s = (request.wait_ms or WAIT_MS_MAX) / 1000
+        if left_s is not None:
+            wait_s = min(wait_s, left_s - ANSWER_S)
+        loop = asyncio.get_running_loop()
+        begun_s = loop.time()
+        wanted = pb.GetTaskRequest(namespace=request.namespace, task_id=request.task_id).SerializeToString()
+        answer = await self.get_task(wanted, context)
+        if pb.Task.FromString(answer).HasField("finished_at"):
+            return answer
+        self._waiting += 1
+        try:
+            while (waited_s := loop.time() - begun_s) < wait_s:
+                await asyncio.sleep(min(pause_s(waited_s, self._waiting), wait_s - waited_s))
+                task = opened(self._reader()).get(request.namespace, request.task_id, with_payload=False)
+                if task is None or task.state in FINISHED:
+                    break
+        finally:
+            self._waiting -= 1
+        return await self.get_task(wanted, context)
+
+    async def list_tasks(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.ListTasksRequest, data)
+        from_us, to_us = time_range(request)
+        if request.page_size > PAGE_SIZE_MAX:
+            raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
+        limit = request.page_size or PAGE_SIZE
+        refuse_pattern(opened(self._reader()), request.namespace)
+        try:
+            page = opened(self._reader()).page(
+                request.namespace,
+                from_us,
+                to_us,
+                limit=min(limit, PAYLOADS_PER_PAGE_MAX) if request.with_payload else limit,
+                after=request.page_token or None,
+                states=states_of(request.states) or frozenset(State),
+                with_payload=request.with_payload,
+            )
+        except InvalidTask as problem:
+            field = "page_token" if problem.field == "task_id" else problem.field
+            raise invalid(field, problem.problem) from None
+        response = pb.ListTasksResponse(tasks=map(task_message, page.tasks), next_page_token=page.after or "")
+        return response.SerializeToString()
+
+
+def pause_s(waited_s: float, waiting: int) -> float:
+    """How long a call that waits for a task's end sleeps until it looks again; ``waiting``: such calls."""
+    return max(min(max(waited_s * _WAIT_SHARE, _WAIT_S_MIN), _WAIT_S_MAX), waiting / _LOOKS_A_SECOND)
+
+
+def read_task(reader: TaskReader, request: pb.GetTaskRequest, clock_us: int) -> Task:
+    """``clock_us``: what the cluster's clock shows. :raises CallError: there is no such task, nor can be."""
+    try:
+        task = reader.get(request.namespace, request.task_id)
+    except InvalidTask as error:
+        raise CallError(
+            StatusCode.INVALID_ARGUMENT, str(error), reason="INVALID_FIELD", field=error.field
+        ) from None
+    if task is None:
+        raise CallError(
+            StatusCode.NOT_FOUND,
+            f"task not found: {request.task_id} in namespace {request.namespace!r}",
+            reason="TASK_NOT_FOUND",
+        )
+    if task.state is not State.SCHEDULED:
+        return task
+    return replace(task, held_up_by=_held_up_by(reader, task, clock_us - reader.clock().offset_us))
+
+
+def _held_up_by(reader: TaskReader, task: Task, now_us: int) -> str:
+    """What keeps a task from starting once it is due, in words; empty when nothing does.
+
+    ``now_us``: the count. A rate is in the way only until the next start is allowed.
+    """
+    settings = reader.settings(task.namespace) or NamespaceSettings()
+    if (lane := reader.lane_of(task)) is not None:
+        named = f"{'group' if lane.is_group else 'limit key'} {lane.text!r}"
+        if lane.is_group and lane.running:
+            return f"another task of its {named} runs, and they run one after another"
+        if lane.is_group and not lane.begins_with(task.place):
+            first = reader.task_at(task.place[:-SUFFIX_BYTES] + lane.heads[0].suffix, with_payload=False)
+            if first is not None and first.next_attempt_at_us is not None:
+                at = format_instant(datetime.fromtimestamp(first.next_attempt_at_us / 1e6, UTC))
+                return f"in its {named} the task {first.id} goes first, which is due at {at}"
+        limits = lane.limits(settings)
+        if not limits.running_max:
+            return f"no task under its {named} may run"
+        if limits.running_max <= lane.running:
+            return f"{lane.running} tasks under its {named} run, and the limit is {limits.running_max}"
+        if limits.next_start_us(lane.next_start_us, now_us) > now_us:
+            return f"under its {named} at most {limits.starts_per_second:g} tasks start a second"
+    running = reader.counts(task.namespace)[State.LEASED]
+    if settings.running_max == 0:
+        return "no task of its namespace may run"
+    if settings.running_max is not None and running >= settings.running_max:
+        return f"{running} tasks of its namespace run, and the limit is {settings.running_max}"
+    whole = reader.lane(task.namespace)
+    limits = whole.limits(settings)
+    if limits.next_start_us(whole.next_start_us, now_us) > now_us:
+        return f"of its namespace at most {limits.starts_per_second:g} tasks start a second"
+    return ""
+
+
+def states_of(names: object) -> frozenset[State]:
+    """States by their names. :raises CallError: naming the one that is none."""
+    found = set()
+    for name in names:  # type: ignore[attr-defined]  # protobuf's containers carry no common type
+        if name not in _STATES:
+            raise invalid("states", f"{name!r} is none of {', '.join(STATE_NAMES)}")
+        found.add(_STATES[name])
+    return frozenset(found)
+
+
+def time_range(request: pb.ListTasksRequest | pb.ChangeTasksRequest) -> tuple[int, int]:
+    """``[from, to)`` in microseconds. Python keeps `from` for itself."""
+    from_us, to_us = DELIVER_AT_MIN_US, DELIVER_AT_MAX_US + 1
+    if request.HasField("from"):
+        from_us = instant_us(getattr(request, "from"))
+    if request.HasField("to"):
+        to_us = instant_us(request.to)
+    for field, given in (("from", from_us), ("to", to_us)):
+        if not DELIVER_AT_MIN_US <= given <= DELIVER_AT_MAX_US + 1:
+            raise invalid(field, out_of_range(field, given).problem)
+    if from_us > to_us:
+        raise invalid("to", "must not be before from")
+    return from_us, to_us

@@ -588,9 +588,16 @@ class Access:
     tls: Tls | None = None
 
     def check(self, endpoint: str) -> None:
-        """:raises ValueError: when the token would cross the network in plain text."""
-        if str(self.token) and self.tls is None and not _is_loopback(endpoint):
-            raise ValueError(f"a token for {endpoint} needs TLS: give tls=Tls(ca_file=...)")
+        """Check that the token can be sent to ``endpoint``.
+
+        Raises:
+            ValueError: The token is not a valid header value, or would cross the network in plain text.
+        """
+        token = str(self.token)
+        if not (token.isascii() and token.isprintable()):
+            raise ValueError("invalid token: it must be a single line of printable ASCII characters")
+        if token and self.tls is None and not _is_loopback(endpoint):
+            raise ValueError(f"a token for {endpoint} needs TLS: give tls=Tls(ca_file=...), or --ca FILE")
 
     def metadata(self, endpoint: str, cluster_id: str = "") -> Metadata | None:
         """Return the headers for a call to `endpoint`. Peers outside `cluster_id`, if given, reject it."""

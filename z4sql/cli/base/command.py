@@ -546,8 +546,7 @@ def access(options: argparse.Namespace) -> Access:
     except OSError as problem:
         raise CommandError(f"{problem.filename}: {problem.strerror}", USAGE) from None
     except ValueError as problem:
-        plain = "a token is not sent in plain text: say --ca FILE"
-        raise CommandError(str(problem) if authority else plain, USAGE) from None
+        raise CommandError(str(problem), USAGE) from None
     return shown
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import threading
 from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -13,9 +14,9 @@ from hypothesis import strategies as st
 
 from z4sql.cli import z4, z4t
 from z4sql.cli.tasks.push import Endpoint
-from z4sql.client import Client, Retry, Task
+from z4sql.client import Client, Retry, Snooze, Task
 from z4sql.proto import z4_pb2 as pb
-from z4sql.urls import Redactor, strip_credentials
+from z4sql.urls import Redactor, strip_credentials, strip_to_origin
 
 ODD = st.text(":/?#@&=%+ '\"\\[],;é1", max_size=4)
 
@@ -29,7 +30,11 @@ def test_no_secret_survives_whatever_characters_it_contains(
     url = f"{scheme}://{password}bucket/path{query}"
     stripped = strip_credentials(url)
     assert strip_credentials(stripped) == stripped
-    for text in (stripped, Redactor([url]).redact(f"cannot open {url}, {url!r} or {Path(url)}")):
+    for text in (
+        stripped,
+        strip_to_origin(url),
+        Redactor([url]).redact(f"cannot open {url}, {url!r} or {Path(url)}"),
+    ):
         assert not any(word in text for word in ("SECRET", "HIDDEN", "SIGNED", "TOKEN")), text
 
 
@@ -85,18 +90,52 @@ def test_commands_do_not_print_credentials_in_errors(
     assert "SECRET" not in str(raised.value)
 
 
+@pytest.mark.parametrize("start", ["htps://h", "h", "https://[h", "https://h:port"])
+def test_push_does_not_print_an_invalid_url(start: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        z4.main(["push", "n", "--to", f"{start}/services/SECRET"])
+    printed = capsys.readouterr().err
+    assert "--to" in printed and "SECRET" not in printed
+
+
+def test_push_prints_only_the_origin_of_an_unreachable_endpoint(capsys: pytest.CaptureFixture[str]) -> None:
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        origin, now = f"http://127.0.0.1:{refusing.getsockname()[1]}", datetime.now(UTC)
+        with pytest.raises(Snooze) as raised:
+            Endpoint(f"{origin}/services/SECRET", list, 60, 1).post(
+                Task.from_message(pb.Task(id="a", deliver_at=now, created_at=now))
+            )
+    printed = capsys.readouterr().err
+    assert origin in printed and "SECRET" not in f"{printed}{raised.value}"
+
+
+@pytest.mark.parametrize("token", ["SECRET\nSECRET", "SECRET\u00e9"])
+def test_invalid_token_is_a_usage_error_that_does_not_quote_it(
+    token: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("Z4_TOKEN", token)
+    assert z4t.main(["-t", "127.0.0.1:1", "--timeout", "1s", "status"]) == 2
+    assert "SECRET" not in capsys.readouterr().err
+    with pytest.raises(ValueError, match="token"):
+        Client(["127.0.0.1:1"], token=token)
+
+
 @pytest.mark.parametrize("status", [302, 404])
-def test_push_does_not_store_credentials_that_the_endpoint_echoes(status: int) -> None:
+@pytest.mark.parametrize("path", ["/hook?key=SIGNED", "/T1/B2/SIGNED", "/bot1:SIGNED-0123456789/send"])
+def test_push_does_not_store_credentials_that_the_endpoint_echoes(status: int, path: str) -> None:
     class Echo(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             self.send_response(status)
-            self.send_header("location", "/login?next=OTHER")
+            self.send_header("location", f"/login{self.path.partition('?')[0]}/?next=OTHER")
             self.end_headers()
-            self.wfile.write(f"cannot POST {self.path}".encode())
+            self.wfile.write(
+                f"cannot POST {self.path}: unknown {'bot1:SIGNED-0123456789' * ('bot' in path)}".encode()
+            )
 
     with HTTPServer(("127.0.0.1", 0), Echo) as server:
         threading.Thread(target=server.handle_request).start()
-        endpoint = Endpoint(f"http://127.0.0.1:{server.server_port}/hook?key=SIGNED", list, 60, 1)
+        endpoint = Endpoint(f"http://127.0.0.1:{server.server_port}{path}", list, 60, 1)
         now = datetime.now(UTC)
         with pytest.raises(Retry) as raised:
             endpoint.post(Task.from_message(pb.Task(id="a", deliver_at=now, created_at=now)))

@@ -20,6 +20,8 @@ _CONTAINER_SCHEMES: Final = ("abfs", "abfss")
 """In Azure's URLs, the user name is the name of the container."""
 _MIN_SECRET_LENGTH: Final = 4
 """A shorter part of a credential is hidden only in its context, because it may occur anywhere by chance."""
+_MIN_SECRET_SEGMENT_LENGTH: Final = 16
+"""A shorter segment of a secret path is probably an ordinary word, and is hidden only as part of the path."""
 
 
 class _Parts(NamedTuple):
@@ -40,6 +42,12 @@ def strip_credentials(url: str) -> str:
         A string that this function does not change any further.
     """
     return _split(url).public
+
+
+def strip_to_origin(url: str) -> str:
+    """Return only the scheme, host and port of ``url``, because the path of a webhook may be its secret."""
+    scheme, separator, rest = strip_credentials(url).partition("://")
+    return f"{scheme}://{re.split(r'[/?]', rest)[0]}" if separator else ""
 
 
 def is_ambiguous(url: str) -> bool:
@@ -78,12 +86,20 @@ def _is_public(parameter: str) -> bool:
 class Redactor:
     """Hides the credentials of known URLs in messages, including those that libraries produce."""
 
-    def __init__(self, urls: Iterable[str]) -> None:
-        """Collect the credentials of ``urls``. Strings that are not URLs are ignored."""
+    def __init__(self, urls: Iterable[str], *, hide_paths: bool = False) -> None:
+        """Collect the credentials of ``urls``. Strings that are not URLs are ignored.
+
+        Args:
+            urls: The URLs whose credentials must not appear in messages.
+            hide_paths: Whether their paths are credentials too, as in many webhooks.
+        """
         patterns: set[str] = set()
         for parts in map(_split, urls):
             pieces = [*re.split(r"[:@]", parts.userinfo), parts.userinfo.partition(":")[2]]
             pieces += (text for one in parts.parameters for text in (one, one.partition("=")[2]))
+            if hide_paths:
+                path = parts.public.partition("://")[2].partition("?")[0].partition("/")[2]
+                pieces += (path, *(one for one in path.split("/") if len(one) >= _MIN_SECRET_SEGMENT_LENGTH))
             patterns.update(_pattern(piece) for piece in pieces if len(piece) >= _MIN_SECRET_LENGTH)
             patterns.update(_pattern(unquote(piece)) for piece in pieces if len(piece) >= _MIN_SECRET_LENGTH)
             if userinfo := _pattern(parts.userinfo):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 import subprocess
 import sys
@@ -93,7 +94,7 @@ def test_each_task_is_posted_signed_and_settled_by_the_answer(cluster: TestClust
     try:
         assert "a new secret is in" in pushing.stderr.readline()
         assert file.stat().st_mode & 0o777 == 0o600
-        assert "tasks of 'hooks' go to" in pushing.stderr.readline()
+        assert re.search(r"tasks of 'hooks' go to http://[^/]+$", pushing.stderr.readline())
 
         def create(answer: str) -> str:
             payload = json.dumps({"answer": answer}).encode()

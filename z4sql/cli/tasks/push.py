@@ -15,6 +15,7 @@ import sys
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 from pathlib import Path
@@ -33,7 +34,7 @@ from z4sql.cli.base.command import (
     positive,
     reached,
 )
-from z4sql.urls import Redactor, strip_credentials
+from z4sql.urls import Redactor, strip_credentials, strip_to_origin
 
 if TYPE_CHECKING:
     from z4sql.client import Task
@@ -79,7 +80,7 @@ def run(options: argparse.Namespace) -> int:
         worker = Worker(reached(options), name=f"push-{os.getpid()}", token=shown.token, tls=shown.tls)
         worker.handler(namespace, concurrency=options.concurrency)(endpoint.post)
         print(
-            f"z4 push: tasks of {namespace!r} go to {strip_credentials(options.to)}",
+            f"z4 push: tasks of {namespace!r} go to {strip_to_origin(options.to)}",
             file=sys.stderr,
             flush=True,
         )
@@ -102,7 +103,7 @@ class Endpoint:
         import urllib3
 
         self._url = url
-        self._redactor = Redactor([url])
+        self._redactor = Redactor([url], hide_paths=True)
         # Its warnings quote the URL with the query string.
         logging.getLogger("urllib3").setLevel(logging.ERROR)
         self._secrets = secrets
@@ -137,7 +138,7 @@ class Endpoint:
             reason = self._redactor.redact(str(problem))
             if self._misses == 1:
                 print(
-                    f"z4 push: cannot reach {strip_credentials(self._url)}: {reason}",
+                    f"z4 push: cannot reach {strip_to_origin(self._url)}: {reason}",
                     file=sys.stderr,
                     flush=True,
                 )
@@ -210,11 +211,16 @@ def _content_type(task: Task) -> str:
 
 
 def _url(text: str) -> str:
-    """For argparse. :raises argparse.ArgumentTypeError:"""
-    parts = urlsplit(text)
-    if parts.scheme not in ("http", "https") or not parts.hostname:
-        raise argparse.ArgumentTypeError(f"{text!r} is no URL, for example https://example.com/hooks")
-    return text
+    """Validate the value of ``--to``.
+
+    Raises:
+        argparse.ArgumentTypeError: It is not an HTTP URL. The message omits the value, which may be secret.
+    """
+    with suppress(ValueError):
+        parts = urlsplit(text)
+        if parts.scheme in ("http", "https") and parts.hostname and parts.port != 0:
+            return text
+    raise argparse.ArgumentTypeError("invalid URL (example: https://example.com/hooks)")
 
 
 def signing(options: argparse.Namespace) -> Callable[[], Sequence[bytes]]:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import re
+import select
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -150,6 +154,23 @@ def test_a_query_is_listed_with_those_of_mysql_clients_and_can_be_killed(port: i
         answer = asked.result(20)
     assert (answer.status, answer.content["code"]) == (400, 1317)
     assert listed() == []
+
+
+def test_user_cannot_take_all_query_slots(port: int) -> None:
+    """A user can hold 48 of the 64 slots. The queries of a client that disconnects free theirs."""
+    headers = {"content-type": "application/json", **as_user(PARTIAL)}
+    with ExitStack() as stack:
+        connections = [stack.enter_context(closing(HTTPConnection("127.0.0.1", port))) for _ in range(64)]
+        for connection in connections:
+            connection.request("POST", "/v1/sql", '{"query": "SELECT SLEEP(3600)"}', headers)
+
+        def find_responded() -> list[HTTPConnection]:
+            return [one for one in connections if select.select([one.sock], [], [], 0)[0]]
+
+        wait_for(lambda: len(find_responded()) >= 16, 20, "16 rejected queries")
+        assert {json.load(one.getresponse())["code"] for one in find_responded()} == {1040}
+        assert ask(port, "/v1/sql", {"query": "SELECT 1"}, as_user(READER)).content["rows"] == [[1]]
+    wait_for(lambda: ask(port, "/v1/sql", {"query": "DO 1"}, headers).status == 200, 20, "a free slot")
 
 
 def test_rights_are_those_of_the_token(port: int) -> None:

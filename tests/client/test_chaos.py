@@ -14,8 +14,7 @@ from datetime import timedelta
 import pytest
 
 from tests.client.breaking_proxy import BreakingProxy, pin
-from z4sql.client import AsyncClient, NewTask, Outcome
-from z4sql.client.consumer import Delivery
+from z4sql.client import AsyncClient, Delivery, NewTask, Outcome
 from z4sql.testing import TestCluster
 
 COUNT = 120

@@ -25,7 +25,7 @@ from z4sql.client import (
     Unavailable,
     Z4Error,
 )
-from z4sql.client.consumer import Consumer
+from z4sql.client.consumer.stream import ConsumeStream
 from z4sql.testing import TestCluster
 
 
@@ -73,7 +73,7 @@ async def test_namespaces_take_turns_however_many_tasks_a_consumer_holds(client:
         await client.create_many([NewTask(namespace)] * 10)
     async with client.consume("turns.*", limit=20) as deliveries:
         async with asyncio.timeout(30):
-            while len(deliveries._open) < 20:
+            while len(deliveries._leases.open) < 20:
                 await asyncio.sleep(0.01)
         seen = [delivery.task.namespace async for delivery in deliveries]
     assert len(seen) == 20 and set(zip(seen[::2], seen[1::2], strict=True)) in (
@@ -207,19 +207,19 @@ async def test_a_program_can_end_while_a_stream_of_a_consumer_breaks(monkeypatch
     """asyncio.run cancels each task once, then waits for all of them."""
     breaks = asyncio.Event()
 
-    async def write(_: Consumer, call: object) -> None:
+    async def write(_: ConsumeStream, call: object) -> None:
         try:
             await asyncio.Event().wait()
         finally:
             breaks.set()
             await asyncio.sleep(0.01)
 
-    monkeypatch.setattr(Consumer, "_write", write)
+    monkeypatch.setattr(ConsumeStream, "_write", write)
     with socket.socket() as unheard:
         unheard.bind(("127.0.0.1", 0))
         async with AsyncClient(f"127.0.0.1:{unheard.getsockname()[1]}") as client:
             pin(client, f"127.0.0.1:{unheard.getsockname()[1]}")
-            running = asyncio.create_task(client.consume("x")._run())
+            running = asyncio.create_task(client.consume("x")._stream.run(10))
             async with asyncio.timeout(20):
                 await breaks.wait()
                 running.cancel()
@@ -327,10 +327,10 @@ async def test_a_lease_that_nobody_could_ask_about_is_given_back(
     async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address) as far:
         pin(far, proxy)
         async with far.consume("unasked", lease=timedelta(minutes=10)) as deliveries, asyncio.timeout(60):
-            while not deliveries._open:
+            while not deliveries._leases.open:
                 await asyncio.sleep(0.02)
             proxy.cut()
-            while deliveries._start.session_stream == 1:
+            while deliveries._stream.start.session_stream == 1:
                 await asyncio.sleep(0.02)
             delivery = await anext(deliveries)
             assert delivery.task.attempts == 1
@@ -466,7 +466,7 @@ async def test_a_consumer_that_drains_hands_out_what_has_arrived_and_takes_no_mo
     async with client.consume("draining", credit=5) as deliveries:
         first = await anext(deliveries)
         async with asyncio.timeout(30):
-            while len(deliveries._open) < 5:
+            while len(deliveries._leases.open) < 5:
                 await asyncio.sleep(0.01)
         await deliveries.drain()
         held = [first, *[delivery async for delivery in deliveries]]

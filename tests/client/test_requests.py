@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable, Coroutine
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,7 +18,7 @@ from hypothesis import strategies as st
 
 from tests.client.breaking_proxy import pin
 from z4sql.client import AsyncClient, Client, Closed, InvalidTask, NewTask, OutcomeUnknown, Tls, Unavailable
-from z4sql.client.async_client import Batcher, Created, cut
+from z4sql.client.batcher import Batcher, Created, cut
 from z4sql.client.model import lease_milliseconds
 from z4sql.proto import z4_pb2 as pb
 
@@ -165,7 +166,7 @@ def test_batches_of_large_tasks_are_cut_by_their_bytes() -> None:
         return ["t"] * len(requests)
 
     async def create() -> None:
-        batcher = Batcher(send)
+        batcher = Batcher(SimpleNamespace(send=send))
         request = NewTask("n", payload=bytes(1 << 20)).to_request()
         assert await asyncio.gather(*(batcher.add(request) for _ in range(40))) == ["t"] * 40
         with pytest.raises(InvalidTask, match="^payload: is too large"):
@@ -185,7 +186,7 @@ def test_a_batch_that_fails_in_any_way_leaves_nobody_waiting(answers: int | None
         return ["t"] * answers
 
     async def create() -> None:
-        batcher = Batcher(send)
+        batcher = Batcher(SimpleNamespace(send=send))
         waiting = [batcher.add(NewTask("n").to_request()) for _ in range(4)]
         async with asyncio.timeout(20):
             ends = await asyncio.gather(*waiting, return_exceptions=True)

@@ -54,7 +54,7 @@ def test_a_restart_amid_a_handler_costs_no_attempt_and_loses_nothing(
     cluster: TestCluster, crash: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The lease outlives the peer, and the ack finds it again. The worker's log tells that it was away."""
-    monkeypatch.setattr("z4sql.client.consumer._AWAY_S", 0.0)
+    monkeypatch.setattr("z4sql.client.consumer.stream._OUTAGE_S", 0.0)
     caplog.set_level(logging.INFO, "z4.worker")
     namespace = f"restarted_{crash}"
     worker = Worker(cluster.address, timeout_s=30)

@@ -1,9 +1,20 @@
-"""The Python client of z4."""
+"""The Python client and worker for z4.
+
+`AsyncClient` and its blocking counterpart `Client` create, read and change tasks. `Consumer` receives due
+tasks as `Delivery` objects, and `Worker` runs handler functions on top of it. Errors that the cluster reports
+derive from `Z4Error`. Internally, every call goes through `connection.ClusterConnection`, which finds the
+leader and retries.
+
+This package is also distributed without the server, as ``z4sql-client``. It may therefore import only
+`z4sql.proto`, `z4sql.urls`, grpcio, protobuf and, if it is installed, OpenTelemetry.
+"""
 
 from z4sql.client.async_client import AsyncClient
 from z4sql.client.client import BlockingConsumer, BlockingDelivery, Client
 from z4sql.client.connection import Tls, TokenFile
-from z4sql.client.consumer import Consumer, Delivery, Outcome
+from z4sql.client.consumer.consumer import Consumer
+from z4sql.client.consumer.leases import Delivery
+from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.errors import (
     AccessDenied,
     Closed,

@@ -15,13 +15,16 @@ from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, TypeVar
 from weakref import finalize
 
-from z4sql.client.async_client import AsyncClient, AsyncNamespaces, Created
+from z4sql.client.async_client import AsyncClient
+from z4sql.client.batcher import Created
 from z4sql.client.connection import Tls, TokenFile, check_threads
-from z4sql.client.consumer import Consumer, Delivery
+from z4sql.client.consumer.consumer import Consumer
+from z4sql.client.consumer.leases import Delivery
 from z4sql.client.errors import Closed
 from z4sql.client.forks import has_channel, take_across
 from z4sql.client.keys import AsyncKeys, KeptLease, Mirror
 from z4sql.client.model import NewTask
+from z4sql.client.namespaces import AsyncNamespaces
 from z4sql.client.quotas import AsyncQuotas
 from z4sql.client.schedules import AsyncSchedules
 

@@ -18,9 +18,9 @@ from contextlib import contextmanager, suppress
 from contextvars import Context
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, Protocol, TypeVar
 
-from z4sql.client.consumer import checked_result
+from z4sql.client.consumer.leases import checked_result
 from z4sql.client.errors import InvalidTask, Retry, Snooze, seconds_of
 from z4sql.client.model import Task
 from z4sql.client.tracing import HandlerSpan
@@ -35,6 +35,13 @@ _END_S: Final = 1.0
 _OTHER_THREADS_MAX: Final = 32
 
 
+class Killable(Protocol):
+    """A call of a handler in a separate process."""
+
+    def kill(self) -> None:
+        """Kill the process."""
+
+
 class HandlerRun:
     """A handler at work on a task, as the loop sees it that began this."""
 
@@ -46,11 +53,17 @@ class HandlerRun:
         loop: asyncio.AbstractEventLoop,
         threads: DaemonThreads | None,
         context: Context,
-        kill: Callable[[], None] | None = None,
+        process: Killable | None = None,
     ) -> None:
-        """``loop`` runs what is async; ``threads`` a plain ``handler``, None for an async one.
+        """Start the handler.
 
-        ``kill`` ends a plain one at work, when there is a way.
+        Args:
+            handler: The function to call.
+            task: The handler's argument.
+            loop: The event loop that runs async handlers.
+            threads: The pool that runs a synchronous handler, or None if the handler is async.
+            context: The context variables that the handler sees.
+            process: The call to kill on cancellation, if the handler runs in a separate process.
         """
         self.ended: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
         """What it raised, or None. Never comes if it does not end."""
@@ -61,7 +74,7 @@ class HandlerRun:
         self._context = context
         self._span: HandlerSpan | None = None
         self._process = os.getpid()
-        self._kill = kill
+        self._child = process
         self._running: asyncio.Task[tuple[object, BaseException | None]] | None = None
         self._is_cancelled = False
         self._is_async = threads is None
@@ -82,8 +95,8 @@ class HandlerRun:
         if self._running is not None:
             with suppress(RuntimeError):  # The loop is closed.
                 self._loop.call_soon_threadsafe(self._running.cancel)
-        elif self._kill is not None:
-            self._kill()
+        elif self._child is not None:
+            self._child.kill()
         elif not self.ended.done():
             self.ended.set_result(asyncio.CancelledError())
 
@@ -93,7 +106,7 @@ class HandlerRun:
         A thread cannot be stopped. Its result is still awaited unless the loss `is_certain`, because the task
         would otherwise be released to another worker while the thread is running.
         """
-        can_stop = self._is_async or self._running is not None or self._kill is not None
+        can_stop = self._is_async or self._running is not None or self._child is not None
         if not self.is_interrupted and (is_certain or can_stop):
             self.is_interrupted = True
             self.cancel()

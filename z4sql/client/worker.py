@@ -22,7 +22,10 @@ from typing import Final, TypeVar
 
 from z4sql.client.async_client import AsyncClient
 from z4sql.client.connection import Tls, TokenFile, check_threads
-from z4sql.client.consumer import CREDIT_MAX, INTERRUPTED, Consumer, Delivery, Keeping, Outcome
+from z4sql.client.consumer.consumer import Consumer
+from z4sql.client.consumer.credit import CREDIT_MAX
+from z4sql.client.consumer.leases import INTERRUPTED, Delivery, LeaseRenewer
+from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.errors import Dead, NotFound, Retry, Snooze, Z4Error, error_text
 from z4sql.client.handlers import DaemonThreads, HandlerRun, handler_loop, heeded, pause_of, result_of
 from z4sql.client.lease_loss import current_lease_loss
@@ -390,24 +393,21 @@ class _Crew:
             # The worker stops, and nobody has tried.
             await delivery.release()
             return
-        function, kill = self._function, None
-        if self._processes is not None:
-            function = call = ProcessCall(self._processes, self._function)
-            kill = call.kill
+        process = None if self._processes is None else ProcessCall(self._processes, self._function)
         context = self._context.copy()
         context.run(current_lease_loss.set, delivery.lost)
         handling = HandlerRun(
-            function,
+            process or self._function,
             delivery.task,
             loop=self._handlers,
             threads=self._threads,
             context=context,
-            kill=kill,
+            process=process,
         )
-        keeping = Keeping(delivery, handling.on_lease_lost)
+        renewer = LeaseRenewer(delivery, handling)
         try:
             await asyncio.wait([handling.ended])
-            keeping.stop()
+            renewer.stop()
             await _settle(delivery, handling)
         except Z4Error as error:
             log.error("settling_failed task=%s", delivery.task.id, exc_info=error)
@@ -415,7 +415,7 @@ class _Crew:
             # The worker stops.
             handling.cancel()
             await asyncio.wait([handling.ended], timeout=_CANCEL_S)
-            keeping.stop()
+            renewer.stop()
             if delivery.ended:
                 return
             if not handling.ended.done():

@@ -9,10 +9,10 @@ import os
 import signal
 import sys
 from datetime import timedelta
-from typing import Final
+from typing import Final, NamedTuple
 
 from z4sql.client import Delivery, Task
-from z4sql.client.consumer import INTERRUPTED, Keeping
+from z4sql.client.consumer.leases import INTERRUPTED, LeaseRenewer
 from z4sql.client.handlers import DaemonThreads
 from z4sql.client.tracing import traceparent_of
 from z4sql.times import format_instant
@@ -23,6 +23,16 @@ _LOOK_S: Final = 0.1
 _REST_S: Final = 0.2
 """For the last that a program has said, when it has ended and something of it runs on."""
 _LAST_LINE_BYTES: Final = 1_000
+
+
+class _ProgramRun(NamedTuple):
+    """A running program, which is stopped as soon as its lease may have ended."""
+
+    task: asyncio.Task[tuple[int, str]]
+
+    def on_lease_lost(self, is_certain: bool) -> None:
+        if not self.task.cancelling():
+            self.task.cancel()
 
 
 class Programs:
@@ -41,7 +51,7 @@ class Programs:
     async def handle(self, delivery: Delivery) -> None:
         """Run it for one task and say how it went; the lease lasts as long as the program runs."""
         running = asyncio.create_task(self._run(delivery.task))
-        keeping = Keeping(delivery, lambda _is_certain: running.cancelling() or running.cancel())
+        renewer = LeaseRenewer(delivery, _ProgramRun(running))
         try:
             await asyncio.wait([running])
         except asyncio.CancelledError:
@@ -49,7 +59,7 @@ class Programs:
             await asyncio.wait([running])
             raise
         finally:
-            keeping.stop()
+            renewer.stop()
         if running.cancelled():
             # If the lease is still valid, the interruption must not cost the task an attempt.
             await delivery.snooze(timedelta(0), INTERRUPTED)

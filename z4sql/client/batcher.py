@@ -1,0 +1,205 @@
+"""Combines concurrent creates into batches, and splits batches that are too large for one call."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections import deque
+from collections.abc import Iterator, Sequence
+
+from z4sql.client.connection import ClusterConnection
+from z4sql.client.errors import (
+    AccessDenied,
+    InvalidTask,
+    Overloaded,
+    UniqueKeyHeld,
+    UnknownToken,
+    Z4Error,
+    error_of,
+)
+from z4sql.proto import z4_pb2 as pb
+
+Created = list[str | Z4Error]
+"""The ID or the error of each task of a batch."""
+_Waiting = tuple[pb.CreateTaskRequest, int, asyncio.Future[str]]
+"""A queued request, its size in bytes and the future of its task's ID."""
+
+BATCH_TASKS_MAX = 500
+BATCH_BYTES = 4 << 20
+"""The size at which a batch is full. The cluster accepts commands of up to 8 MiB."""
+COMMAND_TASKS_MAX = 1_000
+"""The maximum number of tasks that the cluster accepts in one command."""
+BATCHES_IN_FLIGHT_MAX = 2
+QUEUED_TASKS_MAX = 100_000
+
+
+def cut(requests: Sequence[pb.CreateTaskRequest]) -> Iterator[Sequence[pb.CreateTaskRequest]]:
+    """Split `requests` into groups that each fit into one command. An empty input gives one empty group."""
+    begin = size = 0
+    for at, request in enumerate(requests):
+        task_bytes = request.ByteSize()
+        if at > begin and (size + task_bytes > BATCH_BYTES or at - begin == COMMAND_TASKS_MAX):
+            yield requests[begin:at]
+            begin, size = at, 0
+        size += task_bytes
+    yield requests[begin:]
+
+
+def _find_size_error(request: pb.CreateTaskRequest, size: int) -> InvalidTask | None:
+    """Return the error for a task that is too large to send. A peer might misreport it as overload."""
+    if size <= BATCH_BYTES:
+        return None
+    field = "payload" if len(request.payload) > size // 2 else "metadata"
+    return InvalidTask(f"{field}: is too large, it makes a task of {size} bytes")
+
+
+class BatchSender:
+    """Sends batches of tasks to the cluster."""
+
+    def __init__(self, connection: ClusterConnection, timeout_s: float) -> None:
+        """Send calls through `connection`, each with a timeout of `timeout_s`."""
+        self._connection = connection
+        self._timeout_s = timeout_s
+
+    async def send_all(self, requests: Sequence[pb.CreateTaskRequest]) -> Created:
+        """Create any number of tasks in consecutive calls. See `AsyncClient.create_many`."""
+        created: Created = []
+        for group in cut(requests):
+            if (
+                len(group) == 1
+                and (size_error := _find_size_error(group[0], group[0].ByteSize())) is not None
+            ):
+                created.append(size_error)
+                continue
+            try:
+                created += await self.send(group)
+            except Z4Error as error:
+                if not created:
+                    raise
+                created += [error] * len(group)
+        return created
+
+    async def send(self, requests: Sequence[pb.CreateTaskRequest]) -> Created:
+        """Create the tasks in one call.
+
+        Raises:
+            Z4Error: The whole batch failed.
+        """
+        batch = pb.CreateTasksRequest(request_id=uuid.uuid4().hex, tasks=requests)
+        try:
+            response = await self._connection.call(
+                "/z4.Collection/CreateTasks", batch, pb.CreateTasksResponse, self._timeout_s
+            )
+        except UnknownToken:
+            raise
+        except AccessDenied as denied:
+            return await self._send_by_namespace(requests, denied)
+        return [_decode_error(result) if result.status else result.task_id for result in response.results]
+
+    async def _send_by_namespace(
+        self, requests: Sequence[pb.CreateTaskRequest], denied: AccessDenied
+    ) -> Created:
+        """Resend a batch separately for each namespace, after the cluster denied access to one of them.
+
+        Raises:
+            AccessDenied: Access to all namespaces was denied.
+        """
+        created: Created = [denied] * len(requests)
+        namespaces = dict.fromkeys(request.namespace for request in requests)
+        for namespace in namespaces if len(namespaces) > 1 else ():
+            positions = [at for at, request in enumerate(requests) if request.namespace == namespace]
+            try:
+                outcomes = await self.send([requests[at] for at in positions])
+            except Z4Error as error:
+                outcomes = [error] * len(positions)
+            for at, outcome in zip(positions, outcomes, strict=True):
+                created[at] = outcome
+        if all(isinstance(outcome, AccessDenied) for outcome in created):
+            raise denied
+        return created
+
+
+def _decode_error(result: pb.CreateTaskResult) -> Z4Error:
+    """Return the reason why a task of a batch was not created."""
+    if result.task_id:
+        return UniqueKeyHeld(result.message, result.task_id)
+    return error_of(result.status, result.message, result.reason)
+
+
+class Batcher:
+    """Sends a task immediately if few batches are in flight, and otherwise queues it for the next batch."""
+
+    def __init__(self, sender: BatchSender) -> None:
+        """Create an empty queue whose batches are sent by `sender`."""
+        self._sender = sender
+        self._queue: deque[_Waiting] = deque()
+        self._in_flight: set[asyncio.Task[None]] = set()
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def add(self, request: pb.CreateTaskRequest) -> asyncio.Future[str]:
+        """Queue a task, and return the future of its ID.
+
+        Raises:
+            Overloaded: The queue is full.
+            InvalidTask: The task is so large that the cluster would reject its whole batch.
+        """
+        self._enter_loop()
+        size = request.ByteSize()
+        if (size_error := _find_size_error(request, size)) is not None:
+            raise size_error
+        if len(self._queue) >= QUEUED_TASKS_MAX:
+            raise Overloaded(f"{QUEUED_TASKS_MAX} tasks are waiting to be sent")
+        future: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self._queue.append((request, size, future))
+        self._start_batches()
+        return future
+
+    async def drain(self) -> None:
+        """Wait until no task is queued or in flight."""
+        self._enter_loop()
+        while self._in_flight:
+            await asyncio.wait(self._in_flight)
+
+    def _enter_loop(self) -> None:
+        """Discard the work of a previous event loop, because it can never finish."""
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop:
+            self._loop = loop
+            self._queue.clear()
+            self._in_flight.clear()
+
+    def _start_batches(self) -> None:
+        while self._queue and len(self._in_flight) < BATCHES_IN_FLIGHT_MAX:
+            sending = asyncio.create_task(self._run(self._take_batch()))
+            self._in_flight.add(sending)
+            sending.add_done_callback(self._on_sent)
+
+    def _take_batch(self) -> list[_Waiting]:
+        """Remove the next batch from the queue and return it."""
+        batch: list[_Waiting] = []
+        size = 0
+        while self._queue and len(batch) < BATCH_TASKS_MAX and size < BATCH_BYTES:
+            one = self._queue.popleft()
+            batch.append(one)
+            size += one[1]
+        return batch
+
+    def _on_sent(self, sending: asyncio.Task[None]) -> None:
+        self._in_flight.discard(sending)
+        self._start_batches()
+
+    async def _run(self, batch: list[_Waiting]) -> None:
+        try:
+            created = await self._sender.send([request for request, _, _ in batch])
+            for (_, _, future), result in zip(batch, created, strict=True):
+                if future.done():
+                    continue
+                if isinstance(result, Z4Error):
+                    future.set_exception(result)
+                else:
+                    future.set_result(result)
+        except (Exception, asyncio.CancelledError) as error:
+            # Every caller must receive a result, regardless of the error.
+            for _, _, future in batch:
+                if not future.done():
+                    future.set_exception(error)

@@ -1,0 +1,44 @@
+"""Flow control for a consumer. Each unit of credit allows the leader to deliver one task."""
+
+from __future__ import annotations
+
+from typing import Final
+
+CREDIT_MAX: Final = 10_000
+
+
+class Credit:
+    """Computes how much credit a consumer sends to the leader."""
+
+    def __init__(self, size: int, limit: int | None) -> None:
+        """Allow at most `size` open leases, and at most `limit` deliveries in total unless it is None.
+
+        Raises:
+            ValueError: `size` or `limit` is out of range.
+        """
+        if not 1 <= size <= CREDIT_MAX:
+            raise ValueError(f"credit must lie between 1 and {CREDIT_MAX}")
+        if limit is not None and limit < 0:
+            raise ValueError(f"limit must not be negative, is {limit}")
+        self.remaining = float("inf") if limit is None else limit
+        """The number of tasks that may still be received."""
+        self.freed = 0
+        """The credit that has become free since the last call of `grant`."""
+        self._size = size
+        self._unused = 0
+        """The credit that the leader has received and not used yet."""
+
+    def reset(self, open_leases: int) -> None:
+        """Prepare for a new stream, on which the leader starts without credit."""
+        self.freed, self._unused = self._size - open_leases, 0
+
+    def grant(self) -> int:
+        """Return the credit to send now."""
+        granted = int(max(0, min(self.freed, self.remaining - self._unused)))
+        self.freed, self._unused = 0, self._unused + granted
+        return granted
+
+    def use(self, count: int) -> None:
+        """Record that `count` tasks were received."""
+        self._unused -= count
+        self.remaining -= count

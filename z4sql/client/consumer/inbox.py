@@ -1,0 +1,91 @@
+"""Buffers the deliveries that have arrived until the application iterates over them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+from datetime import timedelta
+
+from z4sql.client.consumer.leases import Delivery, LeaseTable
+from z4sql.client.consumer.outbox import Outcome
+from z4sql.client.consumer.stalls import STALL_S
+from z4sql.client.model import Task
+from z4sql.proto import z4_pb2 as pb
+
+
+class Inbox:
+    """Returns deliveries round-robin by namespace, and withholds those whose leases may have ended."""
+
+    def __init__(self, leases: LeaseTable) -> None:
+        """Create an empty inbox that records new deliveries in `leases`."""
+        self.queues: dict[str, deque[Delivery]] = {}
+        """The buffered deliveries by namespace. The first namespace is served next."""
+        self.verifications: set[asyncio.Task[None]] = set()
+        """The lease extensions in flight for the withheld deliveries."""
+        self._leases = leases
+
+    def receive(self, messages: Sequence[pb.Delivery]) -> None:
+        """Add the deliveries of one response."""
+        leases, now_s = self._leases, asyncio.get_running_loop().time()
+        leases.outbox.credit.use(len(messages))
+        for message in messages:
+            delivery = Delivery(leases, Task.from_message(message.task), message.lease_token, now_s)
+            leases.open[delivery.token] = delivery
+            if now_s - leases.stalls.previous_tick_s > max(STALL_S, delivery.lease_s / 3):
+                # The response may have arrived during a stall, so the lease may already have ended.
+                self._start_verification(delivery)
+            else:
+                self._append(delivery)
+        leases.changed.set()
+
+    def take(self) -> Delivery | None:
+        """Return the next delivery whose lease has not expired, or None if there is none."""
+        while self.queues:
+            delivery = self._pop()
+            if asyncio.get_running_loop().time() < delivery.received_s + delivery.lease_s:
+                return delivery
+            self._leases.drop(delivery)
+        return None
+
+    def verify_all(self) -> None:
+        """Withhold all buffered deliveries until an extension has confirmed their leases."""
+        while self.queues:
+            self._start_verification(self._pop())
+
+    def drop_all(self) -> None:
+        """Discard all buffered deliveries."""
+        while self.queues:
+            self._leases.drop(self._pop())
+
+    def _append(self, delivery: Delivery) -> None:
+        self.queues.setdefault(delivery.task.namespace, deque()).append(delivery)
+
+    def _pop(self) -> Delivery:
+        namespace = next(iter(self.queues))
+        queue = self.queues.pop(namespace)
+        delivery = queue.popleft()
+        if queue:
+            self.queues[namespace] = queue
+        return delivery
+
+    def _start_verification(self, delivery: Delivery) -> None:
+        verification = asyncio.create_task(self._verify(delivery))
+        self.verifications.add(verification)
+        verification.add_done_callback(self._on_verified)
+
+    async def _verify(self, delivery: Delivery) -> None:
+        match await delivery.extend(timedelta(seconds=delivery.lease_s)):
+            case Outcome.DONE:
+                self._append(delivery)
+                self._leases.changed.set()
+            case Outcome.STALE:
+                self._leases.drop(delivery)
+            case Outcome.UNKNOWN:
+                # The lease may still be valid for a long time, during which the task would not run.
+                self._leases.outbox.credit.remaining += 1
+                await delivery.release()
+
+    def _on_verified(self, verification: asyncio.Task[None]) -> None:
+        self.verifications.discard(verification)
+        self._leases.changed.set()

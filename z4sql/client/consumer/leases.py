@@ -1,0 +1,287 @@
+"""The leases that a consumer holds, and their automatic renewal."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from datetime import timedelta
+from typing import Final, Protocol
+
+from z4sql.client.consumer.outbox import Outbox, Outcome
+from z4sql.client.consumer.stalls import StallDetector
+from z4sql.client.errors import AFTER_S_MAX, InvalidTask, error_text
+from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
+from z4sql.client.model import Task, lease_milliseconds, milliseconds
+from z4sql.client.worker_log import log
+from z4sql.proto import z4_pb2 as pb
+
+RESULT_BYTES_MAX: Final = 4096
+INTERRUPTED: Final = "the handler was stopped because its lease could not be confirmed"
+"""The reason with which a worker snoozes such a task."""
+_FIRST_SAFE_FRACTION: Final = 0.8
+"""Replaces `SAFE_FRACTION` until the first extension, because a lease starts before its task is received."""
+_EXTEND_AT: Final = 1 / 3
+"""The fraction of a lease after which it is extended. This leaves time for two retries."""
+_MAX_TIMER_S: Final = 86_400.0
+_RETRY_S: Final = 0.05
+_TIMER_SLACK_S: Final = 0.002
+"""Some event loops round timers down to a millisecond."""
+
+
+class Delivery:
+    """A leased task. Settle it exactly once, with `ack`, `nack`, `dead`, `release` or `snooze`.
+
+    These methods and `extend` return an `Outcome`. They raise `RuntimeError` if the task is already settled.
+    """
+
+    __slots__ = (
+        *("ended", "extension_sent_s", "first_lease_s", "lease_s", "leases"),
+        *("lost", "received_s", "renewer", "task", "token"),
+    )
+
+    def __init__(self, leases: LeaseTable, task: Task, token: int, received_s: float) -> None:
+        """Wrap a task that the consumer with the table `leases` has received."""
+        self.leases = leases
+        self.task = task
+        self.token = token
+        """The unique identifier of this lease."""
+        self.lease_s = math.inf
+        """The duration of the lease, counted from `received_s`."""
+        if task.lease_until is not None and task.last_attempt_at is not None:
+            # Both timestamps are the leader's, so clock skew does not affect the difference.
+            self.lease_s = (task.lease_until - task.last_attempt_at).total_seconds()
+        self.first_lease_s = self.lease_s
+        self.received_s = received_s
+        """When the lease was received or last extended, on the event loop's clock."""
+        self.ended = False
+        """Whether the task has been settled."""
+        self.lost = LeaseLoss(lease_clock_s() + self.lease_s * _FIRST_SAFE_FRACTION, leases.session_loss)
+        """Set while the lease has ended or may have ended, before another consumer can receive the task.
+
+        A confirmed `extend` clears it.
+        """
+        self.extension_sent_s = math.inf
+        """When the oldest extension without a response was sent, by `lease_clock_s`."""
+        self.renewer: LeaseRenewer | None = None
+        """The object that extends the lease automatically, if there is one."""
+
+    def __repr__(self) -> str:
+        return f"<Delivery {self.task.namespace}/{self.task.id} attempt {self.task.attempts}>"
+
+    async def begin(self) -> bool:
+        """Report that work on the task is about to start.
+
+        The leader then maintains the lease even if the work blocks this process and its extensions.
+
+        Returns:
+            False if the lease has already ended. The caller must then skip the task.
+        """
+        if not self.leases.is_open(self):
+            return False
+        await self.leases.outbox.report_begun(self.token)
+        # If this process has stalled, only an extension can show whether the lease is still valid.
+        if not self.lost.is_set() or await self.extend() is not Outcome.STALE:
+            return True
+        self.leases.drop(self)
+        return False
+
+    async def ack(self, result: bytes | str = b"") -> Outcome:
+        """Mark the task as done, and store `result` with it.
+
+        Raises:
+            InvalidTask: `result` is longer than 4096 bytes.
+        """
+        return await self._settle(pb.Ack(lease_token=self.token, result=checked_result(result)))
+
+    async def nack(self, error: str = "", *, delay: timedelta | None = None) -> Outcome:
+        """Fail this attempt. The task is retried after `delay` (default: the namespace's backoff)."""
+        return await self._settle(self._build_nack(error, delay))
+
+    async def dead(self, error: str) -> Outcome:
+        """Fail the task permanently. It is stored in the state ``dead`` and is not retried."""
+        return await self._settle(self._build_nack(error, None, dead=True))
+
+    async def release(self) -> Outcome:
+        """Return the task unprocessed. Its due time is unchanged, and the attempt does not count."""
+        return await self._settle(pb.Nack(lease_token=self.token, release=True))
+
+    async def snooze(self, delay: timedelta | None = None, reason: str = "") -> Outcome:
+        """Postpone the task by `delay` (default: the minimum backoff). The attempt does not count."""
+        return await self._settle(self._build_nack(reason, delay, snooze=True))
+
+    async def extend(self, lease: timedelta | None = None) -> Outcome:
+        """Make the lease end after `lease` from now (default: its original duration)."""
+        lease_ms = 0 if lease is None else lease_milliseconds(lease)
+        self._check_unsettled()
+        if not self.leases.is_open(self):
+            return Outcome.STALE
+        lease_s, requested_s = lease_ms / 1000 or self.first_lease_s, asyncio.get_running_loop().time()
+        # A late response to an extension that timed out looks like the response to this one.
+        sent_s = self.extension_sent_s = min(self.extension_sent_s, lease_clock_s())
+        # An extension can also shorten the lease, even if its response is lost.
+        self.lost.deadline_s = min(self.lost.deadline_s, lease_clock_s() + lease_s * SAFE_FRACTION)
+        outcome = await self.leases.outbox.submit(pb.Extension(lease_token=self.token, lease_ms=lease_ms))
+        if outcome is Outcome.DONE:
+            self.received_s, self.lease_s = requested_s, lease_s
+            self.lost.deadline_s, self.extension_sent_s = sent_s + lease_s * SAFE_FRACTION, math.inf
+        elif outcome is Outcome.STALE:
+            self.lost.set()
+        return outcome
+
+    def _build_nack(
+        self, error: str, delay: timedelta | None, *, dead: bool = False, snooze: bool = False
+    ) -> pb.Nack:
+        delay_ms = None if delay is None else milliseconds(delay, "delay", AFTER_S_MAX * 1_000)
+        text = error_text(error)
+        return pb.Nack(lease_token=self.token, error=text, delay_ms=delay_ms, dead=dead, snooze=snooze)
+
+    def _check_unsettled(self) -> None:
+        if self.ended:
+            raise RuntimeError(f"{self!r} was settled before: say once how it went")
+
+    async def _settle(self, message: pb.Ack | pb.Nack) -> Outcome:
+        self._check_unsettled()
+        return await self.leases.outbox.submit(message) if self.leases.remove(self) else Outcome.STALE
+
+
+def checked_result(result: bytes | str) -> bytes:
+    """Return a task's result as bytes.
+
+    Raises:
+        TypeError: `result` is neither bytes nor a string.
+        InvalidTask: `result` is longer than `RESULT_BYTES_MAX`.
+    """
+    given: object = result
+    if not isinstance(given, bytes | str):
+        raise TypeError(f"result: must be bytes or str, is {type(given).__name__}")
+    content = given.encode(errors="replace") if isinstance(given, str) else given
+    if len(content) > RESULT_BYTES_MAX:
+        raise InvalidTask(f"result: has {len(content)} bytes; the limit is {RESULT_BYTES_MAX}")
+    return content
+
+
+class LeaseTable:
+    """The deliveries that a consumer has received and not settled."""
+
+    def __init__(self, outbox: Outbox) -> None:
+        """Create an empty table whose deliveries send their requests through `outbox`."""
+        self.outbox = outbox
+        self.open: dict[int, Delivery] = {}
+        """The deliveries by lease token."""
+        self.stalls = StallDetector()
+        self.session_loss = LeaseLoss(-math.inf)
+        """Set while the leader may have released this consumer's tasks because it lost contact with it."""
+        self.changed = asyncio.Event()
+        """Set when the consumer's iterator may have a delivery to return or a reason to stop."""
+
+    def is_open(self, delivery: Delivery) -> bool:
+        """Return True if `delivery` is in the table."""
+        return self.open.get(delivery.token) is delivery
+
+    def remove(self, delivery: Delivery) -> bool:
+        """Mark `delivery` as settled and free its credit. Return False if it was not in the table."""
+        delivery.ended = True
+        if not self.is_open(delivery):
+            return False
+        del self.open[delivery.token]
+        self.outbox.begun.discard(delivery.token)
+        self.outbox.credit.freed += 1
+        self.outbox.wake.set()
+        return True
+
+    def drop(self, delivery: Delivery) -> None:
+        """Remove a delivery whose lease ended before work started. It does not count toward the limit."""
+        self.outbox.credit.remaining += 1
+        self.remove(delivery)
+        self.changed.set()
+
+    def check(self) -> None:
+        """Report the automatically renewed leases that may be lost."""
+        for delivery in self.open.values():
+            if delivery.renewer is not None:
+                delivery.renewer.check()
+
+    def abandon(self) -> None:
+        """Drop the leases of a previous cluster. In the new one, their tokens may name other tasks."""
+        for delivery in self.open.values():
+            delivery.lost.set()
+        self.check()
+        self.outbox.abandon(Outcome.STALE)
+        self.outbox.begun.clear()
+        self.open.clear()
+
+
+class LeaseHolder(Protocol):
+    """The work that depends on a lease."""
+
+    def on_lease_lost(self, is_certain: bool) -> None:
+        """Stop the work. Unless the loss `is_certain`, the lease is still being renewed."""
+
+
+class LeaseRenewer:
+    """Extends the lease of a delivery until `stop` is called, and reports when the lease is lost."""
+
+    def __init__(self, delivery: Delivery, holder: LeaseHolder) -> None:
+        """Start extending the lease of `delivery` on behalf of `holder`."""
+        self._delivery = delivery
+        self._holder = holder
+        self._is_reported = False
+        self._extending: asyncio.Task[None] | None = None
+        self._loop = asyncio.get_running_loop()
+        self._timer = self._schedule_extension()
+        """The next extension or, while an extension is in flight, the lease's deadline."""
+        self._late_s = -math.inf
+        """When an extension was last sent too late because the loop was stalled, by the loop's clock."""
+        delivery.renewer = self
+
+    def stop(self) -> None:
+        """Stop extending the lease and reporting its loss."""
+        self._delivery.renewer = None
+        self._timer.cancel()
+
+    def check(self) -> None:
+        """Report the loss if the deadline has passed. The consumer also calls this periodically."""
+        if self._delivery.renewer is not self:
+            return
+        if not self._delivery.lost.is_set():
+            self._is_reported = False
+            return
+        self._extend()
+        leases = self._delivery.leases
+        # After a stall, the leader's response is worth a short wait: it extends the leases of started tasks.
+        is_recovering = leases.stalls.is_recovering(self._loop.time(), self._late_s)
+        if not self._is_reported and not (is_recovering and self._delivery.token in leases.outbox.begun):
+            self._is_reported = True
+            log.warning("lease_unconfirmed task=%s: the lease may have expired", self._delivery.task.id)
+            self._holder.on_lease_lost(False)
+
+    def _schedule_extension(self) -> asyncio.TimerHandle:
+        delay_s = self._delivery.received_s + self._delivery.lease_s * _EXTEND_AT - self._loop.time()
+        return self._loop.call_later(min(max(delay_s, 0.0), _MAX_TIMER_S), self._extend)
+
+    def _extend(self) -> None:
+        if self._extending is not None or self._delivery.ended:
+            return
+        if self._loop.time() - self._timer.when() > self._delivery.lease_s * _EXTEND_AT:
+            self._late_s = self._loop.time()
+        self._timer.cancel()
+        self._timer = self._loop.call_later(
+            min(self._delivery.lost.remaining_s() + _TIMER_SLACK_S, _MAX_TIMER_S), self.check
+        )
+        self._extending = asyncio.create_task(self._extend_until_confirmed())
+
+    async def _extend_until_confirmed(self) -> None:
+        while self._delivery.renewer is self and not self._delivery.ended:
+            outcome = await self._delivery.extend()
+            if self._delivery.renewer is not self:
+                return
+            if outcome is Outcome.STALE:
+                self.stop()
+                log.warning("lease_lost task=%s", self._delivery.task.id)
+                self._holder.on_lease_lost(True)
+            elif outcome is Outcome.UNKNOWN:
+                await asyncio.sleep(_RETRY_S)
+            elif self._delivery.lost.deadline_s > lease_clock_s():
+                self._timer.cancel()
+                self._timer, self._extending = self._schedule_extension(), None
+                return

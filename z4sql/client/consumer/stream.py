@@ -1,0 +1,243 @@
+"""Maintains a consumer's stream to the leader across connection failures and leader changes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+from typing import Final
+
+import grpc
+
+from z4sql.client.connection import ClusterConnection, is_leader_change
+from z4sql.client.consumer.inbox import Inbox
+from z4sql.client.consumer.leases import LeaseTable
+from z4sql.client.consumer.stalls import POLL_S, SUSPECT_S
+from z4sql.client.errors import Z4Error, error_of
+from z4sql.client.lease_loss import lease_clock_s
+from z4sql.client.worker_log import log
+from z4sql.proto import z4_pb2 as pb
+
+_PATH: Final = "/z4.Queue/Consume"
+_FIRST_PAUSE_S: Final = 0.02
+_MAX_PAUSE_S: Final = 0.25
+_OUTAGE_S: Final = 5.0
+"""How long the cluster must be unreachable before a warning is logged. An election takes less time."""
+_WARNING_INTERVAL_S: Final = 60.0
+_RECONNECT_S: Final = 2.5
+"""The leader releases a consumer's tasks 3 s after its stream breaks (`z4sql.delivery.sessions`)."""
+_CONTACT_S: Final = 12.0
+"""A peer closes a connection after 12.5 s without data at the earliest (`h2rpc.connection`)."""
+_FIRST_CONTACT_S: Final = 7.0
+"""Replaces `_CONTACT_S` after an idle period, when the peer may already be waiting 5 s for a ping's reply."""
+_PING_S: Final = 2.0
+_SESSION_BYTES: Final = 16
+
+
+class ConsumeStream:
+    """A sequence of ``Consume`` calls that the leader recognizes as one session."""
+
+    def __init__(self, connection: ClusterConnection, start: pb.ConsumeStart, leases: LeaseTable) -> None:
+        """Prepare the stream. `run` opens it, and `monitor` must run concurrently with `run`.
+
+        Args:
+            connection: The connection to the cluster.
+            start: The first message of each call. The stream adds its session ID.
+            leases: The table that receives the deliveries.
+        """
+        start.session = os.urandom(_SESSION_BYTES)
+        self.start = start
+        self.inbox = Inbox(leases)
+        self.started = asyncio.Event()
+        """Set once the leader has accepted the first call."""
+        self.problem = ""
+        """Why the last call failed or could not be opened."""
+        self._connection = connection
+        self._leases = leases
+        self._outbox = leases.outbox
+        self._current: tuple[str, grpc.aio.StreamStreamCall] | None = None
+        """The address of the peer and the open call to it."""
+        self._has_response = False
+        """Whether the current call has received a response."""
+        self._cluster_id = ""
+        """The cluster that granted the open leases."""
+        self._opened_s = 0.0
+        """When the current call was opened, by `lease_clock_s`."""
+        self._ping_task: asyncio.Task[None] | None = None
+        self._pinged_s = self._outage_start_s = self._warned_s = 0.0
+        """Times on the event loop's clock."""
+        self._is_outage_logged = False
+
+    async def run(self, timeout_s: float) -> None:
+        """Open one call after another until the consumer closes.
+
+        Args:
+            timeout_s: The timeout of each search for the leader.
+
+        Raises:
+            Z4Error: The cluster rejected the consumer permanently.
+        """
+        pause_s = _FIRST_PAUSE_S
+        while True:
+            self._has_response = False
+            endpoint = await self._connection.leader(timeout_s)
+            if endpoint is None:
+                self.problem = self._connection.search_problem
+            else:
+                await self._run_call(endpoint)
+            if self._outbox.is_closing:
+                return
+            self._log_outage()
+            pause_s = _FIRST_PAUSE_S if self._has_response else min(pause_s * 2, _MAX_PAUSE_S)
+            await asyncio.sleep(pause_s)
+
+    async def _run_call(self, endpoint: str) -> None:
+        """Open a call to `endpoint` and serve it until it closes."""
+        if self._cluster_id not in ("", self._connection.cluster_id):
+            self.inbox.drop_all()
+            self._leases.abandon()
+        self._cluster_id, self._opened_s = self._connection.cluster_id, lease_clock_s()
+        call = self._connection.stream(endpoint, _PATH, pb.ConsumeResponse)
+        self._current = (endpoint, call)
+        session_loss, is_broken = self._leases.session_loss, True
+        try:
+            await self._serve(call)
+        except grpc.aio.AioRpcError as error:
+            if not self._connection.lost(endpoint, error.code(), reached=self._has_response):
+                raise error_of(error.code().value[0], error.details() or error.code().name) from None
+            self.problem = error.details() or error.code().name
+            is_broken = not is_leader_change(error)
+            if error.code() is grpc.StatusCode.ABORTED:
+                # A clone of this process, for example in a copied virtual machine, uses the same session ID.
+                self.start.session = os.urandom(_SESSION_BYTES)
+                session_loss.deadline_s = -math.inf
+        finally:
+            self._current = None
+        if is_broken and self._has_response:
+            # The call may have broken at the start of a stall of this process.
+            stall_s = asyncio.get_running_loop().time() - self._leases.stalls.previous_tick_s - 2 * POLL_S
+            deadline_s = lease_clock_s() - max(0.0, stall_s) + _RECONNECT_S
+            session_loss.deadline_s = min(session_loss.deadline_s, deadline_s)
+
+    def _log_outage(self) -> None:
+        """Warn periodically while no call receives a response."""
+        now_s = asyncio.get_running_loop().time()
+        if self._has_response:
+            self._outage_start_s, self._warned_s = now_s, now_s + _OUTAGE_S - _WARNING_INTERVAL_S
+        elif self.started.is_set() and now_s - self._warned_s >= _WARNING_INTERVAL_S:
+            self._is_outage_logged, self._warned_s = True, now_s
+            namespaces, outage_s = ",".join(self.start.namespaces), now_s - self._outage_start_s
+            log.warning("cluster_away namespaces=%s for_s=%.0f: %s", namespaces, outage_s, self.problem)
+
+    async def _serve(self, call: grpc.aio.StreamStreamCall) -> None:
+        """Read from and write to `call` until it closes. Raise `AioRpcError` if it fails."""
+        writer = asyncio.create_task(self._write(call))
+        # If the writer fails, the reader must not wait for responses forever.
+        writer.add_done_callback(lambda task: task.cancelled() or task.exception() is None or call.cancel())
+        try:
+            while (response := await call.read()) is not grpc.aio.EOF:
+                self._on_response(response)
+        except asyncio.CancelledError:
+            # gRPC also raises this error if only the call was cancelled.
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                raise
+        finally:
+            self._outbox.on_stream_closed()
+            writer.cancel()
+            call.cancel()
+            # Awaiting the writer directly would confuse its cancellation with a cancellation of this task.
+            await asyncio.wait([writer])
+            with contextlib.suppress(asyncio.CancelledError, grpc.aio.AioRpcError, asyncio.InvalidStateError):
+                writer.result()
+
+    async def _write(self, call: grpc.aio.StreamStreamCall) -> None:
+        if self.started.is_set():
+            # Leases may have ended while there was no stream.
+            self.inbox.verify_all()
+        await self._outbox.write(call, self.start, self._leases.open.keys())
+
+    def _on_response(self, response: pb.ConsumeResponse) -> None:
+        self._has_response = True
+        session_loss = self._leases.session_loss
+        if self._is_outage_logged:
+            self._is_outage_logged = False
+            log.info("cluster_back namespaces=%s", ",".join(self.start.namespaces))
+        if response.HasField("started"):
+            self.start.consumer = response.started.consumer
+            if session_loss.is_set():
+                # The leader may have released these tasks. Only an extension can confirm their leases.
+                for delivery in self._leases.open.values():
+                    delivery.lost.deadline_s = -math.inf
+            session_loss.deadline_s = self._opened_s + _CONTACT_S
+            self.started.set()
+        for settlement in response.settled:
+            self._outbox.on_settlement(settlement)
+        if response.deliveries:
+            if not self._leases.open:
+                session_loss.deadline_s = max(session_loss.deadline_s, lease_clock_s() + _FIRST_CONTACT_S)
+            self.inbox.receive(response.deliveries)
+
+    async def monitor(self) -> None:
+        """Enforce timeouts and lease deadlines, and search for another leader if this one is unresponsive."""
+        loop = asyncio.get_running_loop()
+        responsive_s = loop.time()
+        # The search runs in its own task so that it cannot delay the report of a lost lease.
+        search: asyncio.Task[None] | None = None
+        try:
+            while True:
+                await asyncio.sleep(POLL_S)
+                now_s = loop.time()
+                self._leases.stalls.tick(now_s)
+                self._outbox.expire(now_s)
+                self._leases.check()
+                self._ping_if_due(now_s)
+                if search is not None and not search.done():
+                    responsive_s = now_s
+                elif not self._is_unresponsive(now_s):
+                    responsive_s = now_s
+                    self._move_to_leader()
+                elif now_s - responsive_s > SUSPECT_S:
+                    search = asyncio.create_task(self._leave_former_leader())
+        finally:
+            for task in (search, self._ping_task):
+                if task is not None:
+                    task.cancel()
+
+    def _ping_if_due(self, now_s: float) -> None:
+        """Confirm the connection periodically while there are open leases."""
+        is_due = now_s - self._pinged_s >= _PING_S and (self._ping_task is None or self._ping_task.done())
+        if is_due and self._leases.open and self._has_response and self._current is not None:
+            self._pinged_s = now_s
+            self._ping_task = asyncio.create_task(self._ping(self._current))
+
+    async def _ping(self, current: tuple[str, grpc.aio.StreamStreamCall]) -> None:
+        sent_s = lease_clock_s()
+        with contextlib.suppress(Z4Error):  # The client was closed, which also ends the stream.
+            if await self._connection.ping(current[0]) and current is self._current and not current[1].done():
+                self._leases.session_loss.deadline_s = sent_s + _CONTACT_S
+
+    def _is_unresponsive(self, now_s: float) -> bool:
+        if not self._has_response:
+            return True
+        if self._ping_task is not None and not self._ping_task.done() and now_s - self._pinged_s > SUSPECT_S:
+            return True
+        return any(now_s - requests[0].submitted_s > SUSPECT_S for requests in self._outbox.pending.values())
+
+    def _move_to_leader(self) -> None:
+        """Close an idle call through a follower once the leader's own address is verified."""
+        leader = self._connection.verified_leader
+        is_idle = not (self._outbox.pending or self.inbox.queues or self._outbox.is_draining)
+        if is_idle and self._current is not None and leader not in (None, self._current[0]):
+            self._current[1].cancel()
+
+    async def _leave_former_leader(self) -> None:
+        """Close the call if another peer has become the leader. An unreachable peer cannot report that."""
+        current = self._current
+        if current is None:
+            return
+        with contextlib.suppress(Z4Error):  # The next search in `run` raises the error again.
+            leader = await self._connection.look_again()
+            if current is self._current and leader not in (None, current[0]):
+                current[1].cancel()

@@ -1,0 +1,209 @@
+"""Reads and changes the settings and limits of namespaces."""
+
+from __future__ import annotations
+
+import json
+import uuid
+from collections.abc import AsyncIterator, Sequence
+from datetime import datetime
+from typing import Final
+
+from z4sql.client.connection import ClusterConnection
+from z4sql.client.errors import (
+    InvalidTask,
+)
+from z4sql.client.model import (
+    ConnectedConsumer,
+    Limit,
+    Namespace,
+    message_of,
+    set_instant,
+)
+from z4sql.proto import z4_pb2 as pb
+
+_NAMES: Final = {"namespace": "name"}
+
+
+class AsyncNamespaces:
+    """The namespace calls of a client, available as ``client.namespaces``."""
+
+    def __init__(self, connection: ClusterConnection, timeout_s: float) -> None:
+        """Send calls through `connection`, each with a timeout of `timeout_s`."""
+        self._connection = connection
+        self._timeout_s = timeout_s
+
+    async def get(self, name: str) -> Namespace:
+        """Return the settings and task counts of a namespace.
+
+        Raises:
+            NotFound: The namespace has never had a task or a setting.
+        """
+        return Namespace.from_message(
+            await self._connection.call(
+                "/z4.Admin/GetNamespace",
+                message_of(pb.GetNamespaceRequest, _NAMES, namespace=name),
+                pb.Namespace,
+                self._timeout_s,
+            )
+        )
+
+    async def consumers(self, name: str) -> Sequence[ConnectedConsumer]:
+        """Return the consumers that are connected to a namespace, sorted by name."""
+        response = await self._connection.call(
+            "/z4.Admin/GetRows",
+            message_of(pb.GetRowsRequest, _NAMES, table="consumers", namespace=name),
+            pb.GetRowsResponse,
+            self._timeout_s,
+        )
+        found = [
+            ConnectedConsumer(row["name"], row["leases"], row["credit"], row["draining"])
+            for row in json.loads(response.rows)
+        ]
+        return sorted(found, key=lambda one: one.name)
+
+    async def set(
+        self,
+        name: str,
+        *,
+        ack_deadline_seconds: int | None = None,
+        attempts_max: int | None = None,
+        backoff_min_ms: int | None = None,
+        backoff_max_ms: int | None = None,
+        backoff_multiplier: float | None = None,
+        retention_seconds: int | None = None,
+        running_max: int | None = None,
+        starts_per_second: float | None = None,
+        key_running_max: int | None = None,
+        key_starts_per_second: float | None = None,
+    ) -> Namespace:
+        """Change the given settings of a namespace, and create the namespace if it does not exist.
+
+        Omitted settings are unchanged. To remove a limit, pass -1 for `running_max` or `key_running_max`, and
+        0 for `starts_per_second` or `key_starts_per_second`.
+
+        Raises:
+            InvalidTask: A setting is out of range. The message names it.
+        """
+        return await self._update(
+            message_of(
+                pb.UpdateNamespaceRequest,
+                _NAMES,
+                namespace=name,
+                ack_deadline_seconds=ack_deadline_seconds,
+                attempts_max=attempts_max,
+                backoff_min_ms=backoff_min_ms,
+                backoff_max_ms=backoff_max_ms,
+                backoff_multiplier=backoff_multiplier,
+                retention_seconds=retention_seconds,
+                running_max=running_max,
+                starts_per_second=starts_per_second,
+                key_running_max=key_running_max,
+                key_starts_per_second=key_starts_per_second,
+            )
+        )
+
+    async def set_limit(
+        self,
+        name: str,
+        limit_key: str,
+        *,
+        running_max: int | None = None,
+        starts_per_second: float | None = None,
+    ) -> Limit:
+        """Override the limits of one limit key, and create the namespace if it does not exist.
+
+        Args:
+            name: The namespace.
+            limit_key: The limit key.
+            running_max: The maximum number of running tasks. 0 pauses the key, -1 restores the namespace's
+                default for keys, and None leaves the limit unchanged.
+            starts_per_second: The rate limit. 0 restores the namespace's default for keys, and None leaves
+                the limit unchanged.
+        """
+        request = message_of(
+            pb.SetLimitRequest,
+            _NAMES,
+            namespace=name,
+            limit_key=limit_key,
+            running_max=running_max,
+            starts_per_second=starts_per_second,
+        )
+        response = await self._connection.call("/z4.Admin/SetLimit", request, pb.Limit, self._timeout_s)
+        return Limit.from_message(response)
+
+    async def limit(self, name: str, limit_key: str) -> Limit:
+        """Return the limits and usage of a limit key. An unused key has the namespace's defaults."""
+        request = message_of(pb.ListLimitsRequest, _NAMES, namespace=name, limit_key=limit_key)
+        if not limit_key:
+            raise InvalidTask("limit_key: is required")
+        return Limit.from_message((await self._limits(request)).limits[0])
+
+    async def limits(self, name: str) -> AsyncIterator[Limit]:
+        """Iterate over the limit keys that have overrides or unfinished tasks, shortest name first."""
+        request = message_of(pb.ListLimitsRequest, _NAMES, namespace=name)
+        while True:
+            page = await self._limits(request)
+            for message in page.limits:
+                yield Limit.from_message(message)
+            request.page_token = page.next_page_token
+            if not request.page_token:
+                return
+
+    async def _limits(self, request: pb.ListLimitsRequest) -> pb.ListLimitsResponse:
+        return await self._connection.call(
+            "/z4.Admin/ListLimits", request, pb.ListLimitsResponse, self._timeout_s
+        )
+
+    async def delete(self, name: str, *, timeout_s: float | None = None) -> int:
+        """Delete a namespace with its tasks, schedules and settings.
+
+        Returns:
+            The number of deleted tasks.
+
+        Raises:
+            NotFound: The namespace does not exist.
+            OutcomeUnknown: The call was interrupted. Repeat it to delete the rest.
+        """
+        response = await self._connection.call(
+            "/z4.Admin/DeleteNamespace",
+            message_of(pb.DeleteNamespaceRequest, _NAMES, namespace=name),
+            pb.DeleteNamespaceResponse,
+            timeout_s or self._timeout_s,
+            patient=True,
+        )
+        return response.tasks
+
+    async def pause(self, name: str, *, until: datetime | None = None) -> Namespace:
+        """Stop delivering tasks until `resume` is called or, if it is given, until the time `until`."""
+        request = message_of(pb.UpdateNamespaceRequest, _NAMES, namespace=name, paused=True)
+        # The epoch means an indefinite pause. It overwrites the end time of an earlier pause.
+        request.paused_until.seconds = 0
+        if until is not None:
+            set_instant(request.paused_until, until, "until")
+        return await self._update(request)
+
+    async def resume(self, name: str) -> Namespace:
+        """Resume delivery in a paused namespace."""
+        return await self._update(message_of(pb.UpdateNamespaceRequest, _NAMES, namespace=name, paused=False))
+
+    async def list(self, *, page_size: int = 100) -> AsyncIterator[Namespace]:
+        """Iterate over all namespaces, sorted by name."""
+        token = ""
+        while True:
+            page = await self._connection.call(
+                "/z4.Admin/ListNamespaces",
+                pb.ListNamespacesRequest(page_size=page_size, page_token=token),
+                pb.ListNamespacesResponse,
+                self._timeout_s,
+            )
+            for message in page.namespaces:
+                yield Namespace.from_message(message)
+            token = page.next_page_token
+            if not token:
+                return
+
+    async def _update(self, request: pb.UpdateNamespaceRequest) -> Namespace:
+        request.request_id = uuid.uuid4().hex
+        return Namespace.from_message(
+            await self._connection.call("/z4.Admin/UpdateNamespace", request, pb.Namespace, self._timeout_s)
+        )

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from raftcore.core.types import Entry, EntryKind, Index, Member, Membership, NodeId, Role, ShardId, Term
     from raftcore.host.batching import OpenBatch
     from raftcore.host.cluster_time import STEP_US, ClockAnswer, HostClocks, agree
-    from raftcore.host.config import FORMATION_WAIT_S, HostConfig
+    from raftcore.host.config import FORMATION_WAIT_S, HostConfig, MemberPolicy
     from raftcore.host.context import FIRST_SHARD
     from raftcore.host.host import Host
     from raftcore.host.machine import StateMachine, TableMachine
@@ -77,7 +77,7 @@ _EXPORTS = {
     "raftcore.core.types": "Entry EntryKind Index Member Membership NodeId Role ShardId Term",
     "raftcore.host.batching": "OpenBatch",
     "raftcore.host.cluster_time": "ClockAnswer HostClocks STEP_US agree",
-    "raftcore.host.config": "FORMATION_WAIT_S HostConfig",
+    "raftcore.host.config": "FORMATION_WAIT_S HostConfig MemberPolicy",
     "raftcore.host.context": "FIRST_SHARD",
     "raftcore.host.host": "Host",
     "raftcore.host.machine": "StateMachine TableMachine",

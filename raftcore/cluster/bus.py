@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from enum import IntEnum
 from types import MappingProxyType
 from typing import Final, Protocol, runtime_checkable
@@ -80,18 +80,24 @@ class Bus:
         names: Mapping[str, ShardId] = MappingProxyType({}),
         *,
         closed: Collection[ShardId] = (),
-        served: Callable[[ShardId], ServedShard | None] = lambda _: None,
     ) -> None:
-        """``names`` of shards, as far as this host's callers use them.
+        """Serve the requests of other hosts' buses on ``host``.
 
-        ``closed``: shards whose commands are made elsewhere. One that its machine cannot read ends all hosts.
-        ``served``: what answers for a shard here, if not its machine.
+        Args:
+            host: The local host.
+            names: The shard names that callers on this host may use instead of shard IDs.
+            closed: Shards that reject all requests. A command that a state machine cannot decode stops every
+                host, so list the shards whose commands must be built by the application.
         """
-        self._served = served
+        self._served: dict[ShardId, ServedShard] = {}
         self._host = host
         self._closed = closed
         self._names = names
         host.serve(_METHOD, self._asked)
+
+    def serve(self, shard: ShardId, handler: ServedShard) -> None:
+        """Send this host's requests for ``shard`` to ``handler`` instead of the shard's state machine."""
+        self._served[shard] = handler
 
     async def propose(self, shard: ShardId | str, command: bytes, timeout_s: float) -> bytes:
         """Have the shard's machine carry out ``command``; its result.
@@ -160,7 +166,7 @@ class Bus:
         shard, data = ShardId(number), request[_HEAD.size :]
         if shard in self._closed:
             return _answer(_Outcome.REFUSED, f"shard {shard} is not for the bus".encode())
-        served = self._served(shard)
+        served = self._served.get(shard)
         try:
             if served is not None:
                 if asked == _Asked.COMMAND:

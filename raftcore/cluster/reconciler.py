@@ -11,10 +11,10 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final
+from typing import Final, Protocol
 
 import structlog
 
@@ -78,29 +78,53 @@ _LEADERLESS_S: Final = 5.0
 _LEAD: Final = "lead a shard"
 
 
-class Reconciler:
-    """Takes the steps to the desired state, and keeps the shards ``everywhere`` on all hosts.
+class ShardCommands(Protocol):
+    """Builds commands for the application's state machine of the first shard."""
 
-    Every method belongs to the host's loop.
+    def create_shard(self, shard: ShardId, membership: Membership) -> bytes:
+        """Return the command that creates ``shard`` with the given initial members."""
+
+
+class LeaderStatus(Protocol):
+    """Reports whether the application is ready to propose commands to the first shard."""
+
+    @property
+    def leads(self) -> bool:
+        """True if this host is the leader and may propose the command that creates a shard."""
+
+
+class PlacementRecords(Protocol):
+    """The stored placement of a cluster. `raftcore.cluster.registry.Registry` implements it."""
+
+    def desired_state(self) -> DesiredState:
+        """Return the hosts and shards that the cluster should have."""
+
+    def places(self) -> Mapping[ShardId, ShardPlace]:
+        """Return the last recorded result of `Reconciler.places`, which may be from an earlier leader."""
+
+
+class Reconciler:
+    """Moves the cluster toward its desired state, one step at a time.
+
+    All methods must be called on the host's event loop.
+
+    Args:
+        host: The local host.
+        everywhere: The shards, other than the first, that have a replica on every host.
+        commands: Builds the commands that create shards.
+        leader: No shard is created until it reports that this host is ready.
+        records: Provides the desired state and the last known placement.
     """
 
     def __init__(
         self,
         host: Host,
         everywhere: Sequence[ShardId],
-        command: Callable[[ShardId, Membership], bytes],
-        may_create: Callable[[], bool],
-        desired: Callable[[], DesiredState] = DesiredState,
-        *,
-        recorded: Callable[[], Mapping[ShardId, ShardPlace]] = dict,
+        commands: ShardCommands,
+        leader: LeaderStatus,
+        records: PlacementRecords,
     ) -> None:
-        """``command`` makes one for the first shard that names another, and the members that it begins with.
-
-        ``may_create``: whether every member knows such commands.
-        ``recorded``: what `places` told while others led the first shard.
-        """
-        self._recorded = recorded
-        self._desired = desired
+        self._records = records
         self._failed: dict[Step, tuple[float, str]] = {}
         """Steps that went wrong: when, by `time.monotonic`, and why."""
         self._host = host
@@ -110,8 +134,8 @@ class Reconciler:
         """Of shards that only some hosts have, when this host looked last."""
         self._places: dict[ShardId, tuple[ShardPlace, float]] = {}
         """And where each was led last, with the time by `time.monotonic`."""
-        self._command = command
-        self._may_create = may_create
+        self._commands = commands
+        self._leader = leader
         self._changing = asyncio.Lock()
         """Held while a shard is created, or somebody leaves all shards: no member comes or goes then."""
         self._in_a_hurry = asyncio.Event()
@@ -157,7 +181,7 @@ class Reconciler:
 
     def _held_up(self) -> list[tuple[str, ShardId]]:
         """Hosts that are to be emptied, and have a copy of a shard that nobody leads now."""
-        hosts = self._desired().hosts
+        hosts = self._records.desired_state().hosts
         return [
             (name, shard)
             for shard, (place, _) in self._places.items()
@@ -188,7 +212,7 @@ class Reconciler:
         It votes, unless enough others do. Before it votes everywhere, the loss of one host could be that of a
         shard. One that stands still is not waited for long.
         """
-        listens = enough_vote(self._desired(), self._membership(FIRST_SHARD))
+        listens = enough_vote(self._records.desired_state(), self._membership(FIRST_SHARD))
         add = self._host.add_learner if listens else self._host.add_member
         await add(name, address, timeout_s)
         try:
@@ -202,7 +226,7 @@ class Reconciler:
     def _is_everywhere(self, name: str) -> bool:
         """Whether a host votes, or listens, in each shard as it does in the first one."""
         shards = {created.shard for created in self._host.created_shards()} & self._everywhere.keys()
-        if self._may_create() and shards != self._everywhere.keys():
+        if self._leader.leads and shards != self._everywhere.keys():
             return False
         memberships = [self._membership(shard) for shard in shards if self._host.status(shard) is not None]
         wanted = _is_voter(self._membership(FIRST_SHARD), name)
@@ -322,7 +346,7 @@ class Reconciler:
         return False
 
     def _desired_state(self) -> DesiredState:
-        desired = self._desired()
+        desired = self._records.desired_state()
         return replace(desired, shards={**self._everywhere, **desired.shards})
 
     async def _look_for_copies(self) -> None:
@@ -331,7 +355,7 @@ class Reconciler:
         if not partial:
             self._copies, self._places = Copies(), {}
             return
-        first, desired = self._membership(FIRST_SHARD), self._desired()
+        first, desired = self._membership(FIRST_SHARD), self._records.desired_state()
         present = [member for member in first.members if self._host.hears(member.id)]
         answers = await self._others.replicas([created.shard for created in partial], present)
         deleted = {shard for shard, wanted in desired.shards.items() if wanted.is_deleted}
@@ -345,7 +369,7 @@ class Reconciler:
                 self._places[shard] = place_of(led.membership, copies.leaders[shard]), now_s
             elif shard not in self._places:
                 # Its founders may have given it up long ago.
-                self._places[shard] = self._recorded().get(shard, place_of(created.membership)), now_s
+                self._places[shard] = self._records.places().get(shard, place_of(created.membership)), now_s
 
     def _observe(self) -> ObservedState:
         """:raises NotLeader: this host does not lead the first shard."""
@@ -363,7 +387,7 @@ class Reconciler:
             present={member.name for member in first.members if host.hears(member.id)},
             heard_us={member.name: at_us - host.member_silence_us(member.id) for member in first.members},
             created=created,
-            may_create=self._may_create(),
+            may_create=self._leader.leads,
             others={
                 **{shard: self._membership(shard) for shard in others},
                 **{shard: led.membership for shard, led in copies.led.items()},
@@ -386,7 +410,7 @@ class Reconciler:
                 chosen = founders(step, members)
                 if not chosen.voters:
                     raise MembershipError(f"{' and '.join(step.names)} have left the cluster")
-                return self._command(step.shard, chosen)
+                return self._commands.create_shard(step.shard, chosen)
 
             await self._host.create_shard(command)
             return

@@ -25,6 +25,7 @@ from raftcore import FIRST_SHARD, Host, NotAccepted, NotLeader, ReadFailed, Role
 from raftcore.cluster.bus import Bus
 from raftcore.cluster.copies import ShardPlace, place_of
 from raftcore.cluster.placement import (
+    READER,
     REPLACE_AFTER_US,
     DesiredHost,
     DesiredShard,
@@ -77,9 +78,9 @@ class Registry:
             records[name] = HostRecord(known["addresses"], tuple(known["tags"]), known["release"])
         return records
 
-    def tagged(self, tag: str) -> set[str]:
-        """Names of the hosts that have ``tag``."""
-        return {name for name, record in self.hosts().items() if tag in record.tags}
+    def readers(self) -> set[str]:
+        """Return the names of the hosts that are permanent learners."""
+        return {name for name, record in self.hosts().items() if READER in record.tags}
 
     def draining(self) -> set[str]:
         """Names of hosts that are to be emptied."""
@@ -134,8 +135,8 @@ class Registry:
         ids = {ShardId(int(number)): value.decode() for number, value in self._rows(_ID)}
         return {shard: name for shard, name in ids.items() if shard not in there}
 
-    def enough_vote(self) -> bool:
-        """Whether a host that comes now is to listen."""
+    def has_enough_voters(self) -> bool:
+        """Return True if the cluster has enough voters, so that a new host should join as a learner."""
         first = self._host.status(FIRST_SHARD)
         return first is not None and enough_vote(self.desired_state(), first.membership)
 

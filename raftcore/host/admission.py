@@ -81,7 +81,7 @@ class HostAdmission:
                 # It holds nothing of what it promised as that replica, and must never vote as it again.
                 await members.remove(name, _STANDSTILL_S)
                 former = None
-            enough_vote = self._context.config.enough_vote()
+            enough_vote = self._context.policy.has_enough_voters()
             if former is None:
                 await members.add(name, request.address, _STANDSTILL_S, voter=not enough_vote)
             elif not enough_vote:

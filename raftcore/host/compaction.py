@@ -146,7 +146,7 @@ class Compactor:
         trailing = max(trailing, self._rewrite_targets.get(runner.shard, 0))
         first = (runner.durable if self.is_saving else min(runner.durable, trailing)) + 1
         present_us = _PRESENT_ELECTION_TIMEOUTS * raft.config.election_timeout_us
-        names = config.readers()
+        names = self._context.policy.readers()
         readers = {member.id for member in raft.membership.members if member.name in names}
         # A snapshot that only they pull is worth the log behind it, unless space is.
         held = self._snapshots.outgoing.log_in_use(runner.shard, readers if self.is_saving else ())

@@ -1,4 +1,4 @@
-"""Settings of a host."""
+"""The settings of a host, and the policy with which an application controls membership."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from ssl import SSLContext
-from typing import Any
+from typing import Any, Protocol
 
 from raftcore.core.config import CoreConfig
 from raftcore.host.cluster_time import HostClocks
@@ -14,6 +14,32 @@ from raftcore.replica import ReplicaLimits
 
 FORMATION_WAIT_S = 1.0
 """Longer than a member waits before it dials again."""
+
+
+class MemberPolicy(Protocol):
+    """The application's rules for votes and leadership. A host queries them whenever it needs a decision."""
+
+    def readers(self) -> Collection[str]:
+        """Return the names of the permanent learners. The log is not retained for a reader that lags."""
+
+    def draining(self) -> Collection[str]:
+        """Return the names of the hosts that should receive leadership only if no other host can."""
+
+    def has_enough_voters(self) -> bool:
+        """Return True if a host that joins now should remain a learner."""
+
+
+class DefaultPolicy:
+    """The `MemberPolicy` under which every host votes and may become the leader."""
+
+    def readers(self) -> Collection[str]:
+        return ()
+
+    def draining(self) -> Collection[str]:
+        return ()
+
+    def has_enough_voters(self) -> bool:
+        return False
 
 
 @dataclass(slots=True, frozen=True)
@@ -44,12 +70,6 @@ class HostConfig:
     This one is among them as it is written in ``address``, or joins and never forms one."""
     is_reader: bool = False
     """Whether this host listens for ever: it joins, forms no cluster, and is never given a vote."""
-    readers: Callable[[], Collection[str]] = lambda: ()
-    """The names of all such hosts. No log is kept for them: who is far behind is sent a snapshot."""
-    enough_vote: Callable[[], bool] = lambda: False
-    """Whether a host that joins now is to listen: it is given a vote when one is needed."""
-    avoided: Callable[[], Collection[str]] = lambda: ()
-    """The names of hosts that are to lead only where no other can."""
     secrets: Callable[[], Sequence[str]] = lambda: ("",)
     """The secrets with which hosts authenticate each other. An empty string disables authentication."""
     version: int = 0

@@ -12,7 +12,7 @@ import structlog
 from raftcore.core.errors import NotLeader
 from raftcore.core.types import NO_NODE, Instant, ShardId
 from raftcore.host.cluster_time import ClusterTime
-from raftcore.host.config import HostConfig
+from raftcore.host.config import DefaultPolicy, HostConfig, MemberPolicy
 from raftcore.host.metrics import Saturation
 from raftcore.host.runner import ReplicaRunner
 from raftcore.replica import ReplicaStatus
@@ -42,6 +42,7 @@ class HostContext:
 
     def __init__(self, config: HostConfig) -> None:
         self.config = config
+        self.policy: MemberPolicy = DefaultPolicy()
         self.saturation = Saturation()
         self.transport = GrpcTransport(
             GrpcTransportConfig(

@@ -19,7 +19,7 @@ from raftcore.host.admission import HostAdmission
 from raftcore.host.batching import CommandBatcher
 from raftcore.host.cluster_time import ClockAnswer, ClusterTime
 from raftcore.host.compaction import Compactor
-from raftcore.host.config import HostConfig
+from raftcore.host.config import HostConfig, MemberPolicy
 from raftcore.host.contacts import Contacts
 from raftcore.host.context import FIRST_SHARD, HostContext, now
 from raftcore.host.joining import Joining
@@ -61,6 +61,13 @@ class Host:
         self._contacts = Contacts(context, loop, self._replicas, members)
         self._batcher = CommandBatcher(self.propose)
         context.transport.serve_snapshots(self._snapshots.outgoing)
+
+    def set_policy(self, policy: MemberPolicy) -> None:
+        """Replace the default policy, under which every host votes and may become the leader.
+
+        The policy is not part of `HostConfig`, because it usually reads a state machine of this host.
+        """
+        self._context.policy = policy
 
     # -- start and stop
 

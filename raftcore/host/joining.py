@@ -414,8 +414,8 @@ class Joining:
         status = self._context.status()
         if status is None or not status.membership.members:
             return False
-        config = self._context.config
-        return config.is_reader or config.enough_vote() or status.node not in status.membership.learners
+        config, policy = self._context.config, self._context.policy
+        return config.is_reader or policy.has_enough_voters() or status.node not in status.membership.learners
 
     async def _request(self, leaders: Sequence[str]) -> str:
         """Ask to be let in; returns what is waited for now."""

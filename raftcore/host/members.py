@@ -286,7 +286,7 @@ class Members:
 
     def _furthest_voter(self, status: ReplicaStatus) -> NodeId | None:
         """The voter that can take over soonest: one that is there, and may lead, and lacks least."""
-        raft, avoided = self._replica().state, self._context.config.avoided()
+        raft, avoided = self._replica().state, self._context.policy.draining()
         unwanted = {member.id for member in status.membership.members if member.name in avoided}
         voters = [(node, each) for node, each in raft.progress.items() if node in status.membership.voters]
         silent_us = raft.config.election_timeout_us // 2

@@ -52,11 +52,13 @@ class Leader(Follower):
     """One of three, whose log finds no room."""
 
     lacks_room = True
-    config = SimpleNamespace(avoided=lambda: ())
 
     def __init__(self) -> None:
         super().__init__()
         self.heirs: list[str] = []
+
+    def draining(self) -> set[str]:
+        return set()
 
     def status(self) -> Any:
         members = [Member(NodeId(number), f"peer{number}", "") for number in (1, 2, 3)]

@@ -135,7 +135,7 @@ class History:
             lambda: machine.cluster_version,
             lambda: machine.clock.offset_us,
         )
-        self.life = LifeCommands(self.builder.stamp_us, self.builder.cluster_version)
+        self.life = LifeCommands(self.builder)
         host = SimpleNamespace(
             time=peer.time,
             config=SimpleNamespace(name=peer.name),

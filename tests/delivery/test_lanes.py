@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.delivery.world import World, run
+from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
 from z4sql.delivery.consumer import Consumer, Delivery
 from z4sql.tasks.lifecycle import SettleKind
@@ -42,9 +42,7 @@ class Hands:
             "hands",
             lease_ms=60_000,
             credit=self._credit,
-            on_ready=self._wake.set,
-            on_lost=lambda _: None,
-            on_closed=lambda _: None,
+            listener=Listener(on_ready=self._wake.set),
         )
 
     async def had(self, count: int, *, within_s: float = 1_000.0) -> list[Record]:

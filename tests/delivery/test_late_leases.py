@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.delivery.world import World, run
+from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
 from z4sql.delivery.consumer import Consumer, Delivery
 from z4sql.delivery.leases import Settled, TaskLease
@@ -40,9 +40,7 @@ class Hand:
             "hand",
             lease_ms=lease_ms,
             credit=credit,
-            on_ready=self._ready.set,
-            on_lost=self._lost,
-            on_closed=lambda _: None,
+            listener=Listener(on_ready=self._ready.set, on_lost=self._lost),
         )
 
     def _lost(self, lease: TaskLease) -> None:
@@ -353,7 +351,7 @@ def test_what_is_given_back_while_the_clock_is_set_is_found_again(tmp_path: Path
     async def scene(world: World) -> None:
         await one_task(world, deliver_at_us=world.clock_us() - 3_600_000_000)
         former = await Hand(world, lease_ms=LONG_MS).next()
-        stood_us = read_header(former.record).next_attempt_at_us - world.steps().offset_us
+        stood_us = read_header(former.record).next_attempt_at_us - world.clock().offset_us
         await world.set_clock(by_us)
         hand = Hand(world)
         await asyncio.sleep(1)

@@ -264,7 +264,7 @@ async def store_unchecked(world: World, namespace: str, name: str, plan: pb.Sche
     """Store a schedule as an earlier release would have left it after an outage of ``late_s`` seconds."""
     plan.anchor_us = next_us = world.clock_us() - late_s * 1_000_000
     command = pb.SetSchedule(namespace=namespace, name=name, plan=plan.SerializeToString(), next_us=next_us)
-    version = world.cluster_version() if world.entries else 3
+    version = world.cluster_version() if world.log else 3
     await world.carry_out(
         pb.Command(version=version, stamp_us=world.stamp_us(), set_schedule=command).SerializeToString()
     )
@@ -288,7 +288,7 @@ def test_backlogs_delay_no_other_schedule(
         await asyncio.sleep(3.5)
         late_us = [task.created_at_us - task.deliver_at_us for task in made(world, "ticks")]
         assert len(late_us) == 3 and max(late_us) < IN_TIME_US
-        assert max(len(entry.data) for entry in world.entries) < 2 << 20
+        assert max(len(entry.data) for entry in world.log) < 2 << 20
         if count == 1:
             assert world.reader.count("heavy0") >= late_s + 3
         else:

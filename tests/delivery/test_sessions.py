@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.delivery.world import World, run
+from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
 from z4sql.delivery.consumer import SILENT_S_MAX, Claim, Closing, Consumer
 from z4sql.delivery.sessions import RETURN_S, RETURN_TO_LEADER_S, SessionTakenOver
@@ -49,9 +49,7 @@ class Client:
             claim=Claim(
                 self._session, self.stream, frozenset(self.tokens.values()), self._by_calls, self._says_begun
             ),
-            on_ready=lambda: None,
-            on_lost=lambda _: None,
-            on_closed=self.closed.append,
+            listener=Listener(on_closed=self.closed.append),
         )
 
     def take(self, count: int) -> None:

@@ -11,7 +11,7 @@ from raftcore.core.errors import Busy, NotAccepted, NotLeader, RaftError, Transf
 from tests.delivery.world import Observed
 from z4sql.delivery.leases import SettlementBatcher
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import LifeCommands
+from z4sql.tasks.commands import CommandBuilder, LifeCommands
 from z4sql.tasks.lifecycle import SettleKind, Settlement, SettleOutcome
 from z4sql.versions import NEWEST
 
@@ -40,7 +40,9 @@ def test_a_refused_command_is_proposed_again(refusal: NotAccepted, at_once: bool
             assert outcome is SettleOutcome.DONE
             answered.append(item.token)
 
-        batcher = SettlementBatcher(propose, LifeCommands(lambda: 1, lambda: NEWEST), Observed())
+        batcher = SettlementBatcher(
+            propose, LifeCommands(CommandBuilder(lambda: 1, lambda: 0, lambda: NEWEST)), Observed()
+        )
         for token in range(1, 4):
             batcher.add(Settlement(b"\x01n" + bytes(16), token, SettleKind.ACK), done)
         async with asyncio.timeout(20):

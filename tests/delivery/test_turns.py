@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftcore.storage.kv import Store
-from tests.delivery.world import World, run
+from tests.delivery.world import Listener, World, run
 from z4sql.delivery import due_queue
 from z4sql.delivery.consumer import Claim, Consumer
 from z4sql.tasks.due import DueReader
@@ -31,9 +31,7 @@ class Steady:
             namespaces,
             "steady",
             credit=credit,
-            on_ready=self._wake.set,
-            on_lost=lambda _: None,
-            on_closed=lambda _: None,
+            listener=Listener(on_ready=self._wake.set),
         )
 
     def ask(self, count: int) -> None:
@@ -74,9 +72,7 @@ async def leased_by_call(world: World, namespace: str) -> str:
         "caller",
         credit=1,
         claim=Claim(by_calls=True),
-        on_ready=ready.set,
-        on_lost=lambda _: None,
-        on_closed=lambda _: None,
+        listener=Listener(on_ready=ready.set),
     )
     with suppress(TimeoutError):
         async with asyncio.timeout(1):

@@ -10,9 +10,11 @@ import selectors
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
+from types import SimpleNamespace
 
+from raftcore import Store
 from raftcore.core.codec import encode_group
 from raftcore.core.errors import Busy, NotLeader, OutcomeUnknown, PayloadTooLarge, RaftError
 from raftcore.core.types import Entry, EntryKind, Index, Term
@@ -105,6 +107,15 @@ class Observed:
         self.schedule_lateness_s = lateness_s
 
 
+@dataclass
+class Listener:
+    """A `ConsumerListener` that ignores the events for which it has no function."""
+
+    on_ready: Callable[[], object] = lambda: None
+    on_lost: Callable[[TaskLease], object] = lambda _: None
+    on_closed: Callable[[Closing], object] = lambda _: None
+
+
 class World:
     """One replicated state, seen by whichever dispatcher leads."""
 
@@ -115,7 +126,7 @@ class World:
         self.loop = asyncio.get_running_loop()
         self.machine = TaskMachine(path)
         self.machine.open()
-        self.entries: list[Entry] = []
+        self.log: list[Entry] = []
         self.observed = Observed()
         self.busy_share = 0.0
         self.log_delay_s = (0.0, 0.02)
@@ -139,25 +150,29 @@ class World:
         self._elect()
 
     def _elect(self) -> None:
-        self.leads = self.has_room = True
+        self.has_room = True
+        self._leader = SimpleNamespace(leads=True)
         self.builder = CommandBuilder(
-            self.count_us, lambda: self.machine.clock_us, self.cluster_version, lambda: self.steps().offset_us
+            self.count_us, lambda: self.machine.clock_us, self.cluster_version, lambda: self.clock().offset_us
         )
-        self.commands = LifeCommands(self.builder.stamp_us, self.cluster_version)
+        self.commands = LifeCommands(self.builder)
         self.stamp_us = self.builder.stamp_us
-        mine = self.builder
         self.dispatcher = Dispatcher(
-            propose=self.propose,
-            leads=lambda: self.leads and self.builder is mine,
-            store=lambda: self.machine.store,
-            clock=self,
-            observer=self.observed,
-            entries=lambda lo, _size: self.entries[lo - 1 : lo],
-            applied_index=lambda: self.machine.applied_index,
-            arrived=self.machine.lanes.take_arrived,
-            has_room=lambda: self.has_room,
+            self, self, self._leader, self.builder, disks=self, observer=self.observed
         )
         self.dispatcher.role_changed()
+
+    def entries(self, lo: Index, bytes_max: int) -> list[Entry]:
+        return self.log[lo - 1 : lo]
+
+    def store(self) -> Store:
+        return self.machine.store
+
+    def applied_index(self) -> int:
+        return self.machine.applied_index
+
+    def arrived(self) -> Mapping[bytes, bytes]:
+        return self.machine.lanes.take_arrived()
 
     def cluster_version(self) -> int:
         return self.machine.cluster_version
@@ -165,15 +180,15 @@ class World:
     def count_us(self) -> int:
         return EPOCH_US + round(self.loop.time() * 1e6)
 
-    def steps(self) -> ClockSteps:
+    def clock(self) -> ClockSteps:
         return self.machine.clock
 
     def clock_us(self) -> int:
         """What the cluster's clock shows."""
-        return self.count_us() + self.steps().offset_us
+        return self.count_us() + self.clock().offset_us
 
     async def set_clock(self, by_us: int) -> None:
-        await self.carry_out(self.builder.set_clock(self.steps().offset_us + by_us))
+        await self.carry_out(self.builder.set_clock(self.clock().offset_us + by_us))
 
     @property
     def waiting(self) -> int:
@@ -181,7 +196,7 @@ class World:
         return len(self._pending)
 
     def propose(self, command: bytes, done: Callable[[bytes | RaftError], None]) -> None:
-        if not self.leads:
+        if not self._leader.leads:
             raise NotLeader
         if len(command) > MAX_COMMAND_BYTES:
             raise PayloadTooLarge
@@ -203,7 +218,7 @@ class World:
             EntryKind.COMMANDS,
             encode_group([command for command, _ in group]),
         )
-        self.entries.append(entry)
+        self.log.append(entry)
         self.latest_us = max(self.latest_us, self.clock_us())
         (results,) = self.machine.apply([entry])
         for (_, done), result in zip(group, results, strict=True):
@@ -212,7 +227,7 @@ class World:
 
     def depose(self) -> None:
         """Leadership moves: what is on its way is applied all the same, or never was in the log."""
-        self.leads = False
+        self._leader.leads = False
         self.deposed = True
         self.dispatcher.role_changed()
         if self.random.random() < 0.5:
@@ -310,9 +325,7 @@ class Worker:
             claim=Claim(self._session, self._streams, held, self.by_calls)
             if self._session
             else Claim(by_calls=self.by_calls),
-            on_ready=self._wake.set,
-            on_lost=self._lost,
-            on_closed=self._closed,
+            listener=Listener(on_ready=self._wake.set, on_lost=self._lost, on_closed=self._closed),
         )
 
     def _closed(self, why: Closing) -> None:
@@ -399,7 +412,7 @@ class Worker:
         def done(settled: Settled) -> None:
             if kind is SettleKind.EXTEND:
                 if settled.lease_until_us is not None and not consumer.closed:
-                    until_us = settled.lease_until_us - world.steps().offset_us
+                    until_us = settled.lease_until_us - world.clock().offset_us
                     world.holders[task_id] = (self, until_us)
                 return
             if settled.outcome is SettleOutcome.DONE:
@@ -449,9 +462,7 @@ class Caller(Worker):
         consumer = self.world.dispatcher.register(
             self._namespaces,
             "settles",
-            on_ready=lambda: None,
-            on_lost=lambda _: None,
-            on_closed=lambda _: None,
+            listener=Listener(),
         )
         self.world.loop.call_later(1.0, consumer.leave)
         return consumer

@@ -101,7 +101,7 @@ def create(log: TaskLog, make: Callable[[str], NewTask]) -> bytes:
 
 def purge(log: TaskLog) -> bytes:
     change = RangeChange(*range_places("a", 0, DELIVER_AT_MAX_US), RangeKind.PURGE, frozenset(State), 1_000)
-    return LifeCommands(log.builder.stamp_us, log.builder.cluster_version).change_tasks(change)
+    return LifeCommands(log.builder).change_tasks(change)
 
 
 @pytest.mark.parametrize(

@@ -56,7 +56,7 @@ class Kitchen:
         self.machine.open()
         self.now_us = NOON_US - 86_400 * _SECOND_US
         self._builder = CommandBuilder(lambda: self.now_us, lambda: 0, lambda: NEWEST)
-        self._life = LifeCommands(self._builder.stamp_us, lambda: NEWEST)
+        self._life = LifeCommands(self._builder)
         self._fill()
         service, self._copy = service_over(self.machine)
         self._service = service

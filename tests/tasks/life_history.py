@@ -64,7 +64,7 @@ class History:
         self.random = random.Random(seed)
         self.log = TaskLog(cluster_version)
         self.model = LifeModel()
-        self.life = LifeCommands(self.log.builder.stamp_us, self.log.builder.cluster_version)
+        self.life = LifeCommands(self.log.builder)
         self.steps: list[list[Step]] = []
         self._witness = witness
         self._commands_max = commands_max

@@ -28,7 +28,7 @@ ENTRIES = 4000
 def entries() -> list[Entry]:
     """Tasks are created, leased, settled or rescheduled, and at last forgotten."""
     log = TaskLog()
-    life = LifeCommands(log.builder.stamp_us, log.builder.cluster_version)
+    life = LifeCommands(log.builder)
     places: list[bytes] = []
     for number in range(ENTRIES):
         log.now_us += 1_000_000

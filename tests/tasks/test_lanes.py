@@ -56,7 +56,7 @@ class Player:
         self.random = random.Random(seed)
         self.machine: TaskMachine = opened(path)
         self.log = TaskLog()
-        self.life = LifeCommands(self.log.builder.stamp_us, self.log.builder.cluster_version)
+        self.life = LifeCommands(self.log.builder)
         self.offset_us = 0
         self.log.builder.offset_us = lambda: self.offset_us
         self.lanes: dict[str, str] = {}

@@ -13,7 +13,7 @@ from raftcore.storage.kv import Batch, Store
 from tests.tasks.audit import audit
 from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import LifeCommands, settings_outcome
+from z4sql.tasks.commands import CommandBuilder, LifeCommands, settings_outcome
 from z4sql.tasks.due import Due, DueReader, cursor_before
 from z4sql.tasks.errors import InvalidTask, NewerCommand
 from z4sql.tasks.events import EVENTS_MAX, EventKind, appended, clipped, decode_events
@@ -52,7 +52,7 @@ class Bench:
     def __init__(self, path: Path) -> None:
         self.machine = opened(path)
         self.log = TaskLog()
-        self.life = LifeCommands(self.log.builder.stamp_us, self.log.builder.cluster_version)
+        self.life = LifeCommands(self.log.builder)
 
     @property
     def now_us(self) -> int:
@@ -262,7 +262,9 @@ class TestChanges:
     )
     def test_what_cannot_be_is_refused_before_it_is_logged(self, field: str, change: dict[str, Any]) -> None:
         with pytest.raises(InvalidTask) as refused:
-            LifeCommands(lambda: 1, lambda: NEWEST).change_task(TaskChange(b"\1n" + bytes(16), **change))
+            LifeCommands(CommandBuilder(lambda: 1, lambda: 0, lambda: NEWEST)).change_task(
+                TaskChange(b"\1n" + bytes(16), **change)
+            )
         assert refused.value.field == field
 
     def test_a_range_is_changed_in_bounded_steps(self, bench: Bench) -> None:

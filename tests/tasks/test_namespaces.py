@@ -70,7 +70,7 @@ def test_a_pattern_has_settings_and_nothing_else() -> None:
 
 def test_nothing_is_left_of_a_namespace_that_is_deleted(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
-    build, life = log.builder, LifeCommands(log.builder.stamp_us, log.builder.cluster_version)
+    build, life = log.builder, LifeCommands(log.builder)
     log.create(machine, [NewTask("other", unique_key="k")])
     before = dict(machine.store.scan(b"", b"\xff"))
     kept = [NewTask("n", unique_key=f"k{at}", unique_for_ms=10**9, limit_key="l") for at in range(1_500)]

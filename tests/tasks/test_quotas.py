@@ -67,7 +67,7 @@ def build_random_task(chance: random.Random) -> NewTask:
 def build_random_command(chance: random.Random, log: TaskLog, tasks: list[Task]) -> bytes:
     """Return any command that a tenant can cause."""
     life, namespace = (
-        LifeCommands(log.builder.stamp_us, log.builder.cluster_version),
+        LifeCommands(log.builder),
         chance.choice(NAMESPACES),
     )
     kind = chance.choices(
@@ -158,7 +158,7 @@ def test_batch_reports_the_figures_for_each_task_that_does_not_fit(machine: Task
 
 def test_retries_succeed_at_the_quota_and_rejections_are_not_remembered(machine: TaskMachine) -> None:
     log = TaskLog()
-    life = LifeCommands(log.builder.stamp_us, log.builder.cluster_version)
+    life = LifeCommands(log.builder)
     applied = [
         ([NewTask("a", request_id="1")], ""),
         ([NewTask("a")], "2"),

@@ -28,7 +28,7 @@ def send(log: TaskLog, machine: TaskMachine, kind: str, namespace: str, content:
         command = log.builder.set_namespace(namespace, SettingsChange(attempts_max=content), "nightly")
     elif kind == "change":
         place = id_place(namespace, reader.page(namespace, 0, 1 << 62, limit=1).tasks[0].id)
-        life = LifeCommands(log.builder.stamp_us, log.builder.cluster_version)
+        life = LifeCommands(log.builder)
         command = life.change_task(TaskChange(place, ChangeKind.UPDATE, payload=bytes(content)), "nightly")
     else:
         names = [namespace] if kind == "batch" else ["shared", namespace]

@@ -37,7 +37,7 @@ MINUTE_US = 60_000_000
 def stored(path: Path) -> Iterator[str]:
     """Every command of a log in which each kind occurs, then every key and value that came of it."""
     log, machine = TaskLog(cluster_version=3), opened(path)
-    life = LifeCommands(log.builder.stamp_us, log.builder.cluster_version)
+    life = LifeCommands(log.builder)
 
     def lease_all() -> list[tuple[bytes, int]]:
         """Places and tokens."""

@@ -75,7 +75,7 @@ class World:
         self.random = random.Random(seed)
         self.machine: TaskMachine = opened(path)
         self.log = TaskLog()
-        self.life = LifeCommands(self.log.builder.stamp_us, self.log.builder.cluster_version)
+        self.life = LifeCommands(self.log.builder)
         self.model = Model()
         self.leases: dict[str, Settlement] = {}
 

@@ -335,7 +335,7 @@ def _prepared(state: Path, info: BackupInfo, now_us: int, *, paused: bool) -> tu
 def _begin_anew(machine: TaskMachine, count_us: int, *, paused: bool) -> None:
     """Give back what consumers of the former cluster held, by the commands that do so in a cluster."""
     builder = CommandBuilder(lambda: count_us, lambda: machine.clock_us, lambda: machine.cluster_version)
-    life = LifeCommands(builder.stamp_us, builder.cluster_version)
+    life = LifeCommands(builder)
     if paused:
         # A pause that was to end by itself ends no more.
         pause = SettingsChange(paused=True, paused_until_us=0)

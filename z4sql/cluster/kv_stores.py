@@ -10,6 +10,7 @@ import grpc
 from grpc import StatusCode
 
 from raftcore import Host, RaftError, ShardId
+from raftcore.cluster.bus import Bus
 from raftcore.cluster.registry import Registry
 from raftcore.kv.shard import KvShard
 from z4sql.cluster.shards import KEYS, NAMES, REGISTRY, TASKS
@@ -30,11 +31,13 @@ class KeyStores:
         service_address_of: Callable[[str], str],
         channel: Callable[[str], grpc.aio.Channel],
         *,
+        bus: Bus,
         bytes_max: int,
     ) -> None:
         """``bytes_max``: see `KvShard`. ``service_address_of`` a peer, by its name; empty when unknown."""
         self._host = host
         self._registry = registry
+        self._bus = bus
         self._service_address_of = service_address_of
         self._channel = channel
         self._bytes_max = bytes_max
@@ -51,16 +54,13 @@ class KeyStores:
         if store is None:
             store = self._stores[shard] = KvShard(self._host, shard, bytes_max=self._bytes_max)
             store.start()
+            self._bus.serve(shard, store)
         return store
 
     def identity(self, shard: ShardId) -> int:
         """A number that no other store has, not even one of that name, or that of a restored cluster."""
         named = f"{self._host.cluster_id} {shard}".encode()
         return int.from_bytes(blake2b(named, digest_size=8).digest())
-
-    def opened(self, shard: ShardId) -> KvShard | None:
-        """The store, unless this peer never had a replica."""
-        return self._stores.get(shard)
 
     def has_copy(self, shard: ShardId) -> bool:
         return self._host.status(shard) is not None

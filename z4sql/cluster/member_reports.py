@@ -288,7 +288,7 @@ class MemberReports:
             )
         self._refusal = refusal
         now_s = time.monotonic()
-        heirs = with_room - set(self._host.config.avoided())
+        heirs = with_room - self._registry.draining()
         if self._is_low and heirs and now_s - self._handed_on_s > _HAND_ON_PAUSE_S:
             self._handed_on_s = now_s
             await self._hand_on(status, heirs)

@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from z4sql.delivery.context import DeliveryContext, namespace_of
 from z4sql.delivery.leases import LeaseTable, Settled, TaskLease
@@ -112,9 +112,47 @@ class Subscription:
         self._names |= known._names
 
 
+class ConsumerListener(Protocol):
+    """The stream or call that sends a consumer's tasks to the client."""
+
+    def on_ready(self) -> None:
+        """Handle new deliveries, which `Consumer.take` returns."""
+
+    def on_lost(self, lease: TaskLease) -> None:
+        """Handle a lease that was sent and ended before the client settled it."""
+
+    def on_closed(self, why: Closing) -> None:
+        """Handle the end of delivery. The consumer can no longer send or settle tasks."""
+
+
+class ConsumerOwner(Protocol):
+    """The component that assigns tasks to consumers."""
+
+    def on_credit(self, consumer: Consumer, /) -> None:
+        """Handle a consumer that can accept more tasks."""
+
+    def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
+        """Handle a consumer that accepts no more tasks, but may reconnect and claim ``leases``.
+
+        For a unary call, this method is called again when the consumer's last lease ends.
+        """
+
+
 class Consumer:
-    """What is leased to it waits here until `take` reads it: a consumer that is slow to take holds up nobody
-    else, and its queue is never longer than its credit.
+    """The leader's view of one stream or call that receives tasks.
+
+    Leased tasks wait here until `take` reads them, so a slow consumer does not delay the others. The number
+    of waiting tasks never exceeds the consumer's credit.
+
+    Args:
+        context: The context of the current leadership.
+        leases: The table of all leases.
+        namespaces: The names and patterns from which the consumer receives tasks.
+        name: The lease owner that is recorded in each task.
+        lease_ms: The lease duration. If it is 0, each namespace's ack deadline applies.
+        claim: The session, and the leases that the client already holds.
+        owner: Is notified when the consumer gains credit or leaves.
+        listener: Is notified of deliveries, lost leases and the end of delivery.
     """
 
     def __init__(
@@ -126,19 +164,9 @@ class Consumer:
         *,
         lease_ms: int,
         claim: Claim,
-        on_credit: Callable[[Consumer], None],
-        on_left: Callable[[Consumer, Sequence[TaskLease]], None],
-        on_ready: Callable[[], None],
-        on_lost: Callable[[TaskLease], None],
-        on_closed: Callable[[Closing], None],
+        owner: ConsumerOwner,
+        listener: ConsumerListener,
     ) -> None:
-        """``lease_ms`` 0: each namespace's ack deadline.
-
-        ``on_credit``: it wants tasks. ``on_left``: it takes none any more, and may come back for the leases
-        that are told; again when the last one is over that it held after a plain call. ``on_ready``: there is
-        something to take. ``on_lost``: a lease that was sent ended without a word of the consumer.
-        ``on_closed``: nothing is sent or settled here any more.
-        """
         self.namespaces = Subscription(namespaces)
         self.name = name
         self.lease_ms = lease_ms
@@ -163,11 +191,8 @@ class Consumer:
         """How many tasks it had from each namespace, so that they take turns."""
         self._context = context
         self._leases = leases
-        self._on_credit = on_credit
-        self._on_left = on_left
-        self._on_ready = on_ready
-        self._on_lost = on_lost
-        self._on_closed = on_closed
+        self._owner = owner
+        self._listener = listener
         self._loop = asyncio.get_running_loop()
         self._ready: deque[TaskLease] = deque()
         self._works_on = False
@@ -178,7 +203,7 @@ class Consumer:
         self.credit = min(self.credit + count, CREDIT_MAX - min(len(self.held), CREDIT_MAX))
         self.credit_most = max(self.credit_most, self.credit)
         if self.wants:
-            self._on_credit(self)
+            self._owner.on_credit(self)
 
     @property
     def wants(self) -> int:
@@ -190,7 +215,7 @@ class Consumer:
         for lease in leases:
             self.held[lease.token] = lease
         self._ready.extend(leases)
-        self._on_ready()
+        self._listener.on_ready()
 
     @property
     def has_ready(self) -> bool:
@@ -229,7 +254,7 @@ class Consumer:
         Ends behind the task whose payload reaches ``bytes_max``.
         """
         context = self._context
-        now_us = context.clock.stamp_us()
+        now_us = context.builder.stamp_us()
         found: list[Delivery | None] = []
         lateness_s: list[float] = []
         size = again = 0
@@ -261,11 +286,11 @@ class Consumer:
         lease.sent_s = self._loop.time()
         if self.claim.says_begun:
             lease.begun = False
-            self._keep_before(self._context.clock.stamp_us() + int(_UNREAD_S * 1e6))
+            self._keep_before(self._context.builder.stamp_us() + int(_UNREAD_S * 1e6))
         payload = payload_within(record, header)
         if payload is None:
             payload = self._context.reader.payload_of(place, record)
-        return Delivery(lease.task_id, place, record, payload, lease.token, self._context.clock.steps())
+        return Delivery(lease.task_id, place, record, payload, lease.token, self._context.state.clock())
 
     def settle(
         self,
@@ -316,7 +341,7 @@ class Consumer:
             if (lease := self.held.get(token)) is not None:
                 lease.begun, lease.heard_s = True, self._heard_s
                 half_us = lease.until_us - lease.length_us // 2
-                if half_us <= self._context.clock.stamp_us() and not lease.settling:
+                if half_us <= self._context.builder.stamp_us() and not lease.settling:
                     # It was held up until now, and may be again.
                     self._extend(lease)
                 self._keep_before(half_us)
@@ -329,7 +354,7 @@ class Consumer:
 
     def _keep_before(self, at_us: int) -> None:
         """Look after the leases at ``at_us``, or earlier."""
-        wait_s = max((at_us - self._context.clock.stamp_us()) / 1e6, _KEEP_S_MIN)
+        wait_s = max((at_us - self._context.builder.stamp_us()) / 1e6, _KEEP_S_MIN)
         if self._keeping is not None:
             if self._keeping.when() <= self._loop.time() + wait_s:
                 return
@@ -344,7 +369,7 @@ class Consumer:
         self._keeping = None
         now_s = self._loop.time()
         silent_s = now_s - self._heard_s
-        now_us = self._context.clock.stamp_us()
+        now_us = self._context.builder.stamp_us()
         looks_us = []
         for lease in self.held.values():
             if lease.begun and not lease.settling and now_s - lease.heard_s <= SILENT_S_MAX:
@@ -373,13 +398,13 @@ class Consumer:
         lease.consumer = None
         if self._works_on and not self.held:
             self._works_on = False
-            self._on_left(self, ())
+            self._owner.on_left(self, ())
 
     def missed(self, lease: TaskLease) -> None:
         """The lease ended without a word of the consumer."""
         self.is_silent = True
         if lease.sent and not self.closed:
-            self._on_lost(lease)
+            self._listener.on_lost(lease)
 
     def keep(self, lease: TaskLease) -> None:
         """It has this one from an earlier stream."""
@@ -413,14 +438,14 @@ class Consumer:
                     self.held[lease.token] = lease
                 else:
                     lease.consumer = None
-            self._on_left(self, kept)
+            self._owner.on_left(self, kept)
             self._works_on = bool(self.held)
         self._ready.clear()
 
     def taken_over(self) -> None:
         """The consumer has connected again."""
         self.leave(broken=True)
-        self._on_closed(Closing.TAKEN_OVER)
+        self._listener.on_closed(Closing.TAKEN_OVER)
 
     def close(self, why: Closing) -> None:
         """Leadership ended: leases live on in the replicated state until their time is over."""
@@ -429,7 +454,7 @@ class Consumer:
             self._keep_no_more()
             self._ready.clear()
             self.held.clear()
-            self._on_closed(why)
+            self._listener.on_closed(why)
 
 
 def _ignored(_: Settled) -> None:

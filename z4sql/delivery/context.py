@@ -1,4 +1,4 @@
-"""What the parts of delivery share while this peer leads: store, log, clock and observer."""
+"""The interfaces that delivery needs from its peer, and the context that its components share."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Protocol
 
 from raftcore import Entry, Index, RaftError, Store
 from z4sql.tasks.clock_steps import ClockSteps
-from z4sql.tasks.commands import LifeCommands
+from z4sql.tasks.commands import CommandBuilder, LifeCommands
 from z4sql.tasks.due import DueReader
 from z4sql.tasks.keys import SUFFIX_BYTES
 from z4sql.tasks.lifecycle import SettleOutcome
@@ -15,26 +15,49 @@ from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.reader import TaskReader
 
 Applied = Callable[[bytes | RaftError], None]
-"""Is told the result of a command, or why there is none."""
-Propose = Callable[[bytes, Applied], None]
-"""`raftcore.host.host.Host.propose`."""
-Entries = Callable[[Index, int], list[Entry] | None]
-"""Applied entries from an index on, up to a size; None when they are compacted away."""
+"""A callback that receives the result of a command, or the error that prevented a result."""
 
 
-class LeaderClock(Protocol):
-    """The leader's count of the time that passes, in microseconds, the cluster's clock, and its version."""
+class ReplicatedLog(Protocol):
+    """The Raft log of the task shard. `raftcore.Host` implements it."""
 
-    def cluster_version(self) -> int: ...
+    def propose(self, command: bytes, done: Applied) -> None:
+        """Replicate ``command`` and call ``done`` once, or raise `NotAccepted` and never call it."""
 
-    def stamp_us(self) -> int:
-        """What commands are stamped with; never runs backwards. Whether a task is due is decided by it."""
+    def entries(self, lo: Index, bytes_max: int) -> list[Entry] | None:
+        """Return up to ``bytes_max`` bytes of applied entries from ``lo``, or None if it was compacted."""
 
-    def count_us(self) -> int:
-        """The count, from which it is reckoned how long to sleep."""
 
-    def steps(self) -> ClockSteps:
-        """What the cluster's clock shows."""
+class ReplicatedState(Protocol):
+    """This peer's replica of the task state."""
+
+    def store(self) -> Store | None:
+        """Return the store, or None if there is no replica or a snapshot is being installed."""
+
+    def applied_index(self) -> int:
+        """Return the index of the last applied entry."""
+
+    def clock(self) -> ClockSteps:
+        """Return the conversion from cluster time to wall-clock time. Each clock change is a new object."""
+
+    def arrived(self) -> Mapping[bytes, bytes]:
+        """Return, for each level of the due index, a cursor before all insertions since the last call."""
+
+
+class LeaderStatus(Protocol):
+    """Reports whether this peer is the leader of the task shard."""
+
+    @property
+    def leads(self) -> bool:
+        """True if this peer is the leader and has applied all entries that earlier leaders committed."""
+
+
+class DiskStatus(Protocol):
+    """Reports whether the cluster has free disk space."""
+
+    @property
+    def has_room(self) -> bool:
+        """True if new tasks may be created."""
 
 
 class DeliveryObserver(Protocol):
@@ -56,43 +79,40 @@ class DeliveryObserver(Protocol):
 
 
 class DeliveryContext:
-    """What the parts of delivery share during one leadership.
+    """The objects that the delivery components share during one leadership.
 
-    ``draining``: nothing is leased any more; ``ended``: leadership is over.
+    Attributes:
+        store: The task store, which stays open until the leadership ends.
+        failed: Reports an unexpected exception to the dispatcher. Callbacks of the log must not raise.
+        draining: True once the leader has stopped leasing tasks in order to hand over leadership.
+        ended: True once the leadership has ended.
+
+    See `z4sql.delivery.dispatcher.Dispatcher` for the other attributes.
     """
 
     def __init__(
         self,
         store: Store,
         *,
-        propose: Propose,
-        clock: LeaderClock,
+        log: ReplicatedLog,
+        state: ReplicatedState,
+        builder: CommandBuilder,
+        disks: DiskStatus,
         observer: DeliveryObserver,
         on_failure: Callable[[Exception], None],
-        entries: Entries,
-        applied_index: Callable[[], int],
-        arrived: Callable[[], Mapping[bytes, bytes]],
-        has_room: Callable[[], bool],
     ) -> None:
-        """``on_failure`` is told of a defect; callbacks of the log must not raise. ``entries`` reads the log,
-        of which ``applied_index`` tells the newest entry applied. ``arrived``: by level of the due index, a
-        cursor in front of what came to stand there since it was last asked (`z4sql.tasks.lanes`).
-        ``has_room``: for more tasks.
-        """
         self.store = store
-        self.clock = clock
+        self.log = log
+        self.state = state
+        self.builder = builder
+        self.disks = disks
         self.observer = observer
         self.failed = on_failure
-        self.entries = entries
-        self.applied_index = applied_index
-        self.arrived = arrived
-        self.has_room = has_room
-        self.commands = LifeCommands(clock.stamp_us, clock.cluster_version)
+        self.commands = LifeCommands(builder)
         self.due = DueReader(store)
         self.reader = TaskReader(store)
         self.draining = False
         self.ended = False
-        self._propose = propose
 
     def propose(self, command: bytes, done: Applied) -> None:
         """Through the log; ``done`` is not called any more after the end. :raises NotAccepted:"""
@@ -105,11 +125,11 @@ class DeliveryContext:
             except Exception as error:
                 self.failed(error)
 
-        self._propose(command, applied)
+        self.log.propose(command, applied)
 
     def clock_us(self, count_us: int) -> int:
         """What the cluster's clock shows at ``count_us``."""
-        return count_us + self.clock.steps().offset_us
+        return count_us + self.state.clock().offset_us
 
     def settings(self, namespace: str) -> NamespaceSettings:
         return self.reader.settings(namespace) or NamespaceSettings()

@@ -11,20 +11,28 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
 import structlog
 
-from raftcore import Entry, Store
-from z4sql.delivery.consumer import NO_SESSION, Claim, Closing, Consumer
-from z4sql.delivery.context import DeliveryContext, DeliveryObserver, Entries, LeaderClock, Propose
+from raftcore import Entry
+from z4sql.delivery.consumer import NO_SESSION, Claim, Closing, Consumer, ConsumerListener
+from z4sql.delivery.context import (
+    DeliveryContext,
+    DeliveryObserver,
+    DiskStatus,
+    LeaderStatus,
+    ReplicatedLog,
+    ReplicatedState,
+)
 from z4sql.delivery.due_queue import DueQueues
 from z4sql.delivery.leases import LeaseTable, TaskLease
 from z4sql.delivery.retention import Retention
 from z4sql.delivery.scheduler import Scheduler
 from z4sql.delivery.sessions import Sessions
+from z4sql.tasks.commands import CommandBuilder
 
 _RESTART_S: Final = 1.0
 _CLOSE_S: Final = 2.0
@@ -39,34 +47,40 @@ class NotLeading(Exception):
 
 
 class Dispatcher:
-    """Belongs to one loop. Is told of entries by `applied` and of leaders by `role_changed`, as they come."""
+    """Starts delivery when this peer becomes the leader, and stops it when the leadership ends.
+
+    The peer calls `applied` after it applies entries and `role_changed` after each change of role. All
+    methods must be called on the same event loop.
+
+    Args:
+        log: The log to which leases and settlements are proposed.
+        state: The replica from which due tasks are read.
+        leader: Determines whether delivery runs on this peer.
+        builder: Builds commands, and provides the cluster time that decides whether a task is due.
+        disks: Schedules create no tasks while it reports that disk space is low.
+        observer: Receives the delivery metrics.
+    """
 
     def __init__(
         self,
+        log: ReplicatedLog,
+        state: ReplicatedState,
+        leader: LeaderStatus,
+        builder: CommandBuilder,
         *,
-        propose: Propose,
-        leads: Callable[[], bool],
-        store: Callable[[], Store | None],
-        clock: LeaderClock,
+        disks: DiskStatus,
         observer: DeliveryObserver,
-        entries: Entries,
-        applied_index: Callable[[], int],
-        arrived: Callable[[], Mapping[bytes, bytes]],
-        has_room: Callable[[], bool],
     ) -> None:
-        """``leads``: this peer leads, and has applied all that earlier leaders committed."""
-        self._leads = leads
-        self._store = store
+        self._leader = leader
+        self._state = state
         self._context = partial(
             DeliveryContext,
-            propose=propose,
-            clock=clock,
+            log=log,
+            state=state,
+            builder=builder,
+            disks=disks,
             observer=observer,
             on_failure=self._failed,
-            entries=entries,
-            applied_index=applied_index,
-            arrived=arrived,
-            has_room=has_room,
         )
         self._leadership: _Leadership | None = None
         self._restart: asyncio.TimerHandle | None = None
@@ -107,15 +121,18 @@ class Dispatcher:
         self,
         namespaces: Sequence[str],
         name: str,
+        listener: ConsumerListener,
         *,
         lease_ms: int = 0,
         credit: int = 0,
         claim: Claim = NO_SESSION,
-        on_ready: Callable[[], None],
-        on_lost: Callable[[TaskLease], None],
-        on_closed: Callable[[Closing], None],
     ) -> Consumer:
-        """A consumer of ``namespaces``; see `Consumer`. :raises NotLeading: :raises SessionTakenOver:"""
+        """Register a consumer that accepts ``credit`` tasks. See `Consumer` for the other arguments.
+
+        Raises:
+            NotLeading: If delivery is not running on this peer.
+            SessionTakenOver: If a newer stream of the same session is known.
+        """
         leadership = self._leadership
         if leadership is None:
             raise NotLeading
@@ -126,11 +143,8 @@ class Dispatcher:
             name,
             lease_ms=lease_ms,
             claim=claim,
-            on_credit=leadership.queues.look_for,
-            on_left=leadership.left,
-            on_ready=on_ready,
-            on_lost=on_lost,
-            on_closed=on_closed,
+            owner=leadership,
+            listener=listener,
         )
         leadership.sessions.begin(consumer)
         leadership.queues.register(consumer)
@@ -149,7 +163,7 @@ class Dispatcher:
 
     def role_changed(self) -> None:
         """Role, term or leader changed."""
-        if self._leadership is not None and not self._leads():
+        if self._leadership is not None and not self._leader.leads:
             self._end(Closing.MOVED)
         self._start_when_leading()
 
@@ -176,9 +190,9 @@ class Dispatcher:
             self._restart.cancel()
 
     def _start_when_leading(self) -> None:
-        if self._leadership is not None or self._closed or not self._leads():
+        if self._leadership is not None or self._closed or not self._leader.leads:
             return
-        store = self._store()
+        store = self._state.store()
         if store is not None:
             self._leadership = _Leadership(self._context(store))
 
@@ -205,10 +219,11 @@ class _Leadership:
         self.context = context
         self.leases = LeaseTable(context)
         self.queues = DueQueues(context, self.leases)
+        self.on_credit = self.queues.look_for
         self.sessions = Sessions(context, self.leases)
         self.sessions.start()
         self._retention = Retention(context, self.leases, self.queues)
-        self._clock_steps = context.clock.steps()
+        self._clock_steps = context.state.clock()
         self.between_calls: set[Consumer] = set()
         """They made a plain call, and have leases."""
         self._retention.start()
@@ -216,19 +231,19 @@ class _Leadership:
         self._scheduler.start()
 
     def applied(self, entries: Sequence[Entry]) -> None:
-        steps = self.context.clock.steps()
+        steps = self.context.state.clock()
         if steps is not self._clock_steps:
             self._clock_steps = steps
             self.context.due.clock_set()
             self.queues.start_anew()
             self._retention.start_anew()
         self._retention.arrived(self.queues.applied(entries))
-        if levels := self.context.arrived():
+        if levels := self.context.state.arrived():
             self.queues.levels_arrived(levels)
             self._retention.levels_arrived(levels)
 
-    def left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
-        """See `Consumer`."""
+    def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
+        """Remove a consumer from the queues, and retain ``leases`` in case it reconnects."""
         self.queues.remove(consumer)
         if consumer.held:
             self.between_calls.add(consumer)

@@ -220,7 +220,7 @@ class DueQueues:
         held_back, self.held_back = self.held_back, {}
         for full in held_back:
             full.look()
-        found = arrivals(entries, self.context.reader, self.context.clock.steps())
+        found = arrivals(entries, self.context.reader, self.context.state.clock())
         if found.settings:
             self._known.clear()  # Some may be gone.
         if self._by_pattern or self._known:
@@ -424,9 +424,8 @@ class DueQueue:
         if not wanting:
             # Whoever gets credit looks again.
             return
-        clock = self._context.clock
         settings = self.settings()
-        now_us = clock.stamp_us()
+        now_us = self._context.builder.stamp_us()
         clock_us = self._context.clock_us(now_us)
         if settings.is_paused(clock_us):
             if settings.paused_until_us is not None:
@@ -513,7 +512,7 @@ class DueQueue:
             self.arrived(take.cursor[:-1], ())
 
     def _sleep_until(self, instant_us: int) -> None:
-        delay_s = (instant_us - self._context.clock.count_us()) / 1e6
+        delay_s = (instant_us - self._context.builder.count_us()) / 1e6
         self._timer = self._loop.call_later(min(max(delay_s, _SLEEP_S_MIN), SLEEP_S_MAX), self.look)
 
     def _propose(self, wanting: Mapping[Consumer, int], takes: list[Due]) -> bool:
@@ -547,8 +546,8 @@ class DueQueue:
     def _lease(self, consumer: Consumer, takes: list[Due]) -> bool:
         context = self._context
         lease_ms = consumer.lease_ms or self.settings().ack_deadline_seconds * 1000
-        lease_until_us = context.clock.stamp_us() + lease_ms * 1000
-        steps = context.clock.steps()
+        lease_until_us = context.builder.stamp_us() + lease_ms * 1000
+        steps = context.state.clock()
 
         def ended(result: bytes | RaftError) -> None:
             if context.ended:
@@ -558,7 +557,7 @@ class DueQueue:
             self._queues.round_over()
             for take in takes:
                 self._choosing.pop(take.place, None)
-            if context.clock.steps() is not steps:
+            if context.state.clock() is not steps:
                 # The clock was set: tasks that wait for a time of it have other keys in the index now.
                 self.start_anew()
             until = time_bytes(lease_until_us)

@@ -17,7 +17,14 @@ from itertools import groupby, islice
 from typing import Final, NamedTuple, Protocol
 
 from raftcore import Entry, EntryKind, Index, NotAccepted, Pacer, RaftError, decode_group
-from z4sql.delivery.context import DeliveryContext, DeliveryObserver, Entries, Propose, namespace_of
+from z4sql.delivery.context import (
+    Applied,
+    DeliveryContext,
+    DeliveryObserver,
+    ReplicatedLog,
+    ReplicatedState,
+    namespace_of,
+)
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.commands import LifeCommands
@@ -119,7 +126,7 @@ class LeaseTable:
         self._loop = asyncio.get_running_loop()
         self._leases: dict[int, TaskLease] = {}
         self._settlements = SettlementBatcher(context.propose, context.commands, context.observer)
-        self._log = LeaseLog(context.entries, context.reader, context.applied_index)
+        self._log = LeaseLog(context.log, context.state, context.reader)
         self._returns = Pacer(RETURNS_PER_ITERATION)
         self._acked_s: list[float] = []
         self._expiring: dict[bytes, int] = {}
@@ -214,7 +221,7 @@ class LeaseTable:
             self._context.observer.settled(kind.name.lower(), SettleOutcome.STALE, "", 1)
             self._loop.call_soon(done, Settled(token, SettleOutcome.STALE))
             return
-        now_us = self._context.clock.stamp_us()
+        now_us = self._context.builder.stamp_us()
         at_us = 0
         match kind:
             case SettleKind.NACK | SettleKind.SNOOZE:
@@ -255,7 +262,7 @@ class LeaseTable:
             return
         kind, at_us, error = SettleKind.RELEASE, self._due_again_us(lease), ""
         if lease.sent:
-            kind, at_us = SettleKind.NACK, self._context.clock.stamp_us()
+            kind, at_us = SettleKind.NACK, self._context.builder.stamp_us()
             error = "the consumer left without an answer"
             if lease.attempts >= self._context.settings(namespace_of(lease.place)).attempts_max:
                 kind = SettleKind.DEAD
@@ -266,7 +273,7 @@ class LeaseTable:
         """When the task is due once it is given back, by the count."""
         if lease.at_time_us is None:
             return lease.due_us
-        return lease.at_time_us - self._context.clock.steps().offset_us
+        return lease.at_time_us - self._context.state.clock().offset_us
 
     def give_back_unsent(self) -> None:
         """What no consumer has seen; the rest stays."""
@@ -378,7 +385,9 @@ class SettlementBatcher:
     Every item is answered once, unless leadership ends before: then none is any more.
     """
 
-    def __init__(self, propose: Propose, commands: LifeCommands, observer: DeliveryObserver) -> None:
+    def __init__(
+        self, propose: Callable[[bytes, Applied], None], commands: LifeCommands, observer: DeliveryObserver
+    ) -> None:
         self._propose = propose
         self._commands = commands
         self._observer = observer
@@ -475,14 +484,12 @@ class LeaseLog:
     A token holds the index of the entry that gave the lease, and the log still holds that entry: it names
     the places. Consumers that were at work when leadership moved thus settle with the new leader what they
     hold; and whoever acknowledges once more, because the answer was lost, hears that it was done.
-
-    ``applied_index``: that of the newest entry applied.
     """
 
-    def __init__(self, entries: Entries, reader: TaskReader, applied_index: Callable[[], int]) -> None:
-        self._entries = entries
+    def __init__(self, log: ReplicatedLog, state: ReplicatedState, reader: TaskReader) -> None:
+        self._log = log
+        self._state = state
         self._reader = reader
-        self._applied_index = applied_index
         self._loop = asyncio.get_running_loop()
         self._reads_left = float(_READS_MAX)
         self._read_s = self._loop.time()
@@ -492,7 +499,7 @@ class LeaseLog:
     def find(self, token: int) -> TaskLease | None:
         """The lease ``token`` as it stands; None when it ended otherwise than by an acknowledgement."""
         index = token >> SEQUENCE_BITS
-        if not 0 < index <= self._applied_index():
+        if not 0 < index <= self._state.applied_index():
             return None
         known = self._known.get(index)
         if known is None:
@@ -519,7 +526,7 @@ class LeaseLog:
 
     def _read(self, index: Index) -> dict[int, _Given]:
         try:
-            entries = self._entries(index, 1)
+            entries = self._log.entries(index, 1)
         except RaftError:
             return {}
         if not entries or entries[0].index != index or entries[0].kind is not EntryKind.COMMANDS:

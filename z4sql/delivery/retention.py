@@ -19,7 +19,6 @@ from z4sql.delivery.leases import LeaseTable
 from z4sql.delivery.levels import Level
 from z4sql.tasks.archives import archive_of, position_us
 from z4sql.tasks.clock_steps import ClusterMoment
-from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.due import Due, cursor_before
 from z4sql.tasks.keys import NAMESPACE, SUFFIX_BYTES, level_part, namespace_of_level, namespace_part
 from z4sql.tasks.lanes import EXPIRING, LEVELS, lanes_in
@@ -107,11 +106,11 @@ class Retention:
         return self._queues.cursor_of(name) or self._floors.get(namespace_part(name.encode()))
 
     async def _sweep(self) -> None:
-        ahead_s = self._context.clock.count_us() / 1e6 - self._loop.time()
+        ahead_s = self._context.builder.count_us() / 1e6 - self._loop.time()
         while True:
             self._worked_s = 0.0
             self._leases.survey()
-            former_s, ahead_s = ahead_s, self._context.clock.count_us() / 1e6 - self._loop.time()
+            former_s, ahead_s = ahead_s, self._context.builder.count_us() / 1e6 - self._loop.time()
             if abs(ahead_s - former_s) > _STEP_S:
                 self._queues.look_at_all()
             try:
@@ -155,17 +154,16 @@ class Retention:
                 break
         if surveying:
             self._context.observer.on_survey_complete()
-        self._leases.forget_lost(self._context.clock.stamp_us() - _LEASE_GRACE_US)
+        self._leases.forget_lost(self._context.builder.stamp_us() - _LEASE_GRACE_US)
 
     async def _measure_quotas(self) -> None:
         """Continue measuring new quotas whose SetQuota call returned or failed before it finished."""
         context, begun_s = self._context, self._loop.time()
         names = [quota.name.decode() for quota in context.reader.quotas() if quota.cursor]
         self._worked_s += self._loop.time() - begun_s
-        builder = CommandBuilder(context.clock.stamp_us, lambda: 0, context.clock.cluster_version)
         for name in names:
             for _ in range(_STEPS_PER_ROUND):
-                if await self._carry_out(builder.set_quota(name)) != b"\1":
+                if await self._carry_out(context.builder.set_quota(name)) != b"\1":
                     break
 
     async def _namespace(self, name: str, settings: NamespaceSettings) -> None:
@@ -184,7 +182,7 @@ class Retention:
     def _step(self, name: str, settings: NamespaceSettings) -> bool:
         """Look at some due tasks; whether there are more."""
         context = self._context
-        now_us = context.clock.stamp_us()
+        now_us = context.builder.stamp_us()
         begun = name not in self._positions
         after = self._positions.pop(name, None) or self._from(name)
         found, first, behind = context.due.held_up(
@@ -201,7 +199,7 @@ class Retention:
     def _expire_waiting(self, name: str, settings: NamespaceSettings) -> None:
         """End some tasks that are past their expire_at, though it is not their turn."""
         context, part = self._context, namespace_part(name.encode())
-        now_us = context.clock.stamp_us()
+        now_us = context.builder.stamp_us()
         now = ClusterMoment(now_us, context.clock_us(now_us))
         expiring = self._expiring.get(part)
         if expiring is None:
@@ -217,7 +215,7 @@ class Retention:
         after, ended = b"", False
         while not ended:
             begun_s = self._loop.time()
-            now_us = context.clock.stamp_us()
+            now_us = context.builder.stamp_us()
             now = ClusterMoment(now_us, context.clock_us(now_us))
             lanes = list(islice(lanes_in(context.store, part, after), _LANES_PER_STEP))
             wrong = [part + lane.name for lane in lanes if not lane.is_right(settings, now)]
@@ -249,10 +247,10 @@ class Retention:
         context, part = self._context, namespace_part(name.encode())
         if (archive := archive_of(context.store, part)) is None:
             return
-        late_s = (context.clock.stamp_us() - position_us(archive.after)) // 1_000_000
+        late_s = (context.builder.stamp_us() - position_us(archive.after)) // 1_000_000
         if archive.after and late_s < settings.retention_seconds + _ARCHIVE_LATE_S:
             return
-        until_us = context.clock.stamp_us() - (settings.retention_seconds + _ARCHIVE_LATE_S) * 1_000_000
+        until_us = context.builder.stamp_us() - (settings.retention_seconds + _ARCHIVE_LATE_S) * 1_000_000
         if context.due.finished_before(name.encode(), until_us, 1):
             _log.warning("retention_waits_for_archive", namespace=name, location=archive.location)
 
@@ -264,7 +262,7 @@ class Retention:
         context = self._context
         self._queues.read_levels_anew(name)
         self._expiring.pop(namespace_part(name.encode()), None)
-        until_us = context.clock.stamp_us() - _MISSED_AFTER_US
+        until_us = context.builder.stamp_us() - _MISSED_AFTER_US
         from_us = until_us - _RECENT_US
         edges = [*range(from_us, until_us, _PIECE_US), until_us]
         for after_us, to_us in zip([None, *edges[:-1]], edges, strict=True):
@@ -283,7 +281,7 @@ class Retention:
         """Tell what the namespace holds. A pause is no reason to worry about what waits."""
         context = self._context
         begun_s = self._loop.time()
-        now_us = context.clock.stamp_us()
+        now_us = context.builder.stamp_us()
         first_us = None
         if not settings.is_paused(context.clock_us(now_us)):
             first = context.due.due(name.encode(), after=self._from(name), until_us=now_us, limit=1)
@@ -300,7 +298,7 @@ class Retention:
         """Forget some finished tasks whose retention is over; whether there may be more."""
         context = self._context
         begun_s = self._loop.time()
-        until_us = context.clock.stamp_us() - settings.retention_seconds * 1_000_000
+        until_us = context.builder.stamp_us() - settings.retention_seconds * 1_000_000
         if (archive := archive_of(context.store, namespace_part(name.encode()))) is not None:
             until_us = min(until_us, position_us(archive.after))
         places = context.due.finished_before(name.encode(), until_us, RETIRED_MAX)

@@ -21,7 +21,6 @@ import structlog
 from raftcore import NotAccepted, PayloadTooLarge, RaftError
 from z4sql.delivery.context import DeliveryContext
 from z4sql.tasks.clock_steps import ClockSteps
-from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.schedules import (
     ON_TIME_US,
     SET_BACK_US,
@@ -71,12 +70,8 @@ class Scheduler:
     """Creates the tasks of schedules during one leadership. It holds no state that the next leader needs."""
 
     def __init__(self, context: DeliveryContext) -> None:
-        clock = context.clock
-        builder = CommandBuilder(
-            clock.stamp_us, lambda: 0, clock.cluster_version, lambda: clock.steps().offset_us
-        )
         self._context = context
-        self._commands = ScheduleCommands(builder)
+        self._commands = ScheduleCommands(context.builder)
         self._loop = asyncio.get_running_loop()
         self._queue: list[_DueSchedule] = []
         self._due_keys: set[bytes] = set()
@@ -116,12 +111,12 @@ class Scheduler:
     def _run_once(self) -> float:
         """Do a bounded amount of work, and return the number of seconds until more is needed."""
         context = self._context
-        now_us = context.clock_us(context.clock.stamp_us())
-        if (steps := context.clock.steps()) is not self._steps:
+        now_us = context.clock_us(context.builder.stamp_us())
+        if (steps := context.state.clock()) is not self._steps:
             self._steps, self._cursor = steps, None
             self._reads_whole_index = steps.set_back_us > SET_BACK_US
         wait_s = self._read_index(now_us)
-        if context.draining or not context.has_room():
+        if context.draining or not context.disks.has_room:
             return wait_s
         return min(wait_s, self._propose_queued(now_us))
 
@@ -174,7 +169,7 @@ class Scheduler:
             self._forget(due)
             return
         command = self._commands.make_owed(schedule, context.reader.quotas_covering(schedule.namespace))
-        size_bytes, steps = len(command), context.clock.steps()
+        size_bytes, steps = len(command), context.state.clock()
 
         def on_applied(result: bytes | RaftError) -> None:
             self._in_flight_bytes -= size_bytes
@@ -183,7 +178,7 @@ class Scheduler:
                 return
             advanced = schedule_of(context.store, due.key)
             is_due = advanced is not None and advanced.is_due(self._commands.clock_us())
-            if is_due or context.clock.steps() is not steps:
+            if is_due or context.state.clock() is not steps:
                 due.attempts += 1
                 self._enqueue(due)
             else:
@@ -202,7 +197,7 @@ class Scheduler:
         """Return True if the schedule is due, or waits for a time that a wrong clock produced."""
         if schedule.is_due(now_us):
             return True
-        was_clock_wrong = self._context.clock.steps().set_back_us > SET_BACK_US
+        was_clock_wrong = self._context.state.clock().set_back_us > SET_BACK_US
         return was_clock_wrong and owed(schedule, now_us).next_us != schedule.next_us
 
     def _retry_later(self, due: _DueSchedule, error: Exception) -> None:

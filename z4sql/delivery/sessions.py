@@ -128,17 +128,19 @@ class Sessions:
     async def _find(self) -> None:
         """Take over what earlier leaders gave to sessions."""
         context = self._context
-        end = context.applied_index() + 1
+        end = context.state.applied_index() + 1
         try:
             back = ENTRIES_MAX
-            while (entries := context.entries(Index(max(end - back, 1)), _READ_BYTES)) is None and back > 1:
+            while (
+                entries := context.log.entries(Index(max(end - back, 1)), _READ_BYTES)
+            ) is None and back > 1:
                 # Compacted away: perhaps a part is left.
                 back //= 2
             while entries and entries[0].index < end:
                 for entry in entries:
                     self._inherit(entry)
                 await asyncio.sleep(0)
-                entries = context.entries(Index(entries[-1].index + 1), _READ_BYTES)
+                entries = context.log.entries(Index(entries[-1].index + 1), _READ_BYTES)
         except RaftError as error:
             # They last until their time is over.
             _log.warning("leases_not_found", reason=f"{type(error).__name__}: {error}")

@@ -39,7 +39,6 @@ from raftcore import (
     state_directory,
 )
 from raftcore.cluster.bus import Bus
-from raftcore.cluster.placement import READER
 from raftcore.cluster.reconciler import Reconciler
 from raftcore.cluster.registry import HostRecord, Registry
 from z4sql.access.users import AccessFileError
@@ -288,18 +287,6 @@ class PeerState:
         return addresses.service_address if addresses else ""
 
 
-class _Clock:
-    """The leader's clock."""
-
-    def __init__(
-        self, builder: CommandBuilder, count_us: Callable[[], int], steps: Callable[[], ClockSteps]
-    ) -> None:
-        self.stamp_us = builder.stamp_us
-        self.cluster_version = builder.cluster_version
-        self.count_us = count_us
-        self.steps = steps
-
-
 class _FeedSource:
     """The feed's view of this peer."""
 
@@ -374,9 +361,6 @@ class Peer:
                 watermark_file=settings.db_data_dir / WATERMARK_FILE,
                 join=settings.join,
                 is_reader=settings.is_reader,
-                readers=lambda: self._registry.tagged(READER),
-                avoided=lambda: self._registry.draining(),  # noqa: PLW0108 - it is made of the host
-                enough_vote=lambda: self._registry.enough_vote(),  # noqa: PLW0108 - it is made of the host
                 secrets=security.peer_tokens,
                 version=NEWEST,
                 version_needed=self._state.cluster_version,
@@ -391,8 +375,9 @@ class Peer:
         )
         security.dialer.authenticator = self.host.authenticator
         self._trust = PeerTrust(self.host, settings)
-        self._bus = Bus(self.host, closed=(TASKS,), served=lambda shard: self._stores.opened(shard))  # noqa: PLW0108 - it is made of the bus
+        self._bus = Bus(self.host, closed=(TASKS,))
         self._registry = Registry(self.host, self._bus, REGISTRY)
+        self.host.set_policy(self._registry)
         self._health = Health(self.host, self._is_draining)
         self._metrics = Metrics()
         self._audit_log = AuditLog()
@@ -407,20 +392,14 @@ class Peer:
             self.host, self._leadership, builder, lambda: self._state.machine, self._on_begin
         )
         forwarding = Forwarding(self.host, self._leadership)
-        self._shards = Reconciler(
-            self.host,
-            BUILT_IN,
-            builder.create_shard,
-            lambda: self._leadership.leads,
-            self._registry.desired_state,
-            recorded=self._registry.places,
-        )
+        self._shards = Reconciler(self.host, BUILT_IN, builder, self._leadership, self._registry)
         self._placement = PlacementCalls(self.host, forwarding, self._shards, self._registry)
         self._stores = KeyStores(
             self.host,
             self._registry,
             self._state.service_address_of,
             self._leadership.channel,
+            bus=self._bus,
             bytes_max=settings.keys_max,
         )
         self._state.on_replica = self._stores.open
@@ -501,15 +480,7 @@ class Peer:
             clock_us=self._clock_us,
         )
         self._dispatcher = Dispatcher(
-            propose=self.host.propose,
-            leads=lambda: self._leadership.leads,
-            store=self._state.store,
-            clock=_Clock(builder, self.host.time.count_us, self._state.clock),
-            observer=self._metrics,
-            entries=self.host.entries,
-            applied_index=self._state.applied_index,
-            arrived=self._state.arrived,
-            has_room=lambda: self._reports.has_room,
+            self.host, self._state, self._leadership, builder, disks=self._reports, observer=self._metrics
         )
         self._namespaces = Namespaces(forwarding, builder, self._state.reader, self._clock_us)
         self._schedules = Schedules(forwarding, builder, self._state.reader, self._reports.check_room)
@@ -539,7 +510,7 @@ class Peer:
             self._leadership.channel,
             name=settings.peer_id,
             report_of=self._reports.of,
-            readers=lambda: self._registry.tagged(READER),
+            readers=self._registry.readers,
             releases=lambda: self._upgrade.releases,
         )
         self._feed = ChangeFeed(

@@ -71,7 +71,7 @@ class TaskChanges:
         """
         self._forwarding = forwarding
         self._builder = builder
-        self._commands = LifeCommands(builder.stamp_us, builder.cluster_version)
+        self._commands = LifeCommands(builder)
         self._reader = reader
         self._on_removed = on_removed
         self._check_room = check_room

@@ -291,15 +291,7 @@ def registered(
         except InvalidTask as problem:
             raise invalid(f"{start_field}namespaces", problem.problem) from None
     try:
-        return dispatcher.register(
-            start.namespaces,
-            name,
-            lease_ms=start.lease_ms,
-            claim=claim,
-            on_ready=end.wake.set,
-            on_lost=_ignored,
-            on_closed=end.closed,
-        )
+        return dispatcher.register(start.namespaces, name, end, lease_ms=start.lease_ms, claim=claim)
     except NotLeading:
         raise moved() from None
     except SessionTakenOver:
@@ -328,10 +320,6 @@ def _taken_over() -> CallError:
     )
 
 
-def _ignored(_: TaskLease) -> None:
-    """The consumer is told when it settles; until then the task counts against its credit."""
-
-
 class StreamEnd:
     """Wakes whoever writes to the stream, for whatever there is to do, and tells whether it is to end."""
 
@@ -340,8 +328,13 @@ class StreamEnd:
         self._closing: Closing | None = None
         self._reading: asyncio.Task[None] | None = None
 
-    def closed(self, why: Closing) -> None:
-        """Nothing is sent any more: the dispatcher's ``on_closed``."""
+    def on_ready(self) -> None:
+        self.wake.set()
+
+    def on_lost(self, lease: TaskLease) -> None:
+        """Do nothing. The task counts against the client's credit until the client settles it."""
+
+    def on_closed(self, why: Closing) -> None:
         self._closing = why
         self.wake.set()
 

@@ -12,6 +12,7 @@ from grpc import StatusCode
 
 from h2rpc.read_scheduler import call_task
 from z4sql.delivery.consumer import (
+    Closing,
     Consumer,
     Delivery,
 )
@@ -242,12 +243,7 @@ class TaskStream:
             raise invalid(problem.field, problem.problem) from None
         try:
             consumer = self._dispatcher.register(
-                (self._namespace,),
-                f"stream-{uuid.uuid4().hex[:12]}",
-                credit=OPEN_TASKS_MAX,
-                on_ready=self._end.wake.set,
-                on_lost=self._on_lost,
-                on_closed=self._end.closed,
+                (self._namespace,), f"stream-{uuid.uuid4().hex[:12]}", self, credit=OPEN_TASKS_MAX
             )
         except NotLeading:
             raise moved() from None
@@ -292,7 +288,13 @@ class TaskStream:
     def _on_settled(self, _: Settled) -> None:
         self._consumer.add_credit(1)
 
-    def _on_lost(self, lease: TaskLease) -> None:
+    def on_ready(self) -> None:
+        self._end.on_ready()
+
+    def on_closed(self, why: Closing) -> None:
+        self._end.on_closed(why)
+
+    def on_lost(self, lease: TaskLease) -> None:
         """The lease ended: the task comes again, here or to another."""
         if self._open.get(lease.task_id) == lease.token:
             del self._open[lease.task_id]

@@ -260,28 +260,33 @@ class CreateCommand:
 
 
 class CommandBuilder:
-    """Makes commands on the leader.
+    """Builds commands on the leader, and stamps them with the cluster time and the cluster version.
 
-    ``now_us`` answers the count, ``machine_clock_us`` the newest stamp that was applied, ``cluster_version``
-    that of the state, ``offset_us`` by how much the cluster's clock is ahead of the count.
+    The arguments are functions because every create and every lease calls them.
+
+    Args:
+        count_us: Returns the monotonic cluster time.
+        machine_clock_us: Returns the stamp of the last applied command.
+        cluster_version: Returns the cluster version of the state.
+        offset_us: Returns the wall-clock time minus the monotonic cluster time.
     """
 
     def __init__(
         self,
-        now_us: Callable[[], int],
+        count_us: Callable[[], int],
         machine_clock_us: Callable[[], int],
         cluster_version: Callable[[], int],
         offset_us: Callable[[], int] = lambda: 0,
     ) -> None:
         self.cluster_version = cluster_version
         self.offset_us = offset_us
-        self._now_us = now_us
+        self.count_us = count_us
         self._machine_clock_us = machine_clock_us
         self._last_stamp_us = 0
 
     def stamp_us(self) -> int:
         """The count, never running backwards: not in this process, and not behind what is in the log."""
-        stamp = max(self._now_us(), self._last_stamp_us, self._machine_clock_us())
+        stamp = max(self.count_us(), self._last_stamp_us, self._machine_clock_us())
         self._last_stamp_us = stamp
         return stamp
 
@@ -599,11 +604,11 @@ def _fingerprint(task: NewTask, metadata_text: bytes, extras: bytes) -> bytes:
 
 
 class LifeCommands:
-    """Makes commands on the leader; ``stamp_us`` and ``cluster_version`` are those of a `CommandBuilder`."""
+    """Builds the commands that lease, settle, change and remove existing tasks, with ``builder``'s stamps."""
 
-    def __init__(self, stamp_us: Callable[[], int], cluster_version: Callable[[], int]) -> None:
-        self.cluster_version = cluster_version
-        self._stamp_us = stamp_us
+    def __init__(self, builder: CommandBuilder) -> None:
+        self.cluster_version = builder.cluster_version
+        self._stamp_us = builder.stamp_us
 
     def lease(
         self,

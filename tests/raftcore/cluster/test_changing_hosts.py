@@ -17,7 +17,7 @@ from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.shard import KvShard
 from raftcore.sim.linearizability import CallKind, Operation, check
 from tests.raftcore.host.led_host import FIRST, ask_leader, leads, names, until
-from tests.raftcore.host.parent_shard import CHILD, create_child, host_at, join
+from tests.raftcore.host.parent_shard import CHILD, create_reconciler, host_at, join
 from z4sql.testing.ports import free_address
 
 KEYS = 8
@@ -43,9 +43,7 @@ class Replaced:
         host = host_at(self.place, name, free_address())
         first, host._replicas._machine_factory = host._replicas._machine_factory, keys
         self.stores[host], self.buses[host] = KvShard(host, CHILD), Bus(host)
-        self.shards[host] = Reconciler(
-            host, [CHILD], lambda _shard, members: create_child(members), lambda: True
-        )
+        self.shards[host] = create_reconciler(host)
         await host.start(bootstrap=not self.hosts)
         if self.hosts:
             await join(self.hosts, host)

@@ -26,10 +26,11 @@ from raftcore.transport.faults import LinkFault
 from tests.raftcore.host.led_host import FIRST, ask_leader, leads, names, until
 from tests.raftcore.host.parent_shard import (
     CHILD,
+    Policy,
     add_up_to,
     cluster,
     create,
-    create_child,
+    create_reconciler,
     hand_over,
     host_at,
     join,
@@ -45,17 +46,7 @@ async def reconciling(
     recorded: Callable[[], Mapping[ShardId, ShardPlace]] = dict,
 ):
     """What the leader does, on every host."""
-    shards = {
-        host: Reconciler(
-            host,
-            [CHILD],
-            lambda shard, members: create_child(members, shard),
-            lambda: True,
-            desired,
-            recorded=recorded,
-        )
-        for host in hosts
-    }
+    shards = {host: create_reconciler(host, desired, recorded) for host in hosts}
     tasks = [asyncio.create_task(each.run()) for each in shards.values()]
     try:
         yield shards
@@ -134,7 +125,7 @@ async def test_the_leader_of_the_first_shard_leads_the_others(tmp_path: Path) ->
         former = await leader_of(hosts)
         heir, other = (host for host in hosts if host is not former)
         await lead_all(hosts, heir)
-        object.__setattr__(heir.config, "avoided", lambda: {former.config.name})
+        heir.set_policy(Policy(drained={former.config.name}))
         assert (await heir.transfer_leadership(None, 5)).name == other.config.name
 
 

@@ -39,7 +39,7 @@ async def test_hosts_and_the_desired_state_are_kept_and_strangers_and_a_new_clus
         assert registry.draining() == {"stranger", name}
         await registry.keep(own, {})
         assert registry.hosts() == {name: own}
-        assert registry.tagged("zone=a") == registry.draining() == {name}
+        assert "zone=a" in registry.hosts()[name].tags and registry.draining() == {name}
         assert registry.desired_state() == DesiredState(
             {name: DesiredHost(frozenset({"zone=a"}), True)}, 3, 7
         )

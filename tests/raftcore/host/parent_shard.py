@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
+from raftcore.cluster.copies import ShardPlace
+from raftcore.cluster.placement import DesiredState
+from raftcore.cluster.reconciler import Reconciler
 from raftcore.core.config import CoreConfig
 from raftcore.core.errors import MembershipError
 from raftcore.core.membership import decode_membership, encode_membership
 from raftcore.core.types import Entry, Index, Membership, NodeId, ShardId, Term
+from raftcore.host.config import DefaultPolicy
 from raftcore.host.host import Host
 from raftcore.host.machine import TableMachine
 from raftcore.host.shard_creation import CreatedShard
@@ -140,3 +145,24 @@ async def join(
             await add_member(leader, name, address, 60)
 
     await ask_leader(hosts, add)
+
+
+def create_reconciler(
+    host: Host,
+    desired: Callable[[], DesiredState] = DesiredState,
+    recorded: Callable[[], Mapping[ShardId, ShardPlace]] = dict,
+) -> Reconciler:
+    """Return a reconciler that puts `CHILD` on every host and reads its records from the two functions."""
+    commands = SimpleNamespace(create_shard=lambda shard, members: create_child(members, shard))
+    records = SimpleNamespace(desired_state=desired, places=recorded)
+    return Reconciler(host, [CHILD], commands, SimpleNamespace(leads=True), records)
+
+
+class Policy(DefaultPolicy):
+    """A membership policy that a test sets directly."""
+
+    def __init__(
+        self, drained: Collection[str] = (), enough_vote: Callable[[], bool] = lambda: False
+    ) -> None:
+        self.draining = lambda: drained
+        self.has_enough_voters = enough_vote

@@ -50,8 +50,8 @@ def test_a_log_is_cut_below_what_is_durable_and_what_present_peers_lack(
         trailing_entries=trailing_entries,
         trailing_bytes=trailing_bytes,
         held_bytes_max=held_bytes_max,
-        readers=lambda: {f"peer{at}" for at, peer in enumerate(peers) if peer[3]},
     )
+    policy = SimpleNamespace(readers=lambda: {f"peer{at}" for at, peer in enumerate(peers) if peer[3]})
     outgoing = SimpleNamespace(log_in_use=lambda shard, but_for: list(offered))
     progress = {
         NodeId(2 + at): SimpleNamespace(match=match, state=state, contact=NOW - silent_us)
@@ -61,13 +61,16 @@ def test_a_log_is_cut_below_what_is_durable_and_what_present_peers_lack(
     raft = SimpleNamespace(
         config=SimpleNamespace(election_timeout_us=ELECTION_TIMEOUT_US),
         now=NOW,
+        applied=durable,
         progress=progress,
         membership=SimpleNamespace(members=members),
     )
     runner = SimpleNamespace(
         shard=ShardId(1), replica=SimpleNamespace(state=raft), durable=Index(durable), log_sizes=sizes
     )
-    compactor = Compactor(SimpleNamespace(config=config), None, SimpleNamespace(outgoing=outgoing))
+    compactor = Compactor(
+        SimpleNamespace(config=config, policy=policy), None, SimpleNamespace(outgoing=outgoing)
+    )
     first = compactor._first_needed(runner)
 
     assert 1 <= first <= durable + 1

@@ -18,6 +18,7 @@ from raftcore.host.replicas import leave_others
 from raftcore.storage.log_store import RocksLogStore
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.led_host import ask_leader, caught_up, leads, names, until
+from tests.raftcore.host.parent_shard import Policy
 from z4sql.testing.ports import free_address
 
 T = TypeVar("T")
@@ -51,11 +52,11 @@ class Hosts:
                 core=CoreConfig(election_timeout_us=600_000, heartbeat_interval_us=50_000),
                 join=tuple(self.addresses.values() if join is None else join),
                 is_reader=is_reader,
-                enough_vote=enough_vote,
                 secrets=lambda: (secret,),
                 formation_wait_s=0.6,
             )
             host = Host(config, lambda shard, node, at=place: DictMachine(at / f"state-{shard}-{node}"))
+            host.set_policy(Policy(enough_vote=enough_vote))
             self.running[name] = host
             await host.start()
 

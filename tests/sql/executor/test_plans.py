@@ -112,7 +112,7 @@ async def test_a_kept_plan_follows_zone_clock_and_limit(machine: TaskMachine) ->
 async def test_an_order_by_id_follows_the_data(machine: TaskMachine) -> None:
     """Whether the scan gives that order depends on moved tasks: both plans live side by side."""
     from tests.tasks.task_log import TaskLog
-    from z4sql.tasks.commands import LifeCommands
+    from z4sql.tasks.commands import CommandBuilder, LifeCommands
     from z4sql.tasks.lifecycle import ChangeKind, TaskChange
     from z4sql.tasks.model import id_place
 
@@ -123,7 +123,7 @@ async def test_an_order_by_id_follows_the_data(machine: TaskMachine) -> None:
     log = TaskLog()
     log.entries = [None] * machine.applied_index  # type: ignore[list-item]  # applied by others
     where = id_place("a", str(before[0][0]))
-    life = LifeCommands(lambda: NOW_US, lambda: NEWEST)
+    life = LifeCommands(CommandBuilder(lambda: NOW_US, lambda: 0, lambda: NEWEST))
     change = TaskChange(where, ChangeKind.RESCHEDULE, deliver_at_us=NOW_US + 5 * HOUR_US)
     log.carry_out(machine, life.change_task(change))
     for _ in range(2):

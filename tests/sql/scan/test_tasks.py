@@ -196,7 +196,7 @@ def test_a_moved_task_keeps_its_id_and_is_found_by_it(machine: TaskMachine) -> N
 
 def test_the_payload_of_a_moved_task_lies_where_its_id_says(machine: TaskMachine) -> None:
     ids = add_tasks(machine, [NewTask("a", {}, bytes([at]) * 5_000, 5_000 + at) for at in range(3)])
-    life = LifeCommands(lambda: CREATED_US, lambda: NEWEST)
+    life = LifeCommands(CommandBuilder(lambda: CREATED_US, lambda: 0, lambda: NEWEST))
     for number, task_id in enumerate(ids[:2]):
         change = TaskChange(id_place("a", task_id), ChangeKind.RESCHEDULE, deliver_at_us=9_000 - number)
         entry = encode_group([life.change_task(change)])

@@ -188,7 +188,7 @@ async def test_tasks_that_come_again_do_not_hide_those_that_are_due_before_them(
     assert await due_next() == ["failing"] * 3
     # All that was near fails, and comes again after what had been too far.
     log.now_us += 10
-    life = LifeCommands(log.builder.stamp_us, log.builder.cluster_version)
+    life = LifeCommands(log.builder)
     places = [namespace_part(b"failing") + place(*parse_id(one)) for one in soon.ids]
     takes = [Due(one, NOW_US + n, 0, None) for n, one in enumerate(places, 1)]
     tokens = lease_outcome(log.carry_out(machine, life.lease("w", NOW_US + minute_us, takes)))

@@ -17,7 +17,7 @@ import pytest
 
 from tests.cli.called import called
 from z4sql.cli import z4
-from z4sql.cli.base.command import clock_problem
+from z4sql.cli.base.connection import describe_clock_skew
 from z4sql.cli.dev.local_cluster import free_ports
 from z4sql.cli.z4t import make_parser
 from z4sql.versions import RELEASE
@@ -203,9 +203,11 @@ def test_lines_whose_tasks_nobody_will_get_are_named(tmp_path: Path) -> None:
 def test_a_machine_whose_clock_is_wrong_is_told_so() -> None:
     """It reads "in an hour": a pause of an hour would be over already."""
     now, hour = datetime.now(UTC), timedelta(hours=1)
-    assert "is 1 h behind the cluster's" in clock_problem(now, now + hour)
-    assert "is 1 h ahead of the cluster's" in clock_problem(now, now - hour)
-    assert not clock_problem(now, now) and not clock_problem(now - hour, now - hour / 2), "a slow answer"
+    assert "is 1 h behind the cluster's" in describe_clock_skew(now, now + hour)
+    assert "is 1 h ahead of the cluster's" in describe_clock_skew(now, now - hour)
+    assert not describe_clock_skew(now, now) and not describe_clock_skew(now - hour, now - hour / 2), (
+        "a slow answer"
+    )
 
 
 def test_a_peer_does_without_standard_streams() -> None:

@@ -15,9 +15,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from z4sql.cli.base.command import CommandError, confirm
 from z4sql.cli.base.completion import places, script
-from z4sql.cli.base.output import bytes_json, clip, print_pairs, print_table, task_json, width
+from z4sql.cli.base.errors import CommandError
+from z4sql.cli.base.output import bytes_json, clip, confirm, print_pairs, print_table, task_json, width
 from z4sql.cli.cluster.status import print_status
 from z4sql.cli.tasks.bench import quantile
 from z4sql.cli.tasks.consume import first_generation

@@ -16,7 +16,7 @@ from google.protobuf.empty_pb2 import Empty
 from tests.cli.called import called
 from tests.client.breaking_proxy import BreakingProxy
 from tests.system.releases import run_source, source_of
-from z4sql.cli.base.command import USAGE
+from z4sql.cli.base.errors import USAGE
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, ClusterMismatch, Outcome, Unavailable
 from z4sql.proto import z4_pb2 as pb
@@ -100,7 +100,7 @@ async def test_endpoints_of_two_clusters_are_an_error_that_names_both(
 ) -> None:
     # An endpoint that is slow because the machine is busy must not count as unreachable.
     monkeypatch.setattr("z4sql.client.connection._PROBE_GRACE_S", 30.0)
-    monkeypatch.setattr("z4sql.cli.base.command._PROBE_TIMEOUT_S", 30.0)
+    monkeypatch.setattr("z4sql.cli.base.connection._PROBE_TIMEOUT_S", 30.0)
     endpoints = [peer.service_address for peer in peers]
     names = [*endpoints, *map(cluster_id, peers)]
     async with AsyncClient(endpoints, timeout_s=60) as client:

@@ -26,7 +26,9 @@ with ImportBlocker("rich"):
         read_directory,
         token_hash,
     )
-from z4sql.cli.base.command import CommandError, Parser, PrintVersion, common_flags, endpoints, redact_stderr
+from z4sql.cli.base.connection import read_endpoints
+from z4sql.cli.base.errors import CommandError, redact_stderr
+from z4sql.cli.base.parser import Parser, PrintVersion, create_common_flags
 from z4sql.cli.base.terminal import escaped_output
 from z4sql.cli.cluster import backup
 from z4sql.cli.tasks import archive, push
@@ -67,14 +69,14 @@ def _run(arguments: Sequence[str] | None) -> int:
     pushing = commands.add_parser(
         "push",
         help="post each due task of a namespace to an HTTP endpoint",
-        parents=[common_flags(suppress=False)],  # type: ignore[list-item]  # any parser will do
+        parents=[create_common_flags(suppress=False)],  # type: ignore[list-item]  # any parser will do
         allow_abbrev=False,
     )
     push.add_flags(pushing)
     archiving = commands.add_parser(
         "archive",
         help="keep writing finished tasks as Parquet files",
-        parents=[common_flags(suppress=False)],  # type: ignore[list-item]  # any parser will do
+        parents=[create_common_flags(suppress=False)],  # type: ignore[list-item]  # any parser will do
         allow_abbrev=False,
     )
     archive.add_flags(archiving)
@@ -160,7 +162,7 @@ def _demo(options: argparse.Namespace) -> int:
     if options.once or options.data_dir:
         options.parser.error("--once and --data-dir are for peers of the demo's own: leave them out, or -t")
     try:
-        found = endpoints(options)
+        found = read_endpoints(options)
     except CommandError as problem:
         options.parser.error(str(problem))
     return accompany(found)

@@ -13,7 +13,8 @@ import os
 import sys
 from collections.abc import Sequence
 
-from z4sql.cli.base.command import FAILED, INTERRUPTED, OK, Parser, PrintVersion, common_flags, redact_stderr
+from z4sql.cli.base.errors import FAILED, INTERRUPTED, OK, redact_stderr, report_error
+from z4sql.cli.base.parser import Parser, PrintVersion, create_common_flags
 from z4sql.cli.base.terminal import escaped_output
 
 
@@ -39,9 +40,7 @@ def _run(arguments: Sequence[str] | None) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return FAILED
     except Exception as error:
-        from z4sql.cli.base.command import failed
-
-        return failed(error)
+        return report_error(error)
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -55,7 +54,7 @@ def make_parser() -> argparse.ArgumentParser:
         description="See and change a z4 cluster. Flags may stand before or behind the command.",
         epilog="exit codes: 0 done, 1 refused or failed, 2 wrong usage, 3 not found, 4 unavailable, "
         "5 the task's state does not allow it, 6 access denied, 130 interrupted",
-        parents=[common_flags(suppress=False)],
+        parents=[create_common_flags(suppress=False)],
         allow_abbrev=False,
     )
     members.add_member_flags(parser, suppress=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from dataclasses import dataclass
 
-from z4sql.cli.base.command import Commands, add_command
+from z4sql.cli.base.parser import Commands, add_command
 
 SHELLS = ("bash", "zsh", "fish")
 

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import base64
+import json
+import os
 import shutil
 import sys
 import unicodedata
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Final, TextIO
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO, Final, TextIO
 
-from z4sql.cli.base.command import counted
+from z4sql.cli.base.errors import USAGE, CommandError
+from z4sql.cli.base.terminal import data_stdout
 from z4sql.times import format_both, format_duration, format_instant, format_relative
 
 if TYPE_CHECKING:
@@ -236,7 +241,7 @@ def _content_text(content: bytes) -> str:
     shown = bytes_json("content", content)
     text = shown.get("content") or f"base64 {shown.get('content_base64')}"
     clipped = text if len(text) <= _CONTENT_SHOWN else text[:_CONTENT_SHOWN] + "…"
-    return f"{clipped} ({counted(len(content), 'byte')})"
+    return f"{clipped} ({format_count(len(content), 'byte')})"
 
 
 def _seconds(seconds: int) -> str:
@@ -320,3 +325,67 @@ def print_pairs(pairs: Iterable[tuple[str, str]], out: TextIO | None = None) -> 
     longest = max((width(name) for name, _ in shown), default=0)
     for name, value in shown:
         print(f"{name}{' ' * (longest - width(name))}{_GAP}{value}", file=out or sys.stdout)
+
+
+def format_count(count: int, noun: str) -> str:
+    """Return the count with a singular or plural noun, such as ``1 task`` or ``2 tasks``."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def print_json(value: object, *, lines: bool = False) -> None:
+    """Print `value` as indented JSON, or as compact JSON on one line if `lines` is true."""
+    indent, separators = (None, (",", ":")) if lines else (2, None)
+    print(json.dumps(value, indent=indent, separators=separators, ensure_ascii=False))
+
+
+def confirm(question: str, *, yes: bool) -> None:
+    """Ask the user for confirmation, unless `yes` is true.
+
+    Raises:
+        CommandError: The user declined, or standard input is not a terminal.
+    """
+    if yes:
+        return
+    if not sys.stdin.isatty():
+        raise CommandError(f"{question} Nobody can be asked here: say --yes", USAGE)
+    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise CommandError("nothing was done")
+
+
+@contextmanager
+def open_output(name: str, not_text: str = "") -> Iterator[BinaryIO]:
+    """Open a file for writing. A regular file is replaced atomically when the block succeeds.
+
+    Args:
+        name: The path, or ``-`` for standard output.
+        not_text: The name of the format if it is binary. Binary data is not written to a terminal.
+
+    Raises:
+        CommandError: The file cannot be written, or binary data would go to a terminal.
+    """
+    if name == "-":
+        if not_text and sys.stdout.isatty():
+            raise CommandError(f"{not_text} is no text for a terminal: name a file, or use a pipe", USAGE)
+        yield data_stdout()
+        sys.stdout.buffer.flush()
+        return
+    # Replace the target of a symbolic link, not the link. Pipes and devices are written directly, because
+    # their only name may be a link in /dev/fd.
+    given = Path(name)
+    target, is_replaced = given.resolve(), given.is_file() or not given.exists()
+    part = target.with_name(f"{target.name}.part") if is_replaced else given
+    try:
+        with part.open("wb") as file:
+            yield file
+            file.flush()
+            if is_replaced:
+                os.fsync(file.fileno())
+        if is_replaced:
+            part.replace(target)
+    except OSError as problem:
+        # The error of a failed write has no file name.
+        raise CommandError(f"{problem.filename or name}: {problem.strerror or problem}") from None
+    finally:
+        if is_replaced:
+            part.unlink(missing_ok=True)

@@ -11,21 +11,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
-from z4sql.cli.base.command import (
-    FAILED,
-    INTERRUPTED,
-    USAGE,
-    CommandError,
-    Commands,
-    access,
-    add_command,
-    asked,
-    confirm,
-    counted,
-    output_file,
-    print_json,
-    report,
-)
+from z4sql.cli.base.connection import probe_endpoints, read_access
+from z4sql.cli.base.errors import FAILED, INTERRUPTED, USAGE, CommandError, report
+from z4sql.cli.base.output import confirm, format_count, open_output, print_json
+from z4sql.cli.base.parser import Commands, add_command
 
 if TYPE_CHECKING:
     from z4sql.backup.format import BackupInfo, StateFile
@@ -86,7 +75,7 @@ def _save(options: argparse.Namespace, file: str) -> None:
     while True:
         tries -= 1
         try:
-            with output_file(file, "a backup") as written:
+            with open_output(file, "a backup") as written:
                 info, size_bytes = _received(options, written)
             break
         except grpc.RpcError as error:
@@ -107,10 +96,10 @@ def _received(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo
     from z4sql.backup.format import BackupInfo, write_backup
     from z4sql.proto import z4_pb2 as pb
 
-    peer, cluster = asked(options)
+    peer, cluster = probe_endpoints(options)
     if cluster is not None and cluster.members and not cluster.leader_address:
         report(f"{cluster.server_id} knows no leader: what others did since then is not in this backup")
-    shown = access(options)
+    shown = read_access(options)
     with shown.dial_blocking(peer) as channel:
         call = channel.unary_stream("/z4.Admin/Backup")
         parts = (
@@ -194,7 +183,7 @@ def restore(options: argparse.Namespace) -> int:
         return _failed("restore", f"{place}: {problem.strerror}; nothing was restored")
     except CannotRecover as problem:
         return _failed("restore", problem)
-    due = f"{counted(found.due, 'task')} {'is' if found.due == 1 else 'are'} due"
+    due = f"{format_count(found.due, 'task')} {'is' if found.due == 1 else 'are'} due"
     wait = ", and will wait: every namespace is paused" if options.paused else " and will run at once"
     print(
         f"restored cluster {found.info.cluster_id} after entry {found.info.applied_index}, of "

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING
 
-from z4sql.cli.base.command import Commands, add_command, duration
+from z4sql.cli.base.parser import Commands, add_command, parse_duration_argument
 from z4sql.cli.cluster.members import call_admin
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ def add(commands: Commands) -> None:
     refusing.add_argument("switch", choices=("off",))
     for parser in (dropping, delaying, refusing):
         parser.add_argument("peer", metavar="PEER")
-    delaying.add_argument("delay", type=duration, metavar="DURATION", help="200ms")
+    delaying.add_argument("delay", type=parse_duration_argument, metavar="DURATION", help="200ms")
     for parser in (dropping, delaying):
         parser.add_argument("--from", dest="other", default="", metavar="PEER", help="between these two only")
     ending = add_command(switches, "none", _none, "end the faults of a peer, or of all")

@@ -9,17 +9,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from z4sql.cli.base.command import (
-    FAILED,
-    OK,
-    Commands,
-    add_command,
-    connected,
-    duration,
-    positive,
-    print_json,
-)
-from z4sql.cli.base.output import bytes_json, clean
+from z4sql.cli.base.connection import connect
+from z4sql.cli.base.errors import FAILED, OK
+from z4sql.cli.base.output import bytes_json, clean, print_json
+from z4sql.cli.base.parser import Commands, add_command, parse_count_argument, parse_duration_argument
 from z4sql.cli.base.terminal import data_stdout
 
 if TYPE_CHECKING:
@@ -36,7 +29,9 @@ def add(commands: Commands) -> None:
     setting = add_command(verbs, "set", _set, "set a key", example="z4t kv set mode quiet --ttl 1h")
     setting.add_argument("key", metavar="KEY")
     setting.add_argument("value", metavar="VALUE", help="- reads it from standard input")
-    setting.add_argument("--ttl", type=duration, metavar="DURATION", help="it ends after this time")
+    setting.add_argument(
+        "--ttl", type=parse_duration_argument, metavar="DURATION", help="it ends after this time"
+    )
     setting.add_argument("--lease", default="", metavar="NAME", help="it ends with this lease")
     setting.add_argument(
         "--if-version", type=int, metavar="N", help="only if it has this version; 0: only if it is not there"
@@ -47,14 +42,14 @@ def add(commands: Commands) -> None:
         verbs, "scan", _scan, "print keys that begin with a prefix", example="z4t kv scan a"
     )
     scanning.add_argument("prefix", nargs="?", default="", metavar="PREFIX")
-    scanning.add_argument("--limit", type=positive, metavar="N", help="no more than these")
+    scanning.add_argument("--limit", type=parse_count_argument, metavar="N", help="no more than these")
     deleting = add_command(
         verbs, "delete", _delete, "delete a key and print what it had; exit code 1 when it is not there"
     )
     deleting.add_argument("key", metavar="KEY")
     watching = add_command(verbs, "watch", _watch, "print keys, and then every change of them")
     watching.add_argument("prefix", nargs="?", default="", metavar="PREFIX")
-    watching.add_argument("--count", type=positive, metavar="N", help="end after so many changes")
+    watching.add_argument("--count", type=parse_count_argument, metavar="N", help="end after so many changes")
     # Before the verb or behind it.
     for parser, default in ((group, _SHARD), *((verb, argparse.SUPPRESS) for verb in verbs.choices.values())):
         parser.add_argument(
@@ -64,7 +59,7 @@ def add(commands: Commands) -> None:
 
 @contextmanager
 def _keys(options: argparse.Namespace) -> Iterator[BlockingKeys]:
-    with connected(options, led=True, shard=options.shard) as client:
+    with connect(options, led=True, shard=options.shard) as client:
         yield client.keys if options.shard == _SHARD else client.keys.in_shard(options.shard)
 
 

@@ -6,7 +6,7 @@ import argparse
 import time
 from datetime import timedelta
 
-from z4sql.cli.base.command import Commands, add_command, duration
+from z4sql.cli.base.parser import Commands, add_command, parse_duration_argument
 from z4sql.cli.cluster.members import call_admin
 
 
@@ -22,7 +22,7 @@ def add(commands: Commands) -> None:
         offered, "shuffle", _shuffle, "have another peer lead again and again, to see that nothing minds"
     )
     shuffling.add_argument(
-        "--every", type=duration, default=timedelta(seconds=30), metavar="DURATION", help="30s"
+        "--every", type=parse_duration_argument, default=timedelta(seconds=30), metavar="DURATION", help="30s"
     )
     shuffling.add_argument("--count", type=int, default=0, metavar="N", help="stop after so many times")
 

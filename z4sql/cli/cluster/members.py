@@ -10,21 +10,18 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from z4sql.cli.base.command import (
+from z4sql.cli.base.connection import (
     ANSWER_TIMEOUT_S,
-    UNAVAILABLE,
-    CommandError,
-    Commands,
-    access,
-    add_command,
-    answering,
-    asked,
+    choose_endpoint,
+    describe_unreachable,
     identify_each,
-    leading,
-    print_json,
-    silence,
+    probe_endpoints,
+    read_access,
+    wait_for_leader,
 )
-from z4sql.cli.base.output import print_table
+from z4sql.cli.base.errors import UNAVAILABLE, CommandError
+from z4sql.cli.base.output import print_json, print_table
+from z4sql.cli.base.parser import Commands, add_command
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -79,7 +76,7 @@ def _info(options: argparse.Namespace) -> None:
 
     info = pb.ClusterInfo()
     # A peer that is a member of nothing tells that, too.
-    target, _ = asked(options)
+    target, _ = probe_endpoints(options)
     call_admin(options, "GetClusterInfo", pb.GetClusterInfoRequest(), info, target=target)
     shown: dict[str, object] = {}
     if info.server_id:
@@ -181,7 +178,7 @@ def _remove_peer(options: argparse.Namespace) -> None:
 
 
 def _check(options: argparse.Namespace) -> int:
-    return check(answering(options), options.timeout_s or _TIMEOUT_S, access(options))
+    return check(choose_endpoint(options), options.timeout_s or _TIMEOUT_S, read_access(options))
 
 
 def _need(options: argparse.Namespace, *flags: tuple[str, str | None]) -> None:
@@ -210,10 +207,10 @@ def call_admin(
 
     from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError
 
-    shown, until_s, unknown = access(options), time.monotonic() + _AGAIN_S, ""
+    shown, until_s, unknown = read_access(options), time.monotonic() + _AGAIN_S, ""
     while True:
         try:
-            chosen = target or (leading(options) if led else answering(options))
+            chosen = target or (wait_for_leader(options) if led else choose_endpoint(options))
         except CommandError as problem:
             raise CommandError(unknown, problem.code) if unknown else problem from None
         try:
@@ -414,12 +411,14 @@ def _ask(member: str, peer: _Peer, request: bytes, deadline: float) -> list[Memb
             problem = f"{member} is a member of no cluster now: {info.absence}"
             return [MemberState(member, problem=problem, is_away=True)]
     except grpc.RpcError as error:
-        if why := silence(address, error):
+        if why := describe_unreachable(address, error):
             return [MemberState(member, problem=f"{member}: {why}", is_away=True)]
     try:
         answer = pb.CheckStateResponse.FromString(_call_member(peer, "CheckState", request, deadline))
     except grpc.RpcError as error:
-        details = silence(address, error) or " ".join((error.details() or error.code().name).split())
+        details = describe_unreachable(address, error) or " ".join(
+            (error.details() or error.code().name).split()
+        )
         may_pass = error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
         return [MemberState(member, problem=f"{member}: {details}", is_away=not may_pass)]
     states = [MemberState(member, answer.applied_index, answer.state_hash)]

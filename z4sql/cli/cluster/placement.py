@@ -8,15 +8,9 @@ import time
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final
 
-from z4sql.cli.base.command import (
-    UNAVAILABLE,
-    USAGE,
-    CommandError,
-    Commands,
-    add_command,
-    duration,
-    print_json,
-)
+from z4sql.cli.base.errors import UNAVAILABLE, USAGE, CommandError
+from z4sql.cli.base.output import print_json
+from z4sql.cli.base.parser import Commands, add_command, parse_duration_argument
 from z4sql.cli.cluster.members import call_admin
 from z4sql.times import format_duration
 
@@ -48,7 +42,7 @@ def add(commands: Commands) -> None:
     voting.add_argument("count", type=_count, metavar="N|all")
     voting.add_argument(
         "--replace-after",
-        type=duration,
+        type=parse_duration_argument,
         default=timedelta(minutes=10),
         metavar="DURATION",
         help="how long a peer may be silent before another votes in its place (10m)",

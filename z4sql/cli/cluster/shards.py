@@ -9,16 +9,9 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from z4sql.cli.base.command import (
-    USAGE,
-    CommandError,
-    Commands,
-    add_command,
-    confirm,
-    counted,
-    positive,
-    print_json,
-)
+from z4sql.cli.base.errors import USAGE, CommandError
+from z4sql.cli.base.output import confirm, format_count, print_json
+from z4sql.cli.base.parser import Commands, add_command, parse_count_argument
 from z4sql.cli.cluster.members import call_admin
 from z4sql.cli.cluster.placement import planned, recorded
 
@@ -43,11 +36,11 @@ def add(commands: Commands) -> None:
     )  # fmt: skip
     creating.add_argument("shard", metavar="NAME")
     creating.add_argument(
-        "--copies", type=positive, default=3, metavar="N", help="how many peers have it (3)"
+        "--copies", type=parse_count_argument, default=3, metavar="N", help="how many peers have it (3)"
     )
     setting = add_command(verbs, "set", _set, "have more copies of one, or fewer, or have them elsewhere")
     setting.add_argument("shard", metavar="NAME")
-    setting.add_argument("--copies", type=positive, required=True, metavar="N")
+    setting.add_argument("--copies", type=parse_count_argument, required=True, metavar="N")
     for parser, usual in ((creating, " (zone)"), (setting, "")):
         parser.add_argument(
             "--spread", default="", metavar="TAG", help=f"on peers whose tags TAG=... differ{usual}"
@@ -155,7 +148,7 @@ def _placed(options: argparse.Namespace) -> pb.Shard | None:
 
 def _set(options: argparse.Namespace) -> None:
     recorded(options, "CreateShard", _wanted(options, change=True))
-    print(f"{options.shard} is to be on {counted(options.copies, 'peer')}: see `z4t plan`")
+    print(f"{options.shard} is to be on {format_count(options.copies, 'peer')}: see `z4t plan`")
 
 
 def _delete(options: argparse.Namespace) -> None:

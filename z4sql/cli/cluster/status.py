@@ -6,23 +6,17 @@ import argparse
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
-from z4sql.cli.base.command import (
+from z4sql.cli.base.connection import (
     ANSWER_TIMEOUT_S,
-    FAILED,
-    OK,
-    UNAVAILABLE,
-    CommandError,
-    Commands,
-    access,
-    add_command,
-    answering,
-    ask_each,
-    connected,
+    call_each,
+    choose_endpoint,
+    connect,
     identify_each,
-    print_json,
-    report,
+    read_access,
 )
-from z4sql.cli.base.output import pause_text, print_table
+from z4sql.cli.base.errors import FAILED, OK, UNAVAILABLE, CommandError, report
+from z4sql.cli.base.output import pause_text, print_json, print_table
+from z4sql.cli.base.parser import Commands, add_command
 from z4sql.cli.cluster.members import call_admin
 from z4sql.times import format_duration
 
@@ -50,7 +44,7 @@ def add(commands: Commands) -> None:
 def _status(options: argparse.Namespace) -> int:
     from z4sql.client import Z4Error
 
-    with connected(options) as client:
+    with connect(options) as client:
         info = _known_of_members(options, client)
         # A peer that is waiting for a repair may have no state to list namespaces from.
         is_waiting = not info.leader_id and bool(_repairing(info))
@@ -82,7 +76,7 @@ def _status(options: argparse.Namespace) -> int:
 
 
 def _members(options: argparse.Namespace) -> None:
-    with connected(options) as client:
+    with connect(options) as client:
         info = _known_of_members(options, client)
     if options.output == "json":
         for member in info.members:
@@ -119,11 +113,13 @@ def _view_of_leader(options: argparse.Namespace, info: pb.ClusterInfo) -> pb.Clu
 
     view, request = pb.ClusterInfo(), pb.GetClusterInfoRequest(from_leader=True)
     try:
-        call_admin(options, "GetClusterInfo", request, view, ANSWER_TIMEOUT_S, target=answering(options))
+        call_admin(
+            options, "GetClusterInfo", request, view, ANSWER_TIMEOUT_S, target=choose_endpoint(options)
+        )
         if view.leader_id not in ("", view.server_id):
             # A follower that runs release 0.2.0 does not forward the call.
             address = view.leader_service_address
-            cluster_ids, _ = identify_each([address], access(options), _SILENT_ANSWER_S)
+            cluster_ids, _ = identify_each([address], read_access(options), _SILENT_ANSWER_S)
             if cluster_ids.get(address) == view.cluster_id:
                 call_admin(options, "GetClusterInfo", request, view, ANSWER_TIMEOUT_S, target=address)
             else:
@@ -146,12 +142,12 @@ def _ask_the_silent(options: argparse.Namespace, info: pb.ClusterInfo) -> None:
         if each.service_address
         and (each.silent_ms > _SILENT_MS or (not info.leader_id and each.id != info.server_id))
     }
-    cluster_ids, _ = identify_each(list(silent), access(options), _SILENT_ANSWER_S)
+    cluster_ids, _ = identify_each(list(silent), read_access(options), _SILENT_ANSWER_S)
     for address, cluster_id in cluster_ids.items():
         if not cluster_id:
             silent[address].report.state = "without data"
     verified = [address for address, cluster_id in cluster_ids.items() if cluster_id == info.cluster_id]
-    for address, call in ask_each(verified, access(options), _SILENT_ANSWER_S):
+    for address, call in call_each(verified, read_access(options), _SILENT_ANSWER_S):
         if call.code() is grpc.StatusCode.OK:
             view = pb.ClusterInfo.FromString(call.result())
             state = "without data" if view.absence else silent[address].report.state or "alive"

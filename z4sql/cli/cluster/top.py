@@ -13,21 +13,10 @@ from datetime import UTC, datetime
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import TYPE_CHECKING, Any, Final
 
-from z4sql.cli.base.command import (
-    ANSWER_TIMEOUT_S,
-    DENIED,
-    OK,
-    TIMEOUT_S,
-    UNAVAILABLE,
-    CommandError,
-    Commands,
-    access,
-    add_command,
-    counted,
-    print_json,
-    reached,
-)
-from z4sql.cli.base.output import clean
+from z4sql.cli.base.connection import ANSWER_TIMEOUT_S, TIMEOUT_S, order_endpoints, read_access
+from z4sql.cli.base.errors import DENIED, OK, UNAVAILABLE, CommandError
+from z4sql.cli.base.output import clean, format_count, print_json
+from z4sql.cli.base.parser import Commands, add_command
 from z4sql.cli.base.terminal import unescaped_stdout
 from z4sql.times import format_duration
 
@@ -66,7 +55,7 @@ def add(commands: Commands) -> None:
 
 
 def _top(options: argparse.Namespace) -> int:
-    shown = access(options)
+    shown = read_access(options)
     told = _first(options, shown)
     if options.output == "json":
         print_json(told)
@@ -109,7 +98,7 @@ def _first(options: argparse.Namespace, shown: Access) -> Told:
 
 def _overview(options: argparse.Namespace, shown: Access) -> Told:
     """:raises CommandError: no peer told it"""
-    address = reached(options)[0]
+    address = order_endpoints(options)[0]
     host, _, port = address.rpartition(":")
     connection: HTTPConnection
     if shown.tls is None:
@@ -176,7 +165,7 @@ def _numbers(told: Told) -> Text:
             (
                 f"{told['overdue']} overdue",
                 f"{told['running']} running",
-                "consumers unknown" if consumers is None else counted(consumers, "consumer"),
+                "consumers unknown" if consumers is None else format_count(consumers, "consumer"),
                 f"{told['done_last_hour']} done in the last hour",
                 f"{told['dead']} dead",
             )

@@ -12,17 +12,10 @@ from collections import deque
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
-from z4sql.cli.base.command import (
-    FAILED,
-    OK,
-    USAGE,
-    CommandError,
-    access,
-    code_of,
-    counted,
-    duration,
-    reached,
-)
+from z4sql.cli.base.connection import order_endpoints, read_access
+from z4sql.cli.base.errors import FAILED, OK, USAGE, CommandError, choose_exit_code
+from z4sql.cli.base.output import format_count
+from z4sql.cli.base.parser import parse_duration_argument
 from z4sql.times import format_duration
 from z4sql.urls import strip_credentials
 
@@ -38,7 +31,11 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("names", nargs="*", metavar="NAMESPACE", help="all, and those to come, when none")
     parser.add_argument("--to", required=True, metavar="DIR|URL", help="as s3://bucket/tasks")
     parser.add_argument(
-        "--every", type=duration, default=_EVERY, metavar="DURATION", help="a file after so long; 10m"
+        "--every",
+        type=parse_duration_argument,
+        default=_EVERY,
+        metavar="DURATION",
+        help="a file after so long; 10m",
     )
     how = parser.add_mutually_exclusive_group()
     how.add_argument("--once", action="store_true", help="archive what has finished by now, and stop")
@@ -59,7 +56,7 @@ def run(options: argparse.Namespace) -> int:
         return problem.code
     except Z4Error as problem:
         print(f"z4 archive: {problem}", file=sys.stderr)
-        return code_of(problem)
+        return choose_exit_code(problem)
     except (ArchiveProblem, OSError) as problem:
         print(f"z4 archive: {problem}", file=sys.stderr)
         return FAILED
@@ -73,7 +70,7 @@ async def _run(options: argparse.Namespace) -> int:
     if not options.every:
         raise CommandError("--every: must be longer than 0 s, as 10m", USAGE)
     destination = Destination(options.to)
-    connection = ClusterConnection(await asyncio.to_thread(reached, options), access(options))
+    connection = ClusterConnection(await asyncio.to_thread(order_endpoints, options), read_access(options))
     try:
         archiver = Archiver(connection, destination)
         if options.end:
@@ -112,7 +109,7 @@ async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: as
             if isinstance(problem, NotFound) and not options.names:
                 continue  # It was deleted meanwhile.
             print(f"z4 archive: namespace {namespace!r}: {problem}", file=sys.stderr, flush=True)
-            code = code or (code_of(problem) if isinstance(problem, Z4Error) else FAILED)
+            code = code or (choose_exit_code(problem) if isinstance(problem, Z4Error) else FAILED)
     return code
 
 
@@ -140,4 +137,4 @@ async def _keep_on(options: argparse.Namespace, connection: ClusterConnection) -
 
 
 def _tell(file: str, tasks: int) -> None:
-    print(f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ} {counted(tasks, 'task')} in {file}", flush=True)
+    print(f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ} {format_count(tasks, 'task')} in {file}", flush=True)

@@ -9,19 +9,10 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
-from z4sql.cli.base.command import (
-    FAILED,
-    OK,
-    CommandError,
-    Commands,
-    add_command,
-    asynchronous,
-    duration,
-    positive,
-    print_json,
-    reached,
-)
-from z4sql.cli.base.output import print_pairs
+from z4sql.cli.base.connection import create_async_client, order_endpoints
+from z4sql.cli.base.errors import FAILED, OK, CommandError
+from z4sql.cli.base.output import print_json, print_pairs
+from z4sql.cli.base.parser import Commands, add_command, parse_count_argument, parse_duration_argument
 
 if TYPE_CHECKING:
     from z4sql.client import AsyncClient
@@ -42,10 +33,16 @@ def add(commands: Commands) -> None:
         commands, "bench", _bench, "create tasks, consume them, and print how late they came",
         example="z4t bench --count 20000 --rate 2000 --delay 2s",
     )  # fmt: skip
-    parser.add_argument("--count", type=positive, default=10_000, metavar="N", help="tasks; 10000")
-    parser.add_argument("--rate", type=positive, metavar="N", help="creates a second; as many as possible")
-    parser.add_argument("--delay", type=duration, default=timedelta(seconds=1), metavar="DURATION", help="1s")
-    parser.add_argument("--payload-bytes", type=positive, default=100, metavar="N", help="100")
+    parser.add_argument(
+        "--count", type=parse_count_argument, default=10_000, metavar="N", help="tasks; 10000"
+    )
+    parser.add_argument(
+        "--rate", type=parse_count_argument, metavar="N", help="creates a second; as many as possible"
+    )
+    parser.add_argument(
+        "--delay", type=parse_duration_argument, default=timedelta(seconds=1), metavar="DURATION", help="1s"
+    )
+    parser.add_argument("--payload-bytes", type=parse_count_argument, default=100, metavar="N", help="100")
     parser.add_argument(
         "--keep", action="store_true", help=f"do not purge the tasks afterwards (of -ns, else {_NAMESPACE})"
     )
@@ -59,12 +56,12 @@ def quantile(values: Sequence[float], part: float) -> float:
 def _bench(options: argparse.Namespace) -> int:
     import asyncio
 
-    return asyncio.run(_run(options, reached(options, led=True)))
+    return asyncio.run(_run(options, order_endpoints(options, led=True)))
 
 
 async def _run(options: argparse.Namespace, endpoints: list[str]) -> int:
     namespace = options.namespace or _NAMESPACE
-    async with asynchronous(options, endpoints, _TIMEOUT_S) as client:
+    async with create_async_client(options, endpoints, _TIMEOUT_S) as client:
         async for _ in client.list(namespace, page_size=1):
             raise CommandError(
                 f"{namespace!r} holds tasks, which would be consumed and purged: name another with -ns, or"

@@ -10,19 +10,14 @@ from contextlib import suppress
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from z4sql.cli.base.command import (
-    INTERRUPTED,
-    OK,
-    TIMEOUT_S,
-    USAGE,
-    CommandError,
+from z4sql.cli.base.connection import TIMEOUT_S, create_async_client, order_endpoints
+from z4sql.cli.base.errors import INTERRUPTED, OK, USAGE, CommandError
+from z4sql.cli.base.parser import (
     Commands,
     add_command,
-    asynchronous,
-    duration,
-    namespace_of,
-    positive,
-    reached,
+    parse_count_argument,
+    parse_duration_argument,
+    read_namespace,
 )
 
 if TYPE_CHECKING:
@@ -50,13 +45,22 @@ def add(commands: Commands) -> None:
         "Z4_TASK_NAMESPACE, Z4_TASK_ATTEMPT, Z4_TASK_DELIVER_AT and Z4_TASK_METADATA (JSON) in its "
         "environment; exit code 0 acknowledges, any other gives the task back",
     )
-    parser.add_argument("--concurrency", type=positive, default=1, metavar="N", help="programs at once")
-    parser.add_argument("--dead-on", type=positive, metavar="CODE", help="this exit code: no further attempt")
     parser.add_argument(
-        "--snooze-on", type=positive, metavar="CODE", help="this one: not now, and the attempt does not count"
+        "--concurrency", type=parse_count_argument, default=1, metavar="N", help="programs at once"
     )
-    parser.add_argument("--count", type=positive, metavar="N", help="end after so many tasks")
-    parser.add_argument("--lease", type=duration, metavar="DURATION", help="instead of the ack deadline")
+    parser.add_argument(
+        "--dead-on", type=parse_count_argument, metavar="CODE", help="this exit code: no further attempt"
+    )
+    parser.add_argument(
+        "--snooze-on",
+        type=parse_count_argument,
+        metavar="CODE",
+        help="this one: not now, and the attempt does not count",
+    )
+    parser.add_argument("--count", type=parse_count_argument, metavar="N", help="end after so many tasks")
+    parser.add_argument(
+        "--lease", type=parse_duration_argument, metavar="DURATION", help="instead of the ack deadline"
+    )
     parser.add_argument("--consumer", default="", metavar="NAME", help="shown as lease owner")
     parser.add_argument(
         "--no-ack",
@@ -68,13 +72,13 @@ def add(commands: Commands) -> None:
 def _consume(options: argparse.Namespace) -> int:
     import asyncio
 
-    namespace = namespace_of(options, options.name)
+    namespace = read_namespace(options, options.name)
     for flag, code in (("--dead-on", options.dead_on), ("--snooze-on", options.snooze_on)):
         if options.program is None and code is not None:
             raise CommandError(f"{flag} goes with --exec", USAGE)
     if options.program is not None and options.no_ack:
         raise CommandError("--no-ack does not go with --exec", USAGE)
-    return asyncio.run(_run(options, namespace, reached(options)))
+    return asyncio.run(_run(options, namespace, order_endpoints(options)))
 
 
 async def _run(options: argparse.Namespace, namespace: str, endpoints: list[str]) -> int:
@@ -96,7 +100,7 @@ async def _run(options: argparse.Namespace, namespace: str, endpoints: list[str]
         stopping.set()
 
     loop = asyncio.get_running_loop()
-    async with asynchronous(options, endpoints, TIMEOUT_S) as client:
+    async with create_async_client(options, endpoints, TIMEOUT_S) as client:
         taking = asyncio.create_task(_take(options, namespace, client, stopping))
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, on_signal, number)

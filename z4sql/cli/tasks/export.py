@@ -13,16 +13,9 @@ from itertools import islice
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, Protocol
 
-from z4sql.cli.base.command import (
-    Commands,
-    add_command,
-    add_range_flags,
-    connected,
-    counted,
-    namespace_of,
-    output_file,
-)
-from z4sql.cli.base.output import task_json
+from z4sql.cli.base.connection import connect
+from z4sql.cli.base.output import format_count, open_output, task_json
+from z4sql.cli.base.parser import Commands, add_command, add_range_flags, read_namespace
 
 if TYPE_CHECKING:
     from z4sql.client import Task
@@ -63,11 +56,11 @@ def add(commands: Commands) -> None:
 
 
 def _export(options: argparse.Namespace) -> None:
-    namespace = namespace_of(options, options.name)
+    namespace = read_namespace(options, options.name)
     suffix = Path(options.file).suffix.removeprefix(".")
     kind = options.format or (suffix if suffix in _WRITERS else "jsonl")
     count = 0
-    with connected(options) as client:
+    with connect(options) as client:
         client.namespaces.get(namespace)
         tasks = client.list(
             namespace,
@@ -77,13 +70,13 @@ def _export(options: argparse.Namespace) -> None:
             with_payload=True,
             page_size=_TOGETHER,
         )
-        with output_file(options.file, "Parquet" if kind == "parquet" else "") as file:
+        with open_output(options.file, "Parquet" if kind == "parquet" else "") as file:
             writer = _WRITERS[kind](file)
             while some := list(islice(tasks, _TOGETHER)):
                 writer.write(some)
                 count += len(some)
             writer.close()
-    print(f"{counted(count, 'task')} exported", file=sys.stderr)
+    print(f"{format_count(count, 'task')} exported", file=sys.stderr)
 
 
 class _JsonLines:

@@ -10,32 +10,30 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING
 
-from z4sql.cli.base.command import (
-    OK,
-    USAGE,
-    CommandError,
-    Commands,
-    add_command,
-    add_range_flags,
-    confirm,
-    connected,
-    counted,
-    duration,
-    instant,
-    namespace_of,
-    positive,
-    print_json,
-)
+from z4sql.cli.base.connection import connect
+from z4sql.cli.base.errors import OK, USAGE, CommandError
 from z4sql.cli.base.output import (
     LIMIT_TITLES,
     NAMESPACE_TITLES,
+    confirm,
+    format_count,
     limit_json,
     limit_row,
     namespace_json,
     namespace_pairs,
     namespace_row,
+    print_json,
     print_pairs,
     print_table,
+)
+from z4sql.cli.base.parser import (
+    Commands,
+    add_command,
+    add_range_flags,
+    parse_count_argument,
+    parse_duration_argument,
+    parse_time_argument,
+    read_namespace,
 )
 from z4sql.cli.tasks.tasks import change_range, changed_text
 
@@ -60,21 +58,34 @@ def add(commands: Commands) -> None:
         nouns, "set", _set, "change settings; the namespace comes into being if it is new",
         example="z4t namespace set welcome_emails --attempts-max 5 --ack-deadline 30s --retention 7d",
     )  # fmt: skip
-    setting.add_argument("--ack-deadline", type=duration, metavar="DURATION", help="how long a lease lasts")
-    setting.add_argument("--attempts-max", type=positive, metavar="N", help="then a task is dead")
     setting.add_argument(
-        "--backoff-min", type=duration, metavar="DURATION", help="pause after the first failure"
+        "--ack-deadline", type=parse_duration_argument, metavar="DURATION", help="how long a lease lasts"
     )
-    setting.add_argument("--backoff-max", type=duration, metavar="DURATION", help="the longest pause")
+    setting.add_argument("--attempts-max", type=parse_count_argument, metavar="N", help="then a task is dead")
+    setting.add_argument(
+        "--backoff-min",
+        type=parse_duration_argument,
+        metavar="DURATION",
+        help="pause after the first failure",
+    )
+    setting.add_argument(
+        "--backoff-max", type=parse_duration_argument, metavar="DURATION", help="the longest pause"
+    )
     setting.add_argument("--backoff-multiplier", type=float, metavar="X", help="growth of the pause")
-    setting.add_argument("--retention", type=duration, metavar="DURATION", help="keep finished tasks so long")
+    setting.add_argument(
+        "--retention", type=parse_duration_argument, metavar="DURATION", help="keep finished tasks so long"
+    )
     _add_limits(setting, "", "of the namespace")
     _add_limits(setting, "key-", "under each limit key")
     pause = _named(nouns, "pause", _pause, "deliver nothing until resumed")
     until = pause.add_mutually_exclusive_group()
-    until.add_argument("--until", type=instant, metavar="TIME", help="resume by itself then")
+    until.add_argument("--until", type=parse_time_argument, metavar="TIME", help="resume by itself then")
     until.add_argument(
-        "--for", dest="length", type=duration, metavar="DURATION", help="resume by itself after"
+        "--for",
+        dest="length",
+        type=parse_duration_argument,
+        metavar="DURATION",
+        help="resume by itself after",
     )
     _named(nouns, "resume", _resume, "deliver again")
     purge = _named(
@@ -132,7 +143,7 @@ def _rate(text: str) -> float:
 
 def _list(options: argparse.Namespace) -> None:
     now = datetime.now(UTC)
-    with connected(options) as client:
+    with connect(options) as client:
         found = client.namespaces.list()
         if options.output == "json":
             for namespace in found:
@@ -142,8 +153,8 @@ def _list(options: argparse.Namespace) -> None:
 
 
 def _show(options: argparse.Namespace) -> None:
-    with connected(options) as client:
-        _print(options, client.namespaces.get(namespace_of(options, options.name)))
+    with connect(options) as client:
+        _print(options, client.namespaces.get(read_namespace(options, options.name)))
 
 
 def _set(options: argparse.Namespace) -> None:
@@ -161,13 +172,13 @@ def _set(options: argparse.Namespace) -> None:
     }
     if not any(value is not None for value in given.values()):
         raise CommandError("say what to set, for example --attempts-max 5", USAGE)
-    with connected(options, led=True) as client:
+    with connect(options, led=True) as client:
         _change(options, client, lambda name: client.namespaces.set(name, **given))
 
 
 def _list_limits(options: argparse.Namespace) -> None:
-    name = namespace_of(options, options.name)
-    with connected(options) as client:
+    name = read_namespace(options, options.name)
+    with connect(options) as client:
         client.namespaces.get(name)
         found = client.namespaces.limits(name)
         if options.output == "json":
@@ -179,7 +190,7 @@ def _list_limits(options: argparse.Namespace) -> None:
 
 def _show_limit(options: argparse.Namespace) -> None:
     name, key = _key_of(options)
-    with connected(options) as client:
+    with connect(options) as client:
         _print_limit(options, client.namespaces.limit(name, key))
 
 
@@ -197,7 +208,7 @@ def _change_limit(
     options: argparse.Namespace, running_max: int | None, starts_per_second: float | None
 ) -> None:
     name, key = _key_of(options)
-    with connected(options, led=True) as client, _saying_if_new(client, name):
+    with connect(options, led=True) as client, _saying_if_new(client, name):
         limit = client.namespaces.set_limit(
             name, key, running_max=running_max, starts_per_second=starts_per_second
         )
@@ -209,7 +220,7 @@ def _key_of(options: argparse.Namespace) -> tuple[str, str]:
     *named, key = options.references
     if len(named) > 1:
         raise CommandError("give one namespace and one limit key", USAGE)
-    return namespace_of(options, named[0] if named else None), key
+    return read_namespace(options, named[0] if named else None), key
 
 
 def _print_limit(options: argparse.Namespace, limit: Limit) -> None:
@@ -219,7 +230,7 @@ def _print_limit(options: argparse.Namespace, limit: Limit) -> None:
         titles = (title.lower() for title in LIMIT_TITLES)
         print_pairs([("namespace", limit.namespace), *zip(titles, limit_row(limit), strict=True)])
     if limit.group_tasks and not limit.running + limit.waiting:
-        tasks = counted(limit.group_tasks, "task")
+        tasks = format_count(limit.group_tasks, "task")
         print(
             f"z4t: {limit.limit_key!r} is a group with {tasks}, which the limits of a key do not hold: "
             "to hold them, pause the namespace",
@@ -232,20 +243,20 @@ def _pause(options: argparse.Namespace) -> None:
     if until is not None and until <= datetime.now(UTC):
         flag = "--until" if options.length is None else "--for"
         raise CommandError(f"{flag}: must end in the future", USAGE)
-    with connected(options, led=True) as client:
+    with connect(options, led=True) as client:
         _change(options, client, lambda name: client.namespaces.pause(name, until=until))
 
 
 def _resume(options: argparse.Namespace) -> None:
-    name = namespace_of(options, options.name)
-    with connected(options, led=True) as client:
+    name = read_namespace(options, options.name)
+    with connect(options, led=True) as client:
         client.namespaces.get(name)
         _print(options, client.namespaces.resume(name))
 
 
 def _change(options: argparse.Namespace, client: Client, change: Callable[[str], Namespace]) -> None:
     """Print what ``change`` made of the namespace."""
-    name = namespace_of(options, options.name)
+    name = read_namespace(options, options.name)
     with _saying_if_new(client, name):
         _print(options, change(name))
 
@@ -266,8 +277,8 @@ def _saying_if_new(client: Client, name: str) -> Iterator[None]:
 
 
 def _purge(options: argparse.Namespace) -> int:
-    namespace = namespace_of(options, options.name)
-    with connected(options, led=not options.dry_run) as client:
+    namespace = read_namespace(options, options.name)
+    with connect(options, led=not options.dry_run) as client:
         count = change_range(options, client, namespace, "purge", states=options.states)
     if options.output == "json":
         print_json({"changed": count, "dry_run": options.dry_run})
@@ -277,17 +288,17 @@ def _purge(options: argparse.Namespace) -> int:
 
 
 def _delete(options: argparse.Namespace) -> None:
-    name = namespace_of(options, options.name)
-    with connected(options, led=True) as client:
+    name = read_namespace(options, options.name)
+    with connect(options, led=True) as client:
         tasks = sum(client.namespaces.get(name).tasks.values())
-        confirm(f"delete {name!r} with {counted(tasks, 'task')}?", yes=options.yes)
+        confirm(f"delete {name!r} with {format_count(tasks, 'task')}?", yes=options.yes)
         count = client.namespaces.delete(name, timeout_s=options.timeout_s or _DAY_S)
     if options.output == "json":
         print_json({"deleted": name, "tasks": count})
     elif name.endswith("*") and not count:
         print(f"the settings for {name!r} are deleted; namespaces that begin so stay, as they are")
     else:
-        print(f"{name!r} is deleted, with {counted(count, 'task')}")
+        print(f"{name!r} is deleted, with {format_count(count, 'task')}")
 
 
 def _print(options: argparse.Namespace, namespace: Namespace) -> None:

@@ -13,20 +13,10 @@ from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from typing import IO, TYPE_CHECKING, Final, TypeVar
 
-from z4sql.cli.base.command import (
-    FAILED,
-    INTERRUPTED,
-    OK,
-    USAGE,
-    CommandError,
-    Commands,
-    add_command,
-    asynchronous,
-    counted,
-    positive,
-    print_json,
-    reached,
-)
+from z4sql.cli.base.connection import create_async_client, order_endpoints
+from z4sql.cli.base.errors import FAILED, INTERRUPTED, OK, USAGE, CommandError
+from z4sql.cli.base.output import format_count, print_json
+from z4sql.cli.base.parser import Commands, add_command, parse_count_argument
 from z4sql.times import parse_duration, parse_instant
 
 if TYPE_CHECKING:
@@ -81,7 +71,9 @@ def add(commands: Commands) -> None:
         example="z4t produce - -ns welcome_emails < tasks.jsonl",
     )  # fmt: skip
     parser.add_argument("file", nargs="?", default="-", metavar="FILE", help="- or nothing: standard input")
-    parser.add_argument("--batch", type=positive, default=BATCH, metavar="N", help="tasks in a batch at most")
+    parser.add_argument(
+        "--batch", type=parse_count_argument, default=BATCH, metavar="N", help="tasks in a batch at most"
+    )
     parser.add_argument(
         "--request-ids",
         metavar="PREFIX",
@@ -207,7 +199,7 @@ def _produce(options: argparse.Namespace) -> int:
     import asyncio
 
     file = _opened(options.file)
-    endpoints = [] if options.dry_run else reached(options, led=True)
+    endpoints = [] if options.dry_run else order_endpoints(options, led=True)
     producer = _Producer(options)
     try:
         asyncio.run(producer.run(file, endpoints))
@@ -263,7 +255,7 @@ class _Producer:
         if self._options.dry_run:
             await self._send_all(lines, room, None)
             return
-        async with asynchronous(self._options, endpoints, _TIMEOUT_S) as client:
+        async with create_async_client(self._options, endpoints, _TIMEOUT_S) as client:
             await self._send_all(lines, room, client)
 
     def counts(self) -> str:
@@ -271,7 +263,7 @@ class _Producer:
         done = "would be created" if self._options.dry_run else "created"
         too_late = f", {self._too_late} too late to be delivered" if self._too_late else ""
         failed = f", {self.failed} failed" if self.failed else ""
-        return f"{counted(self._created, 'task')} {done}{too_late}{failed}"
+        return f"{format_count(self._created, 'task')} {done}{too_late}{failed}"
 
     async def _send_all(
         self,

@@ -22,18 +22,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
-from z4sql.cli.base.command import (
-    OK,
-    USAGE,
-    CommandError,
-    access,
-    code_of,
-    counted,
-    duration,
-    namespace_of,
-    positive,
-    reached,
-)
+from z4sql.cli.base.connection import order_endpoints, read_access
+from z4sql.cli.base.errors import OK, USAGE, CommandError, choose_exit_code
+from z4sql.cli.base.output import format_count
+from z4sql.cli.base.parser import parse_count_argument, parse_duration_argument, read_namespace
 from z4sql.urls import Redactor, strip_credentials, strip_to_origin
 
 if TYPE_CHECKING:
@@ -61,9 +53,15 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help="the secrets to sign with, one a line [themselves in Z4_PUSH_SECRET]; made when not there",
     )
-    parser.add_argument("--concurrency", type=positive, default=10, metavar="N", help="requests at once")
     parser.add_argument(
-        "--answer-within", type=duration, default=_ANSWER, metavar="DURATION", help="30s when not given"
+        "--concurrency", type=parse_count_argument, default=10, metavar="N", help="requests at once"
+    )
+    parser.add_argument(
+        "--answer-within",
+        type=parse_duration_argument,
+        default=_ANSWER,
+        metavar="DURATION",
+        help="30s when not given",
     )
 
 
@@ -72,12 +70,14 @@ def run(options: argparse.Namespace) -> int:
     from z4sql.client import Worker, Z4Error
 
     try:
-        namespace = namespace_of(options, options.name)
+        namespace = read_namespace(options, options.name)
         endpoint = Endpoint(
             options.to, signing(options), options.answer_within.total_seconds(), options.concurrency
         )
-        shown = access(options)
-        worker = Worker(reached(options), name=f"push-{os.getpid()}", token=shown.token, tls=shown.tls)
+        shown = read_access(options)
+        worker = Worker(
+            order_endpoints(options), name=f"push-{os.getpid()}", token=shown.token, tls=shown.tls
+        )
         worker.handler(namespace, concurrency=options.concurrency)(endpoint.post)
         print(
             f"z4 push: tasks of {namespace!r} go to {strip_to_origin(options.to)}",
@@ -90,7 +90,7 @@ def run(options: argparse.Namespace) -> int:
         return problem.code
     except Z4Error as problem:
         print(f"z4 push: {problem}", file=sys.stderr)
-        return code_of(problem)
+        return choose_exit_code(problem)
     return OK
 
 
@@ -246,7 +246,7 @@ def signing(options: argparse.Namespace) -> Callable[[], Sequence[bytes]]:
             if (now := _mark(file)) != mark:
                 mark = now
                 latest = _read(file)
-                print(f"z4 push: signs with {counted(len(latest), 'secret')} of {file}", file=sys.stderr)
+                print(f"z4 push: signs with {format_count(len(latest), 'secret')} of {file}", file=sys.stderr)
         except CommandError as problem:
             # Whoever changes it may be in the middle of that.
             print(f"z4 push: {problem}; the former secrets go on", file=sys.stderr)

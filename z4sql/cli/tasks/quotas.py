@@ -8,17 +8,10 @@ from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from z4sql.cli.base.command import (
-    NOT_FOUND,
-    USAGE,
-    CommandError,
-    Commands,
-    add_command,
-    connected,
-    namespace_of,
-    print_json,
-)
-from z4sql.cli.base.output import print_table
+from z4sql.cli.base.connection import connect
+from z4sql.cli.base.errors import NOT_FOUND, USAGE, CommandError
+from z4sql.cli.base.output import print_json, print_table
+from z4sql.cli.base.parser import Commands, add_command, read_namespace
 
 if TYPE_CHECKING:
     from z4sql.client import Quota
@@ -80,13 +73,13 @@ def _parse_max_bytes(text: str) -> int | None:
 
 
 def _list(options: argparse.Namespace) -> None:
-    with connected(options) as client:
+    with connect(options) as client:
         _print(options, client.quotas.list())
 
 
 def _get(options: argparse.Namespace) -> None:
-    name = namespace_of(options, options.name)
-    with connected(options) as client:
+    name = read_namespace(options, options.name)
+    with connect(options) as client:
         quotas = list(client.quotas.list(name))
     if not quotas:
         raise CommandError(f"no quota applies to {name!r}", NOT_FOUND)
@@ -94,16 +87,16 @@ def _get(options: argparse.Namespace) -> None:
 
 
 def _set(options: argparse.Namespace) -> None:
-    name = namespace_of(options, options.name)
+    name = read_namespace(options, options.name)
     if options.max_tasks is ... and options.max_bytes is ...:
         raise CommandError("specify --max-tasks, --max-bytes or both", USAGE)
-    with connected(options, led=True) as client:
+    with connect(options, led=True) as client:
         _print(options, [client.quotas.set(name, max_tasks=options.max_tasks, max_bytes=options.max_bytes)])
 
 
 def _delete(options: argparse.Namespace) -> None:
-    name = namespace_of(options, options.name)
-    with connected(options, led=True) as client:
+    name = read_namespace(options, options.name)
+    with connect(options, led=True) as client:
         if not any(quota.namespace == name for quota in client.quotas.list(name)):
             raise CommandError(f"quota not found: {name!r}", NOT_FOUND)
         client.quotas.delete(name)

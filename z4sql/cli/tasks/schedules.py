@@ -8,17 +8,10 @@ from datetime import UTC, date, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from z4sql.cli.base.command import (
-    USAGE,
-    CommandError,
-    Commands,
-    add_command,
-    connected,
-    duration,
-    namespace_of,
-    print_json,
-)
-from z4sql.cli.base.output import bytes_json, print_pairs, print_table
+from z4sql.cli.base.connection import connect
+from z4sql.cli.base.errors import USAGE, CommandError
+from z4sql.cli.base.output import bytes_json, print_json, print_pairs, print_table
+from z4sql.cli.base.parser import Commands, add_command, parse_duration_argument, read_namespace
 from z4sql.cli.tasks.tasks import add_content_flags, given_metadata, given_payload
 from z4sql.times import format_both, format_duration, format_instant
 
@@ -47,11 +40,15 @@ def add(commands: Commands) -> None:
     )  # fmt: skip
     when = create.add_mutually_exclusive_group(required=True)
     when.add_argument("--cron", default="", metavar="'M H D M W'", help="minute, hour, day, month, weekday")
-    when.add_argument("--every", type=duration, metavar="DURATION", help="again and again after so long")
+    when.add_argument(
+        "--every", type=parse_duration_argument, metavar="DURATION", help="again and again after so long"
+    )
     create.add_argument("--time-zone", default="", metavar="ZONE", help="as Europe/Berlin; UTC if not given")
     create.add_argument("--first-day", type=_day, metavar="DAY", help="not before it, as 2026-12-31")
     create.add_argument("--last-day", type=_day, metavar="DAY", help="not after it")
-    create.add_argument("--jitter", type=duration, metavar="DURATION", help="up to so much later, at random")
+    create.add_argument(
+        "--jitter", type=parse_duration_argument, metavar="DURATION", help="up to so much later, at random"
+    )
     create.add_argument(
         "--overlap",
         default="",
@@ -65,7 +62,10 @@ def add(commands: Commands) -> None:
         help="after an outage: make the last of the missed tasks, none, or all",
     )
     create.add_argument(
-        "--catch-up-within", type=duration, metavar="DURATION", help="with --catch-up all: of so long; 7d"
+        "--catch-up-within",
+        type=parse_duration_argument,
+        metavar="DURATION",
+        help="with --catch-up all: of so long; 7d",
     )
     add_content_flags(create)
     listing = add_command(nouns, "list", _list, "print the schedules of a namespace, or all")
@@ -87,7 +87,7 @@ def _day(text: str) -> date:
 def _reference(options: argparse.Namespace) -> tuple[str, str]:
     """The namespace, and the schedule's name; -ns takes the place of the first."""
     given = list(options.references)
-    namespace = namespace_of(options, None if options.namespace or not given else given.pop(0))
+    namespace = read_namespace(options, None if options.namespace or not given else given.pop(0))
     if len(given) > 1:
         raise CommandError("give one namespace and one name", USAGE)
     return namespace, given[0] if given else ""
@@ -95,7 +95,7 @@ def _reference(options: argparse.Namespace) -> tuple[str, str]:
 
 def _create(options: argparse.Namespace) -> None:
     namespace, name = _reference(options)
-    with connected(options, led=True) as client:
+    with connect(options, led=True) as client:
         schedule = client.schedule(
             namespace,
             name=name,
@@ -119,7 +119,7 @@ def _create(options: argparse.Namespace) -> None:
 
 def _list(options: argparse.Namespace) -> None:
     namespace = options.name or options.namespace or options.queue or ""
-    with connected(options) as client:
+    with connect(options) as client:
         found = client.schedules.list(namespace)
         if options.output == "json":
             for schedule in found:
@@ -129,7 +129,7 @@ def _list(options: argparse.Namespace) -> None:
 
 
 def _show(options: argparse.Namespace) -> None:
-    with connected(options, led=True) as client:
+    with connect(options, led=True) as client:
         _print(options, client.schedules.get(*_reference(options)))
 
 
@@ -142,13 +142,13 @@ def _resume(options: argparse.Namespace) -> None:
 
 
 def _change(options: argparse.Namespace, change: Callable[..., Schedule]) -> None:
-    with connected(options, led=True) as client:
+    with connect(options, led=True) as client:
         _print(options, change(client, *_reference(options)))
 
 
 def _run_now(options: argparse.Namespace) -> None:
     namespace, name = _reference(options)
-    with connected(options, led=True) as client:
+    with connect(options, led=True) as client:
         task_id = client.schedules.run_now(namespace, name)
     if options.output == "json":
         print_json({"id": task_id, "namespace": namespace})
@@ -157,7 +157,7 @@ def _run_now(options: argparse.Namespace) -> None:
 
 
 def _delete(options: argparse.Namespace) -> None:
-    with connected(options, led=True) as client:
+    with connect(options, led=True) as client:
         client.schedules.delete(*_reference(options))
 
 

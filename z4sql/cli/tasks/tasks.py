@@ -10,34 +10,31 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from z4sql.cli.base.command import (
-    FAILED,
-    OK,
-    USAGE,
-    CommandError,
-    Commands,
-    add_command,
-    add_range_flags,
-    confirm,
-    connected,
-    counted,
-    duration,
-    instant,
-    namespace_of,
-    positive,
-    print_json,
-    references,
-)
+from z4sql.cli.base.connection import connect
+from z4sql.cli.base.errors import FAILED, OK, USAGE, CommandError, choose_exit_code, report
 from z4sql.cli.base.output import (
     EVENT_TITLES,
     LIST_TITLES,
     bytes_json,
+    confirm,
     event_rows,
+    format_count,
+    print_json,
     print_pairs,
     print_table,
     task_json,
     task_pairs,
     task_row,
+)
+from z4sql.cli.base.parser import (
+    Commands,
+    add_command,
+    add_range_flags,
+    parse_count_argument,
+    parse_duration_argument,
+    parse_time_argument,
+    read_namespace,
+    read_task_references,
 )
 from z4sql.cli.base.terminal import data_stdout
 from z4sql.diagnostics.explanation import explain
@@ -64,16 +61,22 @@ def _add_task_commands(commands: Commands) -> None:
     )  # fmt: skip
     create.add_argument("name", nargs="?", metavar="NAMESPACE")
     when = create.add_mutually_exclusive_group()
-    when.add_argument("--at", metavar="TIME", type=instant, help="when it is due; now when not given")
-    when.add_argument("--in", dest="delay", metavar="DURATION", type=duration, help="due after so long")
+    when.add_argument(
+        "--at", metavar="TIME", type=parse_time_argument, help="when it is due; now when not given"
+    )
+    when.add_argument(
+        "--in", dest="delay", metavar="DURATION", type=parse_duration_argument, help="due after so long"
+    )
     add_content_flags(create)
-    create.add_argument("--expire", metavar="TIME", type=instant, help="not delivered at or after this")
+    create.add_argument(
+        "--expire", metavar="TIME", type=parse_time_argument, help="not delivered at or after this"
+    )
     create.add_argument("--request-id", default="", metavar="ID", help="the same id gives the same task")
     create.add_argument(
         "--unique-key", default="", metavar="KEY", help="one unfinished task has it at a time"
     )
     create.add_argument(
-        "--unique-for", metavar="DURATION", type=duration, help="and for so long, even if done"
+        "--unique-for", metavar="DURATION", type=parse_duration_argument, help="and for so long, even if done"
     )
     create.add_argument(
         "--on-existing",
@@ -108,7 +111,9 @@ def _add_task_commands(commands: Commands) -> None:
         example="z4t task reschedule welcome_emails 4003NPD1EW7TK0000000000000 --at +3h",
     )  # fmt: skip
     _add_references(reschedule)
-    reschedule.add_argument("--at", metavar="TIME", type=instant, required=True, help="the new deliver_at")
+    reschedule.add_argument(
+        "--at", metavar="TIME", type=parse_time_argument, required=True, help="the new deliver_at"
+    )
 
 
 def add_content_flags(parser: argparse.ArgumentParser) -> None:
@@ -143,7 +148,10 @@ def _add_dead_commands(commands: Commands) -> None:
 def _add_list_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", nargs="?", metavar="NAMESPACE")
     parser.add_argument(
-        "--limit", type=positive, default=_LIST_LIMIT, help=f"at most so many; {_LIST_LIMIT} when not given"
+        "--limit",
+        type=parse_count_argument,
+        default=_LIST_LIMIT,
+        help=f"at most so many; {_LIST_LIMIT} when not given",
     )
     parser.add_argument("--all", action="store_true", help="without a limit")
     parser.add_argument("--payload", action="store_true", dest="with_payload", help="with payloads (json)")
@@ -159,12 +167,12 @@ def _add_references(parser: argparse.ArgumentParser) -> None:
 
 
 def _create(options: argparse.Namespace) -> None:
-    namespace = namespace_of(options, options.name)
+    namespace = read_namespace(options, options.name)
     metadata = given_metadata(options.metadata)
     payload = given_payload(options)
     if options.expire is not None and options.expire <= datetime.now(UTC):
         raise CommandError("--expire: must lie in the future", USAGE)
-    with connected(options, led=True) as client:
+    with connect(options, led=True) as client:
         task_id = client.create(
             namespace,
             deliver_at=options.at,
@@ -210,8 +218,8 @@ def given_payload(options: argparse.Namespace) -> bytes:
 
 
 def _get(options: argparse.Namespace) -> None:
-    namespace, ids = references(options, options.references)
-    with connected(options, led=True) as client:
+    namespace, ids = read_task_references(options, options.references)
+    with connect(options, led=True) as client:
         for at, task_id in enumerate(ids):
             task = client.get(namespace, task_id, linearizable=True)
             if options.output == "json":
@@ -226,8 +234,8 @@ def _get(options: argparse.Namespace) -> None:
 
 
 def _wait(options: argparse.Namespace) -> None:
-    namespace, ids = references(options, options.references)
-    with connected(options) as client:
+    namespace, ids = read_task_references(options, options.references)
+    with connect(options) as client:
         for task_id in ids:
             result = client.wait(namespace, task_id, timeout_s=options.timeout_s)
             if options.output == "json":
@@ -238,8 +246,8 @@ def _wait(options: argparse.Namespace) -> None:
 
 
 def _explain(options: argparse.Namespace) -> None:
-    namespace, ids = references(options, options.references)
-    with connected(options, led=True) as client:
+    namespace, ids = read_task_references(options, options.references)
+    with connect(options, led=True) as client:
         settings = _settings(client, namespace)
         for at, task_id in enumerate(ids):
             task = client.get(namespace, task_id, linearizable=True)
@@ -286,9 +294,9 @@ def _dead_list(options: argparse.Namespace) -> None:
 
 
 def _print_list(options: argparse.Namespace, states: tuple[str, ...]) -> None:
-    namespace = namespace_of(options, options.name)
+    namespace = read_namespace(options, options.name)
     limit = None if options.all else options.limit
-    with connected(options) as client:
+    with connect(options) as client:
         tasks = client.list(
             namespace,
             deliver_from=options.deliver_from,
@@ -333,8 +341,8 @@ def _remove(options: argparse.Namespace) -> int:
 
 def _change(options: argparse.Namespace, change: Callable[[Client, str, str], Task | None]) -> int:
     """Change each task; the others are changed, too, when one cannot be."""
-    namespace, ids = references(options, options.references)
-    with connected(options, led=True) as client:
+    namespace, ids = read_task_references(options, options.references)
+    with connect(options, led=True) as client:
         return _each(client, options, change, namespace, ids)
 
 
@@ -345,7 +353,6 @@ def _each(
     namespace: str,
     ids: Iterable[str],
 ) -> int:
-    from z4sql.cli.base.command import code_of, report
     from z4sql.client import InvalidTask, NotFound, PreconditionFailed
 
     worst = OK
@@ -355,7 +362,7 @@ def _each(
         except (InvalidTask, NotFound, PreconditionFailed) as problem:
             text = str(problem)
             report(text if task_id in text else f"{task_id}: {text}")
-            worst = code_of(problem) if worst in (OK, code_of(problem)) else FAILED
+            worst = choose_exit_code(problem) if worst in (OK, choose_exit_code(problem)) else FAILED
             continue
         if options.output == "json" and task is not None and task.is_redacted:
             print_json(
@@ -386,9 +393,9 @@ def _redrive(options: argparse.Namespace) -> int:
         return _change(options, lambda client, *one: client.redrive(*one))
     if len(options.references) > 1:
         raise CommandError("with --all, name the namespace only", USAGE)
-    namespace = namespace_of(options, next(iter(options.references), None))
+    namespace = read_namespace(options, next(iter(options.references), None))
     states = options.states or ("dead",)
-    with connected(options, led=not options.dry_run) as client:
+    with connect(options, led=not options.dry_run) as client:
         count = change_range(options, client, namespace, "redrive", states=states)
     if options.output == "json":
         print_json({"changed": count, "dry_run": options.dry_run})
@@ -400,7 +407,7 @@ def _redrive(options: argparse.Namespace) -> int:
 def changed_text(options: argparse.Namespace, count: int, done: str) -> str:
     """``2 tasks were purged``, or would be."""
     were = "would be" if options.dry_run else "was" if count == 1 else "were"
-    return f"{counted(count, 'task')} {were} {done}"
+    return f"{format_count(count, 'task')} {were} {done}"
 
 
 def change_range(
@@ -435,5 +442,5 @@ def change_range(
         count = carry_out(dry_run=True)
         if not count:
             return 0
-        confirm(f"{change} {counted(count, noun)} of {namespace!r}?", yes=False)
+        confirm(f"{change} {format_count(count, noun)} of {namespace!r}?", yes=False)
     return carry_out(dry_run=False)

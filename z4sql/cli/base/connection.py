@@ -1,0 +1,396 @@
+"""Selects an endpoint, opens clients, and explains why a cluster cannot be reached.
+
+gRPC and the client library are imported inside the functions, so that ``--help`` does not load them.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import cache
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING, Any, Final
+
+from z4sql.cli.base.errors import NO_SERVICE_HINT, UNAVAILABLE, USAGE, CommandError, report
+from z4sql.times import format_duration
+
+if TYPE_CHECKING:
+    from z4sql.client import AsyncClient, Client
+    from z4sql.client.connection import Access
+    from z4sql.proto import z4_pb2 as pb
+
+DEFAULT_ENDPOINT: Final = "127.0.0.1:6355"
+TASKS: Final = "tasks"
+"""Name of the shard that stores tasks. Its leader is the leader of the cluster."""
+TIMEOUT_S: Final = 10.0
+"""Default timeout of a client call."""
+ANSWER_TIMEOUT_S: Final = 3.0
+"""Maximum time to wait for the first response from a peer."""
+_PROBE_TIMEOUT_S: Final = 1.0
+_PAUSE_S: Final = 0.2
+_ELECTION_WAIT_S: Final = 2.0
+"""Default time to wait for the election of a new leader."""
+_MAX_CLOCK_SKEW: Final = timedelta(seconds=5)
+_MAX_PORT: Final = 65_535
+_REFUSED_CERTIFICATE: Final = "CERTIFICATE_VERIFY_FAILED: "
+"""Text that precedes the reason, such as ``certificate has expired``, in gRPC's error message."""
+_NAME_MISMATCH: Final = "Hostname Verification"
+"""Text in gRPC's error message if a valid certificate does not match the host name."""
+_report_once = cache(report)
+
+
+@contextmanager
+def connect(options: argparse.Namespace, *, led: bool = False, shard: str = TASKS) -> Iterator[Client]:
+    """Open a client for the cluster. The arguments and errors are those of `order_endpoints`."""
+    # Skip the endpoints that just timed out, or the client would wait for them again.
+    found = [
+        one for one in order_endpoints(options, led=led, shard=shard) if one not in options.silent_endpoints
+    ]
+    shown = read_access(options)
+    from z4sql.client import Client
+
+    timeout_s = options.timeout_s or TIMEOUT_S
+    with Client(found, timeout_s=timeout_s, token=shown.token, tls=shown.tls) as client:
+        yield client
+
+
+def create_async_client(options: argparse.Namespace, endpoints: list[str], timeout_s: float) -> AsyncClient:
+    """Create a client for concurrent calls. ``--timeout`` overrides the default `timeout_s`."""
+    from z4sql.client import AsyncClient
+
+    shown = read_access(options)
+    return AsyncClient(endpoints, timeout_s=options.timeout_s or timeout_s, token=shown.token, tls=shown.tls)
+
+
+def read_endpoints(options: argparse.Namespace) -> list[str]:
+    """Return the addresses from ``--endpoint``, or else from ``Z4_ENDPOINT``, or else the default.
+
+    Raises:
+        CommandError: An address is not of the form HOST:PORT.
+    """
+    given = options.endpoints or os.environ.get("Z4_ENDPOINT") or DEFAULT_ENDPOINT
+    found = [one.strip() for one in given.split(",") if one.strip()]
+    for one in found or [given]:
+        host, _, port = one.rpartition(":")
+        # Reject URLs and IPv6 addresses without brackets here, because gRPC only reports them as unreachable.
+        is_one = host.startswith("[") or ":" not in host
+        if not host or not is_one or not port.isdecimal() or not 0 < int(port) <= _MAX_PORT:
+            raise CommandError(f"-t: {one!r} is not HOST:PORT, for example {DEFAULT_ENDPOINT}", USAGE)
+    return found
+
+
+def read_access(options: argparse.Namespace) -> Access:
+    """Return the token and the TLS configuration from the flags and environment variables.
+
+    Raises:
+        CommandError: A file is unreadable or invalid, or a token would be sent to a remote host without TLS.
+    """
+    from z4sql.client.connection import Access, Tls, TokenFile
+
+    token: str | TokenFile = os.environ.get("Z4_TOKEN", "")
+    token_file = options.token_file or ("" if token else os.environ.get("Z4_TOKEN_FILE"))
+    authority = options.ca_file or os.environ.get("Z4_TLS_CA_FILE")
+    try:
+        if token_file:
+            token = TokenFile(token_file)
+        shown = Access(
+            token, Tls(authority, options.certificate_file, options.key_file) if authority else None
+        )
+        if shown.tls is not None:
+            shown.tls.credentials()
+        for endpoint in read_endpoints(options):
+            shown.check(endpoint)
+    except OSError as problem:
+        raise CommandError(f"{problem.filename}: {problem.strerror}", USAGE) from None
+    except ValueError as problem:
+        raise CommandError(str(problem), USAGE) from None
+    return shown
+
+
+def order_endpoints(options: argparse.Namespace, *, led: bool = False, shard: str = TASKS) -> list[str]:
+    """Return all endpoints, with the preferred one first.
+
+    Args:
+        options: The parsed command line.
+        led: Whether the command needs a leader. If so, wait for one.
+        shard: The shard that needs a leader.
+
+    Raises:
+        CommandError: No endpoint is usable, or a leader is needed and there is none.
+    """
+    first = wait_for_leader(options, shard) if led else choose_endpoint(options)
+    return [first, *(other for other in read_endpoints(options) if other != first)]
+
+
+def choose_endpoint(options: argparse.Namespace) -> str:
+    """Return a responding endpoint, preferring one that knows the leader.
+
+    Raises:
+        CommandError: No endpoint responds, or the best one is not a member of a cluster.
+    """
+    endpoint, info = probe_endpoints(options)
+    if info is not None and info.absence:
+        raise CommandError(_describe_missing_leader(options, info), UNAVAILABLE)
+    return endpoint
+
+
+def wait_for_leader(options: argparse.Namespace, shard: str = TASKS) -> str:
+    """Wait until both the cluster and `shard` have a leader, and return an endpoint that reports this.
+
+    Raises:
+        CommandError: No leader was elected in time. The message names the missing voters.
+    """
+    until_s = time.monotonic() + (options.timeout_s or _ELECTION_WAIT_S)
+    while True:
+        endpoint, info = probe_endpoints(options)
+        if info is None or (info.leader_address and not _is_leaderless(info, shard)):
+            return endpoint
+        if time.monotonic() + _PAUSE_S >= until_s:
+            raise CommandError(_describe_missing_leader(options, info, shard), UNAVAILABLE)
+        time.sleep(_PAUSE_S)
+
+
+def _is_leaderless(info: pb.ClusterInfo, shard: str) -> bool:
+    return any(one.name == shard and not one.leader_id for one in info.shards)
+
+
+def probe_endpoints(options: argparse.Namespace) -> tuple[str, pb.ClusterInfo | None]:
+    """Query all endpoints, and choose the best one according to `_rank`.
+
+    The first call waits for all endpoints, checks that they belong to one cluster, and stores its ID in
+    `options.cluster_id`. Later calls accept only that cluster.
+
+    Returns:
+        The endpoint and its view of the cluster. The view is None if the user may not read it.
+
+    Raises:
+        CommandError: No endpoint responds, or the endpoints belong to different clusters.
+    """
+    found, shown = read_endpoints(options), read_access(options)
+    import grpc
+
+    from z4sql.proto import z4_pb2 as pb
+
+    timeout_s = min(options.timeout_s or ANSWER_TIMEOUT_S, ANSWER_TIMEOUT_S)
+    views: dict[str, pb.ClusterInfo | None] = {}
+    problems: dict[str, str] = {}
+    asked_at = datetime.now(UTC)
+    for one, call in call_each(found, shown, timeout_s):
+        if call.code() is grpc.StatusCode.OK:
+            info = views[one] = pb.ClusterInfo.FromString(call.result())
+            if info.HasField("now") and (problem := describe_clock_skew(asked_at, info.now.ToDatetime(UTC))):
+                _report_once(problem)
+            if info.leader_address and options.cluster_id and info.cluster_id == options.cluster_id:
+                options.silent_endpoints -= {one}
+                return one, info
+        elif problem := describe_unreachable(one, call):
+            problems[one] = problem
+        elif _is_removed(call):
+            problems[one] = call.details()
+        else:
+            views[one] = None
+    if not views:
+        raise CommandError("; ".join([*_check_own_certificate(options), *problems.values()]), UNAVAILABLE)
+    options.silent_endpoints = frozenset(found).difference(views, problems)
+    _pin_cluster(options, views)
+    return max(views.items(), key=lambda one: _rank(one[1]))
+
+
+def _rank(info: pb.ClusterInfo | None) -> tuple[bool, bool, int]:
+    """Prefer a peer that knows a leader, then the leader itself, then the peer that knows more members."""
+    if info is None:
+        return False, False, 0
+    return bool(info.leader_address), info.leader_id == info.server_id, len(info.members)
+
+
+def _pin_cluster(options: argparse.Namespace, views: Mapping[str, pb.ClusterInfo | None]) -> None:
+    """Store the ID of the endpoints' cluster in `options`.
+
+    Raises:
+        CommandError: The endpoints belong to different clusters, or no longer to the stored one.
+    """
+    from z4sql.client.discovery import check_one_cluster
+    from z4sql.client.errors import ClusterMismatch
+
+    cluster_ids = {one: info.cluster_id for one, info in views.items() if info is not None}
+    denied = [one for one, info in views.items() if info is None]
+    cluster_ids |= identify_each(denied, read_access(options), ANSWER_TIMEOUT_S)[0]
+    try:
+        check_one_cluster(cluster_ids)
+    except ClusterMismatch as error:
+        raise CommandError(str(error), USAGE) from None
+    for one, cluster_id in cluster_ids.items():
+        options.cluster_id = options.cluster_id or cluster_id
+        if cluster_id not in ("", options.cluster_id):
+            raise CommandError(f"{one} now belongs to cluster {cluster_id}, not {options.cluster_id}")
+
+
+def identify_each(
+    addresses: Sequence[str], shown: Access, timeout_s: float
+) -> tuple[dict[str, str], dict[str, str]]:
+    """Query the cluster ID at all addresses concurrently, without sending the token.
+
+    Returns:
+        The cluster ID by address, which is empty for a peer without a cluster, and the reason for each
+        address that reported no ID.
+    """
+    import grpc
+
+    from z4sql.proto import z4_pb2 as pb
+
+    anonymous = replace(shown, token="")
+    cluster_ids: dict[str, str] = {}
+    problems = {one: f"no answer from {one} in time: is the peer well?" for one in addresses}
+    # Release 0.2.0 reports its cluster ID only in the second call.
+    for method, response in (("GetClusterId", pb.ClusterId), ("GetClusterInfo", pb.ClusterInfo)):
+        calls, addresses = list(call_each(addresses, anonymous, timeout_s, method)), []
+        for one, call in calls:
+            if call.code() is grpc.StatusCode.OK:
+                cluster_ids[one] = response.FromString(call.result()).cluster_id
+                del problems[one]
+                continue
+            problems[one] = (
+                describe_unreachable(one, call) or f"cannot verify the cluster at {one}: {call.details()}"
+            )
+            if call.code() is grpc.StatusCode.UNIMPLEMENTED:
+                addresses.append(one)
+    return cluster_ids, problems
+
+
+def call_each(
+    addresses: Sequence[str], shown: Access, timeout_s: float, method: str = "GetClusterInfo"
+) -> Iterator[tuple[str, Any]]:
+    """Call an Admin method at all addresses concurrently, and yield each address with its completed call.
+
+    After the first success, each remaining call gets only `_PROBE_TIMEOUT_S`, so that a frozen peer does not
+    delay every command by the full timeout.
+    """
+    import grpc
+
+    ended: SimpleQueue[tuple[str, Any]] = SimpleQueue()
+    left_s: float | None = None
+    with ExitStack() as stack:
+        for one in addresses:
+            ask = stack.enter_context(shown.dial_blocking(one)).unary_unary(f"/z4.Admin/{method}")
+            call = ask.future(b"", timeout=timeout_s, metadata=shown.metadata(one))
+            call.add_done_callback(lambda call, one=one: ended.put((one, call)))
+        for _ in addresses:
+            try:
+                one, call = ended.get(timeout=left_s)
+            except Empty:
+                return
+            if call.code() is grpc.StatusCode.OK:
+                left_s = _PROBE_TIMEOUT_S
+            yield one, call
+
+
+def _check_own_certificate(options: argparse.Namespace) -> Iterator[str]:
+    """Yield the defect of the client certificate, if any, because a peer rejects it without a reason."""
+    if options.certificate_file:
+        from h2rpc.certificates import problem_of
+
+        if problem := problem_of(Path(options.certificate_file).read_bytes()):
+            yield f"--cert {options.certificate_file}: {problem}"
+
+
+def describe_clock_skew(asked_at: datetime, told: datetime) -> str:
+    """Return a warning if the local clock differs from the cluster's, or else an empty string.
+
+    Relative times on the command line are resolved with the local clock, so skew shifts them.
+
+    Args:
+        asked_at: Local time at which the request was sent.
+        told: Cluster time in the response.
+    """
+    behind, ahead = told - datetime.now(UTC), asked_at - told
+    if max(behind, ahead) < _MAX_CLOCK_SKEW:
+        return ""
+    differs = f"{format_duration(behind)} behind" if behind > ahead else f"{format_duration(ahead)} ahead of"
+    return f"this machine's clock is {differs} the cluster's: so are times that are relative to now"
+
+
+def _is_removed(call: Any) -> bool:
+    """Return True if `call` failed because the peer has been removed from its cluster."""
+    from z4sql.rpc.errors import REMOVED, CallError
+
+    return CallError.as_said(call).reason == REMOVED
+
+
+def _describe_missing_leader(options: argparse.Namespace, info: pb.ClusterInfo, shard: str = TASKS) -> str:
+    """Probe the voters that `info` lists, and return a message that explains why there is no leader."""
+    if info.absence:
+        return f"{info.server_id} is a member of no cluster now: {info.absence}"
+    voters = {one.id for one in info.members if one.voter}
+    what = "there is no leader"
+    if info.leader_address:
+        what = f"the shard {shard!r} has no leader"
+        voters = {one for each in info.shards if each.name == shard for one in each.member_ids}
+    others = (one for one in info.members if one.id in voters and one.id != info.server_id)
+    places = {one.service_address: one.id for one in others if one.service_address}
+    cluster_ids, _ = identify_each(list(places), read_access(options), _PROBE_TIMEOUT_S)
+    answered = {one for one, found in cluster_ids.items() if found in ("", info.cluster_id)}
+    silent = sorted(f"{places[one]} ({one})" for one in places.keys() - answered)
+    emptied = sorted(f"{places[one]} ({one})" for one in answered if not cluster_ids[one])
+    verified = [one for one in answered if cluster_ids[one] == info.cluster_id]
+    calls = call_each(verified, read_access(options), _PROBE_TIMEOUT_S)
+    repairing = sorted(f"{places[one]} ({one})" for one, call in calls if _is_repairing(call))
+    if info.log_damage:
+        repairing += [f"{one.id} ({one.service_address})" for one in info.members if one.id == info.server_id]
+    if not silent and not emptied and not repairing:
+        return f"{what}, and nothing was done: all members answer; retry, or look at their logs"
+    lacking = []
+    if silent:
+        lacking.append(f"{' and '.join(silent)} {'does' if len(silent) == 1 else 'do'} not answer")
+    if emptied:
+        lacking.append(f"{' and '.join(emptied)} came up without data")
+    if repairing:
+        lacking.append(f"{' and '.join(repairing)} cannot vote with a damaged log")
+    return (
+        f"{what}, and nothing was done: {', '.join(lacking)}, "
+        f"and it takes {len(voters) // 2 + 1} of {len(voters)}"
+    )
+
+
+def _is_repairing(call: Any) -> bool:
+    """Return True if the peer that `call_each` queried is waiting for the repair of its log."""
+    import grpc
+
+    from z4sql.proto import z4_pb2 as pb
+
+    return call.code() is grpc.StatusCode.OK and bool(pb.ClusterInfo.FromString(call.result()).log_damage)
+
+
+def describe_unreachable(address: str, call: Any) -> str:
+    """Return why the completed `call` did not reach a peer, or an empty string if a peer responded."""
+    import grpc
+
+    details = call.details() or ""
+    match call.code():
+        case grpc.StatusCode.DEADLINE_EXCEEDED:
+            return f"no answer from {address} in time: is the peer well?"
+        case grpc.StatusCode.UNIMPLEMENTED:
+            return f"no z4 service at {address}: is this its service port?"
+        case grpc.StatusCode.UNAVAILABLE if "connect to remote host" in details or "resol" in details:
+            return f"cannot reach {address}: is the peer up, and is this its service port?"
+        case grpc.StatusCode.UNAVAILABLE if _REFUSED_CERTIFICATE in details:
+            from h2rpc.certificates import problem_at
+
+            reason = details.partition(_REFUSED_CERTIFICATE)[2].partition(":")[0]
+            reason = problem_at(address) or f"{reason}; --ca names its authority"
+            return f"the certificate of {address} is not accepted: {reason}"
+        case grpc.StatusCode.UNAVAILABLE if _NAME_MISMATCH in details:
+            from h2rpc.certificates import names_at
+
+            return (
+                f"the certificate of {address} is for other names: {', '.join(names_at(address)) or 'none'}"
+            )
+        case grpc.StatusCode.UNAVAILABLE if "connect" in details:
+            return f"no z4 service at {address}: {NO_SERVICE_HINT}"
+        case _:
+            return ""

@@ -1,0 +1,276 @@
+"""The argument parser, and the flags and argument types that several commands share."""
+
+from __future__ import annotations
+
+import argparse
+import re
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from difflib import get_close_matches
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+from z4sql.cli.base.connection import DEFAULT_ENDPOINT
+from z4sql.cli.base.errors import USAGE, CommandError
+from z4sql.times import parse_duration, parse_instant
+from z4sql.versions import RELEASE
+
+if TYPE_CHECKING:
+    pass
+
+STATES: Final = ("scheduled", "leased", "done", "dead", "canceled", "expired")
+_MAX_COUNT: Final = 10**15
+_BAD_COMMAND: Final = re.compile(r"argument COMMAND: invalid choice: '(.*)' \(choose from (.*)\)", re.DOTALL)
+Commands = Any
+"""The type that `add_subparsers` returns, which is private to argparse."""
+
+
+class Parser(argparse.ArgumentParser):
+    """An argument parser with one-line errors that accepts values such as ``-2h`` after a flag."""
+
+    def __init__(self, *arguments: object, **named: object) -> None:
+        super().__init__(*arguments, **named)  # type: ignore[arg-type]  # forwarded unchanged
+        self._negative_number_matcher = re.compile(r"-\d")
+
+    def error(self, message: str) -> NoReturn:
+        """Print a one-line error and exit with code 2. If the command is missing, print the help first."""
+        bad_command = _BAD_COMMAND.match(message)
+        if message.endswith("are required: COMMAND"):
+            self.print_help(sys.stderr)
+            message = "name a command"
+        elif bad_command is not None:
+            message = _describe_unknown(
+                "command", bad_command[1], bad_command[2].replace("'", "").split(", ")
+            )
+        message = message.removeprefix("argument ").replace("expected one argument", "needs a value")
+        self.exit(2, f"{self.prog}: {' '.join(message.split())}; see {self.prog} --help\n")
+
+    def refuse_rest(self, words: Sequence[str]) -> NoReturn:
+        """Exit with an error for the unrecognized `words`, and suggest a similar flag if there is one."""
+        flag = next((word for word in words if word.startswith("-")), None)
+        if flag is None:
+            self.error(f"one word too many: {words[0]!r}")
+        flag = flag.partition("=")[0]
+        if flag in self._option_string_actions:
+            self.error(f"{flag!r} belongs behind the command")
+        self.error(_describe_unknown("flag", flag, list(self._option_string_actions)))
+
+
+class PrintVersion(argparse.Action):
+    """The action of ``--version``."""
+
+    def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
+        print(f"{parser.prog} {RELEASE}")
+        parser.exit()
+
+
+def _describe_unknown(kind: str, given: str, known: Sequence[str]) -> str:
+    near = get_close_matches(given, known, n=1)
+    return f"{given!r} is no {kind}" + (f", did you mean {near[0]!r}" if near else "")
+
+
+def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:
+    """Return a parent parser with the flags that are accepted both before and after the command.
+
+    Args:
+        suppress: Omit the defaults, so that a subcommand does not overwrite flags that precede it.
+    """
+
+    def default(value: object) -> object:
+        return argparse.SUPPRESS if suppress else value
+
+    flags = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    # `probe_endpoints` stores what it learns about the endpoints here.
+    flags.set_defaults(cluster_id="", silent_endpoints=frozenset())
+    group = flags.add_argument_group("connection and output")
+    group.add_argument(
+        *("-t", "--endpoint"),
+        dest="endpoints",
+        metavar="HOST:PORT[,...]",
+        default=default(None),
+        help=f"service addresses of the peers (default: Z4_ENDPOINT, or {DEFAULT_ENDPOINT})",
+    )
+    group.add_argument(
+        *("-timeout", "--timeout"),
+        dest="timeout_s",
+        metavar="TIME",
+        type=_parse_timeout,
+        default=default(None),
+        help="timeout, such as 30s (default: depends on the command)",
+    )
+    group.add_argument(
+        *("-o", "--output"),
+        dest="output",
+        choices=("table", "json"),
+        default=default("table"),
+        help="output format; the JSON format is stable (default: table)",
+    )
+    group.add_argument(
+        *("-ns", "--namespace"),
+        dest="namespace",
+        metavar="NAME",
+        default=default(None),
+        help="namespace, for commands that take one",
+    )
+    for flag, name, meaning in (
+        (
+            "--token-file",
+            "token_file",
+            "file with the access token (default: the token in Z4_TOKEN, or Z4_TOKEN_FILE)",
+        ),
+        ("--ca", "ca_file", "CA certificate to trust; enables TLS (default: Z4_TLS_CA_FILE)"),
+        ("--cert", "certificate_file", "client certificate, if the peers require one"),
+        ("--key", "key_file", "private key of the client certificate"),
+    ):
+        group.add_argument(flag, dest=name, metavar="FILE", default=default(None), help=meaning)
+    group.add_argument("-q", dest="queue", metavar="NAME", default=default(None), help=argparse.SUPPRESS)
+    return flags
+
+
+def add_command(
+    commands: Commands,
+    name: str,
+    run: Callable[[argparse.Namespace], int | None] | None,
+    explanation: str,
+    *,
+    example: str = "",
+    about: Mapping[str, Any] | None = None,
+) -> argparse.ArgumentParser:
+    """Add a command that accepts the common flags, and return its parser.
+
+    Args:
+        commands: The subcommands of the parent parser.
+        name: The name of the command.
+        run: The function that executes the command, or None if the command only has subcommands.
+        explanation: The help text, in lowercase and without a final period.
+        example: A command line to show at the end of the help.
+        about: Keyword arguments of `add_argument` for the command's first argument.
+    """
+    parser: argparse.ArgumentParser = commands.add_parser(
+        name,
+        help=explanation,
+        description=explanation[:1].upper() + explanation[1:] + ".",
+        epilog=f"example: {example}" if example else None,
+        parents=[create_common_flags(suppress=True)],
+        allow_abbrev=False,
+    )
+    parser.set_defaults(run=run, parser=parser)
+    if about is not None:
+        parser.add_argument(**about)
+    return parser
+
+
+def add_range_flags(parser: argparse.ArgumentParser, *, states: bool = True) -> None:
+    """Add ``--from`` and ``--to``, which filter by delivery time, and ``--state`` if `states` is true."""
+    parser.add_argument(
+        "--from",
+        dest="deliver_from",
+        metavar="TIME",
+        type=parse_time_argument,
+        help="earliest delivery time, inclusive, such as -2h",
+    )
+    parser.add_argument(
+        "--to",
+        dest="deliver_to",
+        metavar="TIME",
+        type=parse_time_argument,
+        help="latest delivery time, exclusive",
+    )
+    if states:
+        parser.add_argument(
+            *("-s", "--state"),
+            dest="states",
+            metavar="STATE[,...]",
+            type=_parse_states,
+            default=(),
+            help="task states: " + ", ".join(STATES),
+        )
+
+
+def parse_time_argument(text: str) -> datetime:
+    """Parse an absolute time, or a time relative to now such as ``-2h``.
+
+    Raises:
+        argparse.ArgumentTypeError: The text is not a time.
+    """
+    try:
+        return parse_instant(text, datetime.now(UTC))
+    except ValueError as problem:
+        raise argparse.ArgumentTypeError(str(problem)) from None
+
+
+def parse_duration_argument(text: str) -> timedelta:
+    """Parse a duration such as ``1h30m``.
+
+    Raises:
+        argparse.ArgumentTypeError: The text is not a duration.
+    """
+    try:
+        return parse_duration(text)
+    except ValueError as problem:
+        raise argparse.ArgumentTypeError(str(problem)) from None
+
+
+def parse_count_argument(text: str) -> int:
+    """Parse a positive integer.
+
+    Raises:
+        argparse.ArgumentTypeError: The text is not an integer from 1 to 10^15.
+    """
+    if not text.isdecimal() or not 1 <= int(text) <= _MAX_COUNT:
+        raise argparse.ArgumentTypeError(f"{text!r} is no number from 1 to {_MAX_COUNT}")
+    return int(text)
+
+
+def _parse_timeout(text: str) -> float:
+    seconds = parse_duration_argument(text).total_seconds()
+    if seconds <= 0:
+        raise argparse.ArgumentTypeError("must be more than nothing")
+    return seconds
+
+
+def _parse_states(text: str) -> tuple[str, ...]:
+    found = tuple(word.strip() for word in text.split(",") if word.strip())
+    if not found:
+        raise argparse.ArgumentTypeError("names no state; leave it out for all")
+    for word in found:
+        if word not in STATES:
+            raise argparse.ArgumentTypeError(f"{word!r} is none of {', '.join(STATES)}")
+    return found
+
+
+def read_namespace(options: argparse.Namespace, given: str | None = None) -> str:
+    """Return the positional namespace `given`, or else the value of ``-ns``.
+
+    Raises:
+        CommandError: The command line has no namespace.
+    """
+    name = given or options.namespace or options.queue
+    if not name:
+        raise CommandError("name a namespace, as NAMESPACE or with -ns", USAGE)
+    return str(name)
+
+
+def read_task_references(options: argparse.Namespace, given: Sequence[str]) -> tuple[str, list[str]]:
+    """Return the namespace and task IDs of ``NAMESPACE ID...``, ``NAMESPACE/ID...`` or ``-ns NAME ID...``.
+
+    Raises:
+        CommandError: The namespace or an ID is missing, or the tasks are in different namespaces.
+    """
+    namespace = options.namespace or options.queue
+    words = list(given)
+    if not namespace and words and "/" not in words[0]:
+        namespace = words.pop(0)
+    ids = []
+    for word in words:
+        name, slash, task_id = word.rpartition("/")
+        if slash and namespace and name != namespace:
+            raise CommandError(
+                f"{word!r} is not in namespace {namespace!r}: name tasks of one at a time", USAGE
+            )
+        if slash:
+            namespace = name
+        ids.append(task_id)
+    if not namespace or not ids or not all(ids):
+        raise CommandError("name tasks as NAMESPACE ID, NAMESPACE/ID, or ID with -ns NAMESPACE", USAGE)
+    return namespace, ids

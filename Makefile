@@ -79,7 +79,7 @@ test-long: $(STAMP) $(MYSQL) .tools clients/typescript/node_modules
 
 ## Run the console tests in Chromium.
 test-console: $(STAMP) .axe
-	$(BIN)/pytest -q tests/console $(ARGS)
+	$(BIN)/pytest -q tests/web/console $(ARGS)
 
 .axe:
 	-npm install --silent --no-audit --no-fund --no-save --prefix $@ axe-core@4.14.1
@@ -102,7 +102,7 @@ fuzz: $(STAMP)
 
 ## Regenerate the README's screenshot of the console. Needs Chromium.
 screenshots: $(STAMP)
-	$(BIN)/python -m tests.console.screenshots
+	$(BIN)/python -m tests.web.console.screenshots
 
 ## Run ruff and mypy.
 lint: $(STAMP)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from tests.cli.test_members import answering
+from tests.cli.cluster.test_members import answering
 from tests.system.idle_process import within
 from z4sql.cli.cluster import members
 from z4sql.cli.cluster.members import DIFFERENT, EQUAL, NOT_COMPARED, MemberState, check, judge, table

@@ -58,7 +58,7 @@ LONG_NAME = "notifications_for_customers_" + "x" * 200
 ERROR = "connection to smtp.example.com:587 refused"
 MARKUP = "<img src=x onerror=alert(1)>"
 HOUR = timedelta(hours=1)
-AXE = Path(__file__).parents[2] / ".axe" / "node_modules" / "axe-core" / "axe.min.js"
+AXE = Path(__file__).parents[3] / ".axe" / "node_modules" / "axe-core" / "axe.min.js"
 PATIENCE_MS = 30_000
 """The machine that tests run on may be busy."""
 expect.set_options(timeout=PATIENCE_MS)

@@ -12,7 +12,7 @@ import pytest
 
 NODE = shutil.which("node")
 pytestmark = pytest.mark.skipif(NODE is None, reason="Node.js is not installed")
-MODULES = Path(__file__).parents[2] / "z4sql" / "web" / "console"
+MODULES = Path(__file__).parents[3] / "z4sql" / "web" / "console"
 NOW = "2026-12-24T08:30:00Z"
 
 

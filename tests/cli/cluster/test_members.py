@@ -109,7 +109,7 @@ def test_another_peer_is_asked_where_one_ends_amid_a_command(
         answering({"GetClusterInfo": led, "DrainMember": b"", "GetPlan": b""}) as other,
     ):
         chosen = iter([ending, other, other])
-        monkeypatch.setattr(members, "leading", lambda _options: next(chosen))
+        monkeypatch.setattr(members, "wait_for_leader", lambda _options: next(chosen))
         assert z4t.main(["-t", f"{ending},{other}", "drain", "peer2"]) == 0
         assert capsys.readouterr().out == "peer2 is empty\n"
         chosen = iter([ending])

@@ -11,7 +11,7 @@ from z4sql.cli.dev import up
 
 pytestmark = pytest.mark.fast
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "cluster.yaml"
+EXAMPLE = Path(__file__).parents[3] / "examples" / "cluster.yaml"
 
 
 @pytest.fixture(autouse=True)

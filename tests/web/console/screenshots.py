@@ -16,11 +16,11 @@ from pathlib import Path
 
 from playwright.sync_api import Page, sync_playwright
 
-from tests.console.test_scenarios import PROGRAM
+from tests.web.console.test_scenarios import PROGRAM
 from z4sql.client import Dead, NewTask, Task, Worker
 from z4sql.testing import TestCluster
 
-PICTURE = Path(__file__).parents[2] / "docs" / "console.webp"
+PICTURE = Path(__file__).parents[3] / "docs" / "console.webp"
 STEP = timedelta(minutes=10)
 PAST, AHEAD = 36, 36
 """Steps before and behind now."""

@@ -234,7 +234,7 @@ class Repairer:
             raise PeerRefused(f"{name} does not run replica {request['source']} of shard {request['shard']}")
         if _is_damaged(runner):
             raise PeerRefused(f"the replica on {name} is damaged too")
-        if runner.applied > runner.replica.state.commit:
+        if runner.applied > runner.replica.state.applied:
             raise PeerRefused(f"the log on {name} is being repaired")
         return runner
 

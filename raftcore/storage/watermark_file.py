@@ -27,6 +27,7 @@ log = structlog.get_logger()
 DAMAGED = "damaged"
 """The subdirectory of a log store that holds its damaged files until the first start after the repair."""
 
+_STORE_FILES = ("CURRENT", "MANIFEST-*", "OPTIONS-*", "*.sst", "*.log")
 _CRC = struct.Struct("<I")
 _HEADER = struct.Struct("<QII")
 """Generation, number of records, length of the identity."""
@@ -166,9 +167,8 @@ def _salvage(path: Path, *, may_discard: bool) -> RocksLogStore:
     except (Corrupt, DataLost) as error:
         if not may_discard:
             raise OnlyCopyDamaged(f"{error}, and no other peer can repair the log") from error
-    for file in path.iterdir():
-        if file.is_file():
-            file.unlink()
+    for file in _list_store_files(path):
+        file.unlink()
     return RocksLogStore(path)
 
 
@@ -186,12 +186,17 @@ def _preserve_files(path: Path) -> None:
     """Hard-link the files of a damaged store into `DAMAGED`, before salvaging deletes them."""
     place = path / DAMAGED
     place.mkdir(mode=PRIVATE, exist_ok=True)
-    for file in path.iterdir():
+    for file in _list_store_files(path):
         # The suffix hides the file from tools that search the directory for RocksDB's files.
         link = place / f"{file.name}.{DAMAGED}"
-        # Directories cannot be linked, and the links from an earlier attempt stay.
+        # The links from an earlier attempt stay.
         with suppress(OSError):
             os.link(file, link)
+
+
+def _list_store_files(path: Path) -> list[Path]:
+    """Return the files that hold a RocksDB store. The application may have others in the same directory."""
+    return [file for pattern in _STORE_FILES for file in path.glob(pattern)]
 
 
 def _decode(data: bytes) -> Watermarks | None:

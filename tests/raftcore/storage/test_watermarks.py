@@ -177,6 +177,18 @@ def test_torn_write_needs_no_repair_however_stale_the_watermarks_are(
         shutil.rmtree(directory)
 
 
+def test_discarding_a_store_leaves_other_files_in_its_directory(tmp_path: Path) -> None:
+    """The application stores files there, such as the marker that makes peer authentication mandatory."""
+    crashed = crash(tmp_path, Random(1))
+    marker = crashed.path / "marker"
+    marker.touch()
+    (crashed.path / "CURRENT").write_bytes(b"damaged")
+    with closing(open_log_store(crashed.path, crashed.recorded[-1])) as store:
+        assert all(found.last_index == 0 for found in read_logs(store).values())
+    # A second link would keep the space of a ballast file in use after its deletion.
+    assert marker.stat().st_nlink == 1
+
+
 def test_repair_ends_with_the_write_that_reaches_the_target(tmp_path: Path) -> None:
     crashed = crash(tmp_path, Random(1))
     delete_segments(newest_wal(crashed.path))

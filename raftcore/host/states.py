@@ -46,7 +46,8 @@ def check_state(
     own = "no replica" if identity is None else f"replica {node} of {identity.name}"
     place, log_place = machine.directory.parent.absolute(), log.path.absolute()
     if not others:
-        if first_index > begun + 1:
+        # The state of another shard shows that the disk is mounted, so this one is lost and can be restored.
+        if first_index > begun + 1 and not any(place.glob("state-*")):
             raise DataLost(
                 f"{place} holds no state of {own}, and its log, in {log_place}, begins at entry "
                 f"{first_index}: the disk of the state may not be mounted"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import urllib.request
 from contextlib import suppress
 from pathlib import Path
@@ -162,6 +163,27 @@ def test_halted_peer_is_not_ready_and_waits_for_a_healthy_one(tmp_path: Path) ->
         healthy.start()
         wait_for(lambda: metric(damaged, "z4_state_restores_total") or None, 60, "the restore")
         cluster.revive()
+        cluster.ledger.verify_cluster(cluster.members)
+
+
+@pytest.mark.long
+def test_peer_restores_shards_whose_directories_are_missing(tmp_path: Path) -> None:
+    with FaultyCluster(tmp_path) as cluster:
+        for peer in cluster.members:
+            peer.environment["Z4_REWRITE_INTERVAL"] = "2s"
+        cluster.form()
+        with Client([peer.service_address for peer in cluster.members], timeout_s=60) as client:
+            cluster.ledger.write(client, 20)
+            client.keys.set("key", b"value")
+        peer = cluster.members[2]
+        # A rewrite compacts the logs, so that they cannot rebuild the states.
+        rewrites = peer.log_text().count("files_rewritten")
+        wait_for(lambda: peer.log_text().count("files_rewritten") > rewrites + 1 or None, 60, "a rewrite")
+        peer.stop()
+        for directory in list((peer.directory / "db").glob("state-[13]-*")):
+            shutil.rmtree(directory)
+        cluster.revive()
+        wait_for(lambda: peer.log_text().count("state_restored") == 2 or None, 60, "the restores")
         cluster.ledger.verify_cluster(cluster.members)
 
 

@@ -72,6 +72,14 @@ groups:
           summary: "{{ $labels.instance }} cannot write files of its state"
           action: "Look at the disk, `dmesg` first. When it is well, restart the peer; else replace it by another."
 
+      - alert: Z4LogDamaged
+        expr: z4_raft_log_repairing > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has lost log entries, and does not vote until a leader has repaired its log"
+          action: "Run `z4t status`, and start any peer that is down. Then check the disk with `dmesg` and `smartctl`."
+
       - alert: Z4StateDamaged
         expr: z4_state_damaged_shards > 0
         for: 5m

@@ -74,11 +74,11 @@ LAYERS = {
     "sql.executor",
     "sql.wire": "h2rpc access sql.errors sql.values sql.context sql.catalog sql.executor sql.statements",
     "sql": "access runtime sql.memory sql.catalog sql.engine sql.scan sql.executor sql.statements sql.wire",
-    "rpc": "h2rpc raftcore raftcore.kv urls proto access tasks delivery",
+    "rpc": "h2rpc raftcore raftcore.kv raftcore.cluster urls proto access tasks delivery",
     "cluster": "raftcore raftcore.kv raftcore.cluster versions proto tasks runtime rpc",
     "backup": "h2rpc raftcore raftcore.kv raftcore.cluster versions tasks cluster",
     "services": "h2rpc raftcore raftcore.kv raftcore.cluster versions times urls proto tasks archive "
-    "delivery rpc cluster",
+    "runtime delivery rpc cluster",
     "web": "h2rpc raftcore raftcore.cluster versions times proto access tasks client diagnostics "
     "rpc cluster services",
     "server": "h2rpc raftcore raftcore.cluster versions times urls proto changefeed access tasks "

@@ -161,7 +161,7 @@ def test_a_peer_that_starts_outlives_a_request_to_read_its_settings_again(
     """`systemctl reload` right after a boot."""
     former, met = signal.getsignal(signal.SIGHUP), []
     monkeypatch.setattr(
-        "z4sql.server.peer.run", lambda _settings, **_: met.append(signal.getsignal(signal.SIGHUP)) or 0
+        "z4sql.server.main.run", lambda _settings, **_: met.append(signal.getsignal(signal.SIGHUP)) or 0
     )
     try:
         assert z4.main(["server", "--peer-id", "peer1"]) == 0
@@ -173,7 +173,7 @@ def test_a_peer_that_starts_outlives_a_request_to_read_its_settings_again(
 def test_a_peer_can_read_its_settings_again(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     file, given = tmp_path / "z4.toml", []
     file.write_text('peer_id = "peer1"')
-    monkeypatch.setattr("z4sql.server.peer.run", lambda _, read_settings: given.append(read_settings) or 0)
+    monkeypatch.setattr("z4sql.server.main.run", lambda _, read_settings: given.append(read_settings) or 0)
     former = signal.getsignal(signal.SIGHUP)
     try:
         assert z4.main(["server", "--config", str(file)]) == 0

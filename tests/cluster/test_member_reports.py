@@ -25,6 +25,7 @@ class Follower:
     """The host of a peer, and its leader, which says that others have room."""
 
     lacks_room = False
+    config = SimpleNamespace(name="peer2")
 
     def __init__(self) -> None:
         self.leader = 1
@@ -52,6 +53,7 @@ class Leader(Follower):
     """One of three, whose log finds no room."""
 
     lacks_room = True
+    config = SimpleNamespace(name="peer1")
 
     def __init__(self) -> None:
         super().__init__()
@@ -69,20 +71,19 @@ class Leader(Follower):
         self.heirs.append(heir)
 
 
+def build_reports(host: Any, disks: Disks) -> MemberReports:
+    """Return the reports of a peer whose SQL process is down. `host` also acts as its leader and registry."""
+    peer: Any = SimpleNamespace(
+        latest=None, state="", certificate_ends_us=lambda: 0, told=tuple, running=False
+    )
+    return MemberReports(
+        host, host, host, disks=disks, host_watch=peer, health=peer, certificates=peer, faults=peer, sql=peer
+    )
+
+
 async def test_who_finds_no_room_hands_leadership_on_whatever_the_disk_says(tmp_path: Path) -> None:
     leader: Any = Leader()
-    reports = MemberReports(
-        leader,
-        leader,
-        Disks(tmp_path, tmp_path, reserve_bytes=0),
-        lambda: None,
-        lambda: 0,
-        registry=leader,
-        state=lambda: "",
-        faults=lambda: (),
-        sql_is_away=lambda: True,
-        name="peer1",
-    )
+    reports = build_reports(leader, Disks(tmp_path, tmp_path, reserve_bytes=0))
     running = asyncio.create_task(reports.run())
     await asyncio.to_thread(wait_for, lambda: leader.heirs == ["peer3"], 10, "who is furthest leads")
     report = reports.of("peer1")
@@ -131,18 +132,7 @@ async def test_a_peer_that_was_spared_takes_part_again_as_soon_as_nobody_leads(
 ) -> None:
     monkeypatch.setattr(member_reports, "_VALID_S", 1e9)
     follower: Any = Follower()
-    reports = MemberReports(
-        follower,
-        follower,
-        Disks(tmp_path, tmp_path, reserve_bytes=1 << 60),
-        lambda: None,
-        lambda: 0,
-        registry=follower,
-        state=lambda: "",
-        faults=lambda: (),
-        sql_is_away=lambda: True,
-        name="peer2",
-    )
+    reports = build_reports(follower, Disks(tmp_path, tmp_path, reserve_bytes=1 << 60))
     running = asyncio.create_task(reports.run())
     await asyncio.to_thread(wait_for, lambda: follower.is_held, 10, "its log is held")
     follower.leader = 0

@@ -10,11 +10,12 @@ import pytest
 from raftcore.core.errors import InvariantViolation, StorageError
 from z4sql.cluster import registration
 from z4sql.cluster.registration import Registration
+from z4sql.proto import z4_pb2 as pb
 from z4sql.tasks.model import MemberAddresses
 
 pytestmark = pytest.mark.fast
 
-OWN = MemberAddresses("peer1", "h:1", "h:2", "h:3", "h:4")
+OWN = MemberAddresses("peer1", "h:1", "h:2", "h:3", "h:4", "1.2.3")
 
 
 class Cluster:
@@ -24,13 +25,25 @@ class Cluster:
         self.row: MemberAddresses | None = None
         self.failures: list[BaseException] = []
 
-    def known(self) -> MemberAddresses | None:
+    def reader(self) -> Cluster:
+        return self
+
+    def member(self, _name: str) -> MemberAddresses | None:
         self._fail()
         return self.row
 
-    async def register(self, addresses: MemberAddresses) -> None:
+    async def register_member(self, data: bytes, _context: object) -> bytes:
         self._fail()
-        self.row = addresses
+        sent = pb.MemberAddresses.FromString(data)
+        self.row = MemberAddresses(
+            sent.member_id,
+            sent.peer_address,
+            sent.service_address,
+            sent.sql_address,
+            sent.metrics_address,
+            sent.version,
+        )
+        return b""
 
     def _fail(self) -> None:
         if self.failures:
@@ -49,7 +62,7 @@ async def test_addresses_are_written_after_any_failure_and_again_when_they_are_l
     monkeypatch.setattr(registration, "REGISTER_PAUSE_S", 0.001)
     monkeypatch.setattr(registration, "REGISTERED_POLL_S", 0.001)
     cluster = Cluster()
-    running = asyncio.create_task(Registration(lambda: OWN, cluster.known, cluster.register).run())
+    running = asyncio.create_task(Registration(OWN, cluster, cluster).run())  # type: ignore[arg-type]
     for failure in (StorageError("is closed"), InvariantViolation("the machine is open"), OSError("gone")):
         for row in (None, MemberAddresses("peer1", "h:1", "h:2", "h:3", "elsewhere:4")):
             cluster.failures, cluster.row = [failure, failure], row

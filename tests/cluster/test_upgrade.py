@@ -21,10 +21,11 @@ pytestmark = pytest.mark.fast
 
 
 class Cluster:
-    """Three members, one of which this peer is; ``answers`` of the others by their addresses."""
+    """Three members, one of which this peer is; ``answers`` of the others by their names."""
 
     def __init__(self) -> None:
         self.version = OLDEST
+        self.config = SimpleNamespace(name="peer1")
         self.rounds = 0
         self.answers: dict[str, pb.ClusterInfo | None] = {}
         self.leads = True
@@ -35,9 +36,9 @@ class Cluster:
         members = [SimpleNamespace(name=name) for name in self.members]
         return SimpleNamespace(membership=SimpleNamespace(members=members))
 
-    def channel(self, address: str) -> SimpleNamespace:
+    def channel_to(self, name: str) -> SimpleNamespace:
         async def ask(_: bytes, timeout: float) -> bytes:
-            answer = self.answers.get(address)
+            answer = self.answers.get(name)
             if answer is None:
                 raise grpc.aio.AioRpcError(
                     grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata()
@@ -68,7 +69,7 @@ async def test_it_waits_for_who_is_silent_older_or_somebody_else(monkeypatch: py
     monkeypatch.setattr(upgrade, "_REPLACED_S", 0)
     cluster = Cluster()
     builder = CommandBuilder(lambda: 1, lambda: 0, lambda: cluster.version)
-    watched = Upgrade(cluster, cluster, builder, str, cluster.channel, name="peer1")  # type: ignore[arg-type]
+    watched = Upgrade(cluster, cluster, cluster, builder)  # type: ignore[arg-type]
     running = asyncio.create_task(watched.run())
     new = said("peer2")
     for third in (None, pb.ClusterInfo(server_id="peer3"), said("peer4"), said("peer3", "0.2.0", OLDEST)):
@@ -89,7 +90,7 @@ async def test_a_member_of_the_last_release_that_is_being_replaced_holds_it_up(
     monkeypatch.setattr(upgrade, "_POLL_S", 0.001)
     cluster = Cluster()
     builder = CommandBuilder(lambda: 1, lambda: 0, lambda: cluster.version)
-    watched = Upgrade(cluster, cluster, builder, str, cluster.channel, name="peer1")  # type: ignore[arg-type]
+    watched = Upgrade(cluster, cluster, cluster, builder)  # type: ignore[arg-type]
     cluster.answers = {"peer2": said("peer2"), "peer3": said("peer3", "0.2.0", OLDEST)}
     cluster.members.remove("peer3")
     running = asyncio.create_task(watched.run())

@@ -145,7 +145,8 @@ class History:
             ask_clocks=self.ask_clocks,
             apply=self.apply,
         )
-        self.watch = ClockWatch(host, self.leadership, self.builder, lambda: machine, lambda: None)  # type: ignore[arg-type]
+        state = SimpleNamespace(machine=machine)
+        self.watch = ClockWatch(host, state, self.leadership, self.builder, lambda: None)  # type: ignore[arg-type]
         self.watch.look()
         # Who is alone does not ask.
         self.is_compared = len(self.peers) == 1 and self.leadership.leads

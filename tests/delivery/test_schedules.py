@@ -7,16 +7,17 @@ from collections import Counter
 from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
 from structlog.testing import capture_logs
 
 from tests.delivery.world import World, run
+from tests.services.contexts import build_context
 from tests.tasks.audit import audit
 from z4sql.proto import z4_pb2 as api_pb
 from z4sql.rpc.errors import CallError
-from z4sql.rpc.forwarding import Forwarding
 from z4sql.rpc.methods import Context
 from z4sql.services.schedules import Schedules
 from z4sql.tasks import table
@@ -197,8 +198,8 @@ class Calls:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        leader, room = cast("Forwarding", self), lambda: None
-        self.service = Schedules(leader, world.builder, lambda: world.reader, room)
+        state = SimpleNamespace(reader=lambda: world.reader)
+        self.service = Schedules(build_context(forwarding=self, builder=world.builder, state=state))
 
     async def unary(self, *_: object) -> None:
         """It leads: nothing is passed on."""

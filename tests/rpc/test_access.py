@@ -44,6 +44,7 @@ from z4sql.access.users import (
     token_hash,
 )
 from z4sql.cli import z4
+from z4sql.cluster.peer_state import PeerState
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import METHODS, Guard
 from z4sql.rpc.errors import CallError
@@ -799,7 +800,7 @@ async def test_calls_to_other_peers_follow_a_replaced_authority(tmp_path: Path) 
     for file in (own.certificate, own.key, own.authority):
         shutil.copy(tmp_path / "former" / file.name, file)
     host = SimpleNamespace(cluster_id="", on_role_change=lambda _: None)
-    leadership = Leadership(host, lambda _: "", lambda: 0, Dialer(own))
+    leadership = Leadership(host, PeerState(tmp_path), Dialer(own))
     theirs = TlsFiles(*(tmp_path / "new" / name for name in ("peer.crt", "peer.key", "ca.crt")))
     server = grpc.aio.server()
     pair = (theirs.key.read_bytes(), theirs.certificate.read_bytes())

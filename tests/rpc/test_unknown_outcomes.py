@@ -12,6 +12,7 @@ import pytest
 from grpc import StatusCode
 
 from raftcore.core.types import Member, NodeId
+from tests.services.contexts import build_context
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, no_leader
 from z4sql.rpc.forwarding import Forwarding, LeaderAddress, moved
@@ -238,10 +239,12 @@ def test_a_change_of_a_range_that_breaks_off_tells_how_many_were_changed(steps: 
     async def run() -> CallError:
         removed: list[tuple[str, str, int]] = []
         changing = TaskChanges(
-            Breaking(),  # type: ignore[arg-type]  # stands for a Forwarding
-            CommandBuilder(lambda: 1, lambda: 0, lambda: NEWEST),
-            SimpleNamespace,  # type: ignore[arg-type]  # a reader, which is asked of patterns only
-            lambda *one: removed.append(one),
+            build_context(
+                forwarding=Breaking(),
+                builder=CommandBuilder(lambda: 1, lambda: 0, lambda: NEWEST),
+                reader=SimpleNamespace(),
+                metrics=SimpleNamespace(removed=lambda *one: removed.append(one)),
+            )
         )
         request = pb.ChangeTasksRequest(namespace="n", change="purge")
         with pytest.raises(CallError) as ended:

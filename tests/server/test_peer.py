@@ -12,9 +12,11 @@ import pytest
 from raftcore.core.errors import StoreClosed
 from raftcore.kv.shard import KvShard
 from z4sql.cluster.member_reports import MemberReports
+from z4sql.cluster.peer_state import PeerState
 from z4sql.rpc.health import Health
 from z4sql.server.config import load
-from z4sql.server.peer import Peer, PeerState, Unusable, _check_directories
+from z4sql.server.metrics_publisher import MetricsPublisher
+from z4sql.server.peer import Unusable, _check_directories
 from z4sql.web.cluster_history import ClusterHistory
 
 pytestmark = pytest.mark.fast
@@ -31,7 +33,7 @@ def made(kind: Any, **parts: object) -> Any:
 @pytest.mark.parametrize(
     ("kind", "look"),
     [
-        (Peer, "_measure_host"),
+        (MetricsPublisher, "_measure_host"),
         (Health, "obstacle"),
         (MemberReports, "_look"),
         (ClusterHistory, "_look"),
@@ -53,9 +55,9 @@ async def test_a_look_that_fails_is_followed_by_others(
 
     is_plain = kind in (MemberReports, KvShard)
     monkeypatch.setattr(kind, look, fail if is_plain else fail_later)
-    monkeypatch.setattr(Peer, "_measure_disk", lambda _: None)
+    monkeypatch.setattr(MetricsPublisher, "_measure_disk", lambda _: None)
     running: dict[Any, Any] = {
-        Peer: lambda: made(Peer, _state=PeerState(tmp_path))._publish(),
+        MetricsPublisher: lambda: made(MetricsPublisher, _state=PeerState(tmp_path)).run(),
         Health: lambda: made(Health, _changed=asyncio.Event()).run(),
         MemberReports: lambda: made(MemberReports).run(),
         ClusterHistory: lambda: made(ClusterHistory, _answers={}).run(),
@@ -64,7 +66,7 @@ async def test_a_look_that_fails_is_followed_by_others(
         )._sweep(),
     }
     for module in (
-        "z4sql.server.peer",
+        "z4sql.server.metrics_publisher",
         "z4sql.rpc.health",
         "z4sql.cluster.member_reports",
         "z4sql.web.cluster_history",

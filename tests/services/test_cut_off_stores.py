@@ -14,12 +14,14 @@ from raftcore.core.types import ShardId
 from raftcore.kv._pb import kv_pb2 as kv
 from raftcore.kv.errors import NotTheLeader
 from raftcore.kv.shard import KvShard
+from tests.services.contexts import build_context
 from z4sql.cluster.kv_stores import KeyStores
 from z4sql.cluster.shards import KEYS
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import LocalCall
 from z4sql.services.kv import KeyValue
+from z4sql.versions import NEWEST
 
 pytestmark = pytest.mark.fast
 
@@ -44,11 +46,10 @@ class Cluster:
             status=lambda _shard: SimpleNamespace(membership=SimpleNamespace(members=members)),
             silence_us=lambda _shard: silence_us if is_cut_off else 0,
         )
-        stores = _Stores(
-            cast("Any", host), cast("Any", None), str, lambda to: self._way(name, to), bytes_max=1
-        )
+        leadership: Any = SimpleNamespace(channel_to=lambda to: self._way(name, to))
+        stores = _Stores(cast("Any", host), cast("Any", None), leadership, bus=cast("Any", None), bytes_max=1)
         stores.copy = SimpleNamespace(write=self._write if name == NAMES[1] else _refuse)
-        return KeyValue(stores, lambda _shard: None)
+        return KeyValue(build_context(builder=SimpleNamespace(cluster_version=lambda: NEWEST)), stores)
 
     async def _write(self, command: kv.Command, _left_s: float) -> kv.WriteResult:
         self.written.append(command.set.key)

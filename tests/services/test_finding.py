@@ -11,6 +11,7 @@ from grpc import StatusCode
 
 from raftcore.core.errors import NotLeader, RaftError, ReadFailed
 from raftcore.host.host import Host
+from tests.services.contexts import build_context
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
@@ -51,11 +52,9 @@ def finds(follower: Follower) -> dict[str, tuple[Find, bytes]]:
     """What is asked for by a name or an id, and a request for what is nowhere."""
     forwarding = Forwarding(cast("Host", follower), None)  # type: ignore[arg-type]  # nothing is passed on
     reader = TaskReader(follower.machine.store)
-    reads = TaskReads(forwarding, lambda: reader, lambda: NOW_US)
+    context = build_context(forwarding=forwarding, reader=reader, now_us=NOW_US)
+    reads, schedules, namespaces = TaskReads(context), Schedules(context), Namespaces(context)
     task = pb.GetTaskRequest(namespace="mail", task_id="400SHNE50V6H6G0000000S0000")
-    builder, room = None, lambda: None
-    schedules = Schedules(forwarding, builder, lambda: reader, room)  # type: ignore[arg-type]  # as above
-    namespaces = Namespaces(forwarding, builder, lambda: reader, lambda: NOW_US)  # type: ignore[arg-type]
     return {
         "task": (reads.get_task, task.SerializeToString()),
         "schedule": (schedules.get, pb.GetScheduleRequest(namespace="mail").SerializeToString()),

@@ -19,7 +19,7 @@ import pytest
 from raftcore.kv._pb import kv_pb2 as kv
 from tests.cli.called import called
 from tests.delivery.streams import wait_for
-from tests.tasks.task_log import TaskLog
+from tests.services.contexts import build_context
 from tests.web.test_http import Answer, ask
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, InvalidTask, PreconditionFailed
@@ -327,7 +327,7 @@ async def test_a_watch_that_is_passed_on_to_a_dead_peer_ends_as_unavailable() ->
     (dead,) = free_port_numbers(1)
     async with Dialer().dial(f"127.0.0.1:{dead}") as channel:
         stores = cast(KeyStores, SimpleNamespace(others=lambda _shard: [channel]))
-        keys = KeyValue(stores, lambda _shard: None, TaskLog().builder)
+        keys = KeyValue(build_context(), stores)
         for _ in range(20):
             with pytest.raises(CallError) as refused:
                 await keys._watch_elsewhere(KEYS, b"", LocalCall((), None))

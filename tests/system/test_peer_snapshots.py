@@ -18,9 +18,9 @@ from z4sql.client import Client
 WAIT_S = 40.0
 SERVER = """
 import functools, sys
-import z4sql.server.peer as peer
-peer.HostConfig = functools.partial(
-    peer.HostConfig, state_sync_interval_s=0.2, trailing_entries=0, trailing_bytes=0, held_bytes_max=0
+import z4sql.server.wiring as wiring
+wiring.HostConfig = functools.partial(
+    wiring.HostConfig, state_sync_interval_s=0.2, trailing_entries=0, trailing_bytes=0, held_bytes_max=0
 )
 from z4sql.cli.z4 import main
 sys.argv = ["z4", "server"]

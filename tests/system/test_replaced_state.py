@@ -18,7 +18,8 @@ from raftcore.host.host import Host
 from raftcore.storage.kv import Store
 from tests.system.idle_process import within
 from z4sql.changefeed import ChangeFeed
-from z4sql.server.peer import PeerState, _FeedSource
+from z4sql.cluster.peer_state import PeerState
+from z4sql.server.feed_source import FeedSource
 from z4sql.sql.scan.follower import FollowerCopy
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.model import NewTask
@@ -73,7 +74,7 @@ class TaskPeer:
         )
         self.host = Host(config, self.state.machine_for)
         self.feed = ChangeFeed(
-            _FeedSource(self.host, self.state, NoLive()), self.socket_path, self.directory / "db" / "sql"
+            FeedSource(self.host, self.state, NoLive()), self.socket_path, self.directory / "db" / "sql"
         )
         self.host.on_apply(self.feed.applied)
         self.host.on_install(self.feed.replaced)
@@ -219,11 +220,11 @@ def leads(peer: TaskPeer) -> bool:
 
 
 async def test_a_leader_without_a_majority_knows_for_how_long(leader: TaskPeer, tmp_path: Path) -> None:
-    source = _FeedSource(leader.host, leader.state, NoLive())
+    source = FeedSource(leader.host, leader.state, NoLive())
     assert source.silence_ms() == 0
     async with running(TaskPeer("peer2", tmp_path / "peer2")) as follower:
         await leader.host.add_member(follower.name, follower.address, WAIT_S)
-        heard = _FeedSource(follower.host, follower.state, NoLive())
+        heard = FeedSource(follower.host, follower.state, NoLive())
         await eventually(lambda: heard.silence_ms() == 0)
         await eventually(lambda: source.silence_ms() == 0)
     # Past the election timeout it leads no more, and still knows when it was last in touch.

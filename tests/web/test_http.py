@@ -24,6 +24,8 @@ import grpc
 import pytest
 from google.rpc.error_details_pb2 import BadRequest, ErrorInfo
 
+from raftcore.cluster.bus import Bus
+from raftcore.cluster.registry import Registry
 from raftcore.core.errors import ReadFailed
 from raftcore.host.config import HostConfig
 from raftcore.host.host import Host
@@ -33,10 +35,11 @@ from tests.rpc.plain_calls import call
 from tests.system.idle_process import within
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cluster.peer_state import PeerState
+from z4sql.cluster.shards import REGISTRY
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.health import Health
-from z4sql.server.peer import PeerState
 
 JSON = {"content-type": "application/json"}
 CREATE = "/z4.Collection/CreateTask"
@@ -389,7 +392,8 @@ def test_a_peer_says_why_it_should_get_no_calls(tmp_path: Path) -> None:
 
 async def test_a_peer_that_opens_or_stops_refuses_before_it_is_asked_for_more(tmp_path: Path) -> None:
     config = HostConfig(name="peer1", address="127.0.0.1:1", listen="127.0.0.1:1", data_dir=tmp_path)
-    health = Health(Host(config, PeerState(tmp_path).machine_for))
+    host = Host(config, PeerState(tmp_path).machine_for)
+    health = Health(host, Registry(host, Bus(host), REGISTRY))
     assert (await health.obstacle()).startswith("starting: ")
     health.opened()
     assert (await health.obstacle()).startswith("joining: ")
@@ -402,20 +406,25 @@ async def test_a_peer_is_ready_once_it_holds_what_was_acknowledged_before_it_met
         """As much of a `Host` as `Health` asks: a follower that has not applied all of its leader's log."""
 
         lacks = True
+        log_damage = ""
+        config = SimpleNamespace(name="peer1")
         heard: Callable[[ReplicaStatus], None]
 
         def on_role_change(self, callback: Callable[[ReplicaStatus], None]) -> None:
             self.heard = callback
 
+        def is_halted(self) -> bool:
+            return False
+
         def status(self) -> SimpleNamespace:
-            return SimpleNamespace(leader=2, leader_member="peer2", applied=17)
+            return SimpleNamespace(leader=2, leader_member=SimpleNamespace(name="peer2"), applied=17)
 
         async def barrier(self, _timeout_s: float) -> None:
             if self.lacks:
                 raise ReadFailed("not applied in time")
 
     host = Lagging()
-    health = Health(host)  # type: ignore[arg-type]  # see there
+    health = Health(host, SimpleNamespace(draining=tuple))  # type: ignore[arg-type]  # see there
     health.opened()
     assert await health.obstacle() == "joining: 17 entries are applied, and the leader has more"
     host.lacks = False

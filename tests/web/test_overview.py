@@ -7,6 +7,7 @@ import json
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 from urllib.request import urlopen
 
@@ -15,6 +16,7 @@ from grpc import StatusCode
 from starlette.requests import Request
 
 from tests.delivery.streams import wait_for
+from tests.services.contexts import build_context
 from tests.tasks.life_history import History
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.rpc.errors import CallError
@@ -23,6 +25,7 @@ from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader
 from z4sql.testing import TestCluster
 from z4sql.web import overview
+from z4sql.web.cluster_history import ClusterHistory
 from z4sql.web.overview import FirstDues, Overview
 from z4sql.web.sql import SqlQueries
 
@@ -111,12 +114,11 @@ async def test_nothing_is_said_of_tasks_that_the_charts_lack(
     machine = open_machine(tmp_path / "state", with_due_index=True)
     reader = TaskReader(machine.store)
     asked = Overview(
-        lambda: reader,
+        build_context(reader=reader, now_us=NOW_US),
         cast(LiveTables, Leader()),
         cast(SqlQueries, Sql()),
+        cast(ClusterHistory, SimpleNamespace(troubles=tuple)),
         None,
-        of_peers=lambda: (),
-        now_us=lambda: NOW_US,
     )
 
     async def told() -> dict[str, Any]:

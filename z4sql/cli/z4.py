@@ -146,7 +146,7 @@ def _server(options: argparse.Namespace) -> int:
         print(f"z4 server: {problem}", file=sys.stderr)
         return 2
     with pause_garbage_collection():
-        from z4sql.server.peer import run
+        from z4sql.server.main import run
     if options.until_input_ends:
         from z4sql.testing.peer import stop_with_input
 

@@ -14,6 +14,7 @@ from typing import Final
 import structlog
 
 from raftcore import STEP_US, ClockAnswer, Host, RaftError, agree
+from z4sql.cluster.peer_state import PeerState
 from z4sql.rpc.forwarding import Leadership
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.machine import TaskMachine
@@ -29,29 +30,33 @@ _log = structlog.get_logger()
 
 
 class ClockWatch:
-    """Watches the clocks for one peer, which may lead once it knows the time: `Leadership.begin`."""
+    """Compares the voters' clocks while this peer is the leader, and corrects the cluster's clock.
+
+    A new leader accepts writes only once it knows the cluster time. At that point, this class calls
+    `Leadership.begin` and then `on_begin`.
+    """
 
     def __init__(
         self,
         host: Host,
+        state: PeerState,
         leadership: Leadership,
         builder: CommandBuilder,
-        machine: Callable[[], TaskMachine | None],
         on_begin: Callable[[], None],
     ) -> None:
         self._host = host
+        self._state = state
         self._leadership = leadership
         self._builder = builder
-        self._machine = machine
         self._on_begin = on_begin
         self._wake = asyncio.Event()
         self._compare_at_us = 0
         self._heard: frozenset[int] = frozenset()
-        """The voters whose clocks were compared last, as far as they answered in time."""
+        """The voters at the time of the last complete comparison."""
 
     def look(self) -> None:
         """Role or state changed. Who was told the time goes on at once, and so does who is alone."""
-        machine = self._machine()
+        machine = self._state.machine
         if machine is None or self._leadership.leads:
             return
         time = self._host.time
@@ -89,7 +94,7 @@ class ClockWatch:
 
         :raises RaftError: the clock could not be set, or that is not known.
         """
-        machine = self._machine()
+        machine = self._state.machine
         if machine is not None and self._leadership.is_caught_up:
             time = self._host.time
             is_due = time.clocks.passed_us() >= self._compare_at_us

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final
 
@@ -15,6 +15,7 @@ from raftcore.cluster.registry import Registry
 from raftcore.kv.shard import KvShard
 from z4sql.cluster.shards import KEYS, NAMES, REGISTRY, TASKS
 from z4sql.rpc.errors import CallError, invalid
+from z4sql.rpc.forwarding import Leadership
 
 _CURRENT_S: Final = 2.0
 _ELECTION_US: Final = 3_000_000
@@ -28,18 +29,16 @@ class KeyStores:
         self,
         host: Host,
         registry: Registry,
-        service_address_of: Callable[[str], str],
-        channel: Callable[[str], grpc.aio.Channel],
+        leadership: Leadership,
         *,
         bus: Bus,
         bytes_max: int,
     ) -> None:
-        """``bytes_max``: see `KvShard`. ``service_address_of`` a peer, by its name; empty when unknown."""
+        """`bytes_max` is the size limit of each store. See `KvShard`."""
         self._host = host
         self._registry = registry
+        self._leadership = leadership
         self._bus = bus
-        self._service_address_of = service_address_of
-        self._channel = channel
         self._bytes_max = bytes_max
         self._stores: dict[ShardId, KvShard] = {}
 
@@ -115,5 +114,5 @@ class KeyStores:
 
     def _ways(self, names: Iterable[str]) -> list[grpc.aio.Channel]:
         own = self._host.config.name
-        addresses = [self._service_address_of(name) for name in names if name != own]
-        return [self._channel(address) for address in addresses if address]
+        channels = [self._leadership.channel_to(name) for name in names if name != own]
+        return [channel for channel in channels if channel is not None]

@@ -14,8 +14,8 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
-from typing import Final
+from collections.abc import Iterator, Sequence
+from typing import Final, Protocol
 
 import structlog
 from grpc import StatusCode
@@ -24,11 +24,12 @@ from raftcore import Host, RaftError, ReplicaStatus, Role, ShardId
 from raftcore.cluster.copies import ShardPlace, place_of
 from raftcore.cluster.registry import Registry
 from z4sql.cluster.disks import Disks, Room
-from z4sql.cluster.host_metrics import HostReading
+from z4sql.cluster.host_metrics import HostWatch
 from z4sql.cluster.shards import NAMES, TASKS
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.forwarding import Forwarding
+from z4sql.rpc.health import Health
 from z4sql.rpc.messages import parse, set_instant
 from z4sql.rpc.methods import Context, Methods
 
@@ -54,43 +55,65 @@ _MB: Final = 1_000_000
 _log = structlog.get_logger()
 
 
+class Certificates(Protocol):
+    """This peer's TLS certificates. `z4sql.server.security.Security` implements it."""
+
+    def certificate_ends_us(self) -> int:
+        """Return the expiry time since the epoch, or 0 if TLS is disabled."""
+
+
+class InjectedFaults(Protocol):
+    """This peer's fault injection. `z4sql.services.faults.FaultSwitches` implements it."""
+
+    def told(self) -> Sequence[str]:
+        """Return a description of each active fault."""
+
+
+class SqlProcess(Protocol):
+    """This peer's SQL process. `z4sql.sql.supervisor.SqlSupervisor` implements it."""
+
+    @property
+    def running(self) -> bool: ...
+
+
 class MemberReports:
-    """Handler of /z4.Admin/ReportMember, and this peer's own reports."""
+    """Sends this peer's reports to the leader, and handles ReportMember when this peer is the leader.
+
+    The keyword arguments are the components that a report describes. `sql` is None if SQL is disabled.
+    """
 
     def __init__(
         self,
         host: Host,
         forwarding: Forwarding,
-        disks: Disks,
-        reading: Callable[[], HostReading | None],
-        certificate_ends_us: Callable[[], int],
-        *,
         registry: Registry,
-        state: Callable[[], str],
-        faults: Callable[[], Sequence[str]],
-        sql_is_away: Callable[[], bool],
-        name: str,
+        *,
+        disks: Disks,
+        host_watch: HostWatch,
+        health: Health,
+        certificates: Certificates,
+        faults: InjectedFaults,
+        sql: SqlProcess | None,
     ) -> None:
-        """``certificate_ends_us``: since the epoch; 0 without certificates. ``faults``: see `Admin`."""
         self._host = host
         self._forwarding = forwarding
         self._registry = registry
         self._disks = disks
-        self._reading = reading
-        self._certificate_ends_us = certificate_ends_us
-        self._state = state
+        self._host_watch = host_watch
+        self._health = health
+        self._certificates = certificates
         self._faults = faults
-        self._sql_is_away = sql_is_away
-        self._name = name
+        self._sql = sql
+        self._name = host.config.name
         self._told: dict[str, tuple[float, pb.MemberReport]] = {}
-        """By member: when it was, by `time.monotonic`, and what. A follower knows which others are low."""
+        """The latest report of each member and its `time.monotonic` time. Followers get only the low ones."""
         self._is_low = False
         self._trouble = ""
-        """What is wrong with the disk, where the free bytes do not tell."""
+        """Why the disk is low, if the number of free bytes does not explain it."""
         self._low_said_s = 0.0
         self._handed_on_s = 0.0
         self._spared_s = -math.inf
-        """When the leader last said that there is a majority without this peer."""
+        """When the leader last reported that a majority has disk space without this peer."""
         self._refusal = ""
 
     def register(self, methods: Methods) -> None:
@@ -196,7 +219,7 @@ class MemberReports:
         elif was_low and not self._is_low:
             _log.info("disk_has_room", directory=str(room.directory), free_bytes=room.free_bytes)
         self._host.save_space(saving=self._is_low)
-        reading = self._reading()
+        reading = self._host_watch.latest
         # The state needs the room more than the log: it must go on before the log can be cut.
         is_stuck = self._is_low and reading is not None and reading.report.stalled
         has_none = room.free_bytes < room.reserve_bytes // _FLOOR
@@ -209,12 +232,12 @@ class MemberReports:
             disk_reserve_bytes=room.reserve_bytes,
             disk_is_low=self._is_low,
             disk_trouble=self._trouble,
-            state=self._state(),
-            faults=self._faults(),
-            sql_is_away=self._sql_is_away(),
+            state=self._health.state,
+            faults=self._faults.told(),
+            sql_is_away=self._sql is not None and not self._sql.running,
             state_damage=self._describe_damage(),
         )
-        if ends_us := self._certificate_ends_us():
+        if ends_us := self._certificates.certificate_ends_us():
             set_instant(report.certificate_ends_at, ends_us)
         self._note(report)
         status = self._host.status()
@@ -305,7 +328,7 @@ class MemberReports:
 
     def _with_room(self, status: ReplicaStatus) -> set[str]:
         """Voters that answer and are not known to be low: one of an older release says nothing of it."""
-        reading = self._reading()
+        reading = self._host_watch.latest
         followers = () if reading is None else reading.report.followers
         silent = {each.node for each in followers if each.silent_ms > _SILENT_MS}
         return {

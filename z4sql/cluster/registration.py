@@ -1,51 +1,66 @@
-"""Keeps a peer's addresses in the replicated state, where the other peers find it."""
+"""Publishes this peer's addresses in the replicated state, where the other peers look them up."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Final, Protocol
 
 import structlog
 
+from z4sql.cluster.peer_state import PeerState
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.methods import Context, LocalCall
 from z4sql.tasks.model import MemberAddresses
 
 REGISTER_PAUSE_S: Final = 0.1
+"""The pause between two attempts to register."""
 REGISTERED_POLL_S: Final = 1.0
-"""How often a peer that is registered looks whether it still is."""
-
+"""How often a registered peer checks that its addresses are still current."""
+_TIMEOUT_S: Final = 2.0
 
 _log = structlog.get_logger()
 
 
-class Registration:
-    """Writes a peer's addresses to the replicated state whenever they do not stand there."""
+class Registrar(Protocol):
+    """The handler of RegisterMember, which `z4sql.services.admin.Admin` implements."""
 
-    def __init__(
-        self,
-        own: Callable[[], MemberAddresses],
-        known: Callable[[], MemberAddresses | None],
-        register: Callable[[MemberAddresses], Awaitable[object]],
-    ) -> None:
-        """``known`` reads what stands in this peer's state, ``register`` asks the leader to write it."""
+    async def register_member(self, data: bytes, context: Context) -> bytes: ...
+
+
+class Registration:
+    """Registers the addresses `own` through `registrar` whenever they are missing from `state`."""
+
+    def __init__(self, own: MemberAddresses, state: PeerState, registrar: Registrar) -> None:
         self._own = own
-        self._known = known
-        self._register = register
+        self._state = state
+        self._registrar = registrar
 
     async def run(self) -> None:
-        """Go on until cancelled.
+        """Check and renew the registration until cancelled.
 
-        Both may fail at any time, in whatever way: there may be no leader, and a snapshot may just now take
-        the place of the state. Others find this peer by its registration, so that nothing ends the attempts.
+        Every error is retried, because the other peers cannot reach an unregistered peer. Errors are expected
+        while there is no leader and while a snapshot replaces the state.
         """
         while True:
             pause_s = REGISTER_PAUSE_S
             try:
-                own = self._own()
-                if self._known() == own:
+                reader = self._state.reader()
+                if reader is not None and reader.member(self._own.name) == self._own:
                     pause_s = REGISTERED_POLL_S
                 else:
-                    await self._register(own)
+                    await self._register()
             except Exception as error:
                 _log.debug("registration_failed", reason=f"{type(error).__name__}: {error}")
             await asyncio.sleep(pause_s)
+
+    async def _register(self) -> None:
+        request = pb.MemberAddresses(
+            member_id=self._own.name,
+            peer_address=self._own.peer_address,
+            service_address=self._own.service_address,
+            sql_address=self._own.sql_address,
+            metrics_address=self._own.metrics_address,
+            version=self._own.version,
+        )
+        async with asyncio.timeout(_TIMEOUT_S):
+            await self._registrar.register_member(request.SerializeToString(), LocalCall((), _TIMEOUT_S))

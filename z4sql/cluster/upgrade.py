@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 import grpc
@@ -16,7 +16,7 @@ import structlog
 
 from raftcore import Host
 from z4sql.proto import z4_pb2 as pb
-from z4sql.rpc.forwarding import Forwarding
+from z4sql.rpc.forwarding import Forwarding, Leadership
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.versions import NEWEST, RELEASE
 
@@ -30,29 +30,21 @@ _log = structlog.get_logger()
 
 
 class Upgrade:
-    """Looks while this peer leads and there is anything to raise."""
+    """Polls the members while this peer is the leader and the cluster version can still be raised."""
 
     def __init__(
-        self,
-        host: Host,
-        forwarding: Forwarding,
-        builder: CommandBuilder,
-        service_address_of: Callable[[str], str],
-        channel: Callable[[str], grpc.aio.Channel],
-        *,
-        name: str,
+        self, host: Host, leadership: Leadership, forwarding: Forwarding, builder: CommandBuilder
     ) -> None:
         self._host = host
+        self._leadership = leadership
         self._forwarding = forwarding
         self._builder = builder
-        self._service_address_of = service_address_of
-        self._channel = channel
-        self._name = name
+        self._name = host.config.name
         self.releases: Mapping[str, str] = {}
-        """What the members said, by their names, when they were last asked."""
+        """The release that each member reported in the latest poll, by peer ID."""
         self._members: frozenset[str] = frozenset()
         self._left_s = -_REPLACED_S
-        """When somebody was a member no more, or may have been, by `time.monotonic`."""
+        """The `time.monotonic` time at which a member last left, or may have left."""
 
     async def run(self) -> None:
         """Go on until cancelled."""
@@ -87,10 +79,10 @@ class Upgrade:
         """A member's release and the newest cluster version that it knows; None when it does not answer."""
         if name == self._name:
             return RELEASE, NEWEST
-        address = self._service_address_of(name)
-        if not address:
+        channel = self._leadership.channel_to(name)
+        if channel is None:
             return None
-        call = self._channel(address).unary_unary("/z4.Admin/GetClusterInfo")
+        call = channel.unary_unary("/z4.Admin/GetClusterInfo")
         try:
             info = pb.ClusterInfo.FromString(await call(b"", timeout=_ANSWER_TIMEOUT_S))
         except grpc.aio.AioRpcError:

@@ -11,7 +11,7 @@ import json
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import grpc
 from grpc import StatusCode
@@ -57,28 +57,29 @@ class LeaderAddress:
     local: bool
 
 
-class Leadership:
-    """Follows the host's role; calls to the leader share one channel per address."""
+class ReplicatedState(Protocol):
+    """The part of `z4sql.cluster.peer_state.PeerState` that `Leadership` reads."""
 
-    def __init__(
-        self,
-        host: Host,
-        service_address_of: Callable[[str], str],
-        applied_index: Callable[[], int],
-        dialer: Dialer,
-    ) -> None:
-        """``service_address_of`` looks a member's name up in the replicated state; empty when unknown."""
+    def applied_index(self) -> int: ...
+
+    def service_address_of(self, name: str) -> str:
+        """Return the registered service address of peer `name`, or an empty string if it is unknown."""
+
+
+class Leadership:
+    """Tracks which peer is the leader, and keeps one channel to each peer's service port."""
+
+    def __init__(self, host: Host, state: ReplicatedState, dialer: Dialer) -> None:
         self._host = host
-        self._service_address_of = service_address_of
+        self._state = state
+        self._dialer = dialer
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._changed = asyncio.Event()
         self._leads_from: int | None = None
         self._has_begun = False
         self._term = 0
-        self._applied_index = applied_index
-        self._dialer = dialer
         self._outdated: set[grpc.aio.Channel] = set()
-        """Those whose certificates were replaced since: what goes on over them may come to its end."""
+        """Channels whose certificates have been replaced. They stay open so that their calls can finish."""
         host.on_role_change(self._on_role_change)
 
     @property
@@ -92,7 +93,7 @@ class Leadership:
 
         Only then does it know the newest stamp in the log, behind which its own must not fall.
         """
-        return self._leads_from is not None and self._applied_index() >= self._leads_from
+        return self._leads_from is not None and self._state.applied_index() >= self._leads_from
 
     def begin(self) -> None:
         """This peer knows the time (`z4sql.cluster.clock_sync`)."""
@@ -109,7 +110,7 @@ class Leadership:
         member = self._host.leader()
         if member is None:
             return None
-        return LeaderAddress(member, self._service_address_of(member.name), self.leads)
+        return LeaderAddress(member, self._state.service_address_of(member.name), self.leads)
 
     async def wait(self, timeout_s: float) -> LeaderAddress | None:
         """The leader, once it is known and can be reached; None when ``timeout_s`` is over."""
@@ -128,6 +129,11 @@ class Leadership:
                 await asyncio.wait_for(self._changed.wait(), min(left_s, 0.05))
             except TimeoutError:
                 continue
+
+    def channel_to(self, name: str) -> grpc.aio.Channel | None:
+        """Return the channel to peer `name`, or None if the peer has not registered its address."""
+        address = self._state.service_address_of(name)
+        return self.channel(address) if address else None
 
     def channel(self, address: str) -> grpc.aio.Channel:
         if self._dialer.has_changed():

@@ -15,6 +15,7 @@ from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 from raftcore import Host, RaftError, ReplicaStatus
+from raftcore.cluster.registry import Registry
 from z4sql.rpc.errors import shortened
 
 _TOLD_AT_ONCE: Final = 32
@@ -106,18 +107,20 @@ class HealthService(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # gr
 
 
 class Health:
-    """Begins with a peer that opens its state. Probes, gRPC's health and its reports say the same."""
+    """The readiness of this peer, which probes, the gRPC health service and member reports all use.
 
-    def __init__(self, host: Host, is_draining: Callable[[], bool] = lambda: False) -> None:
-        """``is_draining``: whether this peer is to be emptied, for as long as somebody wishes it."""
+    The state is `Readiness.STARTING` until `opened` is called.
+    """
+
+    def __init__(self, host: Host, registry: Registry) -> None:
         self._host = host
-        self._is_draining = is_draining
+        self._registry = registry
         self.state = Readiness.STARTING
-        """As it was seen last."""
+        """The result of the latest check."""
         self.on_change: Callable[[Readiness], None] = lambda _state: None
         self._changed = asyncio.Event()
         self._phase: tuple[Readiness, str] | None = Readiness.STARTING, "log and state are being read"
-        """What holds whatever the cluster does."""
+        """During startup and shutdown, the state and reason that override the state of the cluster."""
         self._caught_up = False
         self._catching_up: asyncio.Task[None] | None = None
         host.on_role_change(self._on_role_change)
@@ -165,7 +168,9 @@ class Health:
             return Readiness.DAMAGED, "this peer is waiting for an intact copy of the state from another peer"
         if status.leader_member is None:
             return Readiness.LEADERLESS, "this peer knows no leader"
-        if self._is_draining():
+        name = self._host.config.name
+        # A draining leader stays ready until another peer has taken over.
+        if status.leader_member.name != name and name in self._registry.draining():
             return Readiness.DRAINING, "this peer is to be emptied"
         if not self._caught_up:
             if self._catching_up is None or self._catching_up.done():

@@ -1,7 +1,7 @@
 """The peer process: settings, wiring, startup and shutdown.
 
-`Settings` holds the configuration, `Security` loads users and certificates, and `Peer` creates every other
-component and runs it.
+`main.run` is the entry point. `Settings` holds the configuration, `Security` loads users and certificates,
+`wiring` creates the other components, and `Peer` starts and stops them.
 
 It may import every package except `z4sql.testing` and `z4sql.cli`.
 """

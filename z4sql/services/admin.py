@@ -5,7 +5,7 @@ Any peer answers; the leader carries changes out.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable
 from typing import Final
 
 import structlog
@@ -13,7 +13,6 @@ from google.protobuf.empty_pb2 import Empty
 from grpc import StatusCode
 
 from raftcore import (
-    Host,
     Member,
     MembershipError,
     OutcomeUnknown,
@@ -23,17 +22,18 @@ from raftcore import (
     Unreachable,
 )
 from raftcore.cluster.reconciler import Reconciler
-from raftcore.cluster.registry import HostRecord, Registry
-from z4sql.cluster.host_metrics import HostReading
+from raftcore.cluster.registry import HostRecord
+from z4sql.cluster.host_metrics import HostReading, HostWatch
 from z4sql.cluster.shards import known_shards
+from z4sql.cluster.upgrade import Upgrade
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import NO_LEADER, CallError, from_raft, invalid
-from z4sql.rpc.forwarding import Forwarding, time_left
+from z4sql.rpc.forwarding import time_left
 from z4sql.rpc.messages import parse, set_instant
 from z4sql.rpc.methods import Context, Methods
-from z4sql.tasks.commands import CommandBuilder
+from z4sql.services.context import ServiceContext
+from z4sql.services.faults import FaultSwitches
 from z4sql.tasks.model import MemberAddresses
-from z4sql.tasks.reader import TaskReader
 from z4sql.versions import NEWEST, RELEASE
 
 CHANGE_TIMEOUT_S: Final = 60.0
@@ -46,44 +46,28 @@ _log = structlog.get_logger()
 
 
 class Admin:
-    """Handlers of /z4.Admin."""
+    """The handlers of the Admin RPCs for health, membership and leadership."""
 
     def __init__(
         self,
-        host: Host,
-        forwarding: Forwarding,
-        builder: CommandBuilder,
-        reader: Callable[[], TaskReader | None],
-        reading: Callable[[], HostReading | None],
-        *,
-        report_of: Callable[[str], pb.MemberReport | None],
-        shards: Reconciler,
-        registry: Registry,
-        faults: Callable[[], Sequence[str]],
-        name: str,
-        peer_address: str,
-        releases: Callable[[], Mapping[str, str]],
-        clock_us: Callable[[], int],
+        context: ServiceContext,
+        reconciler: Reconciler,
+        host_watch: HostWatch,
+        upgrade: Upgrade,
+        faults: FaultSwitches,
     ) -> None:
-        """``report_of``: what a member said of itself a moment ago, if it was to this peer.
-
-        ``faults``: what is wrong with this one because somebody wants it to be.
-
-        ``releases`` tells what members said that they run, where it is not what they registered.
-        """
-        self._host = host
-        self._forwarding = forwarding
-        self._builder = builder
-        self._reader = reader
-        self._reading = reading
-        self._clock_us = clock_us
-        self._releases = releases
-        self._report_of = report_of
+        self._name = context.name
+        self._host = context.host
+        self._state = context.state
+        self._clock = context.clock
+        self._builder = context.builder
+        self._forwarding = context.forwarding
+        self._registry = context.registry
+        self._reports = context.reports
+        self._reconciler = reconciler
+        self._host_watch = host_watch
+        self._upgrade = upgrade
         self._faults = faults
-        self._shards = shards
-        self._registry = registry
-        self._name = name
-        self._peer_address = peer_address
 
     def register(self, methods: Methods) -> None:
         methods.unary("/z4.Admin/CheckHealth", self.check_health)
@@ -116,17 +100,17 @@ class Admin:
             cluster_id=self._host.cluster_id,
             version=RELEASE,
             cluster_version_max=NEWEST,
-            faults=self._faults(),
+            faults=self._faults.told(),
         )
-        status, reader = self._host.status(), self._reader()
+        status, reader = self._host.status(), self._state.reader()
         if status is None or (reader is None and not self._host.is_halted()):
             info.absence = self._host.absence
             return info.SerializeToString()
         info.log_damage = self._host.log_damage
         info.term, info.commit_index, info.applied_index = status.term, status.commit, status.applied
         info.cluster_version = 0 if reader is None else self._builder.cluster_version()
-        set_instant(info.now, self._clock_us())
-        reading = self._reading()
+        set_instant(info.now, self._clock.now_us())
+        reading = self._host_watch.latest
         if reading is not None:
             info.host.CopyFrom(_host_status(reading))
         hosts, draining = self._registry.hosts(), self._registry.draining()
@@ -141,7 +125,7 @@ class Admin:
             if (lag := lags.get(member.id)) is not None:
                 server.lag_entries, server.silent_ms = lag.entries, lag.silent_ms
                 server.needs_snapshot = lag.needs_snapshot
-            if (report := self._report_of(member.name)) is not None:
+            if (report := self._reports.of(member.name)) is not None:
                 server.report.CopyFrom(report)
             server.tags.extend(hosts.get(member.name, HostRecord()).tags)
             server.draining = member.name in draining
@@ -150,7 +134,7 @@ class Admin:
             if addresses is not None:
                 server.service_address = addresses.service_address
                 server.sql_address = addresses.sql_address
-                server.version = self._releases().get(member.name, addresses.version)
+                server.version = self._upgrade.releases.get(member.name, addresses.version)
             if member.id == status.leader:
                 info.leader_id, info.leader_address = member.name, member.address
                 info.leader_service_address = server.service_address
@@ -174,7 +158,7 @@ class Admin:
         answer = await self._passed_on("AddClusterMember", data, context)
         if answer is not None:
             return answer
-        if request.member_id == self._name or request.member_address == self._peer_address:
+        if request.member_id == self._name or request.member_address == self._host.config.address:
             raise CallError(
                 StatusCode.INVALID_ARGUMENT,
                 f"cannot add leader as duplicate member of cluster: {self._name} leads it",
@@ -185,7 +169,7 @@ class Admin:
         if status and any(member.name == request.member_id for member in status.membership.members):
             raise invalid("member_id", f"{request.member_id} is a member already; remove it first")
         await self._change(
-            self._shards.add_member(request.member_id, request.member_address, _time_left(context)),
+            self._reconciler.add_member(request.member_id, request.member_address, _time_left(context)),
             "add member",
         )
         return Empty().SerializeToString()
@@ -197,7 +181,7 @@ class Admin:
         if answer is not None:
             return answer
         left_s = _time_left(context)
-        removing = self._shards.remove_member(request.member_id, left_s, force=request.force)
+        removing = self._reconciler.remove_member(request.member_id, left_s, force=request.force)
         await self._change(removing, "remove member")
         return Empty().SerializeToString()
 
@@ -235,7 +219,7 @@ class Admin:
             request.metrics_address,
             request.version,
         )
-        reader = self._reader()
+        reader = self._state.reader()
         if reader is not None and reader.member(member.name) == member:
             return b""
         await self._forwarding.carry_out(lambda: self._builder.register_member(member), time_left(context))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 from grpc import StatusCode
@@ -10,14 +9,13 @@ from grpc import StatusCode
 from z4sql.archive.paths import folder_of, is_part_of
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError, invalid
-from z4sql.rpc.forwarding import Forwarding, time_left
+from z4sql.rpc.forwarding import time_left
 from z4sql.rpc.messages import parse, task_message
 from z4sql.rpc.methods import Context, Methods, opened
+from z4sql.services.context import ServiceContext
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.archives import SET, check_archive
-from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.reader import TaskReader
 from z4sql.urls import strip_credentials
 
 PAGE_SIZE: Final = 500
@@ -30,14 +28,15 @@ _SET: Final = ("location", "after", "file", "cluster_id")
 
 
 class Archives:
-    """Handlers of /z4.Archives. The leader answers: it alone knows what can still finish before others."""
+    """The handlers of the Archives service.
 
-    def __init__(
-        self, forwarding: Forwarding, builder: CommandBuilder, reader: Callable[[], TaskReader | None]
-    ) -> None:
-        self._forwarding = forwarding
-        self._builder = builder
-        self._reader = reader
+    Calls run on the leader, because only the leader knows which tasks can still finish before others.
+    """
+
+    def __init__(self, context: ServiceContext) -> None:
+        self._state = context.state
+        self._builder = context.builder
+        self._forwarding = context.forwarding
 
     def register(self, methods: Methods) -> None:
         methods.unary("/z4.Archives/GetArchive", self.get)
@@ -91,7 +90,7 @@ class Archives:
             return passed.data
         limit = request.page_size or PAGE_SIZE
         try:
-            found, end = opened(self._reader()).finishes(request.namespace, request.after, limit)
+            found, end = opened(self._state.reader()).finishes(request.namespace, request.after, limit)
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
         response = pb.ReadFinishedResponse(after=request.after)
@@ -110,7 +109,7 @@ class Archives:
     def _check_namespace(self, namespace: str) -> None:
         """:raises CallError: it is not there: it may be misspelt."""
         try:
-            found = opened(self._reader()).settings(namespace)
+            found = opened(self._state.reader()).settings(namespace)
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
         if found is None:
@@ -121,7 +120,7 @@ class Archives:
     def _message(self, namespace: str) -> bytes:
         """How the namespace is archived, as this peer has it."""
         try:
-            archive = opened(self._reader()).archive(namespace)
+            archive = opened(self._state.reader()).archive(namespace)
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
         message = pb.Archive(namespace=namespace)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import shutil
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -18,13 +18,14 @@ import grpc
 from grpc import StatusCode
 
 from raftcore import Host, Index, NotLeader, RaftError, ReadFailed, ShardId, StateDamaged, StateMachine
-from raftcore.cluster.registry import Registry
 from raftcore.kv.machine import KvMachine
+from z4sql.cluster.kv_stores import KeyStores
 from z4sql.cluster.shards import NAMES, REGISTRY, TASKS, file_of
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import SHARD_MISSING, CallError, from_raft
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, Methods
+from z4sql.services.context import ServiceContext
 from z4sql.versions import RELEASE
 
 _CHUNK_BYTES: Final = 3 << 20
@@ -39,25 +40,15 @@ _LED_S: Final = 5.0
 
 
 class Backups:
-    """Handler of /z4.Admin/Backup. ``directory``: on the file system of the state, for the copies."""
+    """The handler of Backup. `directory` holds checkpoints and must be on the file system of the state."""
 
-    def __init__(
-        self,
-        host: Host,
-        directory: Path,
-        cluster_version: Callable[[], int],
-        registry: Registry,
-        others: Callable[[ShardId], Sequence[grpc.aio.Channel]],
-        *,
-        name: str,
-    ) -> None:
-        """``others``: the way to peers that have a shard."""
-        self._host = host
-        self._registry = registry
-        self._others = others
+    def __init__(self, context: ServiceContext, stores: KeyStores, directory: Path) -> None:
+        self._name = context.name
+        self._host = context.host
+        self._state = context.state
+        self._registry = context.registry
+        self._stores = stores
         self._directory = directory
-        self._name = name
-        self._cluster_version = cluster_version
 
     def register(self, methods: Methods) -> None:
         methods.stream("/z4.Admin/Backup", self.backup)
@@ -102,7 +93,7 @@ class Backups:
                 former_cluster_ids=self._host.former_cluster_ids,
                 server_id=self._name,
                 applied_index=index,
-                cluster_version=self._cluster_version(),
+                cluster_version=self._state.cluster_version(),
             )
             await context.write(pb.BackupPart(info=info).SerializeToString())
             await _send(_parts(copies), context)
@@ -152,7 +143,7 @@ class Backups:
 
     async def _pass_on(self, shard: ShardId, name: str, context: Context) -> None:
         """Send what another peer has of a shard. :raises CallError: none answers, and it would be missing."""
-        for other in self._others(shard):
+        for other in self._stores.others(shard):
             call = other.stream_stream("/z4.Admin/Backup")()
             has_begun = False
             try:

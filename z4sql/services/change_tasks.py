@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Final, assert_never
 
 from grpc import StatusCode
@@ -18,11 +18,12 @@ from z4sql.rpc.errors import (
     reused,
     unique_key_held,
 )
-from z4sql.rpc.forwarding import Forwarding, time_left
+from z4sql.rpc.forwarding import time_left
 from z4sql.rpc.messages import instant_us, parse, task_message
 from z4sql.rpc.methods import Context, Methods, opened, refuse_pattern
+from z4sql.services.context import ServiceContext
 from z4sql.services.read_tasks import states_of, time_range
-from z4sql.tasks.commands import CommandBuilder, LifeCommands
+from z4sql.tasks.commands import LifeCommands
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
 from z4sql.tasks.keys import SUFFIX_BYTES, format_id, unpack_place
 from z4sql.tasks.lifecycle import (
@@ -57,24 +58,13 @@ _KINDS: Final = {kind.name.lower(): kind for kind in ChangeKind}
 class TaskChanges:
     """The handlers of ChangeTask, ChangeTasks and DeleteNamespace."""
 
-    def __init__(
-        self,
-        forwarding: Forwarding,
-        builder: CommandBuilder,
-        reader: Callable[[], TaskReader | None],
-        on_removed: Callable[[str, str, int], None],
-        check_room: Callable[[], None] = lambda: None,
-    ) -> None:
-        """``on_removed`` is told method, namespace and count of the tasks that were forgotten.
-
-        ``check_room`` is called before a task gets other content, and raises `CallError` when none may.
-        """
-        self._forwarding = forwarding
-        self._builder = builder
-        self._commands = LifeCommands(builder)
-        self._reader = reader
-        self._on_removed = on_removed
-        self._check_room = check_room
+    def __init__(self, context: ServiceContext) -> None:
+        self._state = context.state
+        self._builder = context.builder
+        self._forwarding = context.forwarding
+        self._reports = context.reports
+        self._metrics = context.metrics
+        self._commands = LifeCommands(context.builder)
 
     def register(self, methods: Methods) -> None:
         methods.unary("/z4.Collection/ChangeTask", self.change_task)
@@ -89,7 +79,7 @@ class TaskChanges:
             answer, address = passed
             return answer + pb.ChangeTaskResponse(forwarded_to=address).SerializeToString()
         if change.kind is ChangeKind.UPDATE:
-            self._check_room()
+            self._reports.check_room()
         before = self._open_reader().get(request.namespace, request.task_id)
 
         def make() -> bytes:
@@ -108,7 +98,7 @@ class TaskChanges:
         if changed.problem is not None or changed.place is None:
             raise self._refusal(request, change.kind, changed.problem or ChangeProblem.NOT_FOUND)
         if change.kind is ChangeKind.REMOVE:
-            self._on_removed("ChangeTask", request.namespace, 1)
+            self._metrics.removed("ChangeTask", request.namespace, 1)
             task = before
         else:
             task = self._open_reader().task_at(changed.place)
@@ -157,7 +147,7 @@ class TaskChanges:
             raise _broken_off(error, count) if count else error from None
         finally:
             if kind is RangeKind.PURGE:
-                self._on_removed("ChangeTasks", request.namespace, count)
+                self._metrics.removed("ChangeTasks", request.namespace, count)
         return pb.ChangeTasksResponse(changed=count).SerializeToString()
 
     async def delete_namespace(self, data: bytes, context: Context) -> bytes:
@@ -188,7 +178,7 @@ class TaskChanges:
         except CallError as error:
             raise _broken_off(error, count) if count else error from None
         finally:
-            self._on_removed("DeleteNamespace", request.namespace, count)
+            self._metrics.removed("DeleteNamespace", request.namespace, count)
         return pb.DeleteNamespaceResponse(tasks=count).SerializeToString()
 
     async def _steps(
@@ -256,7 +246,7 @@ class TaskChanges:
             await asyncio.sleep(0)
 
     def _open_reader(self) -> TaskReader:
-        return opened(self._reader())
+        return opened(self._state.reader())
 
     def _refusal(self, request: pb.ChangeTaskRequest, kind: ChangeKind, problem: ChangeProblem) -> CallError:
         match problem:

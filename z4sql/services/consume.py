@@ -25,10 +25,11 @@ from z4sql.delivery.leases import Settled, TaskLease
 from z4sql.delivery.sessions import SessionTakenOver
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError, invalid
-from z4sql.rpc.forwarding import Forwarding, moved
+from z4sql.rpc.forwarding import moved
 from z4sql.rpc.limits import MAX_SETTLEMENTS
 from z4sql.rpc.messages import deliveries_bytes, done_bytes, parse, set_instant
 from z4sql.rpc.methods import Context, Methods
+from z4sql.services.context import ServiceContext
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.model import checked_namespace
@@ -51,12 +52,10 @@ _NACKS: Final = {"dead": SettleKind.DEAD, "release": SettleKind.RELEASE, "snooze
 class ConsumeService:
     """The handler of Consume, which runs a `ConsumeStream` on the leader and relays it on a follower."""
 
-    def __init__(
-        self, dispatcher: Dispatcher, forwarding: Forwarding, on_streamed: Callable[[str, str, int], None]
-    ) -> None:
+    def __init__(self, context: ServiceContext, dispatcher: Dispatcher) -> None:
+        self._forwarding = context.forwarding
+        self._metrics = context.metrics
         self._dispatcher = dispatcher
-        self._forwarding = forwarding
-        self._on_streamed = on_streamed
 
     def register(self, methods: Methods) -> None:
         methods.stream("/z4.Queue/Consume", self.consume)
@@ -67,7 +66,7 @@ class ConsumeService:
                 self._dispatcher,
                 self._forwarding.own_address,
                 context,
-                lambda namespace, count: self._on_streamed("Consume", namespace, count),
+                lambda namespace, count: self._metrics.streamed("Consume", namespace, count),
             ).run()
 
 

@@ -7,7 +7,7 @@ allowed them, and never together with credentials.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 import grpc
@@ -16,10 +16,11 @@ from google.protobuf.empty_pb2 import Empty
 from grpc import StatusCode
 
 from raftcore import Host, LinkFault
+from z4sql.cluster.peer_state import PeerState
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import FORWARDED
 from z4sql.rpc.errors import CallError, invalid
-from z4sql.rpc.forwarding import is_forwarded, time_left
+from z4sql.rpc.forwarding import Leadership, is_forwarded, time_left
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import CallHeaders, Context, Methods
 
@@ -34,24 +35,16 @@ _log = structlog.get_logger()
 
 
 class FaultSwitches:
-    """Handler of /z4.Admin/SetFaults, and what it has set here."""
+    """The handler of SetFaults and the faults that are active on this peer. `are_allowed` enables it."""
 
-    def __init__(
-        self,
-        host: Host,
-        service_address_of: Callable[[str], str],
-        channel: Callable[[str], grpc.aio.Channel],
-        *,
-        name: str,
-        are_allowed: bool,
-    ) -> None:
+    def __init__(self, host: Host, state: PeerState, leadership: Leadership, *, are_allowed: bool) -> None:
         self._host = host
-        self._service_address_of = service_address_of
-        self._channel = channel
-        self._name = name
+        self._state = state
+        self._leadership = leadership
+        self._name = host.config.name
         self._are_allowed = are_allowed
         self._links: dict[str, str] = {}
-        """What is wrong, by the name of the other peer."""
+        """The description of each faulty link, by the ID of the other peer."""
         self._refuses_clients = False
         self._reminder: asyncio.TimerHandle | None = None
         self._methods: Methods
@@ -120,8 +113,8 @@ class FaultSwitches:
 
     async def _pass_on(self, request: pb.SetFaultsRequest, name: str, timeout_s: float) -> None:
         """:raises CallError: as the peer said."""
-        address = self._service_address_of(name)
-        call = self._channel(address).unary_unary(_PATH)
+        address = self._state.service_address_of(name)
+        call = self._leadership.channel(address).unary_unary(_PATH)
         try:
             await call(request.SerializeToString(), timeout=timeout_s, metadata=((FORWARDED, "1"),))
         except grpc.aio.AioRpcError as error:

@@ -37,8 +37,8 @@ from z4sql.rpc.errors import (
 from z4sql.rpc.forwarding import is_forwarded, time_left
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, Methods
+from z4sql.services.context import ServiceContext
 from z4sql.services.watch_responses import WatchResponses
-from z4sql.tasks.commands import CommandBuilder
 
 KEY_CHANGED: Final = "KEY_CHANGED"
 """The reason of an error: a key was not as it was expected."""
@@ -57,19 +57,13 @@ Answer = Callable[[KvShard, float], Awaitable[Message]]
 
 
 class KeyValue:
-    """Registers the methods of the service."""
+    """The handlers of the key-value service."""
 
-    def __init__(
-        self,
-        stores: KeyStores,
-        check_room: Callable[[ShardId], None],
-        builder: CommandBuilder,
-    ) -> None:
-        """``check_room`` raises `CallError` while a store can keep no more."""
+    def __init__(self, context: ServiceContext, stores: KeyStores) -> None:
+        self._builder = context.builder
+        self._reports = context.reports
         self._stores = stores
-        self._builder = builder
         self._watch_responses = WatchResponses()
-        self._check_room = check_room
 
     def register(self, methods: Methods) -> None:
         methods.unary("/z4.KeyValue/GetKey", self.get)
@@ -252,7 +246,7 @@ class KeyValue:
         deadline_s = loop.time() + time_left(context)
         shard = await self._stores.find(shard_name)
         if sets:
-            self._check_room(shard)
+            self._reports.check_room(shard)
         may_be_done = False
         while True:
             left_s, pause_s = max(deadline_s - loop.time(), _PAUSE_S), _PAUSE_S

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -19,10 +19,11 @@ from z4sql.delivery.consumer import Claim, Consumer, Delivery
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid
-from z4sql.rpc.forwarding import TIMEOUT_S, Forwarding, broken_stream, time_left
+from z4sql.rpc.forwarding import TIMEOUT_S, broken_stream, time_left
 from z4sql.rpc.messages import deliveries_bytes, parse
 from z4sql.rpc.methods import Context, Methods
 from z4sql.services.consume import MESSAGE_BYTES, ConsumeStream, StreamEnd, check_session, registered
+from z4sql.services.context import ServiceContext
 from z4sql.services.read_tasks import ANSWER_S, WAIT_MS_MAX
 
 TASKS_MAX: Final = 1_000
@@ -33,15 +34,12 @@ _POLL_S: Final = 0.1
 
 
 class Leasing:
-    """Handlers of /z4.Queue/Lease and /z4.Queue/Settle."""
+    """The handlers of Lease and Settle."""
 
-    def __init__(
-        self, dispatcher: Dispatcher, forwarding: Forwarding, on_sent: Callable[[str, str, int], None]
-    ) -> None:
-        """``on_sent`` is told method, namespace and count of what was leased from here."""
+    def __init__(self, context: ServiceContext, dispatcher: Dispatcher) -> None:
+        self._forwarding = context.forwarding
+        self._metrics = context.metrics
         self._dispatcher = dispatcher
-        self._forwarding = forwarding
-        self._on_sent = on_sent
 
     def register(self, methods: Methods) -> None:
         methods.unary(_LEASE, self.lease)
@@ -81,7 +79,7 @@ class Leasing:
         finally:
             consumer.leave()
         for namespace, count in Counter([one.namespace for one in deliveries]).items():
-            self._on_sent("Lease", namespace, count)
+            self._metrics.streamed("Lease", namespace, count)
         return b"".join(deliveries_bytes(deliveries))
 
     async def _first(self, consumer: Consumer, end: StreamEnd, wait_s: float) -> Sequence[Delivery]:

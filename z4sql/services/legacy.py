@@ -21,11 +21,12 @@ from z4sql.delivery.leases import Settled, TaskLease
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import NAMESPACE_KEYS
 from z4sql.rpc.errors import CallError, invalid
-from z4sql.rpc.forwarding import Forwarding, is_plain, moved
+from z4sql.rpc.forwarding import is_plain, moved
 from z4sql.rpc.messages import parse, subscription_of, task_bytes
 from z4sql.rpc.methods import Answer, CallHeaders, Context, Methods
 from z4sql.services.change_tasks import TaskChanges
 from z4sql.services.consume import DELIVERIES_PER_MESSAGE_MAX, MESSAGE_BYTES, StreamEnd
+from z4sql.services.context import ServiceContext
 from z4sql.services.create_tasks import StreamItems, TaskCreates
 from z4sql.services.read_tasks import TaskReads
 from z4sql.tasks.errors import InvalidTask
@@ -46,21 +47,18 @@ class LegacyQueue:
 
     def __init__(
         self,
+        context: ServiceContext,
         dispatcher: Dispatcher,
-        forwarding: Forwarding,
         creates: TaskCreates,
         reads: TaskReads,
         changing: TaskChanges,
-        *,
-        on_streamed: Callable[[str, str, int], None],
     ) -> None:
-        """``on_streamed`` is told method, namespace and count of what streams of tasks sent from here."""
+        self._forwarding = context.forwarding
+        self._metrics = context.metrics
         self._dispatcher = dispatcher
-        self._forwarding = forwarding
         self._creates = creates
         self._reads = reads
         self._changing = changing
-        self._on_streamed = on_streamed
 
     def register(self, methods: Methods) -> None:
         methods.stream("/z4.Collection/GetTaskStream", self.get_task_stream)
@@ -91,7 +89,7 @@ class LegacyQueue:
             namespace,
             context,
             next_ack=next_ack if acknowledging else None,
-            on_sent=lambda count: self._on_streamed("GetTaskStream", namespace, count),
+            on_sent=lambda count: self._metrics.streamed("GetTaskStream", namespace, count),
         ).run()
 
     async def pull(self, context: Context) -> None:
@@ -113,7 +111,7 @@ class LegacyQueue:
             namespace,
             context,
             next_ack=next_ack,
-            on_sent=lambda count: self._on_streamed("Pull", namespace, count),
+            on_sent=lambda count: self._metrics.streamed("Pull", namespace, count),
         ).run()
 
     def push(self, data: bytes, headers: CallHeaders, answer: Answer) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Final
 
@@ -15,16 +15,16 @@ import grpc
 from grpc import StatusCode
 from prometheus_client import REGISTRY
 
-from raftcore import Host, Role
+from raftcore import Role
+from z4sql.cluster.upgrade import Upgrade
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.delivery.leases import TaskLease
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
-from z4sql.rpc.forwarding import Forwarding
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, LocalCall, Methods
+from z4sql.services.context import ServiceContext
 from z4sql.tasks.model import Task
-from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import State
 
 Row = dict[str, object]
@@ -40,30 +40,18 @@ _LEASES_IN_ONE_GO: Final = 250
 
 
 class LiveTables:
-    """Answers for this peer. ``dispatcher`` knows consumers and leases while it leads."""
+    """Provides the rows of the members, consumers and leases tables from the leader's memory."""
 
-    def __init__(
-        self,
-        host: Host,
-        forwarding: Forwarding,
-        reader: Callable[[], TaskReader | None],
-        dispatcher: Dispatcher,
-        channel: Callable[[str], grpc.aio.Channel],
-        *,
-        name: str,
-        report_of: Callable[[str], pb.MemberReport | None],
-        readers: Callable[[], Collection[str]],
-        releases: Callable[[], Mapping[str, str]],
-    ) -> None:
-        self._host = host
-        self._forwarding = forwarding
-        self._reader = reader
+    def __init__(self, context: ServiceContext, dispatcher: Dispatcher, upgrade: Upgrade) -> None:
+        self._name = context.name
+        self._host = context.host
+        self._state = context.state
+        self._leadership = context.leadership
+        self._forwarding = context.forwarding
+        self._registry = context.registry
+        self._reports = context.reports
         self._dispatcher = dispatcher
-        self._channel = channel
-        self._name = name
-        self._report_of = report_of
-        self._readers = readers
-        self._releases = releases
+        self._upgrade = upgrade
 
     def register(self, methods: Methods) -> None:
         methods.unary(_PATH, self.get_rows)
@@ -108,7 +96,7 @@ class LiveTables:
         return {**row, "applied_index": applied}
 
     async def _applied_at(self, address: str) -> int | None:
-        call = self._channel(address).unary_unary("/z4.Admin/GetClusterInfo")
+        call = self._leadership.channel(address).unary_unary("/z4.Admin/GetClusterInfo")
         try:
             answer: bytes = await call(b"", timeout=_APPLIED_TIMEOUT_S)
         except grpc.aio.AioRpcError:
@@ -125,16 +113,16 @@ class LiveTables:
                 return await self._lease_rows()
 
     def _member_rows(self) -> list[Row]:
-        status, reader = self._host.status(), self._reader()
+        status, reader = self._host.status(), self._state.reader()
         if status is None or reader is None:
             return []
         rows: list[Row] = []
-        leads, readers = status.role is Role.LEADER, self._readers()
+        leads, readers = status.role is Role.LEADER, self._registry.readers()
         for member in sorted(status.membership.members, key=lambda one: one.name):
             role = "reader" if member.name in readers else "learner"
             if member.id in status.membership.voters:
                 role = "leader" if member.id == status.leader else "follower"
-            report = self._report_of(member.name)
+            report = self._reports.of(member.name)
             matched = status.match.get(member.id) if leads else None
             own = member.name == self._name
             if own:
@@ -151,7 +139,7 @@ class LiveTables:
                     "service_address": addresses.service_address if addresses else None,
                     "sql_address": addresses.sql_address if addresses else None,
                     "metrics_address": addresses.metrics_address if addresses else None,
-                    "version": self._releases().get(member.name)
+                    "version": self._upgrade.releases.get(member.name)
                     or (addresses.version if addresses else None)
                     or None,
                     "state": None if report is None else report.state or None,
@@ -182,7 +170,7 @@ class LiveTables:
         return rows
 
     def _rows_of(self, leases: Sequence[TaskLease]) -> Iterable[Row]:
-        reader = self._reader()
+        reader = self._state.reader()
         if reader is None:
             return
         records, clock = reader.records_at([lease.place for lease in leases]), reader.clock()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -14,18 +14,18 @@ from grpc import StatusCode
 
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid, no_namespace, old_members, reused
-from z4sql.rpc.forwarding import TIMEOUT_S, Forwarding, time_left
+from z4sql.rpc.forwarding import TIMEOUT_S, time_left
 from z4sql.rpc.messages import instant_us, namespace_message, parse, set_instant
 from z4sql.rpc.methods import Context, Methods, may_tell, opened, refuse_pattern
 from z4sql.services.change_tasks import RANGE_TIMEOUT_S
+from z4sql.services.context import ServiceContext
 from z4sql.tasks.archives import position_us
-from z4sql.tasks.commands import CommandBuilder, settings_outcome
+from z4sql.tasks.commands import settings_outcome
 from z4sql.tasks.errors import InvalidTask, RequestIdReused
 from z4sql.tasks.lanes import group_lane, limit_key_lane
 from z4sql.tasks.model import checked_name
 from z4sql.tasks.namespaces import ANY, NamespaceSettings, SettingsChange
 from z4sql.tasks.quotas import NO_LIMIT, Quota
-from z4sql.tasks.reader import TaskReader
 
 PAGE_SIZE: Final = 100
 PAGE_SIZE_MAX: Final = 1_000
@@ -40,19 +40,13 @@ _SETTINGS: Final = tuple(name for name in SettingsChange.__slots__ if name != "p
 
 
 class Namespaces:
-    """Handlers of the part of /z4.Admin that is about namespaces."""
+    """The handlers of the Admin RPCs for namespaces, limits and quotas."""
 
-    def __init__(
-        self,
-        forwarding: Forwarding,
-        builder: CommandBuilder,
-        reader: Callable[[], TaskReader | None],
-        clock_us: Callable[[], int],
-    ) -> None:
-        self._clock_us = clock_us
-        self._forwarding = forwarding
-        self._builder = builder
-        self._reader = reader
+    def __init__(self, context: ServiceContext) -> None:
+        self._state = context.state
+        self._clock = context.clock
+        self._builder = context.builder
+        self._forwarding = context.forwarding
 
     def register(self, methods: Methods) -> None:
         methods.unary("/z4.Admin/GetNamespace", self.get)
@@ -71,7 +65,7 @@ class Namespaces:
     def _settings(self, name: str) -> NamespaceSettings:
         """:raises CallError:"""
         try:
-            settings = opened(self._reader()).settings(name)
+            settings = opened(self._state.reader()).settings(name)
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
         if settings is None:
@@ -131,7 +125,7 @@ class Namespaces:
     async def _scan_names(self) -> AsyncIterator[list[str]]:
         """Yield the names of all namespaces, one batch per loop iteration."""
         after = ""
-        while names := opened(self._reader()).namespace_names(after, _NAMES_PER_STEP):
+        while names := opened(self._state.reader()).namespace_names(after, _NAMES_PER_STEP):
             yield names
             after = names[-1]
             await asyncio.sleep(0)
@@ -163,12 +157,14 @@ class Namespaces:
         if request.page_size > PAGE_SIZE_MAX:
             raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
         limit = request.page_size or PAGE_SIZE
-        refuse_pattern(opened(self._reader()), request.namespace)
+        refuse_pattern(opened(self._state.reader()), request.namespace)
         try:
             if request.limit_key:
                 found = [checked_name("limit_key", request.limit_key).decode()]
             else:
-                lanes = opened(self._reader()).limit_keys(request.namespace, request.page_token, limit + 1)
+                lanes = opened(self._state.reader()).limit_keys(
+                    request.namespace, request.page_token, limit + 1
+                )
                 found = [lane.text for lane in lanes]
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
@@ -196,7 +192,7 @@ class Namespaces:
         with suppress(CallError):
             while result == b"\1" and time.monotonic() < deadline_s:
                 result = await carry_out(lambda: self._builder.set_quota(name), time_left(context))
-        for quota in opened(self._reader()).quotas_covering(name):
+        for quota in opened(self._state.reader()).quotas_covering(name):
             if quota.name == name.encode():
                 return _quota_message(quota).SerializeToString()
         return pb.Quota(namespace=name).SerializeToString()
@@ -206,7 +202,7 @@ class Namespaces:
         request = parse(pb.ListQuotasRequest, data)
         if request.page_size > PAGE_SIZE_MAX:
             raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
-        reader, limit = opened(self._reader()), request.page_size or PAGE_SIZE
+        reader, limit = opened(self._state.reader()), request.page_size or PAGE_SIZE
         if request.namespace:
             covering = reader.quotas_covering(request.namespace)
             return pb.ListQuotasResponse(quotas=map(_quota_message, covering)).SerializeToString()
@@ -219,7 +215,7 @@ class Namespaces:
 
     def _limit(self, namespace: str, limit_key: str) -> pb.Limit:
         """How a limit key stands here now."""
-        reader = opened(self._reader())
+        reader = opened(self._state.reader())
         lane, group = (reader.lane(namespace, name(limit_key)) for name in (limit_key_lane, group_lane))
         settings = reader.settings(namespace) or NamespaceSettings()
         return pb.Limit(
@@ -245,7 +241,7 @@ class Namespaces:
             names = sorted([*names, *visible])[: limit + 1]
         response = pb.ListNamespacesResponse()
         for count, name in enumerate(names[:limit], 1):
-            if (settings := opened(self._reader()).settings(name)) is not None:
+            if (settings := opened(self._state.reader()).settings(name)) is not None:
                 response.namespaces.append(self._message(name, settings))
             if count % _MESSAGES_PER_STEP == 0:
                 await asyncio.sleep(0)
@@ -255,11 +251,11 @@ class Namespaces:
 
     def _message(self, name: str, settings: NamespaceSettings) -> pb.Namespace:
         """Settings, and how the namespace's tasks stand here now."""
-        reader = opened(self._reader())
+        reader = opened(self._state.reader())
         message = namespace_message(name, settings, reader.clock())
         for state, count in reader.counts(name).items():
             message.tasks[state.name.lower()] = count
-        due_since_us = reader.due_since_us(name, self._clock_us())
+        due_since_us = reader.due_since_us(name, self._clock.now_us())
         if due_since_us is not None:
             set_instant(message.due_since, due_since_us)
         if (archive := reader.archive(name)) is not None:

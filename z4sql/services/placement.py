@@ -9,7 +9,7 @@ from typing import Final, assert_never
 from google.protobuf.empty_pb2 import Empty
 from grpc import StatusCode
 
-from raftcore import Host, MembershipError, RaftError
+from raftcore import MembershipError, RaftError
 from raftcore.cluster.placement import (
     REPLACE_AFTER_US,
     AddReplica,
@@ -23,13 +23,13 @@ from raftcore.cluster.placement import (
     Step,
 )
 from raftcore.cluster.reconciler import Reconciler
-from raftcore.cluster.registry import Registry
 from z4sql.cluster.shards import REGISTRY, TASKS, names_of_shards
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError, from_raft, invalid, old_members
-from z4sql.rpc.forwarding import Forwarding, time_left
+from z4sql.rpc.forwarding import time_left
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, Methods
+from z4sql.services.context import ServiceContext
 from z4sql.times import format_duration
 
 _SECOND_US: Final = 1_000_000
@@ -38,15 +38,13 @@ _CURRENT_S: Final = 1.0
 
 
 class PlacementCalls:
-    """Handlers of the calls for placement. The leader carries them out; it knows who is there."""
+    """The handlers of the placement RPCs. They run on the leader, which knows which peers are reachable."""
 
-    def __init__(
-        self, host: Host, forwarding: Forwarding, reconciler: Reconciler, registry: Registry
-    ) -> None:
-        self._host = host
-        self._forwarding = forwarding
+    def __init__(self, context: ServiceContext, reconciler: Reconciler) -> None:
+        self._host = context.host
+        self._forwarding = context.forwarding
+        self._registry = context.registry
         self._reconciler = reconciler
-        self._registry = registry
 
     def register(self, methods: Methods) -> None:
         methods.unary("/z4.Admin/GetPlan", self.get_plan)

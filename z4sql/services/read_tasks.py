@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
@@ -15,9 +14,9 @@ from z4sql.rpc.errors import (
     CallError,
     invalid,
 )
-from z4sql.rpc.forwarding import Forwarding
 from z4sql.rpc.messages import instant_us, parse, task_message
 from z4sql.rpc.methods import CallHeaders, Context, Methods, opened, refuse_pattern
+from z4sql.services.context import ServiceContext
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.keys import SUFFIX_BYTES
 from z4sql.tasks.model import (
@@ -50,12 +49,10 @@ _STATES: Final = {name: State(number) for number, name in enumerate(STATE_NAMES)
 class TaskReads:
     """The handlers of GetTask, WaitTask and ListTasks, which read this peer's replica."""
 
-    def __init__(
-        self, forwarding: Forwarding, reader: Callable[[], TaskReader | None], clock_us: Callable[[], int]
-    ) -> None:
-        self._forwarding = forwarding
-        self._reader = reader
-        self._clock_us = clock_us
+    def __init__(self, context: ServiceContext) -> None:
+        self._state = context.state
+        self._clock = context.clock
+        self._forwarding = context.forwarding
         self._waiting = 0
 
     def register(self, methods: Methods) -> None:
@@ -71,7 +68,7 @@ class TaskReads:
         """The task that ``request`` names. :raises CallError: as `Forwarding.find`, and `read_task`."""
 
         def read() -> Task:
-            return read_task(opened(self._reader()), request, self._clock_us())
+            return read_task(opened(self._state.reader()), request, self._clock.now_us())
 
         if not request.linearizable:
             return await self._forwarding.find(read, context)
@@ -97,7 +94,9 @@ class TaskReads:
         try:
             while (waited_s := loop.time() - begun_s) < wait_s:
                 await asyncio.sleep(min(pause_s(waited_s, self._waiting), wait_s - waited_s))
-                task = opened(self._reader()).get(request.namespace, request.task_id, with_payload=False)
+                task = opened(self._state.reader()).get(
+                    request.namespace, request.task_id, with_payload=False
+                )
                 if task is None or task.state in FINISHED:
                     break
         finally:
@@ -110,9 +109,9 @@ class TaskReads:
         if request.page_size > PAGE_SIZE_MAX:
             raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
         limit = request.page_size or PAGE_SIZE
-        refuse_pattern(opened(self._reader()), request.namespace)
+        refuse_pattern(opened(self._state.reader()), request.namespace)
         try:
-            page = opened(self._reader()).page(
+            page = opened(self._state.reader()).page(
                 request.namespace,
                 from_us,
                 to_us,

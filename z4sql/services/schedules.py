@@ -16,14 +16,14 @@ from grpc import StatusCode
 
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError, invalid
-from z4sql.rpc.forwarding import Forwarding, time_left
+from z4sql.rpc.forwarding import time_left
 from z4sql.rpc.messages import parse, set_instant
 from z4sql.rpc.methods import Context, Methods, may_tell, opened
+from z4sql.services.context import ServiceContext
 from z4sql.services.creation.responses import refusal_error
 from z4sql.tasks._pb import command_pb2
-from z4sql.tasks.commands import CommandBuilder, KeyHeld
+from z4sql.tasks.commands import KeyHeld
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
-from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.schedules import (
     MAX_CRON_LENGTH,
     Schedule,
@@ -52,23 +52,16 @@ _PLANNED: Final = (
 
 
 class Schedules:
-    """Handlers of /z4.Schedules."""
+    """The handlers of the Schedules service."""
 
-    def __init__(
-        self,
-        forwarding: Forwarding,
-        builder: CommandBuilder,
-        reader: Callable[[], TaskReader | None],
-        check_room: Callable[[], None],
-    ) -> None:
-        """``check_room`` raises `CallError` when there is none for more tasks."""
-        self._forwarding = forwarding
-        self._builder = builder
-        self._commands = ScheduleCommands(builder)
-        self._reader = reader
-        self._check_room = check_room
+    def __init__(self, context: ServiceContext) -> None:
+        self._state = context.state
+        self._builder = context.builder
+        self._forwarding = context.forwarding
+        self._reports = context.reports
+        self._commands = ScheduleCommands(context.builder)
         self._turns: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
-        """Changes of one schedule come one after another: each begins from what the one before left."""
+        """One lock per schedule, because each change starts from the result of the previous one."""
 
     def register(self, methods: Methods) -> None:
         methods.unary("/z4.Schedules/SetSchedule", self.set)
@@ -92,7 +85,7 @@ class Schedules:
         except ValueError:
             raise invalid("page_token", "must be the one that the page before gave") from None
         try:
-            found = opened(self._reader()).schedules(request.namespace, after)
+            found = opened(self._state.reader()).schedules(request.namespace, after)
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
         response, size_bytes, last_key = pb.ListSchedulesResponse(), 0, b""
@@ -116,7 +109,7 @@ class Schedules:
         passed = await self._forwarding.unary("/z4.Schedules/SetSchedule", data, context)
         if passed is not None:
             return passed.data
-        self._check_room()
+        self._reports.check_room()
         plan = command_pb2.Schedule(**{name: getattr(given, name) for name in _PLANNED})
         name = given.name or given.namespace
         async with self._turn(given.namespace, name):
@@ -177,7 +170,7 @@ class Schedules:
 
     async def _run_now(self, schedule: Schedule, request_id: str, context: Context) -> str:
         """The id of a task beside those of the schedule's times."""
-        self._check_room()
+        self._reports.check_room()
         command = self._builder.create_tasks([task_of(schedule)], request_id)
         result = None
         if (data := command.data) is not None:
@@ -206,7 +199,7 @@ class Schedules:
             if schedule is None or not schedule.is_due(now_us):
                 return now_us
             make = partial(
-                self._commands.make_owed, schedule, opened(self._reader()).quotas_covering(namespace)
+                self._commands.make_owed, schedule, opened(self._state.reader()).quotas_covering(namespace)
             )
             try:
                 await self._forwarding.carry_out(make, time_left(context))
@@ -225,7 +218,7 @@ class Schedules:
 
     def _read(self, namespace: str, name: str) -> Schedule | None:
         try:
-            return opened(self._reader()).schedule(namespace, name)
+            return opened(self._state.reader()).schedule(namespace, name)
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
 
@@ -241,7 +234,7 @@ class Schedules:
 
     def _message(self, schedule: Schedule) -> pb.Schedule:
         plan, now_us = schedule.plan, self._commands.clock_us()
-        error = find_error(schedule, opened(self._reader()).quotas_covering(schedule.namespace), now_us)
+        error = find_error(schedule, opened(self._state.reader()).quotas_covering(schedule.namespace), now_us)
         message = pb.Schedule(
             namespace=schedule.namespace,
             name=schedule.name,

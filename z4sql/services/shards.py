@@ -4,27 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
 from google.protobuf.empty_pb2 import Empty
 from grpc import StatusCode
 
-from raftcore import Host, NotLeader, RaftError, ShardId
+from raftcore import NotLeader, RaftError, ShardId
 from raftcore.cluster.bus import Bus, CommandRefused
 from raftcore.cluster.copies import ShardPlace
 from raftcore.cluster.placement import COPIES_MAX, READER, ZONE, DesiredHost, DesiredShard
 from raftcore.cluster.reconciler import Reconciler
-from raftcore.cluster.registry import Registry
 from raftcore.kv._pb import kv_pb2 as kv
 from z4sql.cluster.kv_stores import KeyStores
 from z4sql.cluster.shards import NAMES, REGISTRY
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError, from_raft, invalid, old_members, shortened
-from z4sql.rpc.forwarding import Forwarding, time_left
+from z4sql.rpc.forwarding import time_left
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, Methods
+from z4sql.services.context import ServiceContext
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _LOOK_S: Final = 0.1
@@ -34,30 +33,19 @@ _VOTERS_MAX: Final = 7
 
 
 class ShardCalls:
-    """Handlers of the calls for shards.
+    """The handlers of the shard RPCs.
 
-    The leader carries out what changes where shards are; any peer speaks for them.
+    Calls that change the placement of a shard run on the leader. Any peer handles the other calls.
     """
 
-    def __init__(
-        self,
-        host: Host,
-        forwarding: Forwarding,
-        reconciler: Reconciler,
-        registry: Registry,
-        *,
-        stores: KeyStores,
-        bus: Bus,
-        check_room: Callable[[ShardId], None],
-    ) -> None:
-        """``check_room`` raises `CallError` while a shard can keep no more."""
-        self._host = host
-        self._forwarding = forwarding
+    def __init__(self, context: ServiceContext, reconciler: Reconciler, stores: KeyStores, bus: Bus) -> None:
+        self._host = context.host
+        self._forwarding = context.forwarding
+        self._registry = context.registry
+        self._reports = context.reports
         self._reconciler = reconciler
-        self._registry = registry
         self._stores = stores
         self._bus = bus
-        self._check_room = check_room
 
     def register(self, methods: Methods) -> None:
         methods.unary("/z4.Admin/CreateShard", self.create_shard)
@@ -180,7 +168,7 @@ class ShardCalls:
         sets = _checked_sets(request.data)
         shard = await self._stores.find(request.shard)
         if sets:
-            self._check_room(shard)
+            self._reports.check_room(shard)
         try:
             answer = await self._bus.propose(shard, request.data, time_left(context))
         except RaftError as error:

@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Callable
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
 from grpc import StatusCode
 
-from raftcore import Host, RaftError, ShardId, StorageError, Store
-from raftcore.cluster.registry import Registry
+from raftcore import RaftError, ShardId, StorageError, Store
 from z4sql.cluster.shards import names_of_shards
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, Methods
 from z4sql.services.backups import used_shards
-from z4sql.tasks.reader import TaskReader
+from z4sql.services.context import ServiceContext
 
 _APPLIED_WAIT_S: Final = 5.0
 """For the entry that a state is to be hashed at."""
@@ -27,25 +25,17 @@ _APPLIED_POLL_S: Final = 0.02
 
 
 class StateCheck:
-    """Handler of /z4.Admin/CheckState. Hashes in a thread, one call after the other."""
+    """The handler of CheckState, which hashes the state in a thread, one call at a time.
 
-    def __init__(
-        self,
-        host: Host,
-        directory: Path,
-        name: str,
-        registry: Registry,
-        *,
-        reader: Callable[[], TaskReader | None],
-        applied_index: Callable[[], int],
-    ) -> None:
-        """``directory``: on the file system of the states, for copies."""
-        self._host = host
+    `directory` holds checkpoints and must be on the file system of the state.
+    """
+
+    def __init__(self, context: ServiceContext, directory: Path) -> None:
+        self._name = context.name
+        self._host = context.host
+        self._state = context.state
+        self._registry = context.registry
         self._directory = directory
-        self._name = name
-        self._registry = registry
-        self._reader = reader
-        self._applied_index = applied_index
         self._hashing = asyncio.Lock()
 
     def register(self, methods: Methods) -> None:
@@ -56,7 +46,7 @@ class StateCheck:
         request = parse(pb.CheckStateRequest, data)
         await self._wait_applied(request.applied_index, context.time_remaining())
         async with self._hashing:
-            reader = self._reader()
+            reader = self._state.reader()
             if reader is None:
                 raise _unavailable(f"{self._name} is a member of no cluster")
             try:
@@ -92,11 +82,12 @@ class StateCheck:
         timeout_s = _APPLIED_WAIT_S if left_s is None else min(_APPLIED_WAIT_S, left_s / 2)
         try:
             async with asyncio.timeout(timeout_s):
-                while self._applied_index() < index:  # noqa: ASYNC110 - nobody calls this often
+                while self._state.applied_index() < index:  # noqa: ASYNC110 - nobody calls this often
                     await asyncio.sleep(_APPLIED_POLL_S)
         except TimeoutError:
             raise _unavailable(
-                f"{self._name} has applied {self._applied_index()}, not {index}: cut off or catching up?"
+                f"{self._name} has applied {self._state.applied_index()}, not {index}: "
+                "cut off or catching up?"
             ) from None
 
 

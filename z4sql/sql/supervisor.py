@@ -43,6 +43,8 @@ class SqlSupervisor:
         ``on_counts``: what clients did since the last time; see `z4sql.sql.statements.metering.Meter.take`.
         """
         self._on_counts = on_counts
+        self.feed_socket = socket_path
+        """The Unix socket on which the peer serves its change feed to the process."""
         self.json_socket = socket_path.with_name("queries")
         """Where the process answers queries in JSON."""
         self._command = [

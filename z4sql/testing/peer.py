@@ -17,7 +17,7 @@ with ImportBlocker("rich"):
 def main(directory: Path, ports: list[int]) -> int:
     """Run a peer in ``directory`` until the standard input ends; ``ports``: service, peer, SQL, metrics."""
     from raftcore import HostClocks
-    from z4sql.server.peer import run
+    from z4sql.server.main import run
     from z4sql.testing.clock import Clock
 
     service_port, peer_port, sql_port, metrics_port = ports

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -21,16 +21,15 @@ from google.protobuf.json_format import MessageToDict
 from starlette.requests import Request
 from starlette.responses import Response
 
-from raftcore import Host
-from raftcore.cluster.registry import Registry
 from z4sql.cluster.shards import known_shards
 from z4sql.diagnostics.alerts import PeerNow, Trouble, leaderless, of_peers
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import HISTORY, Guard
 from z4sql.rpc.errors import CallError
-from z4sql.rpc.methods import Context, LocalCall
+from z4sql.rpc.methods import LocalCall
 from z4sql.rpc.redaction import clear_disk_figures
-from z4sql.tasks.reader import TaskReader
+from z4sql.services.admin import Admin
+from z4sql.services.context import ServiceContext
 from z4sql.times import format_instant
 from z4sql.web.gateway import CONTENT_TYPE, error_response
 
@@ -59,35 +58,24 @@ class _Peer:
 
 
 class ClusterHistory:
-    """What this peer saw of the members. `run` looks at them; the route's endpoint is `respond`."""
+    """Records the state of the members over time. `run` polls them, and `respond` is the HTTP endpoint."""
 
-    def __init__(
-        self,
-        host: Host,
-        own: Callable[[bytes, Context], Awaitable[bytes]],
-        reader: Callable[[], TaskReader | None],
-        registry: Registry,
-        channel: Callable[[str], grpc.aio.Channel],
-        *,
-        guard: Guard | None,
-        name: str,
-    ) -> None:
-        """``own``: GetClusterInfo of the peer ``name``, this one."""
-        self._host = host
-        self._own = own
-        self._reader = reader
-        self._registry = registry
-        self._channel = channel
+    def __init__(self, context: ServiceContext, admin: Admin, guard: Guard | None) -> None:
+        self._name = context.name
+        self._host = context.host
+        self._state = context.state
+        self._leadership = context.leadership
+        self._registry = context.registry
+        self._admin = admin
         self._guard = guard
-        self._name = name
         self._leader = ""
         self._leads_since: datetime | None = None
         self._peers: dict[str, _Peer] = {}
         self._points: deque[tuple[datetime, Mapping[str, int]]] = deque(maxlen=_POINTS)
-        """How long syncs of the log took in microseconds, 99 of 100, by peer."""
+        """For each minute, the 99th percentile of each peer's log fsync time, in microseconds."""
         self._events: deque[tuple[datetime, str]] = deque(maxlen=_EVENTS)
         self._answers: dict[tuple[bool, bool], bytes] = {}
-        """Until the next look, brief and whole: many pages may ask."""
+        """The encoded responses by (brief, restricted), cached until the next poll."""
 
     async def run(self) -> None:
         """Go on until cancelled."""
@@ -149,7 +137,7 @@ class ClusterHistory:
         return json.dumps(told).encode()
 
     async def _look(self, now: datetime) -> None:
-        status, reader = self._host.status(), self._reader()
+        status, reader = self._host.status(), self._state.reader()
         if status is None or reader is None:
             return
         members = {member.name: reader.member(member.name) for member in status.membership.members}
@@ -185,10 +173,12 @@ class ClusterHistory:
 
     async def _ask(self, name: str, address: str) -> pb.ClusterInfo | None:
         if name == self._name:
-            return pb.ClusterInfo.FromString(await self._own(b"", LocalCall((), _ANSWER_S)))
+            return pb.ClusterInfo.FromString(
+                await self._admin.get_cluster_info(b"", LocalCall((), _ANSWER_S))
+            )
         if not address:
             return None
-        call = self._channel(address).unary_unary("/z4.Admin/GetClusterInfo")
+        call = self._leadership.channel(address).unary_unary("/z4.Admin/GetClusterInfo")
         try:
             answer: bytes = await call(b"", timeout=_ANSWER_S)
         except grpc.aio.AioRpcError:

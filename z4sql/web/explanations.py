@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from datetime import UTC, datetime
 
 from starlette.requests import Request
@@ -16,28 +15,23 @@ from z4sql.rpc.auth import EXPLAIN, Guard
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.messages import namespace_message, task_message
 from z4sql.rpc.methods import LocalCall, opened
+from z4sql.services.context import ServiceContext
 from z4sql.services.live_tables import LiveTables
 from z4sql.services.read_tasks import TaskReads
-from z4sql.tasks.reader import TaskReader
 from z4sql.web.gateway import error_response
 
 
 class Explanations:
-    """Explains single tasks. The route's endpoint is `respond`."""
+    """Explains the delivery status of one task. `respond` is the HTTP endpoint."""
 
     def __init__(
-        self,
-        reads: TaskReads,
-        reader: Callable[[], TaskReader | None],
-        live: LiveTables,
-        guard: Guard | None,
-        now_us: Callable[[], int],
+        self, context: ServiceContext, reads: TaskReads, live: LiveTables, guard: Guard | None
     ) -> None:
+        self._state = context.state
+        self._clock = context.clock
         self._reads = reads
-        self._reader = reader
         self._live = live
         self._guard = guard
-        self._now_us = now_us
 
     async def respond(self, request: Request) -> Response:
         """Of task ``task_id`` of ``namespace``: ``lines``, and the ``error`` that one of them ends with."""
@@ -48,7 +42,7 @@ class Explanations:
             if admitted:
                 admitted.check(asked.SerializeToString())
             task = await self._reads.find(asked, LocalCall((), None))
-            reader, now_us = opened(self._reader()), self._now_us()
+            reader, now_us = opened(self._state.reader()), self._clock.now_us()
             settings = reader.settings(namespace)
         except CallError as error:
             return error_response(error)

@@ -11,7 +11,7 @@ import asyncio
 import json
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from itertools import islice
@@ -39,11 +39,13 @@ from z4sql.diagnostics.alerts import (
 from z4sql.rpc.auth import OVERVIEW, Guard
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import opened
+from z4sql.services.context import ServiceContext
 from z4sql.services.live_tables import LiveTables
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import State
 from z4sql.tasks.schedules import find_error
 from z4sql.times import format_instant
+from z4sql.web.cluster_history import ClusterHistory
 from z4sql.web.gateway import CONTENT_TYPE, error_response
 from z4sql.web.sql import WITHOUT_ACCOUNTS, SqlQueries
 
@@ -173,24 +175,22 @@ class _View:
 
 
 class Overview:
-    """Works out the overview. The route's endpoint is `respond`."""
+    """Computes and caches the console's overview. `respond` is the HTTP endpoint."""
 
     def __init__(
         self,
-        reader: Callable[[], TaskReader | None],
+        context: ServiceContext,
         live: LiveTables,
         queries: SqlQueries,
+        history: ClusterHistory,
         guard: Guard | None,
-        *,
-        of_peers: Callable[[], Sequence[Trouble]],
-        now_us: Callable[[], int],
     ) -> None:
-        self._reader = reader
+        self._state = context.state
+        self._clock = context.clock
         self._live = live
         self._queries = queries
+        self._history = history
         self._guard = guard
-        self._of_peers = of_peers
-        self._now_us = now_us
         self._views: dict[tuple[str, ...], _View] = {}
         self._dues = FirstDues()
 
@@ -218,8 +218,8 @@ class Overview:
         return kept
 
     async def _work_out(self, view: _View, user: str, grant: Grant) -> bytes:
-        now = datetime.fromtimestamp(self._now_us() / 1e6, UTC)
-        reader = opened(self._reader())
+        now = datetime.fromtimestamp(self._clock.now_us() / 1e6, UTC)
+        reader = opened(self._state.reader())
         try:
             spaces = await asyncio.to_thread(_namespaces, reader, grant, now, self._dues)
         except StorageError:
@@ -249,8 +249,8 @@ class Overview:
         overdue = {one.namespace: one for one in waiting}
         standing = [lane for lane in charts.held_up if lane.namespace not in overdue]
         troubles = late(waiting, now) + held_up(standing) + failing(charts.errors, charts.tried)
-        troubles += await asyncio.to_thread(_find_late_schedules, reader, grant, self._now_us())
-        troubles = [*self._of_peers(), *sorted(troubles, key=lambda trouble: -trouble.tasks)]
+        troubles += await asyncio.to_thread(_find_late_schedules, reader, grant, self._clock.now_us())
+        troubles = [*self._history.troubles(), *sorted(troubles, key=lambda trouble: -trouble.tasks)]
         concerned = {name: trouble.kind for trouble in reversed(troubles) for name in trouble.namespaces}
         # The sort is stable, and `spaces` has the largest first.
         listed = sorted(spaces, key=lambda one: (one.name not in concerned, one.paused))[:_LISTED]
@@ -344,7 +344,7 @@ class Overview:
         if not asked.charted:
             return _Charts(now)
         lately = _for_sql(now - _LATELY)
-        laned = await asyncio.to_thread(_with_lanes, opened(self._reader()), asked.charted)
+        laned = await asyncio.to_thread(_with_lanes, opened(self._state.reader()), asked.charted)
         chart, sizes, errors, hour, held = await asyncio.gather(
             self._select(user, _CHART, asked.charted, begin, end),
             self._select(user, _LATENESS, asked.charted, begin, now),

@@ -15,7 +15,7 @@ from tests.cli.called import called
 from tests.raftcore.transport.test_grpc import heartbeat, station, until
 from z4sql.access import certificates
 from z4sql.access.tls import TlsFiles, client_contexts, server_context
-from z4sql.server.peer import _on_fault
+from z4sql.server.main import _on_fault
 
 pytestmark = pytest.mark.fast
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from grpc import StatusCode
 
-from raftcore import Host, NotAccepted, NotLeader, OpenBatch, OutcomeUnknown, PayloadTooLarge, RaftError
+from raftcore import NotAccepted, NotLeader, OpenBatch, OutcomeUnknown, PayloadTooLarge, RaftError
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import (
     OUTCOME_UNKNOWN,
@@ -22,12 +22,12 @@ from z4sql.rpc.errors import (
     no_leader,
     undecided,
 )
-from z4sql.rpc.forwarding import Forwarding
 from z4sql.rpc.limits import MAX_BATCH_METADATA_BYTES
 from z4sql.rpc.messages import instant_us, parse
+from z4sql.services.context import ServiceContext
 from z4sql.services.creation.forwarder import GROUP_BYTES, Done, ForLeader, Forwarder, Made
 from z4sql.services.creation.responses import BatchAnswer, count_created, encode_batch_response, refusal_error
-from z4sql.tasks.commands import CommandBuilder, CreateCommand
+from z4sql.tasks.commands import CreateCommand
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.model import METADATA_BYTES_MAX, METADATA_PAIRS_MAX, PAYLOAD_BYTES_MAX, NewTask, check_sizes
 
@@ -52,21 +52,14 @@ class _Single:
 
 
 class Creator:
-    """Every call ends exactly once, across changes of leadership."""
+    """Batches creates into log entries. Each call completes exactly once, even if the leader changes."""
 
-    def __init__(
-        self,
-        host: Host,
-        forwarding: Forwarding,
-        builder: CommandBuilder,
-        check_room: Callable[[], None] = lambda: None,
-    ) -> None:
-        """``check_room`` is called where tasks get into the log, and raises `CallError` when none may."""
-        self._host = host
-        self._check_room = check_room
-        self._forwarding = forwarding
-        self._builder = builder
-        self._forwarder = Forwarder(forwarding, self.lead_batch)
+    def __init__(self, context: ServiceContext) -> None:
+        self._host = context.host
+        self._builder = context.builder
+        self._forwarding = context.forwarding
+        self._reports = context.reports
+        self._forwarder = Forwarder(context.forwarding, self.lead_batch)
         self._arrived: list[_Single] = []
         self._arrived_bytes = 0
         self._batch = OpenBatch(self._propose_arrived)
@@ -90,7 +83,7 @@ class Creator:
             raise _too_large(request)
         if not self._forwarding.leads:
             return self._forwarder.add(data, done)
-        self._check_room()
+        self._reports.check_room()
         self._batch.add(pipelined=pipelined)
         self._arrived.append(_Single(data, request, done))
         self._arrived_bytes += len(data)
@@ -184,7 +177,7 @@ class Creator:
         """Propose an encoded CreateTasksRequest on this peer."""
         request = parse(pb.CreateTasksRequest, data)
         _check_batch(request, len(data))
-        self._check_room()
+        self._reports.check_room()
         future: asyncio.Future[BatchAnswer] = asyncio.get_running_loop().create_future()
         command = self._builder.create_tasks(
             [new_task(task) for task in request.tasks], request.request_id, with_etags=request.with_etags

@@ -1,0 +1,99 @@
+"""This peer's replica of the task state, and the cluster clock that is derived from it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from raftcore import Host, NodeId, ShardId, StateMachine, Store, state_directory
+from z4sql.cluster.shards import TASKS, store_of_keys
+from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
+from z4sql.tasks.machine import TaskMachine
+from z4sql.tasks.reader import TaskReader
+from z4sql.versions import NEWEST
+
+
+class PeerState:
+    """A stable handle on the state machine of the task shard.
+
+    The host replaces the machine whenever this peer gets a new replica, so components hold this object
+    instead of the machine. Until the peer has a replica, the accessors describe an empty state.
+
+    Args:
+        directory: The directory that contains the state of every replica on this peer.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self.on_replica: Callable[[ShardId], None] = lambda _: None
+        """Called before the state machine of a new replica is created."""
+        self.machine: TaskMachine | None = None
+        self.replica = NodeId(0)
+
+    def machine_for(self, shard: ShardId, node: NodeId) -> StateMachine:
+        """Create the state machine for replica `node` of `shard`. This is the host's machine factory."""
+        self.on_replica(shard)
+        if shard != TASKS:
+            return store_of_keys(self._directory, shard, node)
+        self.replica = node
+        self.machine = TaskMachine(state_directory(self._directory, shard, node))
+        return self.machine
+
+    def reader(self) -> TaskReader | None:
+        """Return a reader of the state, or None if `store` returns None."""
+        store = self.store()
+        return None if store is None else TaskReader(store)
+
+    def store(self) -> Store | None:
+        """Return the open store, or None if there is no replica or a snapshot is replacing it."""
+        return self.machine.store if self.machine is not None and self.machine.is_open else None
+
+    def clock_us(self) -> int:
+        """Return the monotonic cluster time of the newest applied command."""
+        return 0 if self.machine is None else self.machine.clock_us
+
+    def cluster_version(self) -> int:
+        """Return the cluster version, or the newest supported version if there is no replica."""
+        return NEWEST if self.machine is None else self.machine.cluster_version
+
+    def stored_version(self) -> int | None:
+        """Return the cluster version in the state: 0 if it is empty, None if there is no replica."""
+        return None if self.machine is None else self.machine.command_version
+
+    def clock(self) -> ClockSteps:
+        """Return the mapping from monotonic cluster time to wall-clock time."""
+        return NEVER_SET if self.machine is None else self.machine.clock
+
+    def offset_us(self) -> int:
+        """Return how far the cluster's wall clock is ahead of monotonic cluster time."""
+        return self.clock().offset_us
+
+    def applied_index(self) -> int:
+        return 0 if self.machine is None else self.machine.applied_index
+
+    def arrived(self) -> Mapping[bytes, bytes]:
+        """Return and clear the pending lane arrivals. See `z4sql.tasks.lanes.LaneTable.take_arrived`."""
+        return {} if self.machine is None else self.machine.lanes.take_arrived()
+
+    def snapshot_at_s(self) -> float:
+        """Return when the last snapshot was created or installed, or 0 if there was none."""
+        return 0.0 if self.machine is None else self.machine.snapshot_at_s
+
+    def service_address_of(self, name: str) -> str:
+        """Return the registered service address of peer `name`, or an empty string if it is unknown."""
+        reader = self.reader()
+        addresses = reader.member(name) if reader else None
+        return addresses.service_address if addresses else ""
+
+
+class ClusterClock:
+    """The cluster's wall clock: the host's monotonic cluster time plus the offset in the replicated state."""
+
+    def __init__(self, host: Host, state: PeerState) -> None:
+        self._time = host.time
+        self._state = state
+
+    def now_us(self) -> int:
+        """Return the cluster's wall-clock time, or this machine's until the cluster time is known."""
+        time = self._time
+        return time.count_us() + self._state.offset_us() if time.is_told else time.clocks.wall_us()

@@ -1,0 +1,58 @@
+"""Adapts a peer to the change feed that its SQL process follows."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from raftcore import Entry, Host, Index
+from z4sql.cluster.peer_state import PeerState
+from z4sql.services.live_tables import LiveTables
+
+
+class FeedSource:
+    """Implements `z4sql.changefeed.FollowedPeer` for the task shard of this peer."""
+
+    def __init__(self, host: Host, state: PeerState, live: LiveTables) -> None:
+        self._host = host
+        self._state = state
+        self._live = live
+        self._last_contact_s = 0.0
+
+    def absence(self) -> str:
+        if self._host.is_halted():
+            return "the state of this peer is damaged and has not been restored yet; query another peer"
+        return self._host.absence
+
+    def identity(self) -> tuple[str, int]:
+        return self._host.cluster_id, self._state.replica
+
+    def applied(self) -> int:
+        return self._state.applied_index()
+
+    def entries(self, lo: Index, bytes_max: int) -> list[Entry] | None:
+        return self._host.entries(lo, bytes_max)
+
+    async def checkpoint(self, path: Path) -> Index:
+        return await self._host.checkpoint(path)
+
+    async def barrier(self, timeout_s: float) -> Index:
+        return await self._host.barrier(timeout_s)
+
+    def silence_ms(self) -> int:
+        """Return the time since this peer last had contact with the cluster.
+
+        If it has had none since startup, return the age of its newest write.
+        """
+        now_s, silence_us = time.monotonic(), self._host.silence_us()
+        if silence_us is not None:
+            # The time is cached because a leader that steps down discards when it last had a quorum.
+            self._last_contact_s = max(self._last_contact_s, now_s - silence_us / 1_000_000)
+        if self._last_contact_s:
+            return int((now_s - self._last_contact_s) * 1000)
+        newest_us = self._state.clock_us()
+        written_at_us = self._state.clock().shown(newest_us)
+        return max(0, self._host.time.clocks.wall_us() - written_at_us) // 1000 if newest_us else 0
+
+    async def rows(self, table: str) -> str:
+        return await self._live.rows(table)

@@ -1,0 +1,100 @@
+"""The entry point of the peer process: logging, signals, the event loop and the exit code."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+from collections.abc import Callable
+from ssl import SSLError
+from typing import Any
+
+import structlog
+import uvloop
+
+from h2rpc.sockets import allow_open_files
+from raftcore import FORMATION_WAIT_S, HostClocks, StorageError
+from z4sql.access.users import AccessFileError
+from z4sql.backup.restore import remedy
+from z4sql.runtime.logging import configure_logging, set_log_level
+from z4sql.runtime.tuning import tune_memory
+from z4sql.server.config import ConfigError, Settings, unknown_variables
+from z4sql.server.peer import Peer, Unusable
+
+_log = structlog.get_logger()
+
+
+def run(
+    settings: Settings,
+    *,
+    read_settings: Callable[[], Settings] | None = None,
+    clocks: HostClocks | None = None,
+    formation_wait_s: float = FORMATION_WAIT_S,
+) -> int:
+    """Run a peer until it receives SIGTERM, SIGINT or SIGQUIT, or until a fatal error occurs.
+
+    Args:
+        settings: The peer's configuration.
+        read_settings: Loads the settings again on SIGHUP and may raise `ConfigError`. Only the log level is
+            taken from the result.
+        clocks: See `Peer`. The default is the system's clocks.
+        formation_wait_s: See `Peer`.
+
+    Returns:
+        The exit code: 0 after a clean shutdown, and 1 after an error, which is printed to stderr.
+    """
+    configure_logging(debug=settings.debug_logging_enabled)
+    for variable, nearest in unknown_variables(os.environ).items():
+        _log.warning("variable_unknown", variable=variable, nearest=nearest or None)
+    tune_memory(middle_generation_threshold=3)
+    allow_open_files()
+    try:
+        return uvloop.run(
+            _serve(settings, read_settings or (lambda: settings), clocks or HostClocks(), formation_wait_s)
+        )
+    except (Unusable, StorageError, AccessFileError, OSError) as problem:
+        print(f"z4 server: {problem}{remedy(problem)}", file=sys.stderr)
+        return 1
+
+
+async def _serve(
+    settings: Settings, read_settings: Callable[[], Settings], clocks: HostClocks, formation_wait_s: float
+) -> int:
+    loop = asyncio.get_running_loop()
+    loop.set_exception_handler(_on_fault)
+    stopping = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
+        loop.add_signal_handler(number, stopping.set)
+    peer = Peer(settings, clocks, formation_wait_s=formation_wait_s)
+    on_terminal = sys.stderr.isatty()
+
+    def on_sighup() -> None:
+        if on_terminal and not sys.stderr.isatty():
+            # The terminal was closed, so the signal is a real hangup and not a request to reload.
+            stopping.set()
+            return
+        try:
+            set_log_level(debug=read_settings().debug_logging_enabled)
+        except ConfigError as problem:
+            _log.error("settings_refused", reason=str(problem))
+        peer.reload_credentials()
+
+    loop.add_signal_handler(signal.SIGHUP, on_sighup)
+    try:
+        await peer.start()
+        peer.host.fatal.add_done_callback(lambda _: stopping.set())
+        await stopping.wait()
+    finally:
+        await peer.stop()
+    if not peer.host.fatal.done():
+        return 0
+    problem = peer.host.fatal.exception()
+    print(f"z4 server: {problem}{remedy(problem)}", file=sys.stderr)
+    return 1
+
+
+def _on_fault(loop: asyncio.AbstractEventLoop, fault: dict[str, Any]) -> None:
+    """Log an unhandled exception, unless it comes from a TLS handshake that was already abandoned."""
+    if not ("never retrieved" in fault.get("message", "") and isinstance(fault.get("exception"), SSLError)):
+        loop.default_exception_handler(fault)

@@ -1,0 +1,74 @@
+"""Updates the metrics that are sampled periodically instead of being counted when an event occurs."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from raftcore import directory_bytes
+from z4sql.server.security import Security
+from z4sql.server.wiring import ClusterComponents
+
+_POLL_S: Final = 1.0
+_DISK_INTERVAL_S: Final = 10
+_LABELS_INTERVAL_S: Final = 2
+_CERTIFICATE_INTERVAL_S: Final = 60
+
+_log = structlog.get_logger()
+
+
+class MetricsPublisher:
+    """Samples the host, delivery, the disks and the certificates, and measures the size of `state_dir`."""
+
+    def __init__(self, cluster: ClusterComponents, security: Security, state_dir: Path) -> None:
+        self._cluster = cluster
+        self._state = cluster.state
+        self._metrics = cluster.metrics
+        self._security = security
+        self._state_dir = state_dir
+
+    async def run(self) -> None:
+        """Update the metrics once a second until cancelled.
+
+        An invalid certificate is also logged once a minute, because clients reject it without a reason.
+        """
+        had_state = False
+        for second in count():
+            has_state = self._state.store() is not None
+            try:
+                if second % _DISK_INTERVAL_S == 0 or has_state > had_state:
+                    await asyncio.to_thread(self._measure_disk)
+                await self._measure_host()
+                if second % _LABELS_INTERVAL_S == 0 and (reader := self._state.reader()) is not None:
+                    self._metrics.release_deleted_namespaces(reader)
+                if second % _CERTIFICATE_INTERVAL_S == 0 and (
+                    problem := self._security.certificate_problem()
+                ):
+                    _log.error("certificate_refused", own=True, reason=problem)
+            except Exception as error:
+                # The store and its directory are briefly unavailable while a snapshot replaces them.
+                _log.warning("metrics_not_told", reason=f"{type(error).__name__}: {error}")
+            had_state = has_state
+            await asyncio.sleep(_POLL_S)
+
+    async def _measure_host(self) -> None:
+        status, dispatcher = self._cluster.host.status(), self._cluster.dispatcher
+        if status is not None:
+            self._metrics.positions(status)
+        self._metrics.copied(self._state.snapshot_at_s())
+        self._metrics.certificate(self._security.certificate_ends_us())
+        self._metrics.delivering(
+            dispatcher.consumers_count, dispatcher.leases_count, dispatcher.credits_count
+        )
+        await self._cluster.host_watch.read()
+
+    def _measure_disk(self) -> None:
+        for name, room in self._cluster.disks.rooms().items():
+            self._metrics.disk(name, room.free_bytes, room.reserve_bytes)
+        store = self._state.store()
+        errors = None if store is None else store.property_int("rocksdb.background-errors")
+        self._metrics.state(directory_bytes(self._state_dir), errors or 0)

@@ -1,0 +1,260 @@
+"""Creates the components of a peer and connects them, from the bottom layer to the top.
+
+`build_cluster` creates the Raft host and the components that depend on it directly, `build_services` creates
+the RPC handlers, and `build_web` creates the application of the service port. These functions open no data
+directory and no port, and they start no task. `z4sql.server.peer.Peer` does that.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from h2rpc.grpc_app import GrpcApp
+from raftcore import Host, HostClocks, HostConfig
+from raftcore.cluster.bus import Bus
+from raftcore.cluster.reconciler import Reconciler
+from raftcore.cluster.registry import Registry
+from z4sql.backup.restore import WATERMARK_FILE
+from z4sql.cluster.disks import Disks, disk_bytes
+from z4sql.cluster.host_metrics import HostWatch
+from z4sql.cluster.kv_stores import KeyStores
+from z4sql.cluster.member_reports import MemberReports
+from z4sql.cluster.peer_state import ClusterClock, PeerState
+from z4sql.cluster.shards import BUILT_IN, REGISTRY, TASKS
+from z4sql.cluster.upgrade import Upgrade
+from z4sql.delivery.dispatcher import Dispatcher
+from z4sql.rpc.audit_log import AuditLog
+from z4sql.rpc.auth import EXPLAIN, HISTORY, OVERVIEW, Guard
+from z4sql.rpc.forwarding import Forwarding, Leadership
+from z4sql.rpc.grpc_services import Services, admission
+from z4sql.rpc.health import Health, Readiness
+from z4sql.rpc.methods import Methods
+from z4sql.runtime.metrics import Metrics
+from z4sql.server.config import Settings
+from z4sql.server.security import Security
+from z4sql.services.admin import Admin
+from z4sql.services.archives import Archives
+from z4sql.services.backups import Backups
+from z4sql.services.change_tasks import TaskChanges
+from z4sql.services.consume import ConsumeService
+from z4sql.services.context import ServiceContext
+from z4sql.services.create_tasks import TaskCreates
+from z4sql.services.creation.creator import Creator
+from z4sql.services.faults import FaultSwitches
+from z4sql.services.kv import KeyValue
+from z4sql.services.leasing import Leasing
+from z4sql.services.legacy import LegacyQueue
+from z4sql.services.live_tables import LiveTables
+from z4sql.services.namespaces import Namespaces
+from z4sql.services.placement import PlacementCalls
+from z4sql.services.read_tasks import TaskReads
+from z4sql.services.schedules import Schedules
+from z4sql.services.shards import ShardCalls
+from z4sql.services.state_check import StateCheck
+from z4sql.sql.supervisor import SqlSupervisor
+from z4sql.tasks.commands import CommandBuilder
+from z4sql.versions import NEWEST
+from z4sql.web.app import ServiceApp
+from z4sql.web.bodies import Bodies
+from z4sql.web.cluster_history import ClusterHistory
+from z4sql.web.explanations import Explanations
+from z4sql.web.kv import KeyPages
+from z4sql.web.overview import Overview
+from z4sql.web.sql import SqlQueries
+
+
+@dataclass(slots=True, frozen=True, kw_only=True)
+class ClusterComponents(ServiceContext):
+    """The components below the services: those of `ServiceContext` and those that few services need."""
+
+    bus: Bus
+    disks: Disks
+    dispatcher: Dispatcher
+    faults: FaultSwitches
+    health: Health
+    host_watch: HostWatch
+    reconciler: Reconciler
+    sql: SqlSupervisor
+    stores: KeyStores
+    upgrade: Upgrade
+
+
+@dataclass(slots=True, frozen=True, kw_only=True)
+class ServiceComponents:
+    """The table of RPC handlers, and the services that the peer or the web layer also uses directly."""
+
+    methods: Methods
+    audit_log: AuditLog
+    admin: Admin
+    backups: Backups
+    creator: Creator
+    live: LiveTables
+    reads: TaskReads
+
+
+@dataclass(slots=True, frozen=True, kw_only=True)
+class WebComponents:
+    """The application of the service port, and those of its parts that the peer starts or stops."""
+
+    app: ServiceApp
+    grpc_services: Services
+    history: ClusterHistory
+
+
+def build_cluster(
+    settings: Settings, security: Security, clocks: HostClocks, formation_wait_s: float
+) -> ClusterComponents:
+    """Create the Raft host, delivery, and the components that maintain the cluster.
+
+    See `z4sql.server.peer.Peer` for `clocks` and `formation_wait_s`.
+    """
+    state, metrics = PeerState(settings.db_data_dir), Metrics()
+    disks = Disks(settings.db_data_dir, settings.peer_data_dir, settings.disk_reserve)
+    config = HostConfig(
+        name=settings.peer_id,
+        address=settings.peer_advertise_addr,
+        listen=f"{settings.bind_host}:{settings.peer_port}",
+        data_dir=settings.peer_data_dir,
+        snapshot_dir=settings.db_data_dir / "snapshots",
+        watermark_file=settings.db_data_dir / WATERMARK_FILE,
+        join=settings.join,
+        is_reader=settings.is_reader,
+        secrets=security.peer_tokens,
+        version=NEWEST,
+        version_needed=state.cluster_version,
+        formation_wait_s=formation_wait_s,
+        scrub_interval_s=settings.scrub_interval.total_seconds(),
+        rewrite_interval_s=settings.rewrite_interval.total_seconds(),
+        clocks=clocks,
+        server_tls=security.peer_server_tls,
+        client_tls=security.peer_client_tls,
+    )
+    host = Host(config.on_disk(disk_bytes(settings.peer_data_dir)), state.machine_for)
+    security.dialer.authenticator = host.authenticator
+    bus = Bus(host, closed=(TASKS,))
+    registry = Registry(host, bus, REGISTRY)
+    host.set_policy(registry)
+    health, host_watch = Health(host, registry), HostWatch(host)
+    leadership = Leadership(host, state, security.dialer)
+    forwarding = Forwarding(host, leadership)
+    builder = CommandBuilder(host.time.count_us, state.clock_us, state.cluster_version, state.offset_us)
+    stores = KeyStores(host, registry, leadership, bus=bus, bytes_max=settings.keys_max)
+    state.on_replica = stores.open
+    faults = FaultSwitches(host, state, leadership, are_allowed=settings.faults)
+    sql = SqlSupervisor(
+        settings.db_data_dir / "sql" / "socket",  # Not in /tmp, where old files are deleted periodically.
+        settings.bind_host,
+        settings.sql_port,
+        debug=settings.debug_logging_enabled,
+        security=security.sql_flags(),
+        on_counts=metrics.queried,
+    )
+    reports = MemberReports(
+        host,
+        forwarding,
+        registry,
+        disks=disks,
+        host_watch=host_watch,
+        health=health,
+        certificates=security,
+        faults=faults,
+        sql=sql if settings.sql_enabled else None,
+    )
+    return ClusterComponents(
+        name=settings.peer_id,
+        host=host,
+        state=state,
+        clock=ClusterClock(host, state),
+        builder=builder,
+        leadership=leadership,
+        forwarding=forwarding,
+        registry=registry,
+        reports=reports,
+        metrics=metrics,
+        bus=bus,
+        disks=disks,
+        dispatcher=Dispatcher(host, state, leadership, builder, disks=reports, observer=metrics),
+        faults=faults,
+        health=health,
+        host_watch=host_watch,
+        reconciler=Reconciler(host, BUILT_IN, builder, leadership, registry),
+        sql=sql,
+        stores=stores,
+        upgrade=Upgrade(host, leadership, forwarding, builder),
+    )
+
+
+def build_services(settings: Settings, guard: Guard | None, cluster: ClusterComponents) -> ServiceComponents:
+    """Create every service and register its handlers. If `guard` is None, calls are not authenticated."""
+    metrics, dispatcher, audit_log = cluster.metrics, cluster.dispatcher, AuditLog()
+    checkpoint_dir = settings.db_data_dir / "backups"
+    admin = Admin(cluster, cluster.reconciler, cluster.host_watch, cluster.upgrade, cluster.faults)
+    backups = Backups(cluster, cluster.stores, checkpoint_dir)
+    live = LiveTables(cluster, dispatcher, cluster.upgrade)
+    creator, reads, changes = Creator(cluster), TaskReads(cluster), TaskChanges(cluster)
+    # These callbacks run for every created task. The create path was measured with them, so they stay.
+    creates = TaskCreates(
+        creator, metrics.created, audit_log.created, on_stream=audit_log.stream, clock_us=cluster.clock.now_us
+    )
+    methods = Methods(guard, metrics.called, metrics.took, audit_log.ended)
+    for service in (
+        admin,
+        PlacementCalls(cluster, cluster.reconciler),
+        ShardCalls(cluster, cluster.reconciler, cluster.stores, cluster.bus),
+        cluster.reports,
+        cluster.faults,
+        StateCheck(cluster, checkpoint_dir),
+        backups,
+        Namespaces(cluster),
+        creates,
+        reads,
+        changes,
+        Schedules(cluster),
+        Archives(cluster),
+        ConsumeService(cluster, dispatcher),
+        LegacyQueue(cluster, dispatcher, creates, reads, changes),
+        Leasing(cluster, dispatcher),
+        live,
+        KeyValue(cluster, cluster.stores),
+    ):
+        service.register(methods)
+    return ServiceComponents(
+        methods=methods,
+        audit_log=audit_log,
+        admin=admin,
+        backups=backups,
+        creator=creator,
+        live=live,
+        reads=reads,
+    )
+
+
+def build_web(
+    settings: Settings, guard: Guard | None, cluster: ClusterComponents, services: ServiceComponents
+) -> WebComponents:
+    """Create the application that serves gRPC, JSON, SQL over HTTP and the console on the service port."""
+    methods, bodies = services.methods, Bodies()
+    grpc, grpc_services = GrpcApp(admit=admission(methods)), Services(methods)
+    grpc_services.add_to(grpc)
+    cluster.health.on_change = lambda state: grpc_services.set_serving(state is Readiness.READY)
+    queries = SqlQueries(cluster.sql.json_socket if settings.sql_enabled else None, guard, bodies)
+    history = ClusterHistory(cluster, services.admin, guard)
+    app = ServiceApp(
+        grpc,
+        methods,
+        cluster.health,
+        guard,
+        queries,
+        bodies=bodies,
+        name=settings.peer_id,
+        cluster_name=settings.cluster_name,
+        answers={
+            OVERVIEW: Overview(cluster, services.live, queries, history, guard).respond,
+            EXPLAIN: Explanations(cluster, services.reads, services.live, guard).respond,
+            HISTORY: history.respond,
+        },
+        routes=KeyPages(methods, bodies).routes(),
+        hosts=(settings.advertise_host,),
+        origins=settings.http_origins,
+    )
+    return WebComponents(app=app, grpc_services=grpc_services, history=history)

@@ -14,7 +14,7 @@ PYTEST_PARALLEL := $(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder 
 
 .PHONY: help setup upgrade-deps demo test test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-consensus bench-backups bench-stalls screenshots proto \
-	compose_up compose_down clean
+	settings-doc compose_up compose_down clean
 
 ## List the targets.
 help:
@@ -145,6 +145,10 @@ bench-stalls: $(STAMP)
 ## Regenerate the protobuf code.
 proto: $(STAMP)
 	proto/generate
+
+## Regenerate docs/settings.md from the declarations in z4sql/server/config.py.
+settings-doc: $(STAMP)
+	$(BIN)/python -m tests.documents.settings_reference
 
 COMPOSE ?= $(shell docker compose version >/dev/null 2>&1 && echo docker compose || echo docker-compose)
 

@@ -1,18 +1,20 @@
-"""Settings of one peer: flags over ``Z4_*`` variables over a TOML file over defaults."""
+"""Declares a peer's settings, and loads them from flags, ``Z4_*`` variables and a TOML file."""
+
+# ruff: noqa: RUF009 - `_setting` returns a dataclass field, not a shared default value.
 
 from __future__ import annotations
 
 import argparse
 import re
 import tomllib
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import MISSING, dataclass, field, fields
 from datetime import timedelta
 from difflib import get_close_matches
 from ipaddress import ip_address
 from pathlib import Path
 from socket import AF_INET, AF_INET6, SOCK_DGRAM, gethostname, socket
-from typing import Final
+from typing import Any, Final
 
 from z4sql.access.tls import TLS_CLIENTS, TlsFiles
 from z4sql.times import parse_duration
@@ -25,79 +27,6 @@ _LOOPBACK: Final = "localhost"
 
 class ConfigError(Exception):
     """A setting is missing or wrong; the message names its variable and the remedy."""
-
-
-@dataclass(slots=True, frozen=True)
-class Settings:
-    """``docs/operations.md`` describes each one."""
-
-    peer_id: str
-    peer_advertise_addr: str = f"127.0.0.1:{_PEER_PORT}"
-    join: tuple[str, ...] = ()
-    tags: tuple[str, ...] = ()
-    """What this peer is, or has: words, and NAME=VALUE."""
-    bootstrap_cluster: bool = False
-    db_data_dir: Path = field(default=Path("z4data"))
-    peer_data_dir: Path = field(default=Path("z4peer"))
-    service_port: int = 6355
-    peer_port: int = _PEER_PORT
-    metrics_port: int = 2112
-    sql_port: int = 3306
-    sql_enabled: bool = True
-    debug_logging_enabled: bool = False
-    insecure: bool = False
-    """Say aloud that anybody who reaches the listeners may use them; without it they bind loopback only."""
-    access_file: Path | None = None
-    tls_cert_file: Path | None = None
-    tls_key_file: Path | None = None
-    tls_ca_file: Path | None = None
-    tls_client_ca_file: Path | None = None
-    tls_clients: str = "none"
-    """Whether programs at the service port show a certificate: none, optional or required."""
-    sql_require_secure_transport: bool | None = None
-    """None: if certificates are configured, require TLS except from loopback."""
-    join_unauthenticated_peers: bool = False
-    metrics_host: str = ""
-    http_origins: tuple[str, ...] = ()
-    cluster_name: str = ""
-    faults: bool = False
-    keys_max: int = 2 << 30
-    """Bytes of all keys and values together."""
-    disk_reserve: int | None = None
-    """In bytes; None: by the size of the disk."""
-    scrub_interval: timedelta = timedelta(days=1)
-    rewrite_interval: timedelta = timedelta(days=7)
-
-    @property
-    def bind_host(self) -> str:
-        """Beyond loopback only where callers are known and nobody listens in, or where asked for by name."""
-        guarded = self.access_file is not None and self.tls is not None
-        return "0.0.0.0" if self.insecure or guarded else _LOOPBACK  # noqa: S104 - see above
-
-    @property
-    def metrics_bind_host(self) -> str:
-        """/metrics has neither TLS nor users, and names every namespace: loopback unless asked for."""
-        return self.metrics_host or ("0.0.0.0" if self.insecure else _LOOPBACK)  # noqa: S104 - see above
-
-    @property
-    def tls(self) -> TlsFiles | None:
-        if self.tls_cert_file is None or self.tls_key_file is None or self.tls_ca_file is None:
-            return None
-        return TlsFiles(self.tls_cert_file, self.tls_key_file, self.tls_ca_file)
-
-    @property
-    def is_reader(self) -> bool:
-        """Whether this peer gets a copy of everything, and never votes."""
-        return "reader" in self.tags
-
-    @property
-    def advertise_host(self) -> str:
-        return split_address(self.peer_advertise_addr)[0]
-
-    def advertised(self, port: int) -> str:
-        """This peer's address for another of its ports."""
-        host = self.advertise_host
-        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -153,7 +82,7 @@ _TRUE = frozenset({"1", "t", "true", "yes", "on"})
 _FALSE = frozenset({"0", "f", "false", "no", "off"})
 
 
-def _boolean(text: object) -> bool:
+def _parse_boolean(text: object) -> bool:
     if isinstance(text, bool):
         return text
     lowered = str(text).lower()
@@ -164,51 +93,51 @@ def _boolean(text: object) -> bool:
     raise ValueError("must be true or false")
 
 
-def _certificates(text: object) -> str:
+def _parse_client_auth(text: object) -> str:
     if str(text) not in TLS_CLIENTS:
         raise ValueError("must be none, optional or required")
     return str(text)
 
 
-def _port(text: object) -> int:
+def _parse_port(text: object) -> int:
     if isinstance(text, bool) or not str(text).isdecimal() or int(str(text)) > 65535:
         raise ValueError("must be a port number from 0 to 65535")
     return int(str(text))
 
 
-def _address(text: object) -> str:
+def _parse_address(text: object) -> str:
     split_address(str(text))
     return str(text)
 
 
-def _addresses(given: object) -> tuple[str, ...]:
-    """In the order given, each once."""
-    return tuple(dict.fromkeys(map(_address, _listed(given))))
+def _parse_addresses(given: object) -> tuple[str, ...]:
+    """Return the addresses in their original order, without duplicates."""
+    return tuple(dict.fromkeys(map(_parse_address, _parse_list(given))))
 
 
-def _name(text: object) -> str:
+def _parse_name(text: object) -> str:
     name = str(text)
     if not name or len(name.encode()) > 255 or any(c.isspace() or not c.isprintable() for c in name):
         raise ValueError("must be 1 to 255 bytes of printable characters without spaces")
     return name
 
 
-def _host(text: object) -> str:
+def _parse_ip_address(text: object) -> str:
     try:
         return str(ip_address(str(text)))
     except ValueError:
         raise ValueError("must be an address of this machine, such as 0.0.0.0, 127.0.0.1 or ::") from None
 
 
-def _listed(given: object) -> list[str]:
-    """A list of a file, or words between commas."""
+def _parse_list(given: object) -> list[str]:
+    """Return the items of a TOML list or a comma-separated string."""
     written = [str(one) for one in given] if isinstance(given, list) else str(given).split(",")
     return [one.strip() for one in written if one.strip()]
 
 
-def _origins(given: object) -> tuple[str, ...]:
-    """Of web pages, as browsers write them: small letters, and no port that goes without saying."""
-    origins = tuple(one.lower().removesuffix("/") for one in _listed(given))
+def _parse_origins(given: object) -> tuple[str, ...]:
+    """Return the origins in lowercase and without a trailing slash, as browsers send them."""
+    origins = tuple(one.lower().removesuffix("/") for one in _parse_list(given))
     for origin in origins:
         if not _ORIGIN.fullmatch(origin):
             raise ValueError(
@@ -220,9 +149,9 @@ def _origins(given: object) -> tuple[str, ...]:
 _TAG: Final = re.compile(r"[a-z0-9._-]+(=[A-Za-z0-9._:/-]+)?")
 
 
-def _tags(given: object) -> tuple[str, ...]:
-    """In the order of their names, each of which has one value at most."""
-    tags = sorted(set(_listed(given)))
+def _parse_tags(given: object) -> tuple[str, ...]:
+    """Return the sorted tags. Each name may occur only once."""
+    tags = sorted(set(_parse_list(given)))
     for tag in tags:
         if not _TAG.fullmatch(tag):
             raise ValueError(f"{tag!r} is no word such as reader, and no NAME=VALUE such as zone=a")
@@ -245,11 +174,19 @@ def parse_size(text: object) -> int:
     return int(number) * unit
 
 
-def _duration(text: object) -> timedelta:
+def _parse_interval(text: object) -> timedelta:
     return parse_duration(str(text))
 
 
-def _existing_file(text: object) -> Path:
+def _parse_text(text: object) -> str:
+    return str(text).strip()
+
+
+def _parse_path(text: object) -> Path:
+    return Path(str(text))
+
+
+def _parse_file(text: object) -> Path:
     path = Path(str(text))
     try:
         if not path.is_file():
@@ -260,81 +197,255 @@ def _existing_file(text: object) -> Path:
     return path
 
 
-_READERS = {
-    "peer_id": _name,
-    "peer_advertise_addr": _address,
-    "join": _addresses,
-    "tags": _tags,
-    "bootstrap_cluster": _boolean,
-    "db_data_dir": lambda text: Path(str(text)),
-    "peer_data_dir": lambda text: Path(str(text)),
-    "service_port": _port,
-    "peer_port": _port,
-    "metrics_port": _port,
-    "sql_port": _port,
-    "sql_enabled": _boolean,
-    "debug_logging_enabled": _boolean,
-    "insecure": _boolean,
-    "access_file": _existing_file,
-    "tls_cert_file": _existing_file,
-    "tls_key_file": _existing_file,
-    "tls_ca_file": _existing_file,
-    "tls_client_ca_file": _existing_file,
-    "tls_clients": _certificates,
-    "join_unauthenticated_peers": _boolean,
-    "sql_require_secure_transport": _boolean,
-    "metrics_host": _host,
-    "http_origins": _origins,
-    "cluster_name": lambda text: str(text).strip(),
-    "faults": _boolean,
-    "keys_max": parse_size,
-    "disk_reserve": parse_size,
-    "scrub_interval": _duration,
-    "rewrite_interval": _duration,
-}
+_REQUIRED: Final = "required"
 
-_HELP = {
-    "peer_id": "this peer's name in the cluster (required; must stay the same)",
-    "peer_advertise_addr": "HOST:PORT where other peers reach this one's peer port",
-    "join": "HOST:PORT,... of the peers, the same list for each: they form a cluster, or join theirs",
-    "tags": "what this peer is, comma-separated words or NAME=VALUE: reader,zone=a",
-    "bootstrap_cluster": "form a new cluster of one; ignored once the peer has state",
-    "db_data_dir": "directory of the task store",
-    "peer_data_dir": "directory of the replicated log",
-    "service_port": "port of the gRPC service",
-    "peer_port": "port for other peers",
-    "metrics_port": "port of /metrics (0: any)",
-    "sql_port": "port for MySQL clients (0: any)",
-    "sql_enabled": "serve SQL; false saves the memory of its process",
-    "debug_logging_enabled": "log at debug level",
-    "insecure": "listen on every address although no credentials are configured",
-    "access_file": "users, roles and tokens (see `z4 access`); without it everybody may do everything",
-    "tls_cert_file": "this peer's certificate, PEM; shown to clients and to other peers",
-    "tls_key_file": "its key, PEM",
-    "tls_ca_file": "the authority that signs the peers' certificates, PEM",
-    "tls_client_ca_file": "separate CA for client certificates, PEM; never trusted on the peer port",
-    "tls_clients": "whether clients present a certificate: none, optional or required (default: none)",
-    "join_unauthenticated_peers": "let a new peer join a cluster that still has 0.2.0 peers (default: false)",
-    "sql_require_secure_transport": "reject MySQL logins without TLS (default with certificates: yes, "
-    "except from loopback)",
-    "cluster_name": "what people call this cluster; the console shows it",
-    "http_origins": "origins of web pages that may call this peer, comma-separated: https://tools.example",
-    "metrics_host": "address that /metrics binds; without it loopback, or every address if insecure",
-    "keys_max": "room for the keys and values of `z4t kv`, such as 4GiB (default 2GiB)",
-    "disk_reserve": "room that is kept free on each disk, such as 2GB; without it by the size of the disk",
-    "scrub_interval": "time between checksum verifications of the state, or 0 for none (default: 1d)",
-    "rewrite_interval": "time between rewrites that erase deleted data from disk, or 0 (default: 7d)",
-    "faults": "let `z4t fault` make this peer sick, for tests of applications",
-}
+
+def _setting(
+    parse: Callable[[object], object],
+    default: str | None,
+    summary: str,
+    *,
+    details: str = "",
+    default_text: str = "",
+) -> Any:
+    """Declare a field of `Settings`.
+
+    Args:
+        parse: Converts the value of a flag, a variable or a TOML key, or raises `ValueError`.
+        default: The default as a user would write it, None if the field defaults to None, or `_REQUIRED`.
+        summary: The text for ``--help``, which is also the first sentence in ``docs/settings.md``.
+        details: Further sentences for ``docs/settings.md``, in Markdown.
+        default_text: A description of the default, if it depends on other settings or on the machine.
+    """
+    metadata = {"parse": parse, "help": summary, "details": details, "default": default_text or default}
+    if default == _REQUIRED:
+        return field(metadata=metadata)
+    return field(default=None if default is None else parse(default), metadata=metadata)
+
+
+@dataclass(slots=True, frozen=True)
+class Settings:
+    """The settings of a peer. Sizes are in bytes.
+
+    Each field defines a flag, a ``Z4_*`` variable, a TOML key and an entry in ``docs/settings.md``. After
+    changing a field, run ``make settings-doc``.
+    """
+
+    peer_id: str = _setting(_parse_name, _REQUIRED, "name of this peer in the cluster; it must not change")
+    peer_advertise_addr: str = _setting(
+        _parse_address,
+        f"127.0.0.1:{_PEER_PORT}",
+        "HOST:PORT at which other peers reach this peer's peer port",
+        details="The host is also advertised for the other ports.",
+        default_text="this peer's address in Z4_JOIN if that is set, otherwise 127.0.0.1:6356",
+    )
+    join: tuple[str, ...] = _setting(
+        _parse_addresses,
+        "",
+        "comma-separated HOST:PORT addresses of the peers' peer ports",
+        details="Give every peer the same list. The peers form a new cluster, or join the existing one. "
+        "See [A cluster](operations.md#a-cluster).",
+    )
+    tags: tuple[str, ...] = _setting(
+        _parse_tags,
+        "",
+        "comma-separated words and NAME=VALUE pairs that describe this peer, such as reader,zone=a",
+        details="See [Hosts](cluster.md#hosts).",
+    )
+    bootstrap_cluster: bool = _setting(
+        _parse_boolean,
+        "false",
+        "form a new cluster with this peer as its only member",
+        details="The setting is ignored if the peer already has state, or while another cluster lists it "
+        "as a member. It cannot be combined with `Z4_JOIN`.",
+    )
+    db_data_dir: Path = _setting(
+        _parse_path,
+        "z4data",
+        "directory for the task store and the SQL process's copy of it",
+        details="The copy uses hard links, so the whole directory must be on one file system.",
+    )
+    peer_data_dir: Path = _setting(_parse_path, "z4peer", "directory for the Raft log")
+    service_port: int = _setting(
+        _parse_port,
+        "6355",
+        "port for gRPC and HTTP clients",
+        details="It also serves the [JSON API, health checks and metrics](http.md).",
+    )
+    peer_port: int = _setting(_parse_port, str(_PEER_PORT), "port for gRPC traffic between peers")
+    metrics_port: int = _setting(
+        _parse_port,
+        "2112",
+        "port for /metrics, /livez and /readyz, or 0 for any free port",
+        details="This port requires no credentials.",
+    )
+    sql_port: int = _setting(_parse_port, "3306", "port for MySQL clients, or 0 for any free port")
+    sql_enabled: bool = _setting(
+        _parse_boolean,
+        "true",
+        "serve SQL queries",
+        details="Disabling SQL saves the memory of its process, about 170 MB. The console and `/v1/sql` "
+        "must then be used on another peer.",
+    )
+    debug_logging_enabled: bool = _setting(
+        _parse_boolean,
+        "false",
+        "log at the debug level",
+        details="SIGHUP reloads this setting from the `--config` file.",
+    )
+    insecure: bool = _setting(
+        _parse_boolean,
+        "false",
+        "listen on all addresses even without an access file and certificates",
+        details="Without an access file, every client that can reach the ports then has full access.",
+    )
+    access_file: Path | None = _setting(
+        _parse_file,
+        None,
+        "file with users, roles, namespaces, and password and token hashes; see `z4 access`",
+        details="Without it, every client has full access. See [Users, tokens and "
+        "TLS](operations.md#users-tokens-and-tls).",
+    )
+    tls_cert_file: Path | None = _setting(
+        _parse_file,
+        None,
+        "PEM file with this peer's TLS certificate",
+        details="The peer presents it to gRPC, HTTP and MySQL clients, and to other peers in both "
+        "directions. TLS also requires `Z4_TLS_KEY_FILE` and `Z4_TLS_CA_FILE`.",
+    )
+    tls_key_file: Path | None = _setting(
+        _parse_file, None, "PEM file with the private key of this peer's certificate"
+    )
+    tls_ca_file: Path | None = _setting(
+        _parse_file,
+        None,
+        "PEM file with the certificate authority (CA) that signs the peers' certificates",
+        details="Peers trust only this CA when they connect to each other.",
+    )
+    tls_client_ca_file: Path | None = _setting(
+        _parse_file,
+        None,
+        "PEM file with a separate CA for client certificates",
+        details="The peer port never trusts this CA. `z4 certs --client DIR NAME` creates one for "
+        "development.",
+    )
+    tls_clients: str = _setting(
+        _parse_client_auth,
+        "none",
+        "whether clients of the service port must present a certificate: none, optional or required",
+        details="With `required`, a client needs a certificate from the peers' CA or the client CA in "
+        "addition to its token (`Tls(certificate_file=..., key_file=...)`, `z4t --cert` or `curl "
+        "--cert`). With `optional`, a certificate is verified if the client presents one.",
+    )
+    sql_require_secure_transport: bool | None = _setting(
+        _parse_boolean,
+        None,
+        "reject MySQL logins that do not use TLS",
+        details="A rejected login gets error 3159. `true` also rejects logins from loopback, and `false` "
+        "allows them from every address. A proxy on the same machine counts as loopback.",
+        default_text="with certificates, reject them except from loopback",
+    )
+    join_unauthenticated_peers: bool = _setting(
+        _parse_boolean,
+        "false",
+        "allow a peer without data to join a cluster that still has 0.2.0 peers",
+        details="See [Peer authentication](operations.md#peer-authentication).",
+    )
+    metrics_host: str | None = _setting(
+        _parse_ip_address,
+        None,
+        "IP address on which the metrics port listens",
+        default_text="loopback, or 0.0.0.0 with Z4_INSECURE",
+    )
+    http_origins: tuple[str, ...] = _setting(
+        _parse_origins,
+        "",
+        "comma-separated origins of other websites that may call this peer, such as https://tools.example",
+        details="See [Web pages](http.md#web-pages).",
+    )
+    cluster_name: str = _setting(
+        _parse_text,
+        "",
+        "display name of the cluster, such as 'shop, production'",
+        details="The console shows it, so that operators do not change the wrong cluster.",
+    )
+    faults: bool = _setting(
+        _parse_boolean,
+        "false",
+        "allow `z4t fault` to inject faults into this peer",
+        details="Use it to [test applications](cluster.md#trying-your-programs). It cannot be combined "
+        "with an access file or certificates.",
+    )
+    keys_max: int = _setting(
+        parse_size,
+        "2GiB",
+        "maximum total size of the keys and values in a key-value store",
+        details="Use the same value on every peer. See [Keys](cluster.md#keys).",
+    )
+    disk_reserve: int | None = _setting(
+        parse_size,
+        None,
+        "free space to reserve on each disk, such as 2GB, or 0 for none",
+        details="See [Disks that fill up](operations.md#disks-that-fill-up).",
+        default_text="depends on the size of the disk",
+    )
+    scrub_interval: timedelta = _setting(
+        _parse_interval,
+        "1d",
+        "time between checksum verifications of the state, or 0 to disable them",
+        details="See [Damaged states](operations.md#damaged-states).",
+    )
+    rewrite_interval: timedelta = _setting(
+        _parse_interval,
+        "7d",
+        "time between rewrites that erase deleted data from disk, or 0 to disable them",
+        details="See [Erasing deleted data](operations.md#erasing-deleted-data).",
+    )
+
+    @property
+    def bind_host(self) -> str:
+        """The listen address. It is loopback unless there are both users and TLS, or `insecure` is set."""
+        guarded = self.access_file is not None and self.tls is not None
+        return "0.0.0.0" if self.insecure or guarded else _LOOPBACK  # noqa: S104 - see above
+
+    @property
+    def metrics_bind_host(self) -> str:
+        """The listen address of the metrics port. It has no TLS or users, so the default is loopback."""
+        return self.metrics_host or ("0.0.0.0" if self.insecure else _LOOPBACK)  # noqa: S104 - see above
+
+    @property
+    def tls(self) -> TlsFiles | None:
+        if self.tls_cert_file is None or self.tls_key_file is None or self.tls_ca_file is None:
+            return None
+        return TlsFiles(self.tls_cert_file, self.tls_key_file, self.tls_ca_file)
+
+    @property
+    def is_reader(self) -> bool:
+        """True if this peer replicates all data but never votes."""
+        return "reader" in self.tags
+
+    @property
+    def advertise_host(self) -> str:
+        return split_address(self.peer_advertise_addr)[0]
+
+    def advertised(self, port: int) -> str:
+        """Return the address at which other machines reach `port` of this peer."""
+        host = self.advertise_host
+        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+_FIELDS: Final = {setting.name: setting for setting in fields(Settings)}
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
     """Add a flag for each setting, and ``--config FILE``."""
     parser.add_argument("--config", metavar="FILE", type=Path, help="a TOML file of settings")
-    for setting in fields(Settings):
+    for setting in _FIELDS.values():
         flag = "--" + setting.name.replace("_", "-")
-        explanation = f"{_HELP[setting.name]} [{PREFIX}{setting.name.upper()}]"
-        if _READERS[setting.name] is _boolean:
+        default = setting.metadata["default"] or "not set"
+        note = default if setting.default is MISSING else f"default: {default}"
+        explanation = f"{setting.metadata['help']} ({note}) [{PREFIX}{setting.name.upper()}]"
+        if setting.metadata["parse"] is _parse_boolean:
             parser.add_argument(
                 flag, nargs="?", const="true", metavar="true|false", dest=setting.name, help=explanation
             )
@@ -366,7 +477,7 @@ def _is_link(variable: str, environment: Mapping[str, str]) -> bool:
 
 def unknown_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Variables that look like settings and are none; for each the name that may be meant, or nothing."""
-    known = [PREFIX + name.upper() for name in (*_READERS, *_OF_CLIENTS)]
+    known = [PREFIX + name.upper() for name in (*_FIELDS, *_OF_CLIENTS)]
     return {
         variable: next(iter(get_close_matches(variable, known, n=1)), "")
         for variable in environment
@@ -376,22 +487,22 @@ def unknown_variables(environment: Mapping[str, str]) -> dict[str, str]:
 
 def check_setting(name: str, given: object) -> None:
     """:raises ValueError: there is no such setting, or it does not take what is given."""
-    if name not in _READERS:
+    if name not in _FIELDS:
         raise ValueError(_unknown(name))
     try:
-        _READERS[name](given)
+        _FIELDS[name].metadata["parse"](given)
     except ValueError as problem:
         raise ValueError(_redact(str(problem), given)) from None
 
 
 def _redact(message: str, value: object) -> str:
     """Return ``message`` without the credentials of any URL in the value of a setting."""
-    return Redactor([str(value), *_listed(value)]).redact(message)
+    return Redactor([str(value), *_parse_list(value)]).redact(message)
 
 
 def _unknown(name: str) -> str:
-    near = get_close_matches(name, _READERS, n=1)
-    hint = f"did you mean {near[0]!r}?" if near else f"known: {', '.join(_READERS)}"
+    near = get_close_matches(name, _FIELDS, n=1)
+    hint = f"did you mean {near[0]!r}?" if near else f"known: {', '.join(_FIELDS)}"
     return f"unknown setting {name!r}; {hint}"
 
 
@@ -400,7 +511,7 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str]) -> Setting
 
     :raises ConfigError: naming the variable (or file key) at fault.
     """
-    values = _given([setting.name for setting in fields(Settings)], flags, environment)
+    values = _given(_FIELDS, flags, environment)
     if "peer_id" not in values:
         raise ConfigError(
             f"{PREFIX}PEER_ID is required: give this peer a name that stays the same, "
@@ -408,7 +519,7 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str]) -> Setting
         )
     _check_tls(values)
     _settle_addresses(values)
-    settings = Settings(**values)  # type: ignore[arg-type]  # each value was read by its own reader
+    settings = Settings(**values)  # type: ignore[arg-type]  # each field's parser returns its type
     if settings.faults and (settings.access_file or settings.tls):
         raise ConfigError(
             f"{PREFIX}FAULTS is for tests, and peers with {PREFIX}ACCESS_FILE or certificates are not: leave "
@@ -433,8 +544,7 @@ def data_directories(flags: Mapping[str, object], environment: Mapping[str, str]
     """Where the state and the log are, whatever else is set, or missing. :raises ConfigError:"""
     names = ("db_data_dir", "peer_data_dir")
     given = _given(names, flags, environment)
-    usual = {setting.name: setting.default for setting in fields(Settings)}
-    state, log = (Path(str(given.get(name, usual[name]))) for name in names)
+    state, log = (Path(str(given.get(name, _FIELDS[name].default))) for name in names)
     return state, log
 
 
@@ -455,7 +565,7 @@ def _given(
             if raw is None or raw == "":
                 continue
             try:
-                values[name] = _READERS[name](raw)
+                values[name] = _FIELDS[name].metadata["parse"](raw)
             except ValueError as problem:
                 reason = _redact(f"{raw!r}: {problem}", raw)
                 raise ConfigError(f"{_named(origin, variable)}: {reason}") from None
@@ -475,7 +585,7 @@ def _settle_addresses(values: dict[str, object]) -> None:
         )
     if "peer_advertise_addr" in values:
         return
-    peer_id, peer_port = str(values["peer_id"]), _port(values.get("peer_port", _PEER_PORT))
+    peer_id, peer_port = str(values["peer_id"]), _parse_port(values.get("peer_port", _PEER_PORT))
     try:
         values["peer_advertise_addr"] = _own_address(join, peer_id, peer_port)
     except ValueError as problem:
@@ -525,6 +635,6 @@ def _read_file(path: object) -> dict[str, object]:
     except tomllib.TOMLDecodeError as problem:
         raise ConfigError(f"{path}: {problem}") from None
     for key in content:
-        if key not in _READERS:
+        if key not in _FIELDS:
             raise ConfigError(f"{path}: {_unknown(key)}")
     return content

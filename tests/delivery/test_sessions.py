@@ -5,7 +5,7 @@ lost on its way comes again at once.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from pathlib import Path
 
 import pytest
@@ -25,8 +25,15 @@ class Client:
     """A consumer on one stream after another; what is sent to it it has, until it says otherwise."""
 
     def __init__(
-        self, world: World, session: bytes = b"", *, by_calls: bool = False, says_begun: bool = False
+        self,
+        world: World,
+        session: bytes = b"",
+        *,
+        by_calls: bool = False,
+        says_begun: bool = False,
+        namespaces: Sequence[str] = ("n",),
     ) -> None:
+        self.namespaces = namespaces
         self._world = world
         self._session = session
         self._by_calls = by_calls
@@ -42,7 +49,7 @@ class Client:
         await self._world.dispatcher.sessions_found()
         self.stream += 1
         self.consumer = self._world.dispatcher.register(
-            ["n"],
+            self.namespaces,
             "shared name",
             lease_ms=LEASE_MS,
             credit=credit,
@@ -296,3 +303,46 @@ def test_sessions(tmp_path: Path, history: Callable[[World], Coroutine[object, o
         assert not audit(world.machine.store)
 
     run(told())
+
+
+@pytest.mark.parametrize("by_calls", [False, True])
+@pytest.mark.parametrize("namespaces", [("n",), ("n", "m"), ("*",)])
+def test_session_is_unaffected_by_the_same_id_in_another_namespace(
+    tmp_path: Path, namespaces: Sequence[str], by_calls: bool
+) -> None:
+    """The intruder has a higher stream number, and its own lease puts that number into the log."""
+
+    async def check() -> None:
+        world = World(tmp_path / "state", seed=1)
+        owner = Client(world, b"m" * 16, by_calls=by_calls, namespaces=namespaces)
+        intruder, other = Client(world, b"m" * 16, namespaces=("x",)), Client(world)
+        intruder.stream = 1_000
+        await given(world, owner, count=10, received=10)
+        await world.create([NewTask("x")])
+        for is_deposed in (False, True, True):
+            if is_deposed:
+                world.depose()
+            await intruder.connect(1)
+            assert Closing.TAKEN_OVER not in owner.closed
+            await asyncio.sleep(0.5)
+            intruder.take(1)
+            owner.consumer.leave(broken=True)
+            await owner.connect(0)
+            await other.connect(100)
+            await asyncio.sleep(RETURN_TO_LEADER_S + 1)
+            other.take(100)
+            assert not other.received and len(owner.consumer.held) == 10
+
+    run(check())
+
+
+def test_session_keeps_its_leases_when_it_adds_a_namespace(tmp_path: Path) -> None:
+    async def check() -> None:
+        world = World(tmp_path / "state", seed=1)
+        owner = Client(world, b"m" * 16)
+        await given(world, owner, count=10, received=10)
+        owner.namespaces = ("m", "n*")
+        await owner.connect(0)
+        assert owner.closed == [Closing.TAKEN_OVER] and len(owner.consumer.held) == 10
+
+    run(check())

@@ -239,6 +239,33 @@ def test_responses_reveal_no_stored_data_without_the_read_role(
                 assert {name for name, _ in extra} <= PERMITTED_FIELDS, (path, request, response)
 
 
+@pytest.mark.parametrize("index", [0, 1])
+def test_tenant_cannot_end_leases_with_the_session_or_token_of_another(
+    peers: list[PeerProcess], index: int
+) -> None:
+    peer, namespace, session = peers[index], f"b_session{index}", encode(f"worker-{index}".ljust(16))
+    succeed(peer, "Collection/CreateTask", "root", {"namespace": namespace})
+    lease = {"namespaces": [namespace], "session": session, "lease_ms": 600_000, "wait_ms": 30_000}
+    (delivery,) = succeed(peer, "Queue/Lease", "root", lease | {"session_call": 1})["deliveries"]
+    token = {"lease_token": delivery["lease_token"]}
+
+    own = {"namespaces": ["a_*"], "session": session}
+    succeed(peer, "Queue/Lease", "consumer", own | {"session_call": 100, "tasks_max": 0})
+    succeed(peer, "Queue/Consume", "consumer", {"start": own | {"session_stream": 101}})
+    settle = {"namespaces": ["a_*"], "acks": [token], "nacks": [token], "extensions": [token]}
+    stale = grpc.StatusCode.FAILED_PRECONDITION.value[0]
+    assert [one["status"] for one in succeed(peer, "Queue/Settle", "consumer", settle)["settled"]] == [
+        stale
+    ] * 3
+
+    succeed(
+        peer, "Queue/Lease", "root", lease | {"session_call": 2, "tasks_max": 0, "held": [*token.values()]}
+    )
+    assert succeed(peer, "Queue/Settle", "root", {"namespaces": [namespace], "acks": [token]})["settled"] == [
+        token
+    ]
+
+
 def test_pages_require_the_read_role(peers: list[PeerProcess]) -> None:
     pages = ("/metrics", "/v1/overview", "/v1/explain", "/v1/cluster/history", "/v1/kv", "/v1/kv/a_key")
     for user in ("producer", "consumer"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple, Protocol
 
@@ -79,9 +79,11 @@ class Subscription:
     Iterates over those that are there; ``in`` tells of all that may come.
     """
 
-    __slots__ = ("_beginnings", "_names", "patterns")
+    __slots__ = ("_beginnings", "_names", "patterns", "scope")
 
-    def __init__(self, asked: Iterable[str]) -> None:
+    def __init__(self, asked: Sequence[str]) -> None:
+        self.scope = frozenset(asked)
+        """The names and patterns that the consumer requested."""
         self._names = dict.fromkeys(one for one in asked if not one.endswith(ANY))
         self.patterns = tuple(dict.fromkeys(one for one in asked if one.endswith(ANY)))
         self._beginnings = tuple(one.removesuffix(ANY) for one in self.patterns)

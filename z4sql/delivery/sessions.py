@@ -1,9 +1,14 @@
-"""Sessions of consumers: leases stay with who is at work on them when a stream breaks, or a leader does.
+"""Consumer sessions, which preserve a consumer's leases when its stream breaks or the leader changes.
 
-A consumer that connects again says which leases it holds. Those stay; the others of its session never reached
-it, and are given back at once. Of a session that does not come back in time all are; unless it makes plain
-calls, then they last until their time is over. After a change of leader the log tells which leases belong to
-which session.
+A consumer that reconnects lists the leases that it holds. It keeps those, and the other leases of its session
+are released immediately, because they never reached it. If it does not reconnect in time, all its leases are
+released, except those of `Lease` calls, which last until they expire. A new leader reads the sessions of
+recent leases from the log.
+
+Clients choose session IDs, so an ID proves nothing. A session is identified by its ID and its *scope*, the
+set of namespaces and patterns that its consumer subscribed to. A consumer can take over a session only if its
+own subscription, which was authorized, covers that scope. The log does not record subscriptions, so a new
+leader creates one session for each ID and namespace.
 """
 
 from __future__ import annotations
@@ -57,7 +62,8 @@ class Sessions:
         self._context = context
         self._leases = leases
         self._loop = asyncio.get_running_loop()
-        self._sessions: dict[bytes, _Session] = {}
+        self._sessions: dict[bytes, dict[frozenset[str], _Session]] = {}
+        """The sessions by ID and scope."""
         self._finding: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -66,34 +72,42 @@ class Sessions:
     def stop(self) -> None:
         if self._finding is not None:
             self._finding.cancel()
-        for session in self._sessions.values():
-            if session.timer is not None:
-                session.timer.cancel()
+        for sessions in self._sessions.values():
+            for session in sessions.values():
+                if session.timer is not None:
+                    session.timer.cancel()
         self.found.set()
 
     def begin(self, consumer: Consumer) -> None:
-        """``consumer`` connects, perhaps again. :raises SessionTakenOver:"""
-        claim = consumer.claim
+        """Start the session of a consumer, and take over the older sessions that its subscription covers.
+
+        Raises:
+            SessionTakenOver: If a stream with the same session ID and scope has the same or a higher number.
+        """
+        claim, scope = consumer.claim, consumer.namespaces.scope
         if not claim.session:
             return
         require(self.found.is_set(), "a session begins when its former leases are known")
-        former = self._sessions.get(claim.session)
-        leases: Sequence[TaskLease] = ()
-        if former is not None:
-            if former.stream >= claim.stream:
-                raise SessionTakenOver
+        sessions = self._sessions.setdefault(claim.session, {})
+        if scope in sessions and sessions[scope].stream >= claim.stream:
+            raise SessionTakenOver
+        leases: list[TaskLease] = []
+        for former_scope, former in list(sessions.items()):
+            # A newer stream with a narrower scope causes no error, because it may belong to another tenant.
+            if former.stream >= claim.stream or not all(name in consumer.namespaces for name in former_scope):
+                continue
             if former.consumer is not None:
-                # Its stream broke, and nobody told this peer so far.
+                # Its stream broke, and this peer has not noticed yet.
                 former.consumer.taken_over()
             if former.timer is not None:
                 former.timer.cancel()
-            leases = self._lasting(former)
-        self._sessions[claim.session] = _Session(claim.stream, consumer, by_calls=claim.by_calls)
+            leases += self._lasting(sessions.pop(former_scope))
+        sessions[scope] = _Session(claim.stream, consumer, by_calls=claim.by_calls)
         for lease in leases:
             if lease.consumer is not None:
                 # Of its last plain call.
                 lease.consumer.forget(lease)
-            if lease.token in claim.held and namespace_of(lease.place) in consumer.namespaces:
+            if lease.token in claim.held:
                 consumer.keep(lease)
             else:
                 # Nobody has tried: it was lost on its way.
@@ -102,23 +116,24 @@ class Sessions:
 
     def left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
         """``consumer`` is away, and may come back for ``leases``."""
-        session = self._sessions.get(consumer.claim.session)
+        name, scope = consumer.claim.session, consumer.namespaces.scope
+        session = self._sessions.get(name, {}).get(scope)
         if session is not None and session.consumer is consumer:
             session.consumer = None
             session.leases += leases
-            self._wait_for(consumer.claim.session, session, RETURN_S)
+            session.timer = self._loop.call_later(RETURN_S, self._expire, name, scope)
 
-    def _wait_for(self, name: bytes, session: _Session, timeout_s: float) -> None:
-        session.timer = self._loop.call_later(timeout_s, self._give_up, name)
-
-    def _give_up(self, name: bytes) -> None:
-        """It does not come back; one that makes plain calls need not."""
-        session = self._sessions.pop(name)
+    def _expire(self, name: bytes, scope: frozenset[str]) -> None:
+        """End a session whose consumer did not return, unless it still has leases from `Lease` calls."""
+        sessions = self._sessions[name]
+        session = sessions[scope]
         session.leases = self._lasting(session)
         if session.by_calls and session.leases:
-            self._sessions[name] = session
-            self._wait_for(name, session, RETURN_TO_LEADER_S)
+            session.timer = self._loop.call_later(RETURN_TO_LEADER_S, self._expire, name, scope)
             return
+        del sessions[scope]
+        if not sessions:
+            del self._sessions[name]
         for lease in session.leases:
             self._leases.give_back(lease)
 
@@ -147,13 +162,17 @@ class Sessions:
         except Exception as error:
             context.failed(error)
             return
-        for name, session in self._sessions.items():
-            self._wait_for(name, session, RETURN_TO_LEADER_S)
+        for name, sessions in self._sessions.items():
+            for scope, session in sessions.items():
+                session.timer = self._loop.call_later(RETURN_TO_LEADER_S, self._expire, name, scope)
         self.found.set()
 
     def _inherit(self, entry: Entry) -> None:
         for command, leases in leases_of_sessions(entry, self._context.reader):
-            session = self._sessions.setdefault(command.session, _Session(command.session_stream))
+            # A command leases tasks of one namespace.
+            scope = frozenset(map(namespace_of, command.places[:1]))
+            sessions = self._sessions.setdefault(command.session, {})
+            session = sessions.setdefault(scope, _Session(command.session_stream))
             session.by_calls = command.by_calls
             session.stream = max(session.stream, command.session_stream)
             session.leases += leases

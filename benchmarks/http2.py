@@ -222,6 +222,18 @@ async def unary_load(
     return figures, made
 
 
+def count_messages(data: bytes) -> tuple[int, bytes]:
+    """Return the number of complete gRPC messages in ``data``, and the bytes that follow them."""
+    at = count = 0
+    while len(data) - at >= 5:
+        length = int.from_bytes(data[at + 1 : at + 5], "big")
+        if len(data) - at < 5 + length:
+            break
+        at += 5 + length
+        count += 1
+    return count, data[at:]
+
+
 async def stream_load(
     name: str,
     address: tuple[str, int],
@@ -259,15 +271,7 @@ async def stream_load(
 
     def received(which: int, data: bytes) -> None:
         nonlocal answered
-        data = partial[which] + data
-        at = count = 0
-        while len(data) - at >= 5:
-            length = int.from_bytes(data[at + 1 : at + 5], "big")
-            if len(data) - at < 5 + length:
-                break
-            at += 5 + length
-            count += 1
-        partial[which] = data[at:]
+        count, partial[which] = count_messages(partial[which] + data)
         answered += count
         now = time.perf_counter()
         for _ in range(count):
@@ -285,12 +289,8 @@ async def stream_load(
             ended.set_exception(CallFailed("a stream ended by itself"))
 
     for which in range(streams):
-
-        def on_data(_stream: int, data: bytes, which: int = which) -> None:
-            received(which, data)
-
         _, connection = await loop.create_connection(
-            lambda on_data=on_data: Connection(stream_ended, on_data), *address
+            lambda which=which: Connection(stream_ended, lambda _, data: received(which, data)), *address
         )
         connections.append(connection)
         numbers.append(connection.open(request_headers(path)))

@@ -4,5 +4,5 @@
 runs ordinary gRPC servicers, and `UnaryCall` is a faster, callback-based path for unary methods.
 `ReadScheduler` divides the event loop's time among connections, so that one client cannot starve the others.
 
-This package knows nothing about Raft or tasks, and imports no other package of this project.
+This package is independent of the application that it serves, and imports no other package of this project.
 """

@@ -29,7 +29,7 @@ class ConnectionLimits:
     """What the other end of a connection may ask for."""
 
     streams_max: int = 10_000
-    """At once; clients let further ones wait. Peers pass on all their consumers over one connection."""
+    """The number of concurrent streams. It is high because a proxy may use one connection for all clients."""
     stream_unread_bytes_max: int = 256 << 10
     """What may come of a stream before its handler reads."""
     unread_bytes_max: int = 64 << 20

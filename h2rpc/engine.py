@@ -99,7 +99,7 @@ class Http2Engine:
             auto_window_update=False,
             max_inbound_header_list_size=header_bytes_max,
             peer_max_concurrent_streams=streams_max,
-            # All calls may be given up at once; a peer has those of all its clients on one connection.
+            # A proxy may cancel the calls of all its clients at the same time on one connection.
             stream_reset_rate_limit=(streams_max, _RESETS_A_SECOND),
         )
         self._idle_events = 0

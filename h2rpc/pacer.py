@@ -1,4 +1,4 @@
-"""Spreads a burst of small jobs over several loop iterations, so that heartbeats stay on time."""
+"""Spreads a burst of small jobs over several loop iterations, so that timers fire on time."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Shares the time of the event loop among the connections of a listener.
 
-The loop has heartbeats to send, too. However many callers there are, what they send is read, and their
+The loop must also run timers on time. However many callers there are, what they send is read, and their
 requests begin and go on, for a bounded part of each of its turns. Strangers have a small part of their own;
 who took little time lately goes first.
 """
@@ -96,7 +96,7 @@ class _Queue:
 
 
 class ReadScheduler:
-    """Tells readers when to read, so that no caller delays heartbeats or the others."""
+    """Schedules reads, so that no client delays timers or other clients."""
 
     def __init__(self) -> None:
         self._strangers, self._arrivals = _Queue(_STRANGERS_S), _Queue(_ARRIVALS_S)

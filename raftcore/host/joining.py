@@ -92,9 +92,7 @@ def next_step(own: HostInfo, answers: Sequence[AddressAnswer]) -> Step:
             "one of them away"
         )
     if members or own.cluster_id:
-        # Hosts of an earlier release tell no more than name and cluster.
-        earlier = [answer.address for answer in answers if answer.host in members and not answer.host.process]
-        return _step_to_cluster(members, earlier)
+        return _step_to_cluster(members)
     if silent := [answer for answer in answers if answer.host is None]:
         return Wait("; ".join(answer.problem for answer in silent))
     if problem := _disagreement(own, answers):
@@ -102,7 +100,7 @@ def next_step(own: HostInfo, answers: Sequence[AddressAnswer]) -> Step:
     return _step_to_formation(own, hosts)
 
 
-def _step_to_cluster(members: Sequence[HostInfo], earlier: Sequence[str]) -> Step:
+def _step_to_cluster(members: Sequence[HostInfo]) -> Step:
     replaced = {former for host in members for former in host.replaced_cluster_ids}
     clusters = {host.cluster_id: host for host in members if host.cluster_id not in replaced}
     if len(clusters) > 1:
@@ -113,9 +111,8 @@ def _step_to_cluster(members: Sequence[HostInfo], earlier: Sequence[str]) -> Ste
             f"there are two clusters: {found}; take one of them out of the list, or move its data away"
         )
     leaders = dict.fromkeys(host.leader for host in members if host.leader and host.cluster_id in clusters)
-    if leaders or earlier:
-        # Without a leader that is known, one of an earlier release says why it lets nobody in.
-        return Ask(tuple(leaders or earlier[:1]))
+    if leaders:
+        return Ask(tuple(leaders))
     names = " and ".join(sorted({host.name for host in members}))
     return Wait(
         f"the cluster of {names} has no leader" if names else "no other member of its cluster answers"

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from queue import SimpleQueue
-from typing import Final
+from typing import Final, Protocol
 
 import structlog
 
@@ -38,23 +38,38 @@ class _Round:
     waiter: asyncio.Future[None] | None = None
 
 
+class LogListener(Protocol):
+    """Receives the results of a `LogWriter` on the event loop."""
+
+    def on_durable(self, runner: ReplicaRunner, write: WriteSet | None, messages: list[Message]) -> None:
+        """Handle one replica's write, once it and all earlier writes are durable. Send ``messages`` now."""
+
+    def on_log_advanced(self) -> None:
+        """Handle the end of a sync, or another change that may allow more writes."""
+
+    def on_log_failed(self, error: BaseException) -> None:
+        """Handle a fatal storage error. This method is called at most once."""
+
+
 class LogWriter:
-    """Writes each turn's changes of all shards as one batch, without waiting, and syncs in one thread.
+    """Writes the changes of all shards as one batch per turn, and syncs them in a dedicated thread.
 
-    While one fsync runs, further batches are written, and the next fsync covers them all (group commit).
-    Batches that need no fsync go with the others.
+    Batches are also written while an fsync runs, and the next fsync covers all of them (group commit).
+    Batches that need no fsync complete in order with the others.
 
-    ``finished`` is called for each part, in order, once its batch and all before it are durable; ``advanced``
-    after each sync; ``failed`` at most once.
+    Args:
+        store: The log store of all shards.
+        watermark_file: Records how much of each log is synced.
+        listener: Is notified of durable writes and of failures.
+        retry_s: The delay before a write that the store rejected is retried.
+        name: The name of the sync thread.
     """
 
     def __init__(
         self,
         store: RocksLogStore,
         watermark_file: WatermarkFile,
-        finished: Callable[[ReplicaRunner, WriteSet | None, list[Message]], None],
-        advanced: Callable[[], None],
-        failed: Callable[[BaseException], None],
+        listener: LogListener,
         *,
         retry_s: float,
         name: str,
@@ -63,9 +78,7 @@ class LogWriter:
         self._recorder = WatermarkRecorder(watermark_file)
         self._syncing_watermarks: Watermarks | None = None
         """The position of the store when the sync in progress was requested."""
-        self._finished = finished
-        self._advanced = advanced
-        self._failed = failed
+        self._listener = listener
         self._retry_s = retry_s
         self._flusher = Flusher(store.sync, self._synced, name)
         self._gathered = _Round()
@@ -124,7 +137,7 @@ class LogWriter:
         if held != self._is_held:
             self._is_held = held
             log.info("log_held" if held else "log_resumed")
-            self._advanced()
+            self._listener.on_log_advanced()
 
     def write(self) -> None:
         """Write what was gathered, as one batch.
@@ -169,11 +182,11 @@ class LogWriter:
             self._put_off(error)
             return
         except Exception as failure:
-            self._failed(failure)
+            self._listener.on_log_failed(failure)
             return
         self.lacks_room = False
         self._advance()
-        self._advanced()
+        self._listener.on_log_advanced()
 
     def take_syncs_s(self) -> tuple[float, ...]:
         """How long each sync took that ended since the last call."""
@@ -204,7 +217,7 @@ class LogWriter:
             self._put_off(error)
             return
         if error is not None:
-            self._failed(error)
+            self._listener.on_log_failed(error)
             self._give_up(StorageError(f"the log could not be synced: {error}"))
             return
         try:
@@ -215,9 +228,9 @@ class LogWriter:
                 self._finish(self._rounds.popleft())
             self._advance()
         except Exception as failure:
-            self._failed(failure)
+            self._listener.on_log_failed(failure)
             return
-        self._advanced()
+        self._listener.on_log_advanced()
 
     def _give_up(self, failure: StorageError) -> None:
         self._failure = self._failure or failure
@@ -230,7 +243,7 @@ class LogWriter:
             round_.waiter.set_result(None)
         for runner, write, messages in round_.parts:
             if not runner.stopped:
-                self._finished(runner, write, messages)
+                self._listener.on_durable(runner, write, messages)
 
 
 class WatermarkRecorder:

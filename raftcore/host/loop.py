@@ -72,9 +72,7 @@ class TurnLoop:
         self.writer = LogWriter(
             context.store,
             context.watermark_file,
-            self._part_durable,
-            self._log_advanced,
-            context.fail,
+            self,
             retry_s=context.config.write_retry_ms / 1000,
             name=f"flusher of {context.config.name}",
         )
@@ -342,15 +340,16 @@ class TurnLoop:
 
     # -- the log
 
-    def _part_durable(
-        self, runner: ReplicaRunner, write: WriteSet | None, after_persist: list[Message]
-    ) -> None:
-        self._send(runner, after_persist)
+    def on_durable(self, runner: ReplicaRunner, write: WriteSet | None, messages: list[Message]) -> None:
+        self._send(runner, messages)
         if write is not None:
             runner.replica.persisted(write.token)
         self.wake(runner)
 
-    def _log_advanced(self) -> None:
+    def on_log_failed(self, error: BaseException) -> None:
+        self._context.fail(error)
+
+    def on_log_advanced(self) -> None:
         if not self._turn_pending:
             self._take_turn()
 

@@ -23,10 +23,7 @@ class PeerRefused(RaftError):
 
 @dataclass(slots=True, frozen=True)
 class HostInfo:
-    """Who listens at an address. ``cluster_id`` is empty for a host that belongs to none.
-
-    A host of an earlier release says its name and cluster only.
-    """
+    """Describes the host at an address. ``cluster_id`` is empty if the host belongs to no cluster."""
 
     name: str
     cluster_id: str

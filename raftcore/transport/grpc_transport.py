@@ -69,13 +69,6 @@ _METHOD = "raftcore-method"
 _NO_PEER = "is a server's, but not its address for peers"
 _NOT_TLS = "it does not use TLS, and this host does"
 _PERHAPS_TLS = "it broke the connection off: perhaps it uses TLS, and this host does not"
-_UNKNOWN_CALLS = {
-    "AskToJoin": (
-        "runs an earlier release, which lets in nobody who asks: remove this host from the cluster, "
-        "if it is a member, and add it again"
-    )
-}
-"""What it means that a peer does not know a call, where it is not that there is no peer."""
 
 _REJECTED = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.UNAUTHENTICATED)
 
@@ -393,7 +386,7 @@ class GrpcTransport:
             if error.code in _REJECTED:
                 raise PeerRefused(f"{address}: {error.details}") from error
             if error.code is grpc.StatusCode.UNIMPLEMENTED:
-                raise Unreachable(f"{address} {_UNKNOWN_CALLS.get(method, _NO_PEER)}") from error
+                raise Unreachable(f"{address} {_NO_PEER}") from error
             is_lost = error.code is grpc.StatusCode.UNAVAILABLE and self._config.client_tls is None
             problem = _PERHAPS_TLS if is_lost else error.code.name
             raise Unreachable(f"{address} cannot be reached: {problem}") from error

@@ -42,48 +42,7 @@ async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> No
     limits = SettingsChange(running_max=random.choice([-1, 20]), key_running_max=5, key_starts_per_second=50)
     await world.configure(LANES, limits)
     for _ in range(random.randrange(60, 200)):
-        match random.randrange(16):
-            case 0 | 1 | 2 | 3 | 4 | 5:
-                namespace = random.choice(NAMESPACES)
-                for task_id in await world.create(
-                    [new_task(world, namespace) for _ in range(random.randrange(1, 30))]
-                ):
-                    made[task_id] = namespace
-            case 6 | 7 if len(workers) < 5:
-                some = random.sample(NAMESPACES, random.randrange(1, 4))
-                workers.append(
-                    worker_kind(
-                        world,
-                        some,
-                        credit=random.choice([1, 3, 50, 500]),
-                        reliable=random.random() < 0.3,
-                        slow_s=random.choice([0.0, 0.0, 0.5]),
-                    )
-                )
-            case 8 if workers:
-                await workers.pop(random.randrange(len(workers))).leave()
-            case 9:
-                # A lease that the old leader gave lasts; what was on its way to a consumer is lost with it.
-                if random.random() < 0.3:
-                    await world.dispatcher.hand_back()
-                world.depose()
-            case 10 if made:
-                task_id = random.choice(list(made))
-                kind = random.choice([ChangeKind.RUN_NOW, ChangeKind.RESCHEDULE, ChangeKind.REDRIVE])
-                at_us = world.clock_us() + random.randrange(-5_000_000, 5_000_000)
-                await world.change(made[task_id], task_id, kind, at_us)
-            case 11:
-                paused = random.random() < 0.5
-                await world.configure(random.choice(NAMESPACES), SettingsChange(paused=paused))
-            case 12:
-                await world.set_clock(random.choice([-2_000_000, 3_000_000]))
-            case 13:
-                # Now and then it is so slow that leases are over before they are given.
-                world.log_delay_s = (0.0, random.choice([0.02, 0.02, 2 * LEASE_MS / 1000]))
-            case 14 if workers:
-                random.choice(workers).lose_connection()
-            case _:
-                await asyncio.sleep(random.choice([0.001, 0.1, 2.0, 5.0]))
+        await take_random_step(world, made, workers, worker_kind)
         assert not world.failures, world.failures[:3]
     for worker in workers:
         await worker.leave()
@@ -96,6 +55,55 @@ async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> No
     assert not world.failures, world.failures[:3]
     assert not audit(world.machine.store)
     assert not world.observed.settlements["ack", 1] or world.observed.settlements["ack", 0]
+
+
+async def take_random_step(
+    world: World, made: dict[str, str], workers: list[Worker], worker_kind: type[Worker]
+) -> None:
+    """Create or change tasks, start or stop a worker, or inject a fault. Update ``made`` and ``workers``."""
+    random = world.random
+    match random.randrange(16):
+        case 0 | 1 | 2 | 3 | 4 | 5:
+            namespace = random.choice(NAMESPACES)
+            for task_id in await world.create(
+                [new_task(world, namespace) for _ in range(random.randrange(1, 30))]
+            ):
+                made[task_id] = namespace
+        case 6 | 7 if len(workers) < 5:
+            some = random.sample(NAMESPACES, random.randrange(1, 4))
+            workers.append(
+                worker_kind(
+                    world,
+                    some,
+                    credit=random.choice([1, 3, 50, 500]),
+                    reliable=random.random() < 0.3,
+                    slow_s=random.choice([0.0, 0.0, 0.5]),
+                )
+            )
+        case 8 if workers:
+            await workers.pop(random.randrange(len(workers))).leave()
+        case 9:
+            # A lease that the old leader gave lasts; what was on its way to a consumer is lost with it.
+            if random.random() < 0.3:
+                await world.dispatcher.hand_back()
+            world.depose()
+        case 10 if made:
+            task_id = random.choice(list(made))
+            kind = random.choice([ChangeKind.RUN_NOW, ChangeKind.RESCHEDULE, ChangeKind.REDRIVE])
+            at_us = world.clock_us() + random.randrange(-5_000_000, 5_000_000)
+            await world.change(made[task_id], task_id, kind, at_us)
+        case 11:
+            paused = random.random() < 0.5
+            await world.configure(random.choice(NAMESPACES), SettingsChange(paused=paused))
+        case 12:
+            await world.set_clock(random.choice([-2_000_000, 3_000_000]))
+        case 13:
+            # Now and then it is so slow that leases are over before they are given.
+            world.log_delay_s = (0.0, random.choice([0.02, 0.02, 2 * LEASE_MS / 1000]))
+        case 14 if workers:
+            random.choice(workers).lose_connection()
+        case _:
+            await asyncio.sleep(random.choice([0.001, 0.1, 2.0, 5.0]))
 
 
 def new_task(world: World, namespace: str) -> NewTask:

@@ -327,7 +327,7 @@ class MemberReports:
         _log.info("leadership_handed_on", to=furthest, reason="disk_low")
 
     def _with_room(self, status: ReplicaStatus) -> set[str]:
-        """Voters that answer and are not known to be low: one of an older release says nothing of it."""
+        """Return the names of the reachable voters that have not reported low disk space."""
         reading = self._host_watch.latest
         followers = () if reading is None else reading.report.followers
         silent = {each.node for each in followers if each.silent_ms > _SILENT_MS}

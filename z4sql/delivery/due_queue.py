@@ -416,79 +416,100 @@ class DueQueue:
         self._asleep_before = None
 
     def run(self) -> None:
-        """Choose one round of due tasks; or sleep until there is one."""
+        """Lease one round of due tasks, or arrange to run again when that becomes possible."""
         self.stop()
-        if self._context.draining:
+        context = self._context
+        if context.draining:
             return
         wanting = [consumer for consumer in self.consumers if consumer.wants]
         if not wanting:
-            # Whoever gets credit looks again.
+            # The queue runs again when a consumer gains credit.
             return
         settings = self.settings()
-        now_us = self._context.builder.stamp_us()
-        clock_us = self._context.clock_us(now_us)
+        now_us = context.builder.stamp_us()
+        now = ClusterMoment(now_us, clock_us := context.clock_us(now_us))
         if settings.is_paused(clock_us):
             if settings.paused_until_us is not None:
                 self._sleep_until(now_us + settings.paused_until_us - clock_us)
             return
+        if self._rounds and self._defer_round():
+            return
         wanting = [consumer for consumer in wanting if not consumer.is_silent] or wanting
-        if self._rounds >= ROUNDS_IN_FLIGHT_MAX:
-            # A round that ends looks again.
-            return
-        wait_s = self._next_round_s - self._loop.time()
-        if self._rounds and wait_s > 0:
-            self._timer = self._loop.call_later(wait_s, self.look)
-            return
         shares = {consumer: self._queues.share(self, consumer) for consumer in wanting}
-        now = ClusterMoment(now_us, clock_us)
         limit = min(sum(shares.values()), TAKES_PER_ROUND_MAX)
         if settings.has_limits:
             room = self._room(settings, now_us)
             if room <= 0:
                 return
             limit = min(limit, room)
-        if not limit:
-            # It is the turn of others, which are in line.
-            self.look()
-            return
-        found = self._context.due.due(self._name, after=self.cursor, until_us=now_us, limit=limit)
-        choosing = self._choosing
-        fresh = [due for due in found if choosing.get(due.place) != due.next_attempt_at_us]
-        before = self.cursor
-        if len(found) < limit:
-            # All that is due by now was seen; what comes to stand here later is told of.
-            self.cursor = max(before or b"", cursor_before(self._name, now_us + 1))
+        if limit:
+            self._run_round(shares, limit, now, settings)
         else:
-            self.cursor = found[-1].cursor
-        takes = self._leases.leasable(fresh, settings, now)
-        has_more = len(found) == limit
+            # The credit is reserved for other queues that are waiting to run.
+            self.look()
+
+    def _defer_round(self) -> bool:
+        """Return True if the rounds in flight delay the next one. The queue then runs again later."""
+        if self._rounds >= ROUNDS_IN_FLIGHT_MAX:
+            # The queue runs again when one of them completes.
+            return True
+        wait_s = self._next_round_s - self._loop.time()
+        if wait_s > 0:
+            self._timer = self._loop.call_later(wait_s, self.look)
+        return wait_s > 0
+
+    def _run_round(
+        self, shares: Mapping[Consumer, int], limit: int, now: ClusterMoment, settings: NamespaceSettings
+    ) -> None:
+        """Propose leases for at most ``limit`` due tasks, and schedule the next round."""
         if self._levels is None:
             self._levels = Levels(self._context.store, self._context.due, self._part)
-        levels = self._levels
-        if levels.wake_us <= now_us:
-            plain = takes
-            chosen, used = levels.choose(plain, limit, now, settings, choosing)
-            takes = self._leases.leasable(chosen, settings, now)
-            if used < len(plain):
-                self.cursor = plain[used].cursor[:-1]
-            has_more |= used < len(plain) or levels.wake_us <= now_us
+        levels, before = self._levels, self.cursor
+        takes, cursor, has_more = self._select_tasks(levels, limit, now, settings)
+        self.cursor = cursor
         if takes and not self._propose(shares, takes):
             self.cursor = before
             for take in takes:
                 if take.stands:
                     levels.arrived(take.stands[:-1])
             self._timer = self._loop.call_later(_BUSY_PAUSE_S, self.look)
-            return
-        if has_more:
+        elif has_more:
             self.look()
-            return
-        if takes:
-            self._next_round_s = self._loop.time() + ROUND_SPACING_S
-        next_us = self._next_due.next_us(now_us, self.cursor)
-        next_us = min(NEVER_US if next_us is None else next_us, levels.wake_us)
-        self._asleep_before = cursor_before(self._name, next_us)
-        if next_us != NEVER_US:
-            self._sleep_until(next_us)
+        else:
+            if takes:
+                self._next_round_s = self._loop.time() + ROUND_SPACING_S
+            next_us = self._next_due.next_us(now.count_us, self.cursor)
+            next_us = min(NEVER_US if next_us is None else next_us, levels.wake_us)
+            self._asleep_before = cursor_before(self._name, next_us)
+            if next_us != NEVER_US:
+                self._sleep_until(next_us)
+
+    def _select_tasks(
+        self, levels: Levels, limit: int, now: ClusterMoment, settings: NamespaceSettings
+    ) -> tuple[list[Due], bytes, bool]:
+        """Select at most ``limit`` tasks from the plain due index and from ``levels``.
+
+        Returns:
+            The tasks to lease, the cursor at which the next round starts, and whether more tasks may be due.
+        """
+        now_us, choosing = now.count_us, self._choosing
+        found = self._context.due.due(self._name, after=self.cursor, until_us=now_us, limit=limit)
+        fresh = [due for due in found if choosing.get(due.place) != due.next_attempt_at_us]
+        has_more = len(found) == limit
+        if has_more:
+            cursor = found[-1].cursor
+        else:
+            # The scan reached the present. `arrived` moves the cursor back for tasks that are inserted later.
+            cursor = max(self.cursor or b"", cursor_before(self._name, now_us + 1))
+        takes = self._leases.leasable(fresh, settings, now)
+        if levels.wake_us <= now_us:
+            plain = takes
+            chosen, used = levels.choose(plain, limit, now, settings, choosing)
+            takes = self._leases.leasable(chosen, settings, now)
+            if used < len(plain):
+                cursor = plain[used].cursor[:-1]
+            has_more |= used < len(plain) or levels.wake_us <= now_us
+        return takes, cursor, has_more
 
     def _room(self, settings: NamespaceSettings, now_us: int) -> int:
         """How many more tasks the limits of the whole namespace allow now. Looks again when none."""

@@ -291,13 +291,18 @@ def task_bytes(delivery: Delivery) -> bytes:
     if request_id:
         parts += (b"\x9a\x01", _length(len(request_id)), request_id)
     if header.flags & FLAG_EXTRAS:
-        extras = Record(record).extras
-        if Extra.PRIORITY in extras:
-            parts += (b"\xc0\x0c", extras[Extra.PRIORITY])
-        for kind, tag in _TEXT_EXTRAS:
-            if kind in extras:
-                parts += (tag, _length(len(extras[kind])), extras[kind])
+        parts += _encode_extras(record)
     return b"".join(parts)
+
+
+def _encode_extras(record: bytes) -> list[bytes]:
+    """Return the encoded Task fields for the optional values in ``record``."""
+    extras = Record(record).extras
+    parts = [b"\xc0\x0c", extras[Extra.PRIORITY]] if Extra.PRIORITY in extras else []
+    for kind, tag in _TEXT_EXTRAS:
+        if kind in extras:
+            parts += (tag, _length(len(extras[kind])), extras[kind])
+    return parts
 
 
 _TEXT_EXTRAS: Final = (

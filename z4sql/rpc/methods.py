@@ -401,7 +401,10 @@ def opened(reader: TaskReader | None) -> TaskReader:
 
 
 def refuse_pattern(reader: TaskReader, namespace: str) -> None:
-    """Release 0.1.0 let tasks into what is a pattern now. :raises CallError: there are none."""
+    """Raise `CallError` if ``namespace`` is a pattern, unless tasks are stored under that exact name.
+
+    Such tasks can only have been created by release 0.1.0, and they must remain accessible.
+    """
     if namespace.endswith("*") and not any(reader.counts(namespace).values()):
         raise invalid("namespace", f"{namespace!r} means all that begin so: name one of them")
 

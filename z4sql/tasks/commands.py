@@ -368,17 +368,12 @@ class CommandBuilder:
             places.append(prefix + time_bytes(due_us))
             records.append(record)
             accepted.append(position)
-        if occurrence is not None:
-            command.occurrence.CopyFrom(occurrence)
-        elif not records:
+        if occurrence is None and not records:
             return CreateCommand(None, tasks, accepted, invalid)
-        command.places.extend(places)
-        command.records.extend(records)
         command.by_clock = any_by_clock
-        if any_lanes:
-            command.orders.extend(map(order_of, records))
         if offset_us:
             command.clock_us = clock_us
+        _add_tasks(command, places, records, occurrence, has_lanes=any_lanes)
         if request_id:
             whole.fingerprint = _batch_fingerprint(command, places, records, delays)
             whole.request_scope = _request_scope(whole.version, prefixes.values())
@@ -515,6 +510,23 @@ class CommandBuilder:
                 version=member.version,
             ),
         ).SerializeToString()
+
+
+def _add_tasks(
+    command: pb.CreateTasks,
+    places: Sequence[bytes],
+    records: Sequence[bytes],
+    occurrence: pb.Occurrence | None,
+    *,
+    has_lanes: bool,
+) -> None:
+    """Add the encoded tasks to ``command``, with the schedule occurrence that they belong to, if any."""
+    command.places.extend(places)
+    command.records.extend(records)
+    if has_lanes:
+        command.orders.extend(map(order_of, records))
+    if occurrence is not None:
+        command.occurrence.CopyFrom(occurrence)
 
 
 def _unique_task(task: NewTask) -> pb.UniqueTask:

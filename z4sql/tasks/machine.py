@@ -472,6 +472,14 @@ class _Slice:
                 return change_tasks(self._tasks, command.change_tasks, now)
             case "retire":
                 return retire(self._tasks, command.retire, now)
+            case "refresh_lanes":
+                return self._refresh_lanes(command.refresh_lanes)
+            case _:
+                return self._configure(command, kind, first, now)
+
+    def _configure(self, command: pb.Command, kind: str | None, first: int, now: ClusterMoment) -> bytes:
+        """Apply a command that configures a namespace or the cluster, and return its result."""
+        match kind:
             case "register_member":
                 member = command.register_member
                 self._batch.put(MEMBER_PREFIX + member.name.encode(), member.SerializeToString())
@@ -480,13 +488,11 @@ class _Slice:
                 return self._set_once(command, now)
             case "set_limit":
                 return self._set_limit(command.set_limit)
-            case "refresh_lanes":
-                return self._refresh_lanes(command.refresh_lanes)
             case "set_quota":
                 return self._set_quota(command.set_quota, first)
             case "set_schedule":
                 name = namespace_part(command.set_schedule.namespace.encode())
-                self._namespaces.know(self._batch, {name}, clock_us)
+                self._namespaces.know(self._batch, {name}, now.count_us)
                 self._schedules.set(command.set_schedule)
                 return b""
             case "delete_namespace":

@@ -55,7 +55,7 @@ class NamespaceSettings:
         return self.paused and (self.paused_until_us is None or now_us < self.paused_until_us)
 
     def to_fields(self) -> dict[str, object]:
-        """All of them; limits only where there are some, as release 0.1.0 knows none."""
+        """Return the settings by name. Unset limits are omitted, which is part of the stored format."""
         # Not `asdict`, which takes four times as long: a change for a pattern is one for thousands of them.
         fields = {name: getattr(self, name) for name in self.__slots__}
         return {name: value for name, value in fields.items() if value is not None or name not in _NO_LIMIT}

@@ -52,13 +52,6 @@ def test_a_cluster_that_is_there_is_joined_whoever_is_silent() -> None:
     assert step(A, A, replace(MEMBER, leader="")) == Wait("the cluster of peer2 has no leader")
 
 
-def test_a_cluster_of_an_earlier_release_is_asked_although_it_tells_no_leader() -> None:
-    """It refuses, and that is what people are told: not that it had no leader."""
-    earlier = HostInfo(name="peer3", cluster_id="x")
-    assert step(A, A, replace(MEMBER, leader=""), earlier) == Ask(("c:1",))
-    assert step(A, A, replace(MEMBER, leader="b:1"), earlier) == Ask(("b:1",))
-
-
 def test_a_host_with_a_restored_state_forms_the_cluster() -> None:
     restored = replace(C, has_seed=True)
     assert step(restored, A, B, restored) == Form()

@@ -43,13 +43,20 @@ class Bench:
         self.writer = LogWriter(
             self.store,
             WatermarkFile(path.with_name("watermark")),
-            lambda runner, write, messages: self.said.extend(messages),
-            lambda: None,
-            self.failures.append,
+            self,
             retry_s=0.01,
             name="flusher",
         )
         self.writer.start()
+
+    def on_durable(self, runner: object, write: object, messages: list[str]) -> None:
+        self.said.extend(messages)
+
+    def on_log_advanced(self) -> None:
+        pass
+
+    def on_log_failed(self, error: BaseException) -> None:
+        self.failures.append(error)
 
     def turn(self, index: int | None, said: str, *, must_sync: bool = True) -> None:
         write = None

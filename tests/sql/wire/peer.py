@@ -185,6 +185,12 @@ class FixedFront:
                 raise ConnectionResetError("the store's process is gone")
             case ["syntax"]:
                 raise SyntaxProblem("You have an error in your SQL syntax")
+            case statement:
+                return self._describe_session(session, statement)
+
+    def _describe_session(self, session: SessionView, words: list[str]) -> Result:
+        """Execute the statements with which clients inspect their session, and accept all others."""
+        match words:
             case ["select", "connection_id()"]:
                 ids = pa.array([session.connection_id], pa.int64())
                 return result([ResultColumn("connection_id()", INT)], self._one(batch_of(x=ids)))

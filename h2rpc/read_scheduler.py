@@ -191,10 +191,10 @@ class ReadScheduler:
             asyncio.get_running_loop().call_soon(self._begin_turn)
 
     def _begin_turn(self) -> None:
-        """A part that took long is paid for by the turns that follow: the loop has them for all else.
+        """Start a loop iteration. Time that earlier iterations overspent is deducted from its budget.
 
-        Behind the first one the step goes on that has waited for longest: who always has a stream open, as
-        consumers have, took more than each of those who connect anew for every request.
+        The step that has waited longest runs second. Otherwise a client with a long-lived stream, which has
+        used more time, would always run after the clients that open a new connection for every request.
         """
         self._is_planned = False
         self._turn += 1

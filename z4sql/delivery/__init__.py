@@ -1,0 +1,12 @@
+"""Delivers due tasks to consumers. It runs only on the leader.
+
+`Dispatcher` is the entry point. It starts the other components when this peer becomes the leader, and
+`context` defines the protocols that the peer must provide. The `DueQueue` of each namespace finds due tasks
+and proposes leases for them. A `Consumer` holds the leased tasks until its stream sends them, and
+`LeaseTable` proposes acks, nacks and extensions. `Sessions` preserves leases across reconnections,
+`Scheduler` creates the tasks of schedules, and `Retention` expires and deletes old tasks.
+
+Leases, attempts and due times are part of the replicated state, so a new leader can rebuild what it needs.
+
+This package may import only the public API of `raftcore`, and `z4sql.tasks`.
+"""

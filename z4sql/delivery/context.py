@@ -19,7 +19,7 @@ Applied = Callable[[bytes | RaftError], None]
 
 
 class ReplicatedLog(Protocol):
-    """The Raft log of the task shard. `raftcore.Host` implements it."""
+    """The Raft log of the task shard. `Host` implements it."""
 
     def propose(self, command: bytes, done: Applied) -> None:
         """Replicate ``command`` and call ``done`` once, or raise `NotAccepted` and never call it."""

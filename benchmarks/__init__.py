@@ -1,8 +1,3 @@
-"""Measurements; they start processes while gRPC runs, by exec: its handlers for forks would only warn.
+"""Benchmarks. They start processes while gRPC is running, so they disable its fork handlers."""
 
-gRPC reads the setting when it is imported first, which is after this.
-"""
-
-import os
-
-os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+import z4sql.grpc_defaults  # noqa: F401

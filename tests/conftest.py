@@ -13,6 +13,8 @@ from zlib import crc32
 import pytest
 from hypothesis import HealthCheck, settings
 
+import z4sql.grpc_defaults  # noqa: F401 - Test modules import gRPC before any entry point of the server.
+
 # Images of CI often want no compiled modules. A peer would take half as much again to start, and tests start
 # hundreds.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

@@ -43,6 +43,7 @@ LAYERS = {
     "raftcore.sim": "raftcore.core raftcore.replica raftcore.storage raftcore.transport raftcore.host "
     "raftcore.cluster",
     "z4sql": "",
+    "grpc_defaults": "",
     "versions": "",
     "times": "",
     "urls": "",
@@ -82,15 +83,15 @@ LAYERS = {
     "web": "h2rpc raftcore raftcore.cluster versions times proto access tasks client diagnostics "
     "rpc cluster services",
     "server": "h2rpc raftcore raftcore.cluster versions times urls proto changefeed access tasks "
-    "runtime delivery sql rpc cluster backup services web",
-    "testing": "raftcore runtime client server",
+    "grpc_defaults runtime delivery sql rpc cluster backup services web",
+    "testing": "grpc_defaults raftcore runtime client server",
     "cli.base": "h2rpc versions times urls proto client rpc",
     "cli.tasks": "times urls client diagnostics archive server cli.base",
     "cli.cluster": "raftcore.kv times proto access client rpc backup server cli.base",
     "cli.z4t": "cli.base cli.tasks cli.cluster",
     "cli.dev": "client server testing cli.base cli.z4t",
     "cli.z4": "access runtime server testing cli.base cli.tasks cli.cluster cli.dev",
-    "cli": "",
+    "cli": "grpc_defaults",
 }
 EXCEPTIONS = {
     # Restore and recovery rewrite the log of a stopped peer, which the API of a running host does not offer.

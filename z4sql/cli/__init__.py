@@ -8,3 +8,5 @@ This is the top layer, so it may import the client, the server and the packages 
 package imports it. Commands import gRPC, the client and the server only when they run, which keeps ``--help``
 fast.
 """
+
+import z4sql.grpc_defaults  # noqa: F401

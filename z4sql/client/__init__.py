@@ -7,7 +7,15 @@ leader and retries.
 
 This package is also distributed without the server, as ``z4sql-client``. It may therefore import only
 `z4sql.proto`, `z4sql.urls`, grpcio, protobuf and, if it is installed, OpenTelemetry.
+
+Importing this package sets ``GRPC_ENABLE_FORK_SUPPORT=0`` in the environment unless the variable is set.
 """
+
+import os
+
+# gRPC reads this variable when it is imported. Its fork handlers start threads in the child process, which
+# can abort it, so `z4sql.client.forks` replaces them.
+os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 from z4sql.client.async_client import AsyncClient
 from z4sql.client.client import BlockingConsumer, BlockingDelivery, Client

@@ -18,9 +18,11 @@ from stat import S_ISREG
 from typing import Any, TypeVar
 
 import grpc
+from google.protobuf.any_pb2 import Any as AnyMessage
+from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
-from google.rpc.error_details_pb2 import ErrorInfo
-from google.rpc.status_pb2 import Status
+from google.protobuf.unknown_fields import UnknownFieldSet
+from google.protobuf.wrappers_pb2 import StringValue
 from grpc import StatusCode
 
 from z4sql.client.discovery import Discovery, ProbeResult
@@ -84,6 +86,7 @@ _WRITES = frozenset(
 _BUSY = frozenset({StatusCode.RESOURCE_EXHAUSTED})
 _DETAILS_KEY = "grpc-status-details-bin"
 """What a peer ends with an error carries this, what gRPC ends does not."""
+_STATUS_DETAILS_FIELD = 3
 _NEVER_SENT = ("failed to connect to all addresses", "errors resolving")
 """gRPC's words when there was no connection to send on."""
 _UNKNOWN = "the connection failed amid the call: look, or retry with the same request_id"
@@ -108,10 +111,15 @@ def _said(error: grpc.aio.AioRpcError) -> str:
 
 def _read_reason(error: grpc.aio.AioRpcError) -> str:
     """Return the reason in the details of a peer's error, or an empty string if there is none."""
-    info = ErrorInfo()
-    for key, value in error.trailing_metadata() or ():
-        if key == _DETAILS_KEY and any(detail.Unpack(info) for detail in Status.FromString(value).details):
-            return str(info.reason)
+    # The generated classes for `google.rpc.Status` and `ErrorInfo` would need another dependency.
+    status = next((value for key, value in error.trailing_metadata() or () if key == _DETAILS_KEY), b"")
+    fields = UnknownFieldSet(Empty.FromString(status))
+    for index in range(len(fields)):
+        if fields[index].field_number == _STATUS_DETAILS_FIELD:
+            detail = AnyMessage.FromString(fields[index].data)
+            if detail.TypeName() == "google.rpc.ErrorInfo":
+                # The reason is string field 1, like the value of a `StringValue`.
+                return StringValue.FromString(detail.value).value
     return ""
 
 

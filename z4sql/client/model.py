@@ -354,7 +354,8 @@ def _check(name: str, field: FieldDescriptor, value: object) -> None:
             if not isinstance(text, str):
                 raise TypeError(f"{name}: must be a mapping of str to str, holds {text!r}")
             _check_text(name, text)
-    elif field.is_repeated:
+    elif isinstance(field.default_value, list):
+        # The field is repeated. protobuf 5 lacks `is_repeated`, and protobuf 7 lacks `label`.
         wanted = _TYPES.get(field.type)
         if not isinstance(value, Sequence) or isinstance(value, str | bytes):
             raise TypeError(f"{name}: must be a sequence, is {type(value).__name__}")

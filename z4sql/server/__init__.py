@@ -5,3 +5,5 @@
 
 It may import every package except `z4sql.testing` and `z4sql.cli`.
 """
+
+import z4sql.grpc_defaults  # noqa: F401

@@ -1,0 +1,148 @@
+"""An application that `test_distributions.py` runs in an environment that contains only ``z4sql-client``.
+
+Its arguments are the address of a peer and a namespace that does not exist yet.
+"""
+
+import asyncio
+import os
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+
+from z4sql.client import (
+    AsyncClient,
+    Client,
+    Dead,
+    InvalidTask,
+    NewTask,
+    NotDone,
+    NotFound,
+    Outcome,
+    PreconditionFailed,
+    QuotaExceeded,
+    Task,
+    Unavailable,
+    Worker,
+)
+
+ADDRESS, NAMESPACE = sys.argv[1:]
+
+
+@contextmanager
+def raises(kind: type[Exception], prefix: str = "") -> Iterator[None]:
+    try:
+        yield
+    except kind as error:
+        assert str(error).startswith(prefix), error
+    else:
+        raise AssertionError(f"{kind.__name__} was not raised")
+
+
+def check_calls(client: Client) -> None:
+    task_id = client.create(NAMESPACE, payload=b"hello", metadata={"a": "b"}, delay=timedelta(hours=1))
+    assert client.get(NAMESPACE, task_id).metadata == {"a": "b"}
+    assert [task.id for task in client.list(NAMESPACE, states=["scheduled"])] == [task_id]
+    assert client.update(NAMESPACE, task_id, payload=b"changed").state == "scheduled"
+    assert client.cancel(NAMESPACE, task_id).state == "canceled"
+    assert client.namespaces.set(NAMESPACE, attempts_max=3).attempts_max == 3
+    assert client.schedule(NAMESPACE, cron="0 0 1 1 *").name == NAMESPACE
+    client.keys.set(NAMESPACE, "value")
+    assert client.keys.get(NAMESPACE).value == b"value"
+
+    with raises(PreconditionFailed):
+        client.run_now(NAMESPACE, task_id)
+    with raises(NotFound):
+        client.namespaces.get(f"{NAMESPACE}.missing")
+    # Only the reason in the error's details distinguishes this error from `Overloaded`.
+    client.quotas.set(f"{NAMESPACE}.full", max_tasks=1)
+    client.create(f"{NAMESPACE}.full")
+    with raises(QuotaExceeded):
+        client.create(f"{NAMESPACE}.full")
+    task_id = client.create(f"{NAMESPACE}.bytes")
+    client.quotas.set(f"{NAMESPACE}.bytes", max_bytes=1_000)
+    with raises(QuotaExceeded):
+        client.update(f"{NAMESPACE}.bytes", task_id, payload=bytes(10_000))
+    with Client("127.0.0.1:1", timeout_s=0.2) as unreachable, raises(Unavailable):
+        unreachable.create(NAMESPACE)
+
+
+def check_invalid_arguments(client: Client) -> None:
+    """These errors inspect field descriptors, whose interface differs between protobuf releases."""
+    with raises(TypeError, "payload:"):
+        client.create(NAMESPACE, payload="text")
+    with raises(TypeError, "metadata:"):
+        client.create(NAMESPACE, metadata={"a": 1})
+    with raises(TypeError, "states:"):
+        client.change_tasks(NAMESPACE, "cancel", states=[1])
+    with raises(TypeError, "backoff_multiplier:"):
+        client.namespaces.set(NAMESPACE, backoff_multiplier="2")
+    with raises(InvalidTask, "attempts_max:"):
+        client.namespaces.set(NAMESPACE, attempts_max=1 << 70)
+    with raises(InvalidTask, "namespace:"):
+        client.create("\ud800")
+
+
+def check_fork(client: Client) -> None:
+    if (child := os.fork()) == 0:
+        try:
+            client.create(NAMESPACE)
+            os._exit(0)
+        finally:
+            os._exit(1)
+    assert os.waitpid(child, 0)[1] == 0
+    client.create(NAMESPACE)
+
+
+def check_worker(client: Client) -> None:
+    worker, parent = Worker(ADDRESS, timeout_s=60), os.getpid()
+
+    def handle(task: Task) -> str:
+        if task.payload == b"dead":
+            raise Dead("rejected")
+        if task.payload == b"crash" and task.attempts == 1:
+            os._exit(3)
+        return "parent" if os.getpid() == parent else "child"
+
+    async def handle_async(task: Task) -> str:
+        return handle(task)
+
+    worker.handler(f"{NAMESPACE}.async")(handle_async)
+    worker.handler(f"{NAMESPACE}.thread")(handle)
+    worker.handler(f"{NAMESPACE}.process", process=True)(handle)
+    client.namespaces.set(f"{NAMESPACE}.process", backoff_min_ms=10)
+    running = threading.Thread(target=worker.run)
+    running.start()
+    try:
+        for kind, payload, result in [
+            ("async", b"", b"parent"),
+            ("thread", b"", b"parent"),
+            ("process", b"", b"child"),
+            ("process", b"crash", b"child"),
+        ]:
+            namespace = f"{NAMESPACE}.{kind}"
+            assert client.wait(namespace, client.create(namespace, payload=payload), timeout_s=60) == result
+            with raises(NotDone):
+                client.wait(namespace, client.create(namespace, payload=b"dead"), timeout_s=60)
+    finally:
+        worker.stop()
+        running.join()
+
+
+async def check_consumer() -> None:
+    namespace = f"{NAMESPACE}.consumer"
+    async with AsyncClient(ADDRESS, timeout_s=60) as client:
+        created = await client.create_many([NewTask(namespace)] * 50)
+        async with client.consume(namespace, credit=7, limit=50) as deliveries:
+            async for delivery in deliveries:
+                created.remove(delivery.task.id)
+                assert await delivery.extend() is Outcome.DONE
+                assert await delivery.ack() is Outcome.DONE
+    assert not created
+
+
+with Client(ADDRESS, timeout_s=60) as shared:
+    for check in (check_calls, check_invalid_arguments, check_fork, check_worker):
+        check(shared)
+asyncio.run(check_consumer())

@@ -1,0 +1,169 @@
+"""The distributions ``z4sql`` and ``z4sql-client`` build, install and run independently of each other."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+import tomllib
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from z4sql.testing import TestCluster
+from z4sql.versions import RELEASE
+
+ROOT = Path(__file__).resolve().parents[2]
+CLIENT = ROOT / "clients" / "python"
+CLIENT_PROJECT = tomllib.loads((CLIENT / "pyproject.toml").read_text())
+APPLICATION = Path(__file__).with_name("client_application.py")
+ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("GRPC_", "PYTHON"))}
+
+REPORT_IMPORTS = """
+import importlib, json, os, pkgutil, sys
+
+sys.modules["opentelemetry"] = None  # It is optional.
+environment, preloaded = dict(os.environ), set(sys.modules)
+package = importlib.import_module(sys.argv[1])
+if package.__name__ == "z4sql.client":
+    for module in pkgutil.walk_packages(package.__path__, "z4sql.client."):
+        importlib.import_module(module.name)
+files = {name: getattr(module, "__file__", None) for name, module in sys.modules.items()}
+added = {name: file for name, file in files.items() if file and name not in preloaded}
+print(json.dumps([added, dict(os.environ.items() - environment.items())]))
+"""
+
+USE_SERVER = """
+import contextlib, sys, time, urllib.request, pymysql, z4sql
+from z4sql.testing import TestCluster
+
+assert z4sql.__file__.startswith(sys.prefix)
+with TestCluster(timeout_s=60) as cluster:
+    cluster.client.create("mail")
+    assert b"<html" in urllib.request.urlopen(f"http://{cluster.address}/", timeout=60).read()
+    for _ in range(600):
+        with contextlib.suppress(pymysql.OperationalError):
+            connection = pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4")
+            break
+        time.sleep(0.1)
+    with connection, connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT UPPER(namespace) FROM tasks WHERE namespace = 'mail' "
+            "AND deliver_at BETWEEN '2000-01-01' AND '2200-01-01'"
+        )
+        assert cursor.fetchall() == (("MAIL",),)
+"""
+
+
+def run(*command: str | Path, cwd: Path) -> str:
+    """Run a command without the variables that the test process has set, and return its output."""
+    done = subprocess.run(command, cwd=cwd, env=ENVIRONMENT, capture_output=True, text=True, timeout=900)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def pip(venv: Path, *arguments: str | Path) -> str:
+    """Run pip for `venv`, which is created without any package if it does not exist."""
+    if not venv.exists():
+        run(sys.executable, "-m", "venv", "--without-pip", venv, cwd=venv.parent)
+    return run(sys.executable, "-m", "pip", "--python", venv / "bin/python", *arguments, cwd=venv)
+
+
+def list_installed(venv: Path) -> dict[str, str]:
+    packages = json.loads(pip(venv, "list", "--format", "json"))
+    return {package["name"].replace("_", "-"): package["version"] for package in packages}
+
+
+def list_tracked_files(directory: Path, *paths: str) -> set[str]:
+    return set(run("git", "ls-files", *paths, cwd=directory).split())
+
+
+def list_wheel_files(wheel: Path) -> set[str]:
+    with zipfile.ZipFile(wheel) as archive:
+        return {name for name in archive.namelist() if ".dist-info/" not in name}
+
+
+def test_client_imports_only_its_own_files_grpcio_and_protobuf() -> None:
+    files, variables = json.loads(run(sys.executable, "-c", REPORT_IMPORTS, "z4sql.client", cwd=ROOT))
+    shipped = [ROOT / path for path in CLIENT_PROJECT["tool"]["hatch"]["build"]["only-include"]]
+    # grpcio itself imports the grpc_* packages if they are installed, and depends on typing_extensions.
+    third_party = r"(grpc|grpc_tools|grpc_health|grpc_reflection|google\.(protobuf|_upb)|typing_extensions)\b"
+    assert not [
+        name
+        for name, file in files.items()
+        if name.partition(".")[0] not in sys.stdlib_module_names
+        and not re.match(third_party, name)
+        and not any(Path(file).is_relative_to(path) for path in shipped)
+    ]
+    assert variables == {"GRPC_ENABLE_FORK_SUPPORT": "0"}
+
+
+@pytest.mark.parametrize("package", ["z4sql.cli", "z4sql.server", "z4sql.testing"])
+@pytest.mark.long_after(1)
+def test_entry_points_of_the_server_configure_grpc(package: str) -> None:
+    _, variables = json.loads(run(sys.executable, "-c", REPORT_IMPORTS, package, cwd=ROOT))
+    assert variables.items() >= {"GRPC_ENABLE_FORK_SUPPORT": "0", "GRPC_VERBOSITY": "ERROR"}.items()
+
+
+@pytest.fixture(scope="module")
+def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    """Build the sdist of each distribution, and then its wheel from that sdist."""
+    directory = tmp_path_factory.mktemp("wheels")
+    pip(directory / "venv", "install", "build")
+    for project in (ROOT, CLIENT):
+        run(directory / "venv/bin/python", "-m", "build", "--outdir", directory, project, cwd=directory)
+    return {wheel.name.partition("-")[0]: wheel for wheel in directory.glob("*.whl")}
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[TestCluster]:
+    with TestCluster() as started:
+        yield started
+
+
+@pytest.mark.long
+def test_wheels_contain_all_of_their_files(wheels: dict[str, Path]) -> None:
+    shipped = CLIENT_PROJECT["tool"]["hatch"]["build"]["only-include"]
+    assert list_wheel_files(wheels["z4sql_client"]) == list_tracked_files(ROOT, *shipped)
+    assert list_wheel_files(wheels["z4sql"]) == list_tracked_files(ROOT, "h2rpc", "raftcore", "z4sql")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("grpcio", ["oldest", "newest"])
+@pytest.mark.parametrize("protobuf", ["oldest", "newest"])
+def test_client_works_without_the_server(
+    tmp_path: Path, cluster: TestCluster, grpcio: str, protobuf: str
+) -> None:
+    minimums = dict(re.findall(r"(\w+)>=([\d.]+)", " ".join(CLIENT_PROJECT["project"]["dependencies"])))
+    ages = {"grpcio": grpcio, "protobuf": protobuf}
+    pins = [f"{name}=={minimums[name]}.*" for name, age in ages.items() if age == "oldest"]
+    venv = tmp_path / "venv"
+    pip(venv, "install", CLIENT, *pins)
+    installed = list_installed(venv)
+    size = sum(path.stat().st_size for path in (venv / "lib").rglob("*") if path.is_file())
+    print(installed, size)
+    assert installed.keys() - {"typing-extensions"} == {"z4sql-client", "grpcio", "protobuf"}
+    assert installed["z4sql-client"] == RELEASE
+    assert size <= 25_000_000
+    run(venv / "bin/python", "-I", APPLICATION, cluster.address, f"{grpcio}_{protobuf}", cwd=tmp_path)
+
+
+@pytest.mark.long
+def test_server_works_alone_and_with_the_client(tmp_path: Path, wheels: dict[str, Path]) -> None:
+    venv = tmp_path / "venv"
+    pip(venv, "install", "--no-compile", "--constraint", ROOT / "constraints.txt", wheels["z4sql"])
+    assert "z4sql-client" not in list_installed(venv)
+    assert RELEASE in run(venv / "bin/z4", "--version", cwd=tmp_path)
+    run(venv / "bin/z4t", "--help", cwd=tmp_path)
+    run(venv / "bin/python", "-I", "-c", USE_SERVER, cwd=tmp_path)
+
+    # This is the procedure in docs/client.md.
+    pip(venv, "install", wheels["z4sql_client"])
+    run(venv / "bin/python", "-I", "-c", USE_SERVER, cwd=tmp_path)
+    pip(venv, "uninstall", "--yes", "z4sql-client")
+    pip(venv, "install", "--no-compile", "--force-reinstall", "--no-deps", wheels["z4sql"])
+    run(venv / "bin/python", "-I", "-c", USE_SERVER, cwd=tmp_path)

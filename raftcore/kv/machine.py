@@ -19,6 +19,7 @@ Rows of the table, by their first byte::
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -33,6 +34,10 @@ ANSWER_BYTES_MAX = 2 << 20
 """How many bytes of keys and values one answer holds, to one item or entry: gRPC's clients take 4 MiB."""
 SWEEP_LIMIT = 1_000
 """Keys that one command removes at most because they ended: the log never waits long for it."""
+MAX_READ_BYTES = 64 << 20
+"""The size of the stored keys and values that one command reads, once `Command.bound_reads` is in effect."""
+_BYTES_PER_DROPPED_CHANGE = 2 << 10
+"""A new change evicts at most two old ones, plus one for each multiple of this size."""
 _KEY_COST_US = 50
 """The estimated time to change one key, in microseconds."""
 _LATEST_US = (1 << 64) - 1
@@ -56,6 +61,8 @@ class KvMachine(TableMachine):
         super().__init__(table)
         self._bounds = bounds
         self._at = pb.Position()
+        self._read_budget_bytes = math.inf
+        """The size of the stored keys and values that the current command may still read."""
         self._swept_us = 0
         """Nothing that is to end by then is left. Without it scans would pass by all that was renewed."""
 
@@ -93,11 +100,15 @@ class KvMachine(TableMachine):
         """An encoded `Command`'s encoded `WriteResult`. :raises DecodeError: the log is damaged: halt."""
         command = pb.Command.FromString(data)
         self._at.clock_us = max(self._at.clock_us, command.stamp_us)
+        if command.bound_reads:
+            self._at.bound_reads = True
+        self._read_budget_bytes = MAX_READ_BYTES if self._at.bound_reads else math.inf
         if not command.request_id:
             return self._operate(command).SerializeToString()
         is_scoped = command.scope_request_id
         command.ClearField("stamp_us")
         command.ClearField("scope_request_id")
+        command.ClearField("bound_reads")
         checksum = crc32(command.SerializeToString())
         # A retry can differ from its original in scope_request_id, in either direction, so check both forms.
         scoped_id = _scoped_request_id(command)
@@ -219,18 +230,35 @@ class KvMachine(TableMachine):
             self._remove(former, "delete")
 
     def _write_all(self, batch: pb.Batch, result: pb.WriteResult) -> None:
+        keys = [operation.set.key or operation.delete.key for operation in batch.operations]
+        stored = dict(self._read_within_budget([*(one.key for one in batch.conditions), *keys]))
+        if self._read_budget_bytes < 0:
+            result.done, result.too_large = False, True
+            return
         for number, condition in enumerate(batch.conditions, 1):
-            if not _holds(condition, self.get(condition.key), result):
+            if not _holds(condition, stored[condition.key], result):
                 result.failed_condition = number
                 return
         if not all(self._has_lease(operation.set, result) for operation in batch.operations):
             return
-        for operation in batch.operations:
+        for key, operation in zip(keys, batch.operations, strict=True):
+            # A key that occurs again was changed by this batch.
+            former = stored.pop(key) if key in stored else self.get(key)
             if operation.HasField("set"):
-                self._put(operation.set, self.get(operation.set.key))
+                self._put(operation.set, former)
             else:
-                self._remove(self.get(operation.delete.key), "delete")
+                self._remove(former, "delete")
         result.version = self._at.version
+
+    def _read_within_budget(self, keys: list[bytes]) -> Iterator[tuple[bytes, pb.Item | None]]:
+        """Yield each distinct key with its item, and stop once the command's read budget is negative."""
+        for key in dict.fromkeys(keys):
+            if self._read_budget_bytes < 0:
+                return
+            item = self.get(key)
+            if item is not None:
+                self._read_budget_bytes -= _size(item)
+            yield key, item
 
     def _has_lease(self, wanted: pb.Set, result: pb.WriteResult) -> bool:
         """Whether the lease is there that ``wanted`` may name; otherwise ``result`` says so."""
@@ -310,12 +338,12 @@ class KvMachine(TableMachine):
     def _sweep(self, limit: int) -> None:
         """Remove up to ``limit`` keys whose time is over."""
         keys = [row[9:] for row, _ in islice(self._over(b"x", self.clock_us), limit)]
-        for key in keys:
-            self._remove(self.get(key), "expire")
+        for _, item in self._read_within_budget(keys):
+            self._remove(item, "expire")
         names = [row[9:] for row, _ in islice(self._over(b"e", self.clock_us), limit)]
         for name in names:
             self._end(name)
-        if len(keys) < limit and len(names) < limit:
+        if len(keys) < limit and len(names) < limit and self._read_budget_bytes >= 0:
             self._swept_us = self.clock_us
         self._remove_ended(limit - len(keys))
 
@@ -324,10 +352,10 @@ class KvMachine(TableMachine):
         for ended in [row for row, _ in islice(self.table.scan(b"d", b"e"), limit)]:
             lo = b"m" + ended[1:]
             keys = [row[9:] for row, _ in islice(self.table.scan(lo, _behind(lo)), limit)]
-            for key in keys:
-                self._remove(self.get(key), "expire")
+            for _, item in self._read_within_budget(keys):
+                self._remove(item, "expire")
             limit -= len(keys)
-            if not limit:
+            if not limit or self._read_budget_bytes < 0:
                 return
             self.table.delete(ended)
 
@@ -355,8 +383,12 @@ class KvMachine(TableMachine):
         row = change.SerializeToString()
         self.table.put(_numbered(b"c", at.version), row)
         at.changes_bytes += len(row)
-        while (kept := at.version - at.dropped_version) > 1 and (
-            kept > self._bounds.changes or at.changes_bytes > self._bounds.changes_bytes
+        # Otherwise a few large values could evict the whole history of small changes in one command.
+        evictions = 2 + len(row) // _BYTES_PER_DROPPED_CHANGE if at.bound_reads else at.version
+        last_evicted = min(at.dropped_version + evictions, at.version - 1)
+        while at.dropped_version < last_evicted and (
+            at.version - at.dropped_version > self._bounds.changes
+            or at.changes_bytes > self._bounds.changes_bytes
         ):
             at.dropped_version += 1
             oldest = self._change(at.dropped_version)

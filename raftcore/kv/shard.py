@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 import raftcore as raft
 from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.errors import BadRequest, Full, NotTheLeader, Refused, Unavailable
-from raftcore.kv.machine import SWEEP_LIMIT, KvMachine
+from raftcore.kv.machine import MAX_READ_BYTES, SWEEP_LIMIT, KvMachine
 from raftcore.kv.watches import Watches
 
 log = structlog.get_logger()
@@ -142,9 +142,15 @@ class KvShard:
                     f"the store has {self.state().size_bytes} bytes of keys and values, and takes no more "
                     f"than {self._bytes_max}: delete some"
                 )
-            return await self._apply(command, timeout_s)
+            result = await self._apply(command, timeout_s)
         except raft.RaftError as error:
             raise self.told(error) from None
+        if result.too_large:
+            raise BadRequest(
+                f"operations: the keys of the batch hold more than {MAX_READ_BYTES} bytes, so nothing was "
+                "written. Split the batch."
+            )
+        return result
 
     async def get(self, key: bytes, timeout_s: float, *, stale: bool = False) -> pb.Item | None:
         """The key as of now, or, when ``stale``, as of what is applied here; None: there is none.

@@ -217,7 +217,7 @@ class KeyValue:
         answer: Callable[[kv.WriteResult], Message],
     ) -> bytes:
         """Have the leader carry out ``command``: here, or there what ``data`` asks for."""
-        command.scope_request_id = self._builder.cluster_version() >= 4
+        command.scope_request_id = command.bound_reads = self._builder.cluster_version() >= 4
 
         async def write(store: KvShard, left_s: float) -> Message:
             return answer(await store.write(command, left_s))

@@ -41,10 +41,11 @@ class Answer(_message.Message):
     def __init__(self, result: _Optional[_Union[WriteResult, _Mapping]] = ..., items: _Optional[_Union[Items, _Mapping]] = ..., info: _Optional[_Union[Info, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., changes: _Optional[_Union[Changes, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., cluster_id: _Optional[str] = ...) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("stamp_us", "request_id", "scope_request_id", "set", "delete", "sweep", "batch", "lease", "end_lease")
+    __slots__ = ("stamp_us", "request_id", "scope_request_id", "bound_reads", "set", "delete", "sweep", "batch", "lease", "end_lease")
     STAMP_US_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     SCOPE_REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    BOUND_READS_FIELD_NUMBER: _ClassVar[int]
     SET_FIELD_NUMBER: _ClassVar[int]
     DELETE_FIELD_NUMBER: _ClassVar[int]
     SWEEP_FIELD_NUMBER: _ClassVar[int]
@@ -54,13 +55,14 @@ class Command(_message.Message):
     stamp_us: int
     request_id: bytes
     scope_request_id: bool
+    bound_reads: bool
     set: Set
     delete: Delete
     sweep: Sweep
     batch: Batch
     lease: Lease
     end_lease: EndLease
-    def __init__(self, stamp_us: _Optional[int] = ..., request_id: _Optional[bytes] = ..., scope_request_id: _Optional[bool] = ..., set: _Optional[_Union[Set, _Mapping]] = ..., delete: _Optional[_Union[Delete, _Mapping]] = ..., sweep: _Optional[_Union[Sweep, _Mapping]] = ..., batch: _Optional[_Union[Batch, _Mapping]] = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., end_lease: _Optional[_Union[EndLease, _Mapping]] = ...) -> None: ...
+    def __init__(self, stamp_us: _Optional[int] = ..., request_id: _Optional[bytes] = ..., scope_request_id: _Optional[bool] = ..., bound_reads: _Optional[bool] = ..., set: _Optional[_Union[Set, _Mapping]] = ..., delete: _Optional[_Union[Delete, _Mapping]] = ..., sweep: _Optional[_Union[Sweep, _Mapping]] = ..., batch: _Optional[_Union[Batch, _Mapping]] = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., end_lease: _Optional[_Union[EndLease, _Mapping]] = ...) -> None: ...
 
 class Set(_message.Message):
     __slots__ = ("key", "value", "ttl_ms", "expected_value", "expected_version", "lease")
@@ -135,7 +137,7 @@ class Sweep(_message.Message):
     def __init__(self, limit: _Optional[int] = ...) -> None: ...
 
 class WriteResult(_message.Message):
-    __slots__ = ("done", "version", "index", "failed_condition", "missing_lease", "reused", "checksum")
+    __slots__ = ("done", "version", "index", "failed_condition", "missing_lease", "reused", "checksum", "too_large")
     DONE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -143,6 +145,7 @@ class WriteResult(_message.Message):
     MISSING_LEASE_FIELD_NUMBER: _ClassVar[int]
     REUSED_FIELD_NUMBER: _ClassVar[int]
     CHECKSUM_FIELD_NUMBER: _ClassVar[int]
+    TOO_LARGE_FIELD_NUMBER: _ClassVar[int]
     done: bool
     version: int
     index: int
@@ -150,7 +153,8 @@ class WriteResult(_message.Message):
     missing_lease: bytes
     reused: bool
     checksum: int
-    def __init__(self, done: _Optional[bool] = ..., version: _Optional[int] = ..., index: _Optional[int] = ..., failed_condition: _Optional[int] = ..., missing_lease: _Optional[bytes] = ..., reused: _Optional[bool] = ..., checksum: _Optional[int] = ...) -> None: ...
+    too_large: bool
+    def __init__(self, done: _Optional[bool] = ..., version: _Optional[int] = ..., index: _Optional[int] = ..., failed_condition: _Optional[int] = ..., missing_lease: _Optional[bytes] = ..., reused: _Optional[bool] = ..., checksum: _Optional[int] = ..., too_large: _Optional[bool] = ...) -> None: ...
 
 class Get(_message.Message):
     __slots__ = ("key", "stale")
@@ -287,7 +291,7 @@ class Failure(_message.Message):
     def __init__(self, kind: _Optional[str] = ..., detail: _Optional[str] = ...) -> None: ...
 
 class Position(_message.Message):
-    __slots__ = ("applied", "clock_us", "version", "dropped_version", "dropped_index", "changes_bytes", "requests", "items_bytes", "leases")
+    __slots__ = ("applied", "clock_us", "version", "dropped_version", "dropped_index", "changes_bytes", "requests", "items_bytes", "leases", "bound_reads")
     APPLIED_FIELD_NUMBER: _ClassVar[int]
     CLOCK_US_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -297,6 +301,7 @@ class Position(_message.Message):
     REQUESTS_FIELD_NUMBER: _ClassVar[int]
     ITEMS_BYTES_FIELD_NUMBER: _ClassVar[int]
     LEASES_FIELD_NUMBER: _ClassVar[int]
+    BOUND_READS_FIELD_NUMBER: _ClassVar[int]
     applied: int
     clock_us: int
     version: int
@@ -306,7 +311,8 @@ class Position(_message.Message):
     requests: int
     items_bytes: int
     leases: int
-    def __init__(self, applied: _Optional[int] = ..., clock_us: _Optional[int] = ..., version: _Optional[int] = ..., dropped_version: _Optional[int] = ..., dropped_index: _Optional[int] = ..., changes_bytes: _Optional[int] = ..., requests: _Optional[int] = ..., items_bytes: _Optional[int] = ..., leases: _Optional[int] = ...) -> None: ...
+    bound_reads: bool
+    def __init__(self, applied: _Optional[int] = ..., clock_us: _Optional[int] = ..., version: _Optional[int] = ..., dropped_version: _Optional[int] = ..., dropped_index: _Optional[int] = ..., changes_bytes: _Optional[int] = ..., requests: _Optional[int] = ..., items_bytes: _Optional[int] = ..., leases: _Optional[int] = ..., bound_reads: _Optional[bool] = ...) -> None: ...
 
 class KeptLease(_message.Message):
     __slots__ = ("number", "expiry_us")

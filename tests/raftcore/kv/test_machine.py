@@ -546,3 +546,51 @@ def test_a_damaged_state_is_refused(tmp_path: Path) -> None:
     file.write_bytes(data[:50] + bytes((data[50] ^ 1,)) + data[51:])
     with pytest.raises(StorageError):
         MemoryTable(tmp_path).open()
+
+
+def _bound_reads(driver: Driver) -> None:
+    driver.entry(pb.Command(bound_reads=True, lease=Lease(b"l", 5)))
+
+
+@pytest.mark.parametrize("ending", ["ttl", "lease expiry", "end_lease"])
+def test_large_keys_expire_in_bounded_steps(driver: Driver, monkeypatch, ending: str) -> None:
+    monkeypatch.setattr("raftcore.kv.machine.MAX_READ_BYTES", 250)
+    _bound_reads(driver)
+    for number in range(9):
+        lifetime = {"ttl_ms": 5} if ending == "ttl" else {"lease": b"l"}
+        driver.do(Set(b"%d" % number, bytes(99), **lifetime))
+    driver.do(EndLease(b"l") if ending == "end_lease" else Sweep(SWEEP_LIMIT), 10_000)
+    sizes = [driver.machine.size_bytes]
+    while driver.machine.is_due(10_000) and len(sizes) < 9:
+        driver.do(Sweep(SWEEP_LIMIT), 10_000)
+        sizes.append(driver.machine.size_bytes)
+    assert sizes[:3] == [600, 300, 0]
+    assert not driver.machine.is_due(10_000)
+
+
+def test_batch_is_rejected_when_its_keys_hold_too_much_data(driver: Driver, monkeypatch) -> None:
+    monkeypatch.setattr("raftcore.kv.machine.MAX_READ_BYTES", 200)
+    sets = Batch(*(Set(key, bytes(99)) for key in (b"a", b"b", b"c")))
+    assert driver.do(sets).done
+    assert driver.do(sets).done, "the previous release applies this, so the limit needs the flag"
+    _bound_reads(driver)
+    compare = pb.Condition(key=b"c", expected_value=bytes(99))
+    for batch in (sets, Batch(Delete(b"a"), Delete(b"b"), conditions=[compare])):
+        rejected = driver.do(batch)
+        assert (rejected.done, rejected.too_large, driver.machine.size_bytes) == (False, True, 300)
+    assert driver.do(Batch(Delete(b"a"), Set(b"a", b""), Delete(b"a"), conditions=[compare] * 9)).done
+    assert driver.machine.size_bytes == 200
+
+
+def test_large_value_evicts_small_changes_gradually(tmp_path: Path) -> None:
+    driver = Driver(MemoryTable(tmp_path), HistoryBounds(changes_bytes=10_000))
+    _bound_reads(driver)
+    for _ in range(300):
+        driver.do(Set(b"small", b""))
+    before = driver.machine.first_index
+    large = driver.do(Set(b"large", bytes(10_000)))
+    assert 0 < driver.machine.first_index - before < 10
+    for _ in range(200):
+        driver.do(Set(b"small", b""))
+    assert driver.machine.first_index > large.index
+    driver.machine.close()

@@ -155,7 +155,7 @@ async def test_refusals_name_what_is_wrong(client: AsyncClient) -> None:
             await nowhere.create("x")
     async with AsyncClient("nowhere.invalid:1", timeout_s=3) as nowhere:
         # Nothing was sent: no outcome is unknown.
-        with pytest.raises(Unavailable, match="resolving nowhere.invalid"):
+        with pytest.raises(Unavailable, match="(resolving|resolution failed for) nowhere.invalid"):
             await nowhere.create("x")
 
 

@@ -14,6 +14,7 @@ from datetime import timedelta
 from z4sql.client import (
     AsyncClient,
     Client,
+    Closed,
     Dead,
     InvalidTask,
     NewTask,
@@ -64,8 +65,9 @@ def check_calls(client: Client) -> None:
     client.quotas.set(f"{NAMESPACE}.bytes", max_bytes=1_000)
     with raises(QuotaExceeded):
         client.update(f"{NAMESPACE}.bytes", task_id, payload=bytes(10_000))
-    with Client("127.0.0.1:1", timeout_s=0.2) as unreachable, raises(Unavailable):
-        unreachable.create(NAMESPACE)
+    for endpoint in ("127.0.0.1:1", "nowhere.invalid:1"):
+        with Client(endpoint, timeout_s=0.5) as unreachable, raises(Unavailable):
+            unreachable.create(NAMESPACE)
 
 
 def check_invalid_arguments(client: Client) -> None:
@@ -139,7 +141,11 @@ async def check_consumer() -> None:
                 created.remove(delivery.task.id)
                 assert await delivery.extend() is Outcome.DONE
                 assert await delivery.ack() is Outcome.DONE
-    assert not created
+        assert not created
+        async with client.consume(namespace) as deliveries, asyncio.timeout(60):
+            await client.close()
+            with raises(Closed):
+                await anext(deliveries)
 
 
 with Client(ADDRESS, timeout_s=60) as shared:

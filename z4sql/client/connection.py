@@ -16,6 +16,7 @@ from inspect import isbuiltin
 from pathlib import Path
 from stat import S_ISREG
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 import grpc
 from google.protobuf.any_pb2 import Any as AnyMessage
@@ -87,7 +88,7 @@ _BUSY = frozenset({StatusCode.RESOURCE_EXHAUSTED})
 _DETAILS_KEY = "grpc-status-details-bin"
 """What a peer ends with an error carries this, what gRPC ends does not."""
 _STATUS_DETAILS_FIELD = 3
-_NEVER_SENT = ("failed to connect to all addresses", "errors resolving")
+_NEVER_SENT = ("failed to connect to all addresses", "errors resolving", "DNS resolution failed")
 """gRPC's words when there was no connection to send on."""
 _UNKNOWN = "the connection failed amid the call: look, or retry with the same request_id"
 _UNKNOWN_CLOSED = "the client was closed amid the call: look, or retry with the same request_id"
@@ -179,6 +180,7 @@ class ClusterConnection:
         self._mismatch = ""
         """The error message while the endpoints belong to different clusters."""
         self._channels: dict[str, grpc.aio.Channel] = {}
+        self._streams: WeakSet[grpc.aio.StreamStreamCall] = WeakSet()
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop to which the channels belong."""
         self._current: str | None = None
@@ -219,6 +221,9 @@ class ClusterConnection:
 
     async def hang_up(self) -> None:
         """Close the channels. What was under way is tried again, on new ones."""
+        # Older releases of grpcio leave streams open when their channel is closed.
+        while self._streams:
+            self._streams.pop().cancel()
         while self._channels:
             _, channel = self._channels.popitem()
             await channel.close()
@@ -243,6 +248,7 @@ class ClusterConnection:
             )
         self._loop, self._finding = loop, None
         self._channels.clear()
+        self._streams.clear()
         self._probes = {}
 
     async def call(
@@ -371,9 +377,11 @@ class ClusterConnection:
 
     def stream(self, endpoint: str, path: str, response: type[R]) -> grpc.aio.StreamStreamCall:
         """A stream of messages in both directions; requests are given serialized."""
-        return self._channel(endpoint).stream_stream(path, response_deserializer=response.FromString)(
+        call = self._channel(endpoint).stream_stream(path, response_deserializer=response.FromString)(
             metadata=self._access.metadata(endpoint, self.cluster_id)
         )
+        self._streams.add(call)
+        return call
 
     def lost(self, endpoint: str, code: StatusCode, *, reached: bool) -> bool:
         """A stream to ``endpoint`` ended with ``code``; whether another one may be opened.

@@ -84,12 +84,12 @@ LAYERS = {
     "rpc cluster services",
     "server": "h2rpc raftcore raftcore.cluster versions times urls proto changefeed access tasks "
     "grpc_defaults runtime delivery sql rpc cluster backup services web",
-    "testing": "grpc_defaults raftcore runtime client server",
+    "testing": "proto grpc_defaults raftcore runtime client server",
     "cli.base": "h2rpc versions times urls proto client rpc",
     "cli.tasks": "times urls client diagnostics archive server cli.base",
     "cli.cluster": "raftcore.kv times proto access client rpc backup server cli.base",
     "cli.z4t": "cli.base cli.tasks cli.cluster",
-    "cli.dev": "client server testing cli.base cli.z4t",
+    "cli.dev": "proto client server testing cli.base cli.z4t",
     "cli.z4": "access runtime server testing cli.base cli.tasks cli.cluster cli.dev",
     "cli": "grpc_defaults",
 }

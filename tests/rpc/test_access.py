@@ -46,7 +46,8 @@ from z4sql.access.users import (
 from z4sql.cli import z4
 from z4sql.cluster.peer_state import PeerState
 from z4sql.proto import z4_pb2 as pb
-from z4sql.rpc.auth import METHODS, Guard
+from z4sql.proto.rpcs import Rpc
+from z4sql.rpc.auth import Guard
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.forwarding import FORWARDED, Dialer, Leadership
 from z4sql.rpc.grpc_services import Services, admission, direct_calls
@@ -337,10 +338,12 @@ def test_acknowledgements_of_a_subscription_need_no_look(file: Path) -> None:
     )
 
 
-_ABOUT_ALL = {f"/z4.Admin/{name}" for name in ("GetClusterInfo", "GetPlan", "CheckState", "ListNamespaces")}
+_SCOPED = [
+    rpc for rpc in Rpc if rpc.declaration.namespaces or rpc.declaration.keys or rpc.declaration.key_prefix
+]
 
 
-@pytest.mark.parametrize("path", sorted(METHODS.keys() - _ABOUT_ALL))
+@pytest.mark.parametrize("path", _SCOPED)
 def test_what_cannot_be_read_is_let_in_nowhere(tmp_path: Path, path: str) -> None:
     """The guard refuses it: no method may see what nobody looked at."""
     file = tmp_path / "access.toml"

@@ -40,6 +40,7 @@ from z4sql.archive.paths import DAY_PREFIX, PART_SUFFIX, folder_of, is_part_of, 
 from z4sql.client import Task
 from z4sql.client.connection import ClusterConnection
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.urls import Redactor, is_ambiguous, strip_credentials
 
 ROWS_MAX: Final = 1_000_000
@@ -233,7 +234,7 @@ class Archiver:
         request = pb.ListNamespacesRequest()
         while True:
             page = await self._connection.call(
-                "/z4.Admin/ListNamespaces", request, pb.ListNamespacesResponse, _TIMEOUT_S
+                Rpc.LIST_NAMESPACES, request, pb.ListNamespacesResponse, _TIMEOUT_S
             )
             found += (one.id for one in page.namespaces)
             if not page.next_page_token:
@@ -309,7 +310,7 @@ class Archiver:
 
     async def _cluster_id(self) -> str:
         request = pb.GetClusterInfoRequest()
-        info = await self._connection.call("/z4.Admin/GetClusterInfo", request, pb.ClusterInfo, _TIMEOUT_S)
+        info = await self._connection.call(Rpc.GET_CLUSTER_INFO, request, pb.ClusterInfo, _TIMEOUT_S)
         return info.cluster_id
 
     async def _write(self, archive: pb.Archive, deadline_s: float) -> tuple[str, int, bytes, bool]:
@@ -341,7 +342,7 @@ class Archiver:
 
     async def _get(self, namespace: str) -> pb.Archive:
         request = pb.GetArchiveRequest(namespace=namespace)
-        archive = await self._connection.call("/z4.Archives/GetArchive", request, pb.Archive, _TIMEOUT_S)
+        archive = await self._connection.call(Rpc.GET_ARCHIVE, request, pb.Archive, _TIMEOUT_S)
         # Peers of 0.2.0 stored both fields unchecked.
         archive.location = strip_credentials(archive.location)
         if not is_part_of(namespace, archive.file):
@@ -350,7 +351,7 @@ class Archiver:
 
     async def _set(self, archive: pb.Archive) -> pb.Archive:
         request = pb.SetArchiveRequest(archive=archive)
-        stored = await self._connection.call("/z4.Archives/SetArchive", request, pb.Archive, _TIMEOUT_S)
+        stored = await self._connection.call(Rpc.SET_ARCHIVE, request, pb.Archive, _TIMEOUT_S)
         # The response shows the current record, which another caller may already have replaced.
         archive.revision = stored.revision
         if archive.location and archive != stored:
@@ -360,9 +361,7 @@ class Archiver:
     async def _read(self, namespace: str, after: bytes, count: int = 0) -> pb.ReadFinishedResponse:
         """``count``: the tasks of the page at most; 0: as many as usual."""
         request = pb.ReadFinishedRequest(namespace=namespace, after=after, page_size=count)
-        return await self._connection.call(
-            "/z4.Archives/ReadFinished", request, pb.ReadFinishedResponse, _TIMEOUT_S
-        )
+        return await self._connection.call(Rpc.READ_FINISHED, request, pb.ReadFinishedResponse, _TIMEOUT_S)
 
 
 def _day(page: pb.ReadFinishedResponse) -> date:

@@ -33,6 +33,7 @@ from z4sql.client.namespaces import AsyncNamespaces
 from z4sql.client.quotas import AsyncQuotas
 from z4sql.client.schedules import AsyncSchedules, Schedule
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 
 _WAIT_S: Final = 2.0
 """The duration of one long poll in `wait`. It is shorter than the timeout for an unresponsive peer."""
@@ -219,7 +220,7 @@ class AsyncClient:
         )
         request = pb.SetScheduleRequest(schedule=schedule)
         return Schedule.from_message(
-            await self._connection.call("/z4.Schedules/SetSchedule", request, pb.Schedule, self._timeout_s)
+            await self._connection.call(Rpc.SET_SCHEDULE, request, pb.Schedule, self._timeout_s)
         )
 
     async def create_many(self, tasks: Iterable[NewTask]) -> Created:
@@ -245,9 +246,7 @@ class AsyncClient:
         request = message_of(
             pb.GetTaskRequest, namespace=namespace, task_id=task_id, linearizable=linearizable
         )
-        return Task.from_message(
-            await self._connection.call("/z4.Collection/GetTask", request, pb.Task, self._timeout_s)
-        )
+        return Task.from_message(await self._connection.call(Rpc.GET_TASK, request, pb.Task, self._timeout_s))
 
     async def wait(self, namespace: str, task_id: str, *, timeout_s: float | None = None) -> bytes:
         """Wait until a task is done, for at most `timeout_s` (default: no limit).
@@ -267,9 +266,7 @@ class AsyncClient:
             request = message_of(
                 pb.WaitTaskRequest, namespace=namespace, task_id=task_id, wait_ms=math.ceil(wait_s * 1000)
             )
-            task = await self._connection.call(
-                "/z4.Collection/WaitTask", request, pb.Task, self._timeout_s + wait_s
-            )
+            task = await self._connection.call(Rpc.WAIT_TASK, request, pb.Task, self._timeout_s + wait_s)
             if task.state == "done":
                 return task.result
             if task.HasField("finished_at"):
@@ -303,9 +300,7 @@ class AsyncClient:
         )
         _set_range(request, deliver_from, deliver_to)
         while True:
-            page = await self._connection.call(
-                "/z4.Collection/ListTasks", request, pb.ListTasksResponse, self._timeout_s
-            )
+            page = await self._connection.call(Rpc.LIST_TASKS, request, pb.ListTasksResponse, self._timeout_s)
             for message in page.tasks:
                 yield Task.from_message(message)
             if not page.next_page_token:
@@ -433,7 +428,7 @@ class AsyncClient:
         )
         _set_range(request, deliver_from, deliver_to)
         response = await self._connection.call(
-            "/z4.Collection/ChangeTasks",
+            Rpc.CHANGE_TASKS,
             request,
             pb.ChangeTasksResponse,
             timeout_s or self._timeout_s,
@@ -479,12 +474,12 @@ class AsyncClient:
     async def cluster_info(self) -> pb.ClusterInfo:
         """Return the members, the leader and the log positions that the responding peer reports."""
         return await self._connection.call(
-            "/z4.Admin/GetClusterInfo", pb.GetClusterInfoRequest(), pb.ClusterInfo, self._timeout_s
+            Rpc.GET_CLUSTER_INFO, pb.GetClusterInfoRequest(), pb.ClusterInfo, self._timeout_s
         )
 
     async def _send_change(self, request: pb.ChangeTaskRequest) -> Task:
         response = await self._connection.call(
-            "/z4.Collection/ChangeTask", request, pb.ChangeTaskResponse, self._timeout_s
+            Rpc.CHANGE_TASK, request, pb.ChangeTaskResponse, self._timeout_s
         )
         return Task.from_message(response.task)
 

@@ -18,6 +18,7 @@ from z4sql.client.errors import (
     error_of,
 )
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 
 Created = list[str | Z4Error]
 """The ID or the error of each task of a batch."""
@@ -88,7 +89,7 @@ class BatchSender:
         batch = pb.CreateTasksRequest(request_id=uuid.uuid4().hex, tasks=requests)
         try:
             response = await self._connection.call(
-                "/z4.Collection/CreateTasks", batch, pb.CreateTasksResponse, self._timeout_s
+                Rpc.CREATE_TASKS, batch, pb.CreateTasksResponse, self._timeout_s
             )
         except UnknownToken:
             raise

@@ -38,6 +38,7 @@ from z4sql.client.errors import (
 )
 from z4sql.client.forks import check_process
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Idempotency, Rpc
 from z4sql.urls import Redactor
 
 R = TypeVar("R", bound=Message)
@@ -69,21 +70,7 @@ _FOR_GOOD = frozenset(
         StatusCode.UNAUTHENTICATED,
     }
 )
-_WRITES = frozenset(
-    {
-        "/z4.Collection/CreateTasks",
-        "/z4.Collection/ChangeTask",
-        "/z4.Collection/ChangeTasks",
-        "/z4.Admin/UpdateNamespace",
-        *(f"/z4.KeyValue/{name}" for name in ("SetKey", "DeleteKey", "WriteKeys", "KeepLease", "EndLease")),
-        "/z4.Admin/SetLimit",
-        "/z4.Admin/SetQuota",
-        "/z4.Admin/DeleteNamespace",
-        "/z4.Schedules/SetSchedule",
-        "/z4.Schedules/ChangeSchedule",
-        "/z4.Archives/SetArchive",
-    }
-)
+_WRITES = frozenset(rpc for rpc in Rpc if rpc.declaration.idempotency is not Idempotency.READ_ONLY)
 _BUSY = frozenset({StatusCode.RESOURCE_EXHAUSTED})
 _DETAILS_KEY = "grpc-status-details-bin"
 """What a peer ends with an error carries this, what gRPC ends does not."""
@@ -92,8 +79,6 @@ _NEVER_SENT = ("failed to connect to all addresses", "errors resolving", "DNS re
 """gRPC's words when there was no connection to send on."""
 _UNKNOWN = "the connection failed amid the call: look, or retry with the same request_id"
 _UNKNOWN_CLOSED = "the client was closed amid the call: look, or retry with the same request_id"
-_GET_CLUSTER_ID = "/z4.Admin/GetClusterId"
-_GET_CLUSTER_INFO = "/z4.Admin/GetClusterInfo"
 _PROBE_TIMEOUT_S = 10.0
 _PROBE_GRACE_S = 1.0
 """How long a search waits for further endpoints and verified addresses after its first probe has ended."""
@@ -369,7 +354,7 @@ class ClusterConnection:
     async def ping(self, endpoint: str) -> bool:
         """Return True if the peer at `endpoint` responds. Streams to that peer use the same connection."""
         try:
-            await self._try(endpoint, _GET_CLUSTER_ID, b"", pb.ClusterId, _PROBE_TIMEOUT_S)
+            await self._try(endpoint, Rpc.GET_CLUSTER_ID, b"", pb.ClusterId, _PROBE_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             # Release 0.2.0 does not know the call.
             return error.code() is StatusCode.UNIMPLEMENTED
@@ -497,14 +482,14 @@ class ClusterConnection:
             The response. Otherwise, `Unavailable` with the peer's reason or `Z4Error` with gRPC's reason.
         """
         try:
-            identity = await self._query(address, _GET_CLUSTER_ID, pb.ClusterId, None)
+            identity = await self._query(address, Rpc.GET_CLUSTER_ID, pb.ClusterId, None)
             is_verified = identity.cluster_id and identity.cluster_id == self.cluster_id
             is_trusted = is_verified or address in self._discovery.endpoints
             info = pb.ClusterInfo()
             if is_trusted or not identity.cluster_id:
                 # Release 0.2.0 reports its cluster ID only in this call.
                 metadata = self._access.metadata(address) if is_trusted else None
-                info = await self._query(address, _GET_CLUSTER_INFO, pb.ClusterInfo, metadata)
+                info = await self._query(address, Rpc.GET_CLUSTER_INFO, pb.ClusterInfo, metadata)
         except grpc.aio.AioRpcError as error:
             return (
                 Unavailable(_said(error)) if _said(error) else Z4Error(error.details() or error.code().name)

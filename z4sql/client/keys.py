@@ -31,6 +31,7 @@ from z4sql.client.errors import AccessDenied, InvalidTask, NotFound, Unavailable
 from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
 from z4sql.client.model import message_of, milliseconds
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 
 _TTL_S_MAX: Final = 366 * 86_400
 _PAUSE_FIRST_S: Final = 0.02
@@ -80,7 +81,7 @@ class AsyncKeys:
         """None when it is not there. ``stale``: as one peer has it, which may be a moment old."""
         request = message_of(pb.GetKeyRequest, key=key, stale=stale, shard=self._shard)
         try:
-            found = await self._connection.call("/z4.KeyValue/GetKey", request, pb.Key, self._timeout_s)
+            found = await self._connection.call(Rpc.GET_KEY, request, pb.Key, self._timeout_s)
         except NotFound:
             return None
         return Key.from_message(found)
@@ -111,7 +112,7 @@ class AsyncKeys:
             expected_version=expected_version,
             shard=self._shard,
         )
-        return (await self._write("SetKey", request)).version
+        return (await self._write(Rpc.SET_KEY, request)).version
 
     async def delete(self, key: str, *, expected_version: int | None = None, request_id: str = "") -> bool:
         """Whether it was there. :raises PreconditionFailed: it has another version."""
@@ -122,7 +123,7 @@ class AsyncKeys:
             expected_version=expected_version,
             shard=self._shard,
         )
-        return (await self._write("DeleteKey", request)).changed
+        return (await self._write(Rpc.DELETE_KEY, request)).changed
 
     async def write(
         self,
@@ -147,15 +148,13 @@ class AsyncKeys:
                 request.operations.add(set=wanted)
         for key, version in (expected_versions or {}).items():
             request.conditions.append(message_of(pb.KeyCondition, key=key, expected_version=version))
-        await self._write("WriteKeys", request)
+        await self._write(Rpc.WRITE_KEYS, request)
 
     async def list(self, prefix: str = "", *, stale: bool = False) -> AsyncIterator[Key]:
         """Those that begin with ``prefix``, in their order, page by page."""
         request = message_of(pb.ListKeysRequest, prefix=prefix, limit=_PAGE, stale=stale, shard=self._shard)
         while True:
-            page = await self._connection.call(
-                "/z4.KeyValue/ListKeys", request, pb.ListKeysResponse, self._timeout_s
-            )
+            page = await self._connection.call(Rpc.LIST_KEYS, request, pb.ListKeysResponse, self._timeout_s)
             for key in page.keys:
                 yield Key.from_message(key)
             if not page.more:
@@ -169,7 +168,7 @@ class AsyncKeys:
         made this call, measured on its own clock. `lease` renews and watches a lease automatically.
         """
         request = message_of(pb.KeepLeaseRequest, name=name, ttl_ms=_ttl_ms(ttl), shard=self._shard)
-        kept = await self._connection.call("/z4.KeyValue/KeepLease", request, pb.KeyLease, self._timeout_s)
+        kept = await self._connection.call(Rpc.KEEP_LEASE, request, pb.KeyLease, self._timeout_s)
         return kept.number
 
     async def end_lease(self, name: str) -> bool:
@@ -177,9 +176,7 @@ class AsyncKeys:
         request = message_of(
             pb.EndLeaseRequest, request_id=secrets.token_hex(8), name=name, shard=self._shard
         )
-        return (
-            await self._connection.call("/z4.KeyValue/EndLease", request, pb.KeyLeaseEnded, self._timeout_s)
-        ).ended
+        return (await self._connection.call(Rpc.END_LEASE, request, pb.KeyLeaseEnded, self._timeout_s)).ended
 
     def lease(self, name: str = "", *, ttl: timedelta = timedelta(seconds=10)) -> KeptLease:
         """A lease that is kept while its context is open: ``async with client.keys.lease() as lease: ...``"""
@@ -208,7 +205,7 @@ class AsyncKeys:
         first_until_s: float | None = asyncio.get_running_loop().time() + self._timeout_s
         while True:
             endpoint = await self._find_peer(first_until_s)
-            call = self._connection.stream(endpoint, "/z4.KeyValue/WatchKeys", pb.WatchKeysResponse)
+            call = self._connection.stream(endpoint, Rpc.WATCH_KEYS, pb.WatchKeysResponse)
             reached = False
             try:
                 async with asyncio.timeout_at(first_until_s):
@@ -252,9 +249,9 @@ class AsyncKeys:
             raise self._connection.unanswered(self._timeout_s, self._connection.search_problem) from None
 
     async def _write(
-        self, method: str, request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.WriteKeysRequest
+        self, rpc: Rpc, request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.WriteKeysRequest
     ) -> pb.KeysWritten:
-        return await self._connection.call(f"/z4.KeyValue/{method}", request, pb.KeysWritten, self._timeout_s)
+        return await self._connection.call(rpc, request, pb.KeysWritten, self._timeout_s)
 
 
 class KeptLease:

@@ -20,6 +20,7 @@ from z4sql.client.model import (
     set_instant,
 )
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 
 _NAMES: Final = {"namespace": "name"}
 
@@ -40,7 +41,7 @@ class AsyncNamespaces:
         """
         return Namespace.from_message(
             await self._connection.call(
-                "/z4.Admin/GetNamespace",
+                Rpc.GET_NAMESPACE,
                 message_of(pb.GetNamespaceRequest, _NAMES, namespace=name),
                 pb.Namespace,
                 self._timeout_s,
@@ -50,7 +51,7 @@ class AsyncNamespaces:
     async def consumers(self, name: str) -> Sequence[ConnectedConsumer]:
         """Return the consumers that are connected to a namespace, sorted by name."""
         response = await self._connection.call(
-            "/z4.Admin/GetRows",
+            Rpc.GET_ROWS,
             message_of(pb.GetRowsRequest, _NAMES, table="consumers", namespace=name),
             pb.GetRowsResponse,
             self._timeout_s,
@@ -128,7 +129,7 @@ class AsyncNamespaces:
             running_max=running_max,
             starts_per_second=starts_per_second,
         )
-        response = await self._connection.call("/z4.Admin/SetLimit", request, pb.Limit, self._timeout_s)
+        response = await self._connection.call(Rpc.SET_LIMIT, request, pb.Limit, self._timeout_s)
         return Limit.from_message(response)
 
     async def limit(self, name: str, limit_key: str) -> Limit:
@@ -150,9 +151,7 @@ class AsyncNamespaces:
                 return
 
     async def _limits(self, request: pb.ListLimitsRequest) -> pb.ListLimitsResponse:
-        return await self._connection.call(
-            "/z4.Admin/ListLimits", request, pb.ListLimitsResponse, self._timeout_s
-        )
+        return await self._connection.call(Rpc.LIST_LIMITS, request, pb.ListLimitsResponse, self._timeout_s)
 
     async def delete(self, name: str, *, timeout_s: float | None = None) -> int:
         """Delete a namespace with its tasks, schedules and settings.
@@ -165,7 +164,7 @@ class AsyncNamespaces:
             OutcomeUnknown: The call was interrupted. Repeat it to delete the rest.
         """
         response = await self._connection.call(
-            "/z4.Admin/DeleteNamespace",
+            Rpc.DELETE_NAMESPACE,
             message_of(pb.DeleteNamespaceRequest, _NAMES, namespace=name),
             pb.DeleteNamespaceResponse,
             timeout_s or self._timeout_s,
@@ -191,7 +190,7 @@ class AsyncNamespaces:
         token = ""
         while True:
             page = await self._connection.call(
-                "/z4.Admin/ListNamespaces",
+                Rpc.LIST_NAMESPACES,
                 pb.ListNamespacesRequest(page_size=page_size, page_token=token),
                 pb.ListNamespacesResponse,
                 self._timeout_s,
@@ -205,5 +204,5 @@ class AsyncNamespaces:
     async def _update(self, request: pb.UpdateNamespaceRequest) -> Namespace:
         request.request_id = uuid.uuid4().hex
         return Namespace.from_message(
-            await self._connection.call("/z4.Admin/UpdateNamespace", request, pb.Namespace, self._timeout_s)
+            await self._connection.call(Rpc.UPDATE_NAMESPACE, request, pb.Namespace, self._timeout_s)
         )

@@ -11,6 +11,7 @@ from z4sql.client.connection import ClusterConnection
 from z4sql.client.errors import InvalidTask
 from z4sql.client.model import message_of
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 
 _NO_LIMIT: Final = -1
 
@@ -86,7 +87,7 @@ class AsyncQuotas:
                 limits[name] = _NO_LIMIT if limit is None else limit
         request = message_of(pb.SetQuotaRequest, None, namespace=namespace, **limits)
         return Quota.from_message(
-            await self._connection.call("/z4.Admin/SetQuota", request, pb.Quota, self._timeout_s)
+            await self._connection.call(Rpc.SET_QUOTA, request, pb.Quota, self._timeout_s)
         )
 
     async def delete(self, namespace: str) -> None:
@@ -106,7 +107,7 @@ class AsyncQuotas:
         request = message_of(pb.ListQuotasRequest, namespace=namespace)
         while True:
             page = await self._connection.call(
-                "/z4.Admin/ListQuotas", request, pb.ListQuotasResponse, self._timeout_s
+                Rpc.LIST_QUOTAS, request, pb.ListQuotasResponse, self._timeout_s
             )
             for message in page.quotas:
                 yield Quota.from_message(message)

@@ -10,6 +10,7 @@ from datetime import date, datetime, timedelta
 from z4sql.client.connection import ClusterConnection
 from z4sql.client.model import instant_of, message_of
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 
 
 @dataclass(slots=True, frozen=True)
@@ -97,7 +98,7 @@ class AsyncSchedules:
         """:raises NotFound:"""
         request = message_of(pb.GetScheduleRequest, namespace=namespace, name=name)
         return Schedule.from_message(
-            await self._connection.call("/z4.Schedules/GetSchedule", request, pb.Schedule, self._timeout_s)
+            await self._connection.call(Rpc.GET_SCHEDULE, request, pb.Schedule, self._timeout_s)
         )
 
     async def list(self, namespace: str = "", *, page_size: int = 100) -> AsyncIterator[Schedule]:
@@ -105,7 +106,7 @@ class AsyncSchedules:
         request = message_of(pb.ListSchedulesRequest, namespace=namespace, page_size=page_size)
         while True:
             page = await self._connection.call(
-                "/z4.Schedules/ListSchedules", request, pb.ListSchedulesResponse, self._timeout_s
+                Rpc.LIST_SCHEDULES, request, pb.ListSchedulesResponse, self._timeout_s
             )
             for message in page.schedules:
                 yield Schedule.from_message(message)
@@ -138,5 +139,5 @@ class AsyncSchedules:
         )
         getattr(request, change).SetInParent()
         return await self._connection.call(
-            "/z4.Schedules/ChangeSchedule", request, pb.ChangeScheduleResponse, self._timeout_s
+            Rpc.CHANGE_SCHEDULE, request, pb.ChangeScheduleResponse, self._timeout_s
         )

@@ -27,13 +27,13 @@ from z4sql.cluster.disks import Disks, Room
 from z4sql.cluster.host_metrics import HostWatch
 from z4sql.cluster.shards import NAMES, TASKS
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.forwarding import Forwarding
 from z4sql.rpc.health import Health
 from z4sql.rpc.messages import parse, set_instant
 from z4sql.rpc.methods import Context, Methods
 
-_PATH: Final = "/z4.Admin/ReportMember"
 _POLL_S: Final = 1.0
 _POLL_FAST_S: Final = 0.1
 """While less than two reserves are left."""
@@ -117,7 +117,7 @@ class MemberReports:
         self._refusal = ""
 
     def register(self, methods: Methods) -> None:
-        methods.unary(_PATH, self.report_member)
+        methods.unary(Rpc.REPORT_MEMBER, self.report_member)
 
     async def report_member(self, data: bytes, _context: Context) -> bytes:
         """On the leader; elsewhere it is of no use."""
@@ -255,7 +255,9 @@ class MemberReports:
             self._spared_s = -math.inf
             return
         try:
-            answer = await self._forwarding.ask(_PATH, report.SerializeToString(), _TIMEOUT_S, wait_s=_POLL_S)
+            answer = await self._forwarding.ask(
+                Rpc.REPORT_MEMBER, report.SerializeToString(), _TIMEOUT_S, wait_s=_POLL_S
+            )
         except CallError as problem:
             _log.debug("report_unanswered", reason=problem.message)
             return

@@ -16,6 +16,7 @@ import structlog
 
 from raftcore import Host
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.forwarding import Forwarding, Leadership
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.versions import NEWEST, RELEASE
@@ -82,7 +83,7 @@ class Upgrade:
         channel = self._leadership.channel_to(name)
         if channel is None:
             return None
-        call = channel.unary_unary("/z4.Admin/GetClusterInfo")
+        call = channel.unary_unary(Rpc.GET_CLUSTER_INFO)
         try:
             info = pb.ClusterInfo.FromString(await call(b"", timeout=_ANSWER_TIMEOUT_S))
         except grpc.aio.AioRpcError:

@@ -1,4 +1,4 @@
-"""The Python code that `make proto` generates from ``proto/z4.proto``, the public API.
+"""The public API: the code that `make proto` generates from ``proto/z4.proto``, and the RPC declarations.
 
 The client and the server both use it. It imports nothing else from this project.
 """

@@ -1,7 +1,7 @@
-"""Who may call what: tokens in ``authorization``, roles by method, namespaces by what the messages say.
+"""Authenticates callers by their token, and enforces the roles and scopes that `z4sql.proto.rpcs` declares.
 
-Streams that stay open end when their callers may not have them any more. Without an access file there is no
-guard, and everybody may do everything.
+An open stream is closed when its caller loses the permission for it. A peer without an access file has no
+`Guard` and permits every call.
 """
 
 from __future__ import annotations
@@ -23,15 +23,10 @@ from raftcore.kv.shard import KEY_BYTES_MAX
 from z4sql.access.access_log import AccessLog
 from z4sql.access.throttle import LoginThrottle, Throttled
 from z4sql.access.users import EVERYTHING, PEER, AccessBook, Grant, User, UserRole
-from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import DECLARATIONS, Declaration, Idempotency, Rpc
 from z4sql.rpc.errors import CallError
-from z4sql.rpc.messages import parse, subscription_of
-from z4sql.rpc.redaction import (
-    redact_changed_schedule,
-    redact_changed_task,
-    redact_cluster_info,
-    redact_set_schedule,
-)
+from z4sql.rpc.messages import get_request_type, parse, subscription_of
+from z4sql.rpc.redaction import redact_response
 
 AUTHORIZATION: Final = "authorization"
 FORWARDED: Final = "z4-forwarded"
@@ -50,145 +45,9 @@ _POLL_S: Final = 0.5
 """How often streams that are open are looked at."""
 _ALL: Final = "\0"
 """Stands for every namespace: none has this name. Behind a prefix: for every key that begins with it."""
-_NAMESPACE: Final[Callable[[Message], str]] = attrgetter("namespace")
-_OPEN: Final = (
-    "/grpc.health.v1.Health/",
-    "/grpc.reflection.",
-    "/z4.Admin/CheckHealth",
-    "/z4.Admin/GetClusterId",
-)
 
 Metadata = Iterable[tuple[str, str | bytes]]
-Named = Callable[[bytes], Sequence[str]]
-"""The namespaces that a message is about. :raises CallError: when it cannot be read: it is refused."""
 
-
-class Method(NamedTuple):
-    """What a method takes. ``first_only``: it heeds the namespaces of the first message, and no others.
-
-    ``of_keys``: what is named are keys, which users have as they have namespaces.
-
-    ``redact`` is applied to the response if the caller lacks the ``read`` role. For a method that requires
-    that role, it is applied if the caller cannot read every namespace.
-    """
-
-    role: UserRole
-    named: Named
-    first_only: bool = False
-    of_keys: bool = False
-    redact: Callable[[bytes, bytes], bytes] | None = None
-
-
-def _namespace(kind: type[Message]) -> Named:
-    """Of messages with a field of that name."""
-    return lambda data: [_NAMESPACE(parse(kind, data))]
-
-
-def _create_tasks(data: bytes) -> list[str]:
-    return list({task.namespace for task in parse(pb.CreateTasksRequest, data).tasks})
-
-
-def _consume(data: bytes) -> list[str]:
-    return list(parse(pb.ConsumeRequest, data).start.namespaces)
-
-
-def _task_stream(data: bytes) -> list[str]:
-    return [subscription_of(data)[0]]
-
-
-def _get_rows(data: bytes) -> list[str]:
-    """Rows of all namespaces are for those who may read them all."""
-    return [parse(pb.GetRowsRequest, data).namespace or _ALL]
-
-
-def _written_keys(data: bytes) -> list[str]:
-    """What is asked about a key tells of it, too."""
-    request = parse(pb.WriteKeysRequest, data)
-    operations = (getattr(one, one.WhichOneof("operation") or "set") for one in request.operations)
-    named = [name for one in operations for name in (one.key, getattr(one, "lease", ""))]
-    return [*named, *(condition.key for condition in request.conditions)]
-
-
-def _set_key(data: bytes) -> list[str]:
-    request = parse(pb.SetKeyRequest, data)
-    return [request.key, request.lease]
-
-
-def _everything(_: bytes) -> list[str]:
-    return [_ALL]
-
-
-def _nothing(_: bytes) -> list[str]:
-    return []
-
-
-METHODS: Final[Mapping[str, Method]] = {
-    "/z4.Admin/GetClusterInfo": Method(UserRole.READ, _nothing, redact=redact_cluster_info),
-    "/z4.Admin/CheckState": Method(UserRole.READ, _everything),
-    "/z4.Admin/GetPlan": Method(UserRole.READ, _nothing),
-    "/z4.Admin/GetNamespace": Method(UserRole.READ, _namespace(pb.GetNamespaceRequest)),
-    "/z4.Admin/ListNamespaces": Method(UserRole.READ, _nothing),
-    "/z4.Admin/GetRows": Method(UserRole.READ, _get_rows),
-    "/z4.Collection/GetTask": Method(UserRole.READ, _namespace(pb.GetTaskRequest)),
-    "/z4.Collection/WaitTask": Method(UserRole.READ, _namespace(pb.WaitTaskRequest)),
-    "/z4.Collection/ListTasks": Method(UserRole.READ, _namespace(pb.ListTasksRequest)),
-    "/z4.Queue/Get": Method(UserRole.READ, lambda data: [parse(pb.TaskLookup, data).reference.queue]),
-    "/z4.Collection/CreateTasks": Method(UserRole.PRODUCE, _create_tasks),
-    "/z4.Collection/CreateTasksStream": Method(UserRole.PRODUCE, _create_tasks),
-    "/z4.Collection/ChangeTask": Method(
-        UserRole.PRODUCE, _namespace(pb.ChangeTaskRequest), redact=redact_changed_task
-    ),
-    "/z4.Collection/ChangeTasks": Method(UserRole.OPERATE, _namespace(pb.ChangeTasksRequest)),
-    "/z4.Admin/UpdateNamespace": Method(UserRole.OPERATE, _namespace(pb.UpdateNamespaceRequest)),
-    "/z4.Admin/ListLimits": Method(UserRole.READ, _namespace(pb.ListLimitsRequest)),
-    "/z4.Admin/ListQuotas": Method(UserRole.READ, _namespace(pb.ListQuotasRequest)),
-    "/z4.Admin/DeleteNamespace": Method(UserRole.OPERATE, _namespace(pb.DeleteNamespaceRequest)),
-    "/z4.Admin/SetLimit": Method(UserRole.OPERATE, _namespace(pb.SetLimitRequest)),
-    "/z4.Schedules/SetSchedule": Method(
-        UserRole.PRODUCE,
-        lambda data: [parse(pb.SetScheduleRequest, data).schedule.namespace],
-        redact=redact_set_schedule,
-    ),
-    "/z4.Schedules/ChangeSchedule": Method(
-        UserRole.PRODUCE, _namespace(pb.ChangeScheduleRequest), redact=redact_changed_schedule
-    ),
-    "/z4.Schedules/GetSchedule": Method(UserRole.READ, _namespace(pb.GetScheduleRequest)),
-    "/z4.Schedules/ListSchedules": Method(UserRole.READ, _namespace(pb.ListSchedulesRequest)),
-    "/z4.Archives/GetArchive": Method(UserRole.READ, _namespace(pb.GetArchiveRequest)),
-    "/z4.Archives/ReadFinished": Method(UserRole.READ, _namespace(pb.ReadFinishedRequest)),
-    "/z4.Archives/SetArchive": Method(
-        UserRole.OPERATE, lambda data: [parse(pb.SetArchiveRequest, data).archive.namespace]
-    ),
-    "/z4.Queue/Delete": Method(UserRole.PRODUCE, lambda data: [parse(pb.TaskDeletion, data).reference.queue]),
-    "/z4.Queue/Consume": Method(UserRole.CONSUME, _consume, first_only=True),
-    "/z4.Collection/GetTaskStream": Method(UserRole.CONSUME, _task_stream, first_only=True),
-    "/z4.Queue/Lease": Method(UserRole.CONSUME, lambda data: list(parse(pb.LeaseRequest, data).namespaces)),
-    "/z4.Queue/Settle": Method(UserRole.CONSUME, lambda data: list(parse(pb.SettleRequest, data).namespaces)),
-    "/z4.Queue/Pull": Method(UserRole.CONSUME, lambda data: [parse(pb.PullAck, data).reference.queue]),
-    **{
-        f"/z4.Collection/{name}": Method(UserRole.PRODUCE, _namespace(pb.CreateTaskRequest))
-        for name in ("CreateTask", "CreateTaskAsync", "CreateTaskStream", "CreateTaskStreamAsync")
-    },
-    **{
-        f"/z4.KeyValue/{name}": Method(role, named, first_only=name == "WatchKeys", of_keys=True)
-        for name, role, named in (
-            ("GetKey", UserRole.READ, lambda data: [parse(pb.GetKeyRequest, data).key]),
-            ("ListKeys", UserRole.READ, lambda data: [parse(pb.ListKeysRequest, data).prefix + _ALL]),
-            ("WatchKeys", UserRole.READ, lambda data: [parse(pb.WatchKeysRequest, data).prefix + _ALL]),
-            ("SetKey", UserRole.PRODUCE, _set_key),
-            ("DeleteKey", UserRole.PRODUCE, lambda data: [parse(pb.DeleteKeyRequest, data).key]),
-            ("WriteKeys", UserRole.PRODUCE, _written_keys),
-            ("KeepLease", UserRole.PRODUCE, lambda data: [parse(pb.KeepLeaseRequest, data).name]),
-            ("EndLease", UserRole.PRODUCE, lambda data: [parse(pb.EndLeaseRequest, data).name]),
-        )
-    },
-    **{
-        f"/z4.Queue/{name}": Method(UserRole.PRODUCE, lambda data: [parse(pb.PushTaskRequest, data).queue])
-        for name in ("Push", "PushStream")
-    },
-}
-"""What is not here takes an administrator. Lists show what `Admitted.may` allows."""
-_ADMINISTERING: Final = Method(UserRole.ADMIN, _nothing)
 METRICS: Final = "/metrics"
 """A page, and no method; it names every namespace."""
 SQL: Final = "/v1/sql"
@@ -198,13 +57,67 @@ OVERVIEW: Final = "/v1/overview"
 EXPLAIN: Final = "/v1/explain"
 """Is checked as a call that reads the task."""
 HISTORY: Final = "/v1/cluster/history"
-_RULES: Final = {
-    **METHODS,
-    METRICS: Method(UserRole.READ, _everything),
-    SQL: Method(UserRole.READ, _nothing),
-    OVERVIEW: Method(UserRole.READ, _nothing),
-    EXPLAIN: METHODS["/z4.Collection/GetTask"],
-    HISTORY: Method(UserRole.READ, _nothing),
+_ENDPOINTS: Final = (
+    Declaration(METRICS, Idempotency.READ_ONLY, "read", defaults_to_all=True),
+    *(Declaration(path, Idempotency.READ_ONLY, "read") for path in (SQL, OVERVIEW, HISTORY)),
+)
+_DECLARATIONS: Final = {
+    **DECLARATIONS,
+    **{endpoint.path: endpoint for endpoint in _ENDPOINTS},
+    EXPLAIN: Rpc.GET_TASK.declaration,
+}
+_UNDECLARED: Final = Declaration("", Idempotency.UNSAFE, "admin")
+"""The rules for an unknown path, which only an administrator may call."""
+_PUBLIC: Final = (
+    "/grpc.health.v1.Health/",
+    "/grpc.reflection.",
+    *(path for path, declaration in DECLARATIONS.items() if declaration.role is None),
+)
+"""Prefixes of the paths that require no authentication."""
+_ROLES: Final[Mapping[str | None, UserRole]] = {role.value: role for role in UserRole}
+
+
+def _compile_scope(declaration: Declaration) -> Callable[[bytes], Sequence[str]]:
+    """Return a function that lists the namespaces or keys that an encoded request names.
+
+    The function returns an empty name for an empty field. It raises `CallError` if the request cannot be
+    parsed, so that no handler receives an unchecked request.
+    """
+    fields = [field for field in (declaration.namespaces, declaration.key_prefix, *declaration.keys) if field]
+    if not fields:
+        return lambda _: [_ALL] if declaration.defaults_to_all else []
+    if declaration.path == Rpc.GET_TASK_STREAM:  # The first message has one of two types.
+        return lambda data: [subscription_of(data)[0]]
+    kind = get_request_type(declaration.path)
+    if declaration.keys:
+        readers = [_compile_field(kind, field) for field in fields]
+        return lambda data: _read_all(parse(kind, data), readers)
+    read = _compile_field(kind, fields[0])
+    if declaration.key_prefix:
+        return lambda data: [prefix + _ALL for prefix in read(parse(kind, data))]
+    if declaration.defaults_to_all:
+        return lambda data: [name or _ALL for name in read(parse(kind, data))]
+    return lambda data: read(parse(kind, data))
+
+
+def _compile_field(kind: type[Message], field: str) -> Callable[[Message], list[str]]:
+    """Return a function that lists the strings at a dotted path, whose first or last part may be repeated."""
+    head, _, rest = field.partition(".")
+    if rest and kind.DESCRIPTOR.fields_by_name[head].is_repeated:
+        get_items, get_name = attrgetter(head), attrgetter(rest)
+        return lambda request: list(set(map(get_name, get_items(request))))
+    get_value = attrgetter(field)
+    if isinstance(get_value(kind()), str):
+        return lambda request: [get_value(request)]
+    return lambda request: list(get_value(request))
+
+
+def _read_all(request: Message, readers: Iterable[Callable[[Message], list[str]]]) -> list[str]:
+    return [name for read in readers for name in read(request)]
+
+
+_SCOPES: Final = {
+    declaration.path: _compile_scope(declaration) for declaration in (*_DECLARATIONS.values(), _UNDECLARED)
 }
 
 
@@ -217,7 +130,7 @@ class _Call(NamedTuple):
 class Admitted:
     """A caller at one method: what it sends is looked at before the method sees it."""
 
-    __slots__ = ("_call", "_guard", "_looked", "_method", "_named", "_user")
+    __slots__ = ("_call", "_declaration", "_guard", "_looked", "_named", "_role", "_user")
 
     def __init__(self, guard: Guard, call: _Call) -> None:
         """Authenticate and authorize the caller.
@@ -227,7 +140,8 @@ class Admitted:
         """
         self._guard = guard
         self._call = call
-        self._method = _RULES.get(call.path, _ADMINISTERING)
+        self._declaration = _DECLARATIONS.get(call.path, _UNDECLARED)
+        self._role = _ROLES[self._declaration.role]
         self._user = self._authorize()
         self._looked = False
         self._named: Sequence[str] = ()
@@ -247,11 +161,17 @@ class Admitted:
         return self._user.grant if self._user.restricted else EVERYTHING
 
     def check(self, data: bytes) -> None:
-        """:raises CallError: PERMISSION_DENIED for a namespace that is not the caller's; as `Named`."""
-        if self._looked or self._user is PEER or not (self._method.first_only or self._user.restricted):
+        """Check the namespaces or keys that an encoded request names.
+
+        Raises:
+            CallError: PERMISSION_DENIED if one of them is outside the caller's grant, or INVALID_ARGUMENT if
+                the request cannot be parsed.
+        """
+        first_only = self._declaration.first_message_only
+        if self._looked or self._user is PEER or not (first_only or self._user.restricted):
             return
-        named = self._method.named(data)
-        if self._method.first_only:
+        named = _SCOPES[self._declaration.path](data)
+        if first_only:
             self._looked, self._named = True, named
         self._check(named)
 
@@ -273,21 +193,18 @@ class Admitted:
 
     def may(self, namespace: str) -> bool:
         """Whether the method may tell the caller of ``namespace``."""
-        return self._user.may(self._method.role, namespace)
+        return self._user.may(self._role, namespace)
 
     def redact(self, request: bytes, response: bytes) -> bytes:
         """Return `response` without the data that the caller is not permitted to read."""
-        method = self._method
-        if method.redact is None:
+        if not self._declaration.redacted:
             return response
-        can_read = (
-            not self._user.restricted if method.role is UserRole.READ else self._user.has(UserRole.READ)
-        )
-        return response if can_read else method.redact(request, response)
+        can_read = not self._user.restricted if self._role is UserRole.READ else self._user.has(UserRole.READ)
+        return response if can_read else redact_response(self._call.path, request, response)
 
     def _authorize(self) -> User:
         path, metadata, address = self._call
-        user, role = self._guard.authenticate(metadata, address), self._method.role
+        user, role = self._guard.authenticate(metadata, address), self._role
         if user is PEER:
             return user
         if not user.has(role):
@@ -312,9 +229,9 @@ class Admitted:
         for namespace in named:
             # An empty name comes from the metadata, which was checked, or is refused by the method.
             if namespace and not self.may(namespace):
-                of_keys = self._method.of_keys
+                of_keys = bool(self._declaration.keys or self._declaration.key_prefix)
                 logged = None if of_keys or namespace == _ALL else namespace
-                raise self._deny(self._user, self._method.role, _place(namespace, of_keys=of_keys), logged)
+                raise self._deny(self._user, self._role, _place(namespace, of_keys=of_keys), logged)
 
 
 class Guard:
@@ -347,7 +264,7 @@ class Guard:
         Raises:
             CallError: UNAUTHENTICATED without a valid token, or PERMISSION_DENIED without the role.
         """
-        if path.startswith(_OPEN):
+        if path.startswith(_PUBLIC):
             return None
         decoded = [
             (key, value.decode(errors="replace") if isinstance(value, bytes) else value)

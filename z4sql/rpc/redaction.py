@@ -1,55 +1,76 @@
 """Removes from responses the data that a caller is not permitted to read.
 
-The peer that authenticated the caller applies these functions, so they also cover responses that the leader
-produced. Each function takes the encoded request and response, and returns the encoded redacted response.
+The peer that authenticated the caller redacts the response, so forwarded calls are covered too.
 """
 
 from __future__ import annotations
 
+from google.protobuf.message import Message
+
 from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.messages import get_response_type
 
 _SCHEDULE_OUTPUTS = ("created_at", "last_at", "next_times", "tasks")
 
 
-def redact_changed_task(_request: bytes, response: bytes) -> bytes:
-    """Reduce the task in a ChangeTask response to its namespace, ID, state and etag."""
-    full = pb.ChangeTaskResponse.FromString(response)
-    redacted = pb.ChangeTaskResponse(forwarded_to=full.forwarded_to)
-    if full.HasField("task"):
-        task = full.task
-        redacted.task.CopyFrom(
-            pb.Task(namespace=task.namespace, id=task.id, state=task.state, etag=task.etag)
-        )
+def redact_response(path: str, request: bytes, response: bytes) -> bytes:
+    """Return the reduced response of an RPC that is declared as ``redacted``.
+
+    Args:
+        path: The path of the RPC.
+        request: The encoded request.
+        response: The encoded full response.
+
+    Raises:
+        NotImplementedError: If there is no rule for the type of the response.
+    """
+    redacted: Message
+    match full := get_response_type(path).FromString(response):
+        case pb.ChangeTaskResponse():
+            redacted = _redact_changed_task(full)
+        case pb.ChangeScheduleResponse():
+            redacted = _redact_changed_schedule(full)
+        case pb.Schedule():
+            redacted = _redact_set_schedule(pb.SetScheduleRequest.FromString(request).schedule, full)
+        case pb.ClusterInfo():
+            redacted = _redact_cluster_info(full)
+        case _:
+            raise NotImplementedError(f"no redaction rule for {path}")
     return redacted.SerializeToString()
 
 
-def redact_set_schedule(request: bytes, response: bytes) -> bytes:
-    """Replace a SetSchedule response with the schedule that the caller sent, plus its name and state."""
-    schedule = pb.SetScheduleRequest.FromString(request).schedule
-    for name in _SCHEDULE_OUTPUTS:
-        schedule.ClearField(name)
-    stored = pb.Schedule.FromString(response)
-    schedule.name, schedule.paused = stored.name, stored.paused
-    return schedule.SerializeToString()
+def _redact_changed_task(full: pb.ChangeTaskResponse) -> pb.ChangeTaskResponse:
+    """Reduce the task to its namespace, ID, state and etag."""
+    task = full.task
+    reduced = pb.Task(namespace=task.namespace, id=task.id, state=task.state, etag=task.etag)
+    return pb.ChangeTaskResponse(
+        task=reduced if full.HasField("task") else None, forwarded_to=full.forwarded_to
+    )
 
 
-def redact_changed_schedule(_request: bytes, response: bytes) -> bytes:
-    """Reduce the schedule in a ChangeSchedule response to its namespace, name and state."""
-    full = pb.ChangeScheduleResponse.FromString(response)
+def _redact_changed_schedule(full: pb.ChangeScheduleResponse) -> pb.ChangeScheduleResponse:
+    """Reduce the schedule to its namespace, name and state."""
     schedule = pb.Schedule(
         namespace=full.schedule.namespace, name=full.schedule.name, paused=full.schedule.paused
     )
-    return pb.ChangeScheduleResponse(schedule=schedule, task_id=full.task_id).SerializeToString()
+    return pb.ChangeScheduleResponse(schedule=schedule, task_id=full.task_id)
 
 
-def redact_cluster_info(_request: bytes, response: bytes) -> bytes:
-    """Remove the load and disk figures, which are also metrics, from a GetClusterInfo response."""
-    info = pb.ClusterInfo.FromString(response)
+def _redact_set_schedule(sent: pb.Schedule, stored: pb.Schedule) -> pb.Schedule:
+    """Return the schedule that the caller sent, with the name and state of the stored one."""
+    for name in _SCHEDULE_OUTPUTS:
+        sent.ClearField(name)
+    sent.name, sent.paused = stored.name, stored.paused
+    return sent
+
+
+def _redact_cluster_info(info: pb.ClusterInfo) -> pb.ClusterInfo:
+    """Remove the load and disk figures, which are also metrics."""
     info.ClearField("host")
     for member in info.members:
         if member.HasField("report"):
             clear_disk_figures(member.report)
-    return info.SerializeToString()
+    return info
 
 
 def clear_disk_figures(report: pb.MemberReport) -> None:

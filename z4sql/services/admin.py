@@ -27,6 +27,7 @@ from z4sql.cluster.host_metrics import HostReading, HostWatch
 from z4sql.cluster.shards import known_shards
 from z4sql.cluster.upgrade import Upgrade
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import NO_LEADER, CallError, from_raft, invalid
 from z4sql.rpc.forwarding import time_left
 from z4sql.rpc.messages import parse, set_instant
@@ -70,13 +71,13 @@ class Admin:
         self._faults = faults
 
     def register(self, methods: Methods) -> None:
-        methods.unary("/z4.Admin/CheckHealth", self.check_health)
-        methods.unary("/z4.Admin/GetClusterInfo", self.get_cluster_info)
-        methods.unary("/z4.Admin/GetClusterId", self.get_cluster_id)
-        methods.unary("/z4.Admin/AddClusterMember", self.add_member)
-        methods.unary("/z4.Admin/RemoveClusterMember", self.remove_member)
-        methods.unary("/z4.Admin/MoveLeader", self.move_leader)
-        methods.unary("/z4.Admin/RegisterMember", self.register_member)
+        methods.unary(Rpc.CHECK_HEALTH, self.check_health)
+        methods.unary(Rpc.GET_CLUSTER_INFO, self.get_cluster_info)
+        methods.unary(Rpc.GET_CLUSTER_ID, self.get_cluster_id)
+        methods.unary(Rpc.ADD_CLUSTER_MEMBER, self.add_member)
+        methods.unary(Rpc.REMOVE_CLUSTER_MEMBER, self.remove_member)
+        methods.unary(Rpc.MOVE_LEADER, self.move_leader)
+        methods.unary(Rpc.REGISTER_MEMBER, self.register_member)
 
     async def check_health(self, data: bytes, _context: Context) -> bytes:
         parse(pb.CheckHealthRequest, data)
@@ -92,7 +93,7 @@ class Admin:
 
     async def get_cluster_info(self, data: bytes, context: Context) -> bytes:
         if parse(pb.GetClusterInfoRequest, data).from_leader:
-            forwarded = await self._passed_on("GetClusterInfo", data, context)
+            forwarded = await self._passed_on(Rpc.GET_CLUSTER_INFO, data, context)
             if forwarded is not None:
                 return forwarded
         info = pb.ClusterInfo(
@@ -155,7 +156,7 @@ class Admin:
         host, _, port = request.member_address.rpartition(":")
         if not host or not port.isdecimal() or not 0 < int(port) < 65536:
             raise invalid("member_address", f"must be HOST:PORT, is {request.member_address!r}")
-        answer = await self._passed_on("AddClusterMember", data, context)
+        answer = await self._passed_on(Rpc.ADD_CLUSTER_MEMBER, data, context)
         if answer is not None:
             return answer
         if request.member_id == self._name or request.member_address == self._host.config.address:
@@ -177,7 +178,7 @@ class Admin:
     async def remove_member(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.RemoveClusterMemberRequest, data)
         _check_name(request.member_id)
-        answer = await self._passed_on("RemoveClusterMember", data, context)
+        answer = await self._passed_on(Rpc.REMOVE_CLUSTER_MEMBER, data, context)
         if answer is not None:
             return answer
         left_s = _time_left(context)
@@ -187,7 +188,7 @@ class Admin:
 
     async def move_leader(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.MoveLeaderRequest, data)
-        answer = await self._passed_on("MoveLeader", data, context)
+        answer = await self._passed_on(Rpc.MOVE_LEADER, data, context)
         if answer is not None:
             return answer
         if request.member_id in self._registry.draining():
@@ -208,7 +209,7 @@ class Admin:
         """Write a peer's addresses to the replicated state, unless they stand there."""
         request = parse(pb.MemberAddresses, data)
         _check_name(request.member_id)
-        answer = await self._passed_on("RegisterMember", data, context)
+        answer = await self._passed_on(Rpc.REGISTER_MEMBER, data, context)
         if answer is not None:
             return answer
         member = MemberAddresses(
@@ -225,10 +226,10 @@ class Admin:
         await self._forwarding.carry_out(lambda: self._builder.register_member(member), time_left(context))
         return b""
 
-    async def _passed_on(self, method: str, data: bytes, context: Context) -> bytes | None:
+    async def _passed_on(self, rpc: Rpc, data: bytes, context: Context) -> bytes | None:
         """The leader's answer; None when this peer leads and must carry the call out itself."""
         # Without a deadline a newcomer may take its time: the leader ends the call when it stands still.
-        answer = await self._forwarding.unary(f"/z4.Admin/{method}", data, context, timeout_s=None)
+        answer = await self._forwarding.unary(rpc, data, context, timeout_s=None)
         return None if answer is None else answer.data
 
     async def _change(self, change: Awaitable[object], what: str) -> None:

@@ -8,6 +8,7 @@ from grpc import StatusCode
 
 from z4sql.archive.paths import folder_of, is_part_of
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import time_left
 from z4sql.rpc.messages import parse, task_message
@@ -39,13 +40,13 @@ class Archives:
         self._forwarding = context.forwarding
 
     def register(self, methods: Methods) -> None:
-        methods.unary("/z4.Archives/GetArchive", self.get)
-        methods.unary("/z4.Archives/SetArchive", self.set)
-        methods.unary("/z4.Archives/ReadFinished", self.read)
+        methods.unary(Rpc.GET_ARCHIVE, self.get)
+        methods.unary(Rpc.SET_ARCHIVE, self.set)
+        methods.unary(Rpc.READ_FINISHED, self.read)
 
     async def get(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.GetArchiveRequest, data)
-        passed = await self._forwarding.unary("/z4.Archives/GetArchive", data, context)
+        passed = await self._forwarding.unary(Rpc.GET_ARCHIVE, data, context)
         return self._message(request.namespace) if passed is None else passed.data
 
     async def set(self, data: bytes, context: Context) -> bytes:
@@ -69,7 +70,7 @@ class Archives:
             except InvalidTask as problem:
                 raise invalid(problem.field, problem.problem) from None
 
-        passed = await self._forwarding.unary("/z4.Archives/SetArchive", data, context)
+        passed = await self._forwarding.unary(Rpc.SET_ARCHIVE, data, context)
         if passed is not None:
             return passed.data
         self._check_namespace(asked.namespace)
@@ -85,7 +86,7 @@ class Archives:
         request = parse(pb.ReadFinishedRequest, data)
         if request.page_size > PAGE_SIZE_MAX:
             raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
-        passed = await self._forwarding.unary("/z4.Archives/ReadFinished", data, context)
+        passed = await self._forwarding.unary(Rpc.READ_FINISHED, data, context)
         if passed is not None:
             return passed.data
         limit = request.page_size or PAGE_SIZE

@@ -22,6 +22,7 @@ from raftcore.kv.machine import KvMachine
 from z4sql.cluster.kv_stores import KeyStores
 from z4sql.cluster.shards import NAMES, REGISTRY, TASKS, file_of
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import SHARD_MISSING, CallError, from_raft
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, Methods
@@ -51,7 +52,7 @@ class Backups:
         self._directory = directory
 
     def register(self, methods: Methods) -> None:
-        methods.stream("/z4.Admin/Backup", self.backup)
+        methods.stream(Rpc.BACKUP, self.backup)
 
     def start(self) -> None:
         """Remove what an earlier life left. :raises OSError:"""
@@ -144,7 +145,7 @@ class Backups:
     async def _pass_on(self, shard: ShardId, name: str, context: Context) -> None:
         """Send what another peer has of a shard. :raises CallError: none answers, and it would be missing."""
         for other in self._stores.others(shard):
-            call = other.stream_stream("/z4.Admin/Backup")()
+            call = other.stream_stream(Rpc.BACKUP)()
             has_begun = False
             try:
                 with suppress(asyncio.InvalidStateError):  # It has ended: why is told where it is read.

@@ -9,6 +9,7 @@ from typing import Final, assert_never
 from grpc import StatusCode
 
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import (
     OUTCOME_UNKNOWN,
     CallError,
@@ -67,14 +68,14 @@ class TaskChanges:
         self._commands = LifeCommands(context.builder)
 
     def register(self, methods: Methods) -> None:
-        methods.unary("/z4.Collection/ChangeTask", self.change_task)
-        methods.unary("/z4.Collection/ChangeTasks", self.change_tasks)
-        methods.unary("/z4.Admin/DeleteNamespace", self.delete_namespace)
+        methods.unary(Rpc.CHANGE_TASK, self.change_task)
+        methods.unary(Rpc.CHANGE_TASKS, self.change_tasks)
+        methods.unary(Rpc.DELETE_NAMESPACE, self.delete_namespace)
 
     async def change_task(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.ChangeTaskRequest, data)
         change = _change(request)
-        passed = await self._forwarding.unary("/z4.Collection/ChangeTask", data, context)
+        passed = await self._forwarding.unary(Rpc.CHANGE_TASK, data, context)
         if passed is not None:
             answer, address = passed
             return answer + pb.ChangeTaskResponse(forwarded_to=address).SerializeToString()
@@ -121,7 +122,7 @@ class TaskChanges:
         except InvalidTask as problem:
             field = "task_ids" if problem.field == "task_id" else problem.field
             raise invalid(field, problem.problem) from None
-        passed = await self._forwarding.unary("/z4.Collection/ChangeTasks", data, context, RANGE_TIMEOUT_S)
+        passed = await self._forwarding.unary(Rpc.CHANGE_TASKS, data, context, RANGE_TIMEOUT_S)
         if passed is not None:
             answer, address = passed
             return answer + pb.ChangeTasksResponse(forwarded_to=address).SerializeToString()
@@ -153,7 +154,7 @@ class TaskChanges:
     async def delete_namespace(self, data: bytes, context: Context) -> bytes:
         """Purge it until nothing is left, and forget it then."""
         request = parse(pb.DeleteNamespaceRequest, data)
-        passed = await self._forwarding.unary("/z4.Admin/DeleteNamespace", data, context, RANGE_TIMEOUT_S)
+        passed = await self._forwarding.unary(Rpc.DELETE_NAMESPACE, data, context, RANGE_TIMEOUT_S)
         if passed is not None:
             return passed.data
 

@@ -24,6 +24,7 @@ from z4sql.delivery.dispatcher import SLICE_S, Dispatcher, NotLeading
 from z4sql.delivery.leases import Settled, TaskLease
 from z4sql.delivery.sessions import SessionTakenOver
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import moved
 from z4sql.rpc.limits import MAX_SETTLEMENTS
@@ -58,10 +59,10 @@ class ConsumeService:
         self._dispatcher = dispatcher
 
     def register(self, methods: Methods) -> None:
-        methods.stream("/z4.Queue/Consume", self.consume)
+        methods.stream(Rpc.CONSUME, self.consume)
 
     async def consume(self, context: Context) -> None:
-        if not await self._forwarding.stream("/z4.Queue/Consume", context):
+        if not await self._forwarding.stream(Rpc.CONSUME, context):
             await ConsumeStream(
                 self._dispatcher,
                 self._forwarding.own_address,

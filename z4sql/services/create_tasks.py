@@ -12,6 +12,7 @@ from grpc import StatusCode
 
 from h2rpc.read_scheduler import call_task
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import (
     MALFORMED,
     OUTCOME_UNKNOWN,
@@ -82,12 +83,12 @@ class TaskCreates:
         self._memory = RequestMemory(CREATES_BYTES_MAX)
 
     def register(self, methods: Methods) -> None:
-        methods.unary_direct("/z4.Collection/CreateTask", self.create_task)
-        methods.unary_direct("/z4.Collection/CreateTaskAsync", self.create_task)
-        methods.stream("/z4.Collection/CreateTaskStream", self.create_task_stream)
-        methods.stream("/z4.Collection/CreateTaskStreamAsync", self.create_task_stream)
-        methods.unary("/z4.Collection/CreateTasks", self.create_tasks)
-        methods.stream("/z4.Collection/CreateTasksStream", self.create_tasks_stream)
+        methods.unary_direct(Rpc.CREATE_TASK, self.create_task)
+        methods.unary_direct(Rpc.CREATE_TASK_ASYNC, self.create_task)
+        methods.stream(Rpc.CREATE_TASK_STREAM, self.create_task_stream)
+        methods.stream(Rpc.CREATE_TASK_STREAM_ASYNC, self.create_task_stream)
+        methods.unary(Rpc.CREATE_TASKS, self.create_tasks)
+        methods.stream(Rpc.CREATE_TASKS_STREAM, self.create_tasks_stream)
 
     def create_task(self, data: bytes, headers: CallHeaders, answer: Answer) -> None:
         self.create_one(data, headers, "CreateTask", answer)

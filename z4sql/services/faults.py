@@ -18,13 +18,13 @@ from grpc import StatusCode
 from raftcore import Host, LinkFault
 from z4sql.cluster.peer_state import PeerState
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import FORWARDED
 from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import Leadership, is_forwarded, time_left
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import CallHeaders, Context, Methods
 
-_PATH: Final = "/z4.Admin/SetFaults"
 _ADMIN: Final = "/z4.Admin/"
 """Calls that go on, so that faults are seen and ended."""
 _REMIND_S: Final = 60.0
@@ -52,7 +52,7 @@ class FaultSwitches:
     def register(self, methods: Methods) -> None:
         self._methods = methods
         methods.fault = self.refusal
-        methods.unary(_PATH, self.set_faults)
+        methods.unary(Rpc.SET_FAULTS, self.set_faults)
 
     def told(self) -> Sequence[str]:
         """What is wrong with this peer, in words for people."""
@@ -114,7 +114,7 @@ class FaultSwitches:
     async def _pass_on(self, request: pb.SetFaultsRequest, name: str, timeout_s: float) -> None:
         """:raises CallError: as the peer said."""
         address = self._state.service_address_of(name)
-        call = self._leadership.channel(address).unary_unary(_PATH)
+        call = self._leadership.channel(address).unary_unary(Rpc.SET_FAULTS)
         try:
             await call(request.SerializeToString(), timeout=timeout_s, metadata=((FORWARDED, "1"),))
         except grpc.aio.AioRpcError as error:

@@ -23,6 +23,7 @@ from raftcore.kv.errors import BadRequest, Full, NotTheLeader, Unavailable
 from raftcore.kv.shard import KvShard
 from z4sql.cluster.kv_stores import KeyStores
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import FORWARDED
 from z4sql.rpc.errors import (
     OUTCOME_UNKNOWN,
@@ -66,14 +67,14 @@ class KeyValue:
         self._watch_responses = WatchResponses()
 
     def register(self, methods: Methods) -> None:
-        methods.unary("/z4.KeyValue/GetKey", self.get)
-        methods.unary("/z4.KeyValue/ListKeys", self.list)
-        methods.unary("/z4.KeyValue/SetKey", self.set)
-        methods.unary("/z4.KeyValue/DeleteKey", self.delete)
-        methods.unary("/z4.KeyValue/WriteKeys", self.write)
-        methods.unary("/z4.KeyValue/KeepLease", self.keep_lease)
-        methods.unary("/z4.KeyValue/EndLease", self.end_lease)
-        methods.stream("/z4.KeyValue/WatchKeys", self.watch)
+        methods.unary(Rpc.GET_KEY, self.get)
+        methods.unary(Rpc.LIST_KEYS, self.list)
+        methods.unary(Rpc.SET_KEY, self.set)
+        methods.unary(Rpc.DELETE_KEY, self.delete)
+        methods.unary(Rpc.WRITE_KEYS, self.write)
+        methods.unary(Rpc.KEEP_LEASE, self.keep_lease)
+        methods.unary(Rpc.END_LEASE, self.end_lease)
+        methods.stream(Rpc.WATCH_KEYS, self.watch)
 
     async def get(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.GetKeyRequest, data)
@@ -84,7 +85,7 @@ class KeyValue:
                 raise CallError(StatusCode.NOT_FOUND, f"key: there is no {request.key!r}", field="key")
             return _key(item)
 
-        return await self._answered("GetKey", request.shard, data, context, answer)
+        return await self._answered(Rpc.GET_KEY, request.shard, data, context, answer)
 
     async def list(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.ListKeysRequest, data)
@@ -99,18 +100,18 @@ class KeyValue:
             )
             return pb.ListKeysResponse(keys=map(_key, found.items), more=found.more, index=found.index)
 
-        return await self._answered("ListKeys", request.shard, data, context, answer)
+        return await self._answered(Rpc.LIST_KEYS, request.shard, data, context, answer)
 
     async def set(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.SetKeyRequest, data)
         command = kv.Command(set=_set(request))
-        return await self._written("SetKey", request, command, context)
+        return await self._written(Rpc.SET_KEY, request, command, context)
 
     async def delete(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.DeleteKeyRequest, data)
         delete = kv.Delete(key=request.key.encode())
         _expect(request, delete)
-        return await self._written("DeleteKey", request, kv.Command(delete=delete), context)
+        return await self._written(Rpc.DELETE_KEY, request, kv.Command(delete=delete), context)
 
     async def write(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.WriteKeysRequest, data)
@@ -125,7 +126,7 @@ class KeyValue:
                     batch.operations.add()
         for condition in request.conditions:
             _expect(condition, batch.conditions.add(key=condition.key.encode()))
-        return await self._written("WriteKeys", request, kv.Command(batch=batch), context)
+        return await self._written(Rpc.WRITE_KEYS, request, kv.Command(batch=batch), context)
 
     async def keep_lease(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.KeepLeaseRequest, data)
@@ -135,7 +136,7 @@ class KeyValue:
             return pb.KeyLease(name=request.name, number=result.version)
 
         return await self._carried_out(
-            "KeepLease", request.shard, data, command, context=context, answer=answer
+            Rpc.KEEP_LEASE, request.shard, data, command, context=context, answer=answer
         )
 
     async def end_lease(self, data: bytes, context: Context) -> bytes:
@@ -143,7 +144,7 @@ class KeyValue:
         command = kv.Command(end_lease=kv.EndLease(name=request.name.encode()))
         _identify(request, command)
         return await self._carried_out(
-            "EndLease",
+            Rpc.END_LEASE,
             request.shard,
             request.SerializeToString(),
             command,
@@ -177,7 +178,7 @@ class KeyValue:
         others = self._stores.others(shard)
         if not others:
             raise no_leader()
-        call = others[0].stream_stream("/z4.KeyValue/WatchKeys")(metadata=((FORWARDED, "1"),))
+        call = others[0].stream_stream(Rpc.WATCH_KEYS)(metadata=((FORWARDED, "1"),))
         try:
             with suppress(asyncio.InvalidStateError):  # It has ended: why is told where it is read.
                 await call.write(data)
@@ -192,7 +193,7 @@ class KeyValue:
 
     async def _written(
         self,
-        method: str,
+        rpc: Rpc,
         request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.WriteKeysRequest,
         command: kv.Command,
         context: Context,
@@ -204,11 +205,11 @@ class KeyValue:
             return pb.KeysWritten(version=result.version, index=result.index, changed=result.done)
 
         data = request.SerializeToString()
-        return await self._carried_out(method, request.shard, data, command, context=context, answer=answer)
+        return await self._carried_out(rpc, request.shard, data, command, context=context, answer=answer)
 
     async def _carried_out(
         self,
-        method: str,
+        rpc: Rpc,
         shard: str,
         data: bytes,
         command: kv.Command,
@@ -223,11 +224,11 @@ class KeyValue:
             return answer(await store.write(command, left_s))
 
         sets = any(one.HasField("set") for one in (command, *command.batch.operations))
-        return await self._answered(method, shard, data, context, write, sets=sets)
+        return await self._answered(rpc, shard, data, context, write, sets=sets)
 
     async def _answered(
         self,
-        method: str,
+        rpc: Rpc,
         shard_name: str,
         data: bytes,
         context: Context,
@@ -260,9 +261,9 @@ class KeyValue:
                         raise
                 left_s = min(left_s, _TRY_S)
                 if leader:
-                    return await _passed_on(leader, method, data, left_s, _FOR_HERE)
+                    return await _passed_on(leader, rpc, data, left_s, _FOR_HERE)
                 pause_s = _ASKED_PAUSE_S
-                return await _passed_on(others[next(tries) % len(others)], method, data, left_s, _FOR_LEADER)
+                return await _passed_on(others[next(tries) % len(others)], rpc, data, left_s, _FOR_LEADER)
             except (NotTheLeader, Unavailable) as error:
                 problem = _refused(error)
             except OutcomeUnknown as error:
@@ -284,9 +285,9 @@ def _is_for_here(context: Context) -> bool:
     return (FORWARDED, _FOR_HERE) in (context.invocation_metadata() or ())
 
 
-async def _passed_on(other: grpc.aio.Channel, method: str, data: bytes, timeout_s: float, whom: str) -> bytes:
+async def _passed_on(other: grpc.aio.Channel, rpc: Rpc, data: bytes, timeout_s: float, whom: str) -> bytes:
     """``whom`` it is for. :raises CallError: as the other peer said."""
-    call = other.unary_unary(f"/z4.KeyValue/{method}")
+    call = other.unary_unary(rpc)
     try:
         answer: bytes = await call(data, timeout=timeout_s, metadata=((FORWARDED, whom),))
     except grpc.aio.AioRpcError as error:

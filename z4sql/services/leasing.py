@@ -18,6 +18,7 @@ from grpc import StatusCode
 from z4sql.delivery.consumer import Claim, Consumer, Delivery
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid
 from z4sql.rpc.forwarding import TIMEOUT_S, broken_stream, time_left
 from z4sql.rpc.messages import deliveries_bytes, parse
@@ -27,8 +28,6 @@ from z4sql.services.context import ServiceContext
 from z4sql.services.read_tasks import ANSWER_S, WAIT_MS_MAX
 
 TASKS_MAX: Final = 1_000
-_LEASE: Final = "/z4.Queue/Lease"
-_SETTLE: Final = "/z4.Queue/Settle"
 _POLL_S: Final = 0.1
 """The shortest wait: it takes a moment until the dispatcher has looked for due tasks."""
 
@@ -42,8 +41,8 @@ class Leasing:
         self._dispatcher = dispatcher
 
     def register(self, methods: Methods) -> None:
-        methods.unary(_LEASE, self.lease)
-        methods.unary(_SETTLE, self.settle)
+        methods.unary(Rpc.LEASE, self.lease)
+        methods.unary(Rpc.SETTLE, self.settle)
 
     async def lease(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.LeaseRequest, data)
@@ -60,7 +59,7 @@ class Leasing:
         if left_s is not None:
             wait_s = min(wait_s, left_s - ANSWER_S)
         try:
-            passed = await self._forwarding.unary(_LEASE, data, context, wait_s + TIMEOUT_S)
+            passed = await self._forwarding.unary(Rpc.LEASE, data, context, wait_s + TIMEOUT_S)
         except CallError as problem:
             raise broken_stream() if problem.reason == OUTCOME_UNKNOWN else problem from None
         if passed is not None:
@@ -105,7 +104,7 @@ class Leasing:
         """As a stream that has one message to say."""
         request = parse(pb.SettleRequest, data)
         try:
-            passed = await self._forwarding.unary(_SETTLE, data, context)
+            passed = await self._forwarding.unary(Rpc.SETTLE, data, context)
             if passed is not None:
                 return passed.data
             said = _OneMessage(

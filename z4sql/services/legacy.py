@@ -19,6 +19,7 @@ from z4sql.delivery.consumer import (
 from z4sql.delivery.dispatcher import Dispatcher, NotLeading
 from z4sql.delivery.leases import Settled, TaskLease
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import NAMESPACE_KEYS
 from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import is_plain, moved
@@ -61,16 +62,16 @@ class LegacyQueue:
         self._changing = changing
 
     def register(self, methods: Methods) -> None:
-        methods.stream("/z4.Collection/GetTaskStream", self.get_task_stream)
-        methods.stream("/z4.Queue/Pull", self.pull)
-        methods.unary_direct("/z4.Queue/Push", self.push)
-        methods.stream("/z4.Queue/PushStream", self.push_stream)
-        methods.unary("/z4.Queue/Get", self.get)
-        methods.unary("/z4.Queue/Delete", self.delete)
+        methods.stream(Rpc.GET_TASK_STREAM, self.get_task_stream)
+        methods.stream(Rpc.PULL, self.pull)
+        methods.unary_direct(Rpc.PUSH, self.push)
+        methods.stream(Rpc.PUSH_STREAM, self.push_stream)
+        methods.unary(Rpc.GET, self.get)
+        methods.unary(Rpc.DELETE, self.delete)
 
     async def get_task_stream(self, context: Context) -> None:
         """The first message tells the form."""
-        if await self._forwarding.stream("/z4.Collection/GetTaskStream", context):
+        if await self._forwarding.stream(Rpc.GET_TASK_STREAM, context):
             return
         data = await context.read()
         if not isinstance(data, bytes):
@@ -96,7 +97,7 @@ class LegacyQueue:
         namespace = queue_of(context)
         if namespace is None:
             raise CallError(StatusCode.INVALID_ARGUMENT, "missing metadata", field="queue")
-        if await self._forwarding.stream("/z4.Queue/Pull", context):
+        if await self._forwarding.stream(Rpc.PULL, context):
             return
 
         async def next_ack() -> tuple[str, str] | None:

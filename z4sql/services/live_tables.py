@@ -20,6 +20,7 @@ from z4sql.cluster.upgrade import Upgrade
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.delivery.leases import TaskLease
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, LocalCall, Methods
@@ -31,7 +32,6 @@ Row = dict[str, object]
 _TIMEOUT_S: Final = 2.0
 _APPLIED_TIMEOUT_S: Final = 0.5
 """For a member to say what it has applied; one that is down must not hold the table back."""
-_PATH: Final = "/z4.Admin/GetRows"
 _TABLES: Final = ("members", "consumers", "leases")
 _MAX_CONSUMER_ROWS: Final = 20_000
 _LEASES_MAX: Final = 5_000
@@ -54,11 +54,11 @@ class LiveTables:
         self._upgrade = upgrade
 
     def register(self, methods: Methods) -> None:
-        methods.unary(_PATH, self.get_rows)
+        methods.unary(Rpc.GET_ROWS, self.get_rows)
 
     async def get_rows(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.GetRowsRequest, data)
-        answer = await self._forwarding.unary(_PATH, data, context)
+        answer = await self._forwarding.unary(Rpc.GET_ROWS, data, context)
         if answer is not None:
             return answer.data
         if request.table not in _TABLES:
@@ -96,7 +96,7 @@ class LiveTables:
         return {**row, "applied_index": applied}
 
     async def _applied_at(self, address: str) -> int | None:
-        call = self._leadership.channel(address).unary_unary("/z4.Admin/GetClusterInfo")
+        call = self._leadership.channel(address).unary_unary(Rpc.GET_CLUSTER_INFO)
         try:
             answer: bytes = await call(b"", timeout=_APPLIED_TIMEOUT_S)
         except grpc.aio.AioRpcError:

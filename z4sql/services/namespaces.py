@@ -13,6 +13,7 @@ from typing import Final
 from grpc import StatusCode
 
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid, no_namespace, old_members, reused
 from z4sql.rpc.forwarding import TIMEOUT_S, time_left
 from z4sql.rpc.messages import instant_us, namespace_message, parse, set_instant
@@ -49,13 +50,13 @@ class Namespaces:
         self._forwarding = context.forwarding
 
     def register(self, methods: Methods) -> None:
-        methods.unary("/z4.Admin/GetNamespace", self.get)
-        methods.unary("/z4.Admin/UpdateNamespace", self.update)
-        methods.unary("/z4.Admin/ListNamespaces", self.list)
-        methods.unary("/z4.Admin/SetLimit", self.set_limit)
-        methods.unary("/z4.Admin/ListLimits", self.list_limits)
-        methods.unary("/z4.Admin/SetQuota", self.set_quota)
-        methods.unary("/z4.Admin/ListQuotas", self.list_quotas)
+        methods.unary(Rpc.GET_NAMESPACE, self.get)
+        methods.unary(Rpc.UPDATE_NAMESPACE, self.update)
+        methods.unary(Rpc.LIST_NAMESPACES, self.list)
+        methods.unary(Rpc.SET_LIMIT, self.set_limit)
+        methods.unary(Rpc.LIST_LIMITS, self.list_limits)
+        methods.unary(Rpc.SET_QUOTA, self.set_quota)
+        methods.unary(Rpc.LIST_QUOTAS, self.list_quotas)
 
     async def get(self, data: bytes, context: Context) -> bytes:
         name = parse(pb.GetNamespaceRequest, data).namespace
@@ -78,7 +79,7 @@ class Namespaces:
         name, change = request.namespace, _change(request)
         is_pattern = name.endswith(ANY)
         timeout_s = RANGE_TIMEOUT_S if is_pattern else TIMEOUT_S
-        passed = await self._forwarding.unary("/z4.Admin/UpdateNamespace", data, context, timeout_s)
+        passed = await self._forwarding.unary(Rpc.UPDATE_NAMESPACE, data, context, timeout_s)
         if passed is not None:
             return passed.data
         needs_steps = (
@@ -146,7 +147,7 @@ class Namespaces:
             except InvalidTask as problem:
                 raise invalid(problem.field, problem.problem) from None
 
-        passed = await self._forwarding.unary("/z4.Admin/SetLimit", data, context)
+        passed = await self._forwarding.unary(Rpc.SET_LIMIT, data, context)
         if passed is not None:
             return passed.data
         await self._forwarding.carry_out(make, time_left(context))
@@ -182,7 +183,7 @@ class Namespaces:
             raise invalid("max_tasks", "is required unless max_bytes is set")
         if self._builder.cluster_version() < 4:
             raise old_members("quotas cannot be set")
-        passed = await self._forwarding.unary("/z4.Admin/SetQuota", data, context)
+        passed = await self._forwarding.unary(Rpc.SET_QUOTA, data, context)
         if passed is not None:
             return passed.data
         deadline_s = time.monotonic() + min(_MEASURING_S, time_left(context) / 2)

@@ -25,6 +25,7 @@ from raftcore.cluster.placement import (
 from raftcore.cluster.reconciler import Reconciler
 from z4sql.cluster.shards import REGISTRY, TASKS, names_of_shards
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, from_raft, invalid, old_members
 from z4sql.rpc.forwarding import time_left
 from z4sql.rpc.messages import parse
@@ -47,13 +48,13 @@ class PlacementCalls:
         self._reconciler = reconciler
 
     def register(self, methods: Methods) -> None:
-        methods.unary("/z4.Admin/GetPlan", self.get_plan)
-        methods.unary("/z4.Admin/DrainMember", self.drain_member)
-        methods.unary("/z4.Admin/SetPlacement", self.set_placement)
+        methods.unary(Rpc.GET_PLAN, self.get_plan)
+        methods.unary(Rpc.DRAIN_MEMBER, self.drain_member)
+        methods.unary(Rpc.SET_PLACEMENT, self.set_placement)
 
     async def get_plan(self, data: bytes, context: Context) -> bytes:
         parse(pb.GetPlanRequest, data)
-        answer = await self._forwarding.unary("/z4.Admin/GetPlan", data, context)
+        answer = await self._forwarding.unary(Rpc.GET_PLAN, data, context)
         if answer is not None:
             return answer.data
         with suppress(RaftError):
@@ -80,7 +81,7 @@ class PlacementCalls:
 
     async def drain_member(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.DrainMemberRequest, data)
-        answer = await self._forwarding.unary("/z4.Admin/DrainMember", data, context)
+        answer = await self._forwarding.unary(Rpc.DRAIN_MEMBER, data, context)
         if answer is not None:
             return answer.data
         self._check_registry()
@@ -110,7 +111,7 @@ class PlacementCalls:
         request = parse(pb.Placement, data)
         if request.voters > _VOTERS_MAX:
             raise invalid("voters", f"must not exceed {_VOTERS_MAX}")
-        answer = await self._forwarding.unary("/z4.Admin/SetPlacement", data, context)
+        answer = await self._forwarding.unary(Rpc.SET_PLACEMENT, data, context)
         if answer is not None:
             return answer.data
         self._check_registry()

@@ -10,6 +10,7 @@ from typing import Final
 from grpc import StatusCode
 
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import (
     CallError,
     invalid,
@@ -56,9 +57,9 @@ class TaskReads:
         self._waiting = 0
 
     def register(self, methods: Methods) -> None:
-        methods.unary("/z4.Collection/GetTask", self.get_task)
-        methods.unary("/z4.Collection/WaitTask", self.wait_task)
-        methods.unary("/z4.Collection/ListTasks", self.list_tasks)
+        methods.unary(Rpc.GET_TASK, self.get_task)
+        methods.unary(Rpc.WAIT_TASK, self.wait_task)
+        methods.unary(Rpc.LIST_TASKS, self.list_tasks)
 
     async def get_task(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.GetTaskRequest, data)

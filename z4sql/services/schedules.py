@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 from grpc import StatusCode
 
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import time_left
 from z4sql.rpc.messages import parse, set_instant
@@ -64,10 +65,10 @@ class Schedules:
         """One lock per schedule, because each change starts from the result of the previous one."""
 
     def register(self, methods: Methods) -> None:
-        methods.unary("/z4.Schedules/SetSchedule", self.set)
-        methods.unary("/z4.Schedules/GetSchedule", self.get)
-        methods.unary("/z4.Schedules/ListSchedules", self.list)
-        methods.unary("/z4.Schedules/ChangeSchedule", self.change)
+        methods.unary(Rpc.SET_SCHEDULE, self.set)
+        methods.unary(Rpc.GET_SCHEDULE, self.get)
+        methods.unary(Rpc.LIST_SCHEDULES, self.list)
+        methods.unary(Rpc.CHANGE_SCHEDULE, self.change)
 
     async def get(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.GetScheduleRequest, data)
@@ -106,7 +107,7 @@ class Schedules:
     async def set(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.SetScheduleRequest, data)
         given = request.schedule
-        passed = await self._forwarding.unary("/z4.Schedules/SetSchedule", data, context)
+        passed = await self._forwarding.unary(Rpc.SET_SCHEDULE, data, context)
         if passed is not None:
             return passed.data
         self._reports.check_room()
@@ -127,7 +128,7 @@ class Schedules:
         kind = request.WhichOneof("change")
         if kind is None:
             raise invalid("change", "is required: one of pause, resume, run_now, delete")
-        passed = await self._forwarding.unary("/z4.Schedules/ChangeSchedule", data, context)
+        passed = await self._forwarding.unary(Rpc.CHANGE_SCHEDULE, data, context)
         if passed is not None:
             return passed.data
         namespace, name = request.namespace, request.name or request.namespace

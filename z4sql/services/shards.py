@@ -19,6 +19,7 @@ from raftcore.kv._pb import kv_pb2 as kv
 from z4sql.cluster.kv_stores import KeyStores
 from z4sql.cluster.shards import NAMES, REGISTRY
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, from_raft, invalid, old_members, shortened
 from z4sql.rpc.forwarding import time_left
 from z4sql.rpc.messages import parse
@@ -48,11 +49,11 @@ class ShardCalls:
         self._bus = bus
 
     def register(self, methods: Methods) -> None:
-        methods.unary("/z4.Admin/CreateShard", self.create_shard)
-        methods.unary("/z4.Admin/DeleteShard", self.delete_shard)
-        methods.unary("/z4.Admin/PlaceReplica", self.place_replica)
-        methods.unary("/z4.Admin/ProposeToShard", self.propose)
-        methods.unary("/z4.Admin/QueryShard", self.query)
+        methods.unary(Rpc.CREATE_SHARD, self.create_shard)
+        methods.unary(Rpc.DELETE_SHARD, self.delete_shard)
+        methods.unary(Rpc.PLACE_REPLICA, self.place_replica)
+        methods.unary(Rpc.PROPOSE_TO_SHARD, self.propose)
+        methods.unary(Rpc.QUERY_SHARD, self.query)
 
     async def create_shard(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.CreateShardRequest, data)
@@ -64,7 +65,7 @@ class ShardCalls:
             raise invalid("copies", f"must be 1 to {_VOTERS_MAX}, is {request.copies}")
         if request.tags and request.any_tags:
             raise invalid("any_tags", f"contradicts tags: {', '.join(request.tags)}")
-        answer = await self._forwarding.unary("/z4.Admin/CreateShard", data, context)
+        answer = await self._forwarding.unary(Rpc.CREATE_SHARD, data, context)
         if answer is not None:
             return answer.data
         if request.change:
@@ -121,7 +122,7 @@ class ShardCalls:
 
     async def delete_shard(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.DeleteShardRequest, data)
-        answer = await self._forwarding.unary("/z4.Admin/DeleteShard", data, context)
+        answer = await self._forwarding.unary(Rpc.DELETE_SHARD, data, context)
         if answer is not None:
             return answer.data
         await self._see_all(context)
@@ -138,7 +139,7 @@ class ShardCalls:
 
     async def place_replica(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.PlaceReplicaRequest, data)
-        answer = await self._forwarding.unary("/z4.Admin/PlaceReplica", data, context)
+        answer = await self._forwarding.unary(Rpc.PLACE_REPLICA, data, context)
         if answer is not None:
             return answer.data
         shard, wanted = await self._find(request.shard, "shard", context)

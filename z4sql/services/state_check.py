@@ -13,6 +13,7 @@ from grpc import StatusCode
 from raftcore import RaftError, ShardId, StorageError, Store
 from z4sql.cluster.shards import names_of_shards
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, Methods
@@ -39,7 +40,7 @@ class StateCheck:
         self._hashing = asyncio.Lock()
 
     def register(self, methods: Methods) -> None:
-        methods.unary("/z4.Admin/CheckState", self.check_state)
+        methods.unary(Rpc.CHECK_STATE, self.check_state)
 
     async def check_state(self, data: bytes, context: Context) -> bytes:
         """:raises CallError: UNAVAILABLE when this peer holds no state, or not that far, in time."""

@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import IO, Final, Self
 
 from z4sql.client import AsyncClient, Client
+from z4sql.proto.rpcs import Rpc
 from z4sql.server.config import without_settings
 from z4sql.testing.clock import Clock
 from z4sql.testing.ports import free_ports
@@ -145,7 +146,7 @@ class TestCluster:
                 ("grpc.max_reconnect_backoff_ms", 50),
             ],
         ) as channel:
-            check = channel.unary_unary("/z4.Admin/CheckHealth")
+            check = channel.unary_unary(Rpc.CHECK_HEALTH)
             while process is not None and process.poll() is None and time.monotonic() < deadline:
                 try:
                     check(b"", timeout=1.0, wait_for_ready=True)

@@ -24,6 +24,7 @@ from starlette.responses import Response
 from z4sql.cluster.shards import known_shards
 from z4sql.diagnostics.alerts import PeerNow, Trouble, leaderless, of_peers
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import HISTORY, Guard
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import LocalCall
@@ -178,7 +179,7 @@ class ClusterHistory:
             )
         if not address:
             return None
-        call = self._leadership.channel(address).unary_unary("/z4.Admin/GetClusterInfo")
+        call = self._leadership.channel(address).unary_unary(Rpc.GET_CLUSTER_INFO)
         try:
             answer: bytes = await call(b"", timeout=_ANSWER_S)
         except grpc.aio.AioRpcError:

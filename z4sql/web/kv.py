@@ -21,6 +21,7 @@ from starlette.types import Receive, Scope, Send
 
 from h2rpc.sockets import address_text
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid, malformed, shortened
 from z4sql.rpc.methods import LocalCall, Methods
 from z4sql.services.kv import KEY_CHANGED
@@ -32,7 +33,6 @@ RAW: Final = "application/octet-stream"
 _BODY_BYTES_MAX: Final = 7 << 20
 """A value whose characters are all escaped, and what goes with it."""
 _FIELDS: Final = ("value", "value_base64", "ttl_ms", "lease")
-_SERVICE: Final = "/z4.KeyValue/"
 _UINT32_MAX: Final = (1 << 32) - 1
 _UINT64_MAX: Final = (1 << 64) - 1
 _DIGITS_MAX: Final = 20
@@ -59,7 +59,7 @@ class KeyPages:
 
     async def _list(self, request: Request) -> Response:
         try:
-            self._admit("ListKeys", request)
+            self._admit(Rpc.LIST_KEYS, request)
             _check_query(request, "prefix", "after", "limit", "stale", "shard")
             asked = pb.ListKeysRequest(
                 prefix=request.query_params.get("prefix", ""),
@@ -69,7 +69,7 @@ class KeyPages:
                 shard=_shard_of(request),
             )
             found = pb.ListKeysResponse.FromString(
-                await self._call("ListKeys", request, asked.SerializeToString())
+                await self._call(Rpc.LIST_KEYS, request, asked.SerializeToString())
             )
         except CallError as error:
             return error_response(error)
@@ -77,10 +77,10 @@ class KeyPages:
 
     async def _get(self, request: Request) -> Response:
         try:
-            self._admit("GetKey", request)
+            self._admit(Rpc.GET_KEY, request)
             _check_query(request, "stale", "shard")
             asked = pb.GetKeyRequest(key=_key_of(request), stale=_is_stale(request), shard=_shard_of(request))
-            found = pb.Key.FromString(await self._call("GetKey", request, asked.SerializeToString()))
+            found = pb.Key.FromString(await self._call(Rpc.GET_KEY, request, asked.SerializeToString()))
         except CallError as error:
             return error_response(error)
         tag = {"etag": f'"{found.version}"'}
@@ -94,7 +94,7 @@ class KeyPages:
             problem = invalid("content-type", f"must be {CONTENT_TYPE}, or {RAW} for a bare value")
             return error_response(problem, HTTPStatus.UNSUPPORTED_MEDIA_TYPE)
         try:
-            self._admit("SetKey", request)
+            self._admit(Rpc.SET_KEY, request)
             _check_query(request, "shard", *(("ttl_ms", "lease") if kind == RAW else ()))
             if (packing := request.headers.get("content-encoding", "identity")) != "identity":
                 raise invalid("content-encoding", f"must be identity here, is {shortened(packing)!r}")
@@ -108,33 +108,33 @@ class KeyPages:
                     asked.lease = request.query_params.get("lease", "")
                 else:
                     _fill(asked, body)
-                return await self._written("SetKey", request, asked.SerializeToString())
+                return await self._written(Rpc.SET_KEY, request, asked.SerializeToString())
         except CallError as error:
             return _refused(error)
 
     async def _delete(self, request: Request) -> Response:
         try:
-            self._admit("DeleteKey", request)
+            self._admit(Rpc.DELETE_KEY, request)
             _check_query(request, "shard")
             asked = pb.DeleteKeyRequest(
                 key=_key_of(request), expected_version=_expected(request), shard=_shard_of(request)
             )
-            return await self._written("DeleteKey", request, asked.SerializeToString())
+            return await self._written(Rpc.DELETE_KEY, request, asked.SerializeToString())
         except CallError as error:
             return _refused(error)
 
-    def _admit(self, method: str, request: Request) -> None:
+    def _admit(self, rpc: Rpc, request: Request) -> None:
         """Before anything is read: who may not call may not make this peer work either. :raises CallError:"""
-        self._methods.admit(_SERVICE + method, *_caller(request))
+        self._methods.admit(rpc, *_caller(request))
 
-    async def _written(self, method: str, request: Request, data: bytes) -> Response:
-        written = pb.KeysWritten.FromString(await self._call(method, request, data))
+    async def _written(self, rpc: Rpc, request: Request, data: bytes) -> Response:
+        written = pb.KeysWritten.FromString(await self._call(rpc, request, data))
         return _json({"changed": written.changed, "version": written.version, "index": written.index})
 
-    async def _call(self, method: str, request: Request, data: bytes) -> bytes:
+    async def _call(self, rpc: Rpc, request: Request, data: bytes) -> bytes:
         metadata, address = _caller(request)
         context = LocalCall(metadata, timeout_of(request.headers), address)
-        return await while_connected(request, self._methods.unary_calls[_SERVICE + method](data, context))
+        return await while_connected(request, self._methods.unary_calls[rpc](data, context))
 
 
 class _WatchPage:
@@ -146,13 +146,13 @@ class _WatchPage:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
         try:
-            self._methods.admit(f"{_SERVICE}WatchKeys", *_caller(request))
+            self._methods.admit(Rpc.WATCH_KEYS, *_caller(request))
             events = _Events(request, send, *_watched(request))
         except CallError as error:
             await error_response(error)(scope, receive, send)
             return
         try:
-            await while_connected(request, self._methods.stream_calls[f"{_SERVICE}WatchKeys"](events))
+            await while_connected(request, self._methods.stream_calls[Rpc.WATCH_KEYS](events))
         except CallError as error:
             if not events.have_begun:
                 await error_response(error)(scope, receive, send)

@@ -18,6 +18,7 @@ from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final
 
 from z4sql.cli.base.errors import NO_SERVICE_HINT, UNAVAILABLE, USAGE, CommandError, report
+from z4sql.proto.rpcs import Rpc
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:
@@ -248,8 +249,8 @@ def identify_each(
     cluster_ids: dict[str, str] = {}
     problems = {one: f"no answer from {one} in time: is the peer well?" for one in addresses}
     # Release 0.2.0 reports its cluster ID only in the second call.
-    for method, response in (("GetClusterId", pb.ClusterId), ("GetClusterInfo", pb.ClusterInfo)):
-        calls, addresses = list(call_each(addresses, anonymous, timeout_s, method)), []
+    for rpc, response in ((Rpc.GET_CLUSTER_ID, pb.ClusterId), (Rpc.GET_CLUSTER_INFO, pb.ClusterInfo)):
+        calls, addresses = list(call_each(addresses, anonymous, timeout_s, rpc)), []
         for one, call in calls:
             if call.code() is grpc.StatusCode.OK:
                 cluster_ids[one] = response.FromString(call.result()).cluster_id
@@ -264,7 +265,7 @@ def identify_each(
 
 
 def call_each(
-    addresses: Sequence[str], shown: Access, timeout_s: float, method: str = "GetClusterInfo"
+    addresses: Sequence[str], shown: Access, timeout_s: float, rpc: Rpc = Rpc.GET_CLUSTER_INFO
 ) -> Iterator[tuple[str, Any]]:
     """Call an Admin method at all addresses concurrently, and yield each address with its completed call.
 
@@ -277,7 +278,7 @@ def call_each(
     left_s: float | None = None
     with ExitStack() as stack:
         for one in addresses:
-            ask = stack.enter_context(shown.dial_blocking(one)).unary_unary(f"/z4.Admin/{method}")
+            ask = stack.enter_context(shown.dial_blocking(one)).unary_unary(rpc)
             call = ask.future(b"", timeout=timeout_s, metadata=shown.metadata(one))
             call.add_done_callback(lambda call, one=one: ended.put((one, call)))
         for _ in addresses:

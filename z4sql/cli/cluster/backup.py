@@ -15,6 +15,7 @@ from z4sql.cli.base.connection import probe_endpoints, read_access
 from z4sql.cli.base.errors import FAILED, INTERRUPTED, USAGE, CommandError, report
 from z4sql.cli.base.output import confirm, format_count, open_output, print_json
 from z4sql.cli.base.parser import Commands, add_command
+from z4sql.proto.rpcs import Rpc
 
 if TYPE_CHECKING:
     from z4sql.backup.format import BackupInfo, StateFile
@@ -101,7 +102,7 @@ def _received(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo
         report(f"{cluster.server_id} knows no leader: what others did since then is not in this backup")
     shown = read_access(options)
     with shown.dial_blocking(peer) as channel:
-        call = channel.unary_stream("/z4.Admin/Backup")
+        call = channel.unary_stream(Rpc.BACKUP)
         parts = (
             pb.BackupPart.FromString(data)
             for data in call(

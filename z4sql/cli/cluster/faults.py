@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from z4sql.cli.base.parser import Commands, add_command, parse_duration_argument
 from z4sql.cli.cluster.members import call_admin
+from z4sql.proto.rpcs import Rpc
 
 if TYPE_CHECKING:
     from z4sql.proto import z4_pb2 as pb
@@ -66,4 +67,4 @@ def _set(options: argparse.Namespace, **fault: object) -> None:
     from z4sql.proto import z4_pb2 as pb
 
     request: pb.SetFaultsRequest = pb.SetFaultsRequest(member_id=options.peer, **fault)  # type: ignore[arg-type]
-    call_admin(options, "SetFaults", request, Empty())
+    call_admin(options, Rpc.SET_FAULTS, request, Empty())

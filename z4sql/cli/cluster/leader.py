@@ -8,6 +8,7 @@ from datetime import timedelta
 
 from z4sql.cli.base.parser import Commands, add_command, parse_duration_argument
 from z4sql.cli.cluster.members import call_admin
+from z4sql.proto.rpcs import Rpc
 
 
 def add(commands: Commands) -> None:
@@ -46,5 +47,5 @@ def _moved(options: argparse.Namespace, peer: str) -> str:
     from z4sql.proto import z4_pb2 as pb
 
     answer = pb.MoveLeaderResponse()
-    call_admin(options, "MoveLeader", pb.MoveLeaderRequest(member_id=peer), answer, led=True)
+    call_admin(options, Rpc.MOVE_LEADER, pb.MoveLeaderRequest(member_id=peer), answer, led=True)
     return answer.leader_id

@@ -22,6 +22,7 @@ from z4sql.cli.base.connection import (
 from z4sql.cli.base.errors import UNAVAILABLE, CommandError
 from z4sql.cli.base.output import print_json, print_table
 from z4sql.cli.base.parser import Commands, add_command
+from z4sql.proto.rpcs import Idempotency, Rpc
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -32,8 +33,6 @@ if TYPE_CHECKING:
 _TIMEOUT_S = 60.0
 _AGAIN_S = 3.0
 """How long others are asked in the place of a peer that ended."""
-_ONCE = frozenset({"AddClusterMember", "RemoveClusterMember"})
-"""Asked for again, these would only say that somebody is, or is not, a member."""
 
 
 def add(commands: Commands) -> None:
@@ -77,7 +76,7 @@ def _info(options: argparse.Namespace) -> None:
     info = pb.ClusterInfo()
     # A peer that is a member of nothing tells that, too.
     target, _ = probe_endpoints(options)
-    call_admin(options, "GetClusterInfo", pb.GetClusterInfoRequest(), info, target=target)
+    call_admin(options, Rpc.GET_CLUSTER_INFO, pb.GetClusterInfoRequest(), info, target=target)
     shown: dict[str, object] = {}
     if info.server_id:
         shown["server_id"] = info.server_id
@@ -95,7 +94,7 @@ def _shards(options: argparse.Namespace) -> None:
     from z4sql.proto import z4_pb2 as pb
 
     info = pb.ClusterInfo()
-    call_admin(options, "GetClusterInfo", pb.GetClusterInfoRequest(), info)
+    call_admin(options, Rpc.GET_CLUSTER_INFO, pb.GetClusterInfoRequest(), info)
     if not info.shards:
         raise CommandError(
             f"{info.server_id} has no shard information yet because it has only just joined. "
@@ -150,7 +149,7 @@ def _member(member: pb.Server) -> dict[str, object]:
 def _health(options: argparse.Namespace) -> None:
     from z4sql.proto import z4_pb2 as pb
 
-    call_admin(options, "CheckHealth", pb.CheckHealthRequest(), pb.Status())
+    call_admin(options, Rpc.CHECK_HEALTH, pb.CheckHealthRequest(), pb.Status())
     print("healthy")
 
 
@@ -162,7 +161,7 @@ def _add_peer(options: argparse.Namespace) -> None:
     from z4sql.proto import z4_pb2 as pb
 
     request = pb.AddClusterMemberRequest(member_address=options.peer_address, member_id=options.id)
-    call_admin(options, "AddClusterMember", request, Empty(), timeout_s=None, led=True)
+    call_admin(options, Rpc.ADD_CLUSTER_MEMBER, request, Empty(), timeout_s=None, led=True)
     print("peer added")
 
 
@@ -173,7 +172,7 @@ def _remove_peer(options: argparse.Namespace) -> None:
     from z4sql.proto import z4_pb2 as pb
 
     request = pb.RemoveClusterMemberRequest(member_id=options.id, force=options.force)
-    call_admin(options, "RemoveClusterMember", request, Empty(), led=True)
+    call_admin(options, Rpc.REMOVE_CLUSTER_MEMBER, request, Empty(), led=True)
     print("peer removed")
 
 
@@ -189,7 +188,7 @@ def _need(options: argparse.Namespace, *flags: tuple[str, str | None]) -> None:
 
 def call_admin(
     options: argparse.Namespace,
-    method: str,
+    rpc: Rpc,
     request: Message,
     answer: Message,
     timeout_s: float | None = _TIMEOUT_S,
@@ -215,7 +214,7 @@ def call_admin(
             raise CommandError(unknown, problem.code) if unknown else problem from None
         try:
             peer = _Peer(chosen, options.cluster_id, shown)
-            data = peer.call(method, request.SerializeToString(), options.timeout_s or timeout_s)
+            data = peer.call(rpc, request.SerializeToString(), options.timeout_s or timeout_s)
             answer.ParseFromString(data)
             return
         except grpc.RpcError as error:
@@ -225,7 +224,7 @@ def call_admin(
                     f"{chosen}, or the leader behind it, ended while it had the call: "
                     "whether it was done is not known, `z4t status` and `z4t plan` may tell"
                 )
-                if method in _ONCE:
+                if rpc.declaration.idempotency is Idempotency.UNSAFE:
                     raise CommandError(unknown, UNAVAILABLE) from None
             elif code is not grpc.StatusCode.UNAVAILABLE:
                 raise
@@ -242,9 +241,9 @@ class _Peer:
     cluster_id: str
     access: Access
 
-    def call(self, method: str, request: bytes, timeout_s: float | None) -> bytes:
+    def call(self, rpc: Rpc, request: bytes, timeout_s: float | None) -> bytes:
         with self.access.dial_blocking(self.address) as channel:
-            call = channel.unary_unary(f"/z4.Admin/{method}")
+            call = channel.unary_unary(rpc)
             metadata = self.access.metadata(self.address, self.cluster_id)
             answer: bytes = call(request, timeout=timeout_s, metadata=metadata)
             return answer
@@ -356,7 +355,9 @@ def table(answers: Sequence[MemberState]) -> str:
 def _ask_all(target: str, deadline: float, access: Access) -> list[MemberState]:
     from z4sql.proto import z4_pb2 as pb
 
-    info = pb.ClusterInfo.FromString(_call_member(_Peer(target, "", access), "GetClusterInfo", b"", deadline))
+    info = pb.ClusterInfo.FromString(
+        _call_member(_Peer(target, "", access), Rpc.GET_CLUSTER_INFO, b"", deadline)
+    )
     own = _Peer(target, info.cluster_id, access)
     request = pb.CheckStateRequest(applied_index=info.applied_index).SerializeToString()
     if not info.members:
@@ -406,7 +407,7 @@ def _ask(member: str, peer: _Peer, request: bytes, deadline: float) -> list[Memb
     address = peer.address
     try:
         soon = min(deadline, time.monotonic() + ANSWER_TIMEOUT_S)
-        info = pb.ClusterInfo.FromString(_call_member(peer, "GetClusterInfo", b"", soon))
+        info = pb.ClusterInfo.FromString(_call_member(peer, Rpc.GET_CLUSTER_INFO, b"", soon))
         if info.absence:
             problem = f"{member} is a member of no cluster now: {info.absence}"
             return [MemberState(member, problem=problem, is_away=True)]
@@ -414,7 +415,7 @@ def _ask(member: str, peer: _Peer, request: bytes, deadline: float) -> list[Memb
         if why := describe_unreachable(address, error):
             return [MemberState(member, problem=f"{member}: {why}", is_away=True)]
     try:
-        answer = pb.CheckStateResponse.FromString(_call_member(peer, "CheckState", request, deadline))
+        answer = pb.CheckStateResponse.FromString(_call_member(peer, Rpc.CHECK_STATE, request, deadline))
     except grpc.RpcError as error:
         details = describe_unreachable(address, error) or " ".join(
             (error.details() or error.code().name).split()
@@ -427,6 +428,6 @@ def _ask(member: str, peer: _Peer, request: bytes, deadline: float) -> list[Memb
     return states
 
 
-def _call_member(peer: _Peer, method: str, request: bytes, deadline: float) -> bytes:
+def _call_member(peer: _Peer, rpc: Rpc, request: bytes, deadline: float) -> bytes:
     timeout_s = max(0.1, min(_CALL_TIMEOUT_S, deadline - time.monotonic()))
-    return peer.call(method, request, timeout_s)
+    return peer.call(rpc, request, timeout_s)

@@ -12,6 +12,7 @@ from z4sql.cli.base.errors import UNAVAILABLE, USAGE, CommandError
 from z4sql.cli.base.output import print_json
 from z4sql.cli.base.parser import Commands, add_command, parse_duration_argument
 from z4sql.cli.cluster.members import call_admin
+from z4sql.proto.rpcs import Rpc
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:
@@ -84,7 +85,7 @@ def _plan(options: argparse.Namespace) -> None:
 def _drain(options: argparse.Namespace) -> None:
     from z4sql.proto import z4_pb2 as pb
 
-    recorded(options, "DrainMember", pb.DrainMemberRequest(member_id=options.peer, undo=options.undo))
+    recorded(options, Rpc.DRAIN_MEMBER, pb.DrainMemberRequest(member_id=options.peer, undo=options.undo))
     plan = _settled(options)
     if plan.steps:
         print(f"not yet: {'; '.join(plan.steps)}: see `z4t plan`", file=sys.stderr)
@@ -99,7 +100,7 @@ def _voters(options: argparse.Namespace) -> None:
     if not silence_s:
         raise CommandError("--replace-after: must be a second at least: each election takes about one", USAGE)
     request = pb.Placement(voters=options.count, replace_after_seconds=silence_s)
-    recorded(options, "SetPlacement", request)
+    recorded(options, Rpc.SET_PLACEMENT, request)
     if options.count:
         silence = format_duration(options.replace_after)
         print(f"{options.count} peers are to vote; one that is silent for {silence} is replaced by another")
@@ -107,7 +108,7 @@ def _voters(options: argparse.Namespace) -> None:
         print("all peers are to vote")
 
 
-def recorded(options: argparse.Namespace, method: str, request: Message) -> None:
+def recorded(options: argparse.Namespace, rpc: Rpc, request: Message) -> None:
     """Have the cluster note what is desired, whoever leads: the same again changes nothing.
 
     :raises CommandError: it is not known to be noted.
@@ -119,7 +120,7 @@ def recorded(options: argparse.Namespace, method: str, request: Message) -> None
     lost = ""
     while True:
         try:
-            call_admin(options, method, request, Empty(), led=True)
+            call_admin(options, rpc, request, Empty(), led=True)
             return
         except CommandError:
             # Nobody leads. That is waited for only where a leader was lost just now.
@@ -157,5 +158,5 @@ def planned(options: argparse.Namespace) -> pb.Plan:
     from z4sql.proto import z4_pb2 as pb
 
     plan = pb.Plan()
-    call_admin(options, "GetPlan", pb.GetPlanRequest(), plan, led=True)
+    call_admin(options, Rpc.GET_PLAN, pb.GetPlanRequest(), plan, led=True)
     return plan

@@ -14,6 +14,7 @@ from z4sql.cli.base.output import confirm, format_count, print_json
 from z4sql.cli.base.parser import Commands, add_command, parse_count_argument
 from z4sql.cli.cluster.members import call_admin
 from z4sql.cli.cluster.placement import planned, recorded
+from z4sql.proto.rpcs import Rpc
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -94,7 +95,7 @@ def _group(commands: Commands, name: str, explanation: str) -> Commands:
 
 
 def _create(options: argparse.Namespace) -> None:
-    recorded(options, "CreateShard", _wanted(options))
+    recorded(options, Rpc.CREATE_SHARD, _wanted(options))
     found = _placed(options)
     if found is None:
         print(f"{options.shard} is not there yet: see `z4t plan`", file=sys.stderr)
@@ -133,7 +134,7 @@ def _placed(options: argparse.Namespace) -> pb.Shard | None:
     deadline_s, rests_from_s = now_s + _PLACED_S, now_s
     while now_s < deadline_s:
         info = pb.ClusterInfo()
-        call_admin(options, "GetClusterInfo", pb.GetClusterInfoRequest(), info)
+        call_admin(options, Rpc.GET_CLUSTER_INFO, pb.GetClusterInfoRequest(), info)
         found = next(
             (shard for shard in info.shards if shard.name == options.shard and shard.leader_id), None
         )
@@ -147,7 +148,7 @@ def _placed(options: argparse.Namespace) -> pb.Shard | None:
 
 
 def _set(options: argparse.Namespace) -> None:
-    recorded(options, "CreateShard", _wanted(options, change=True))
+    recorded(options, Rpc.CREATE_SHARD, _wanted(options, change=True))
     print(f"{options.shard} is to be on {format_count(options.copies, 'peer')}: see `z4t plan`")
 
 
@@ -155,7 +156,7 @@ def _delete(options: argparse.Namespace) -> None:
     from z4sql.proto import z4_pb2 as pb
 
     confirm(f"delete {options.shard!r} with all that it holds?", yes=options.yes)
-    recorded(options, "DeleteShard", pb.DeleteShardRequest(name=options.shard))
+    recorded(options, Rpc.DELETE_SHARD, pb.DeleteShardRequest(name=options.shard))
     print(f"{options.shard} is deleted")
 
 
@@ -173,7 +174,7 @@ def _place(options: argparse.Namespace, **how: bool) -> None:
     from z4sql.proto import z4_pb2 as pb
 
     request = pb.PlaceReplicaRequest(shard=options.shard, member_id=options.on, **how)
-    recorded(options, "PlaceReplica", request)
+    recorded(options, Rpc.PLACE_REPLICA, request)
 
 
 def _propose(options: argparse.Namespace) -> None:
@@ -184,7 +185,7 @@ def _propose(options: argparse.Namespace) -> None:
     if not (command.request_id or command.HasField("lease") or command.HasField("end_lease")):
         command.request_id = secrets.token_hex(8).encode()
     result = kv.WriteResult()
-    _call(options, "ProposeToShard", command, result)
+    _call(options, Rpc.PROPOSE_TO_SHARD, command, result)
     print_json({"done": result.done} | _shown(result), lines=True)
 
 
@@ -194,18 +195,18 @@ def _query(options: argparse.Namespace) -> None:
     question = kv.Request()
     _read(question, options.question)
     found = kv.Items()
-    _call(options, "QueryShard", question, found, stale=not options.linear)
+    _call(options, Rpc.QUERY_SHARD, question, found, stale=not options.linear)
     print_json(_shown(found), lines=True)
 
 
 def _call(
-    options: argparse.Namespace, method: str, request: Message, answer: Message, *, stale: bool = False
+    options: argparse.Namespace, rpc: Rpc, request: Message, answer: Message, *, stale: bool = False
 ) -> None:
     from z4sql.proto import z4_pb2 as pb
 
     call = pb.ShardCall(shard=options.shard, data=request.SerializeToString(), stale=stale)
     answered = pb.ShardAnswer()
-    call_admin(options, method, call, answered)
+    call_admin(options, rpc, call, answered)
     answer.ParseFromString(answered.data)
 
 

@@ -18,6 +18,7 @@ from z4sql.cli.base.errors import FAILED, OK, UNAVAILABLE, CommandError, report
 from z4sql.cli.base.output import pause_text, print_json, print_table
 from z4sql.cli.base.parser import Commands, add_command
 from z4sql.cli.cluster.members import call_admin
+from z4sql.proto.rpcs import Rpc
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:
@@ -114,14 +115,14 @@ def _view_of_leader(options: argparse.Namespace, info: pb.ClusterInfo) -> pb.Clu
     view, request = pb.ClusterInfo(), pb.GetClusterInfoRequest(from_leader=True)
     try:
         call_admin(
-            options, "GetClusterInfo", request, view, ANSWER_TIMEOUT_S, target=choose_endpoint(options)
+            options, Rpc.GET_CLUSTER_INFO, request, view, ANSWER_TIMEOUT_S, target=choose_endpoint(options)
         )
         if view.leader_id not in ("", view.server_id):
             # A follower that runs release 0.2.0 does not forward the call.
             address = view.leader_service_address
             cluster_ids, _ = identify_each([address], read_access(options), _SILENT_ANSWER_S)
             if cluster_ids.get(address) == view.cluster_id:
-                call_admin(options, "GetClusterInfo", request, view, ANSWER_TIMEOUT_S, target=address)
+                call_admin(options, Rpc.GET_CLUSTER_INFO, request, view, ANSWER_TIMEOUT_S, target=address)
             else:
                 report(f"cannot verify the leader at {address}; showing the view of {view.server_id}")
     except (CommandError, grpc.RpcError):

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import IO, Self
 
 from z4sql.cli import z4t
+from z4sql.proto.rpcs import Rpc
 from z4sql.server.config import without_settings
 from z4sql.testing import ClusterFailed
 from z4sql.testing.ports import free_ports as free_port_numbers
@@ -179,7 +180,7 @@ class LocalCluster:
 
         deadline = time.monotonic() + timeout_s
         with Access().dial_blocking(peer.service_address) as channel:
-            check = channel.unary_unary("/z4.Admin/CheckHealth")
+            check = channel.unary_unary(Rpc.CHECK_HEALTH)
             while True:
                 try:
                     check(b"", timeout=1.0, wait_for_ready=True)

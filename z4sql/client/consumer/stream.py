@@ -18,8 +18,8 @@ from z4sql.client.errors import Z4Error, error_of
 from z4sql.client.lease_loss import lease_clock_s
 from z4sql.client.worker_log import log
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 
-_PATH: Final = "/z4.Queue/Consume"
 _FIRST_PAUSE_S: Final = 0.02
 _MAX_PAUSE_S: Final = 0.25
 _OUTAGE_S: Final = 5.0
@@ -98,7 +98,7 @@ class ConsumeStream:
             self.inbox.drop_all()
             self._leases.abandon()
         self._cluster_id, self._opened_s = self._connection.cluster_id, lease_clock_s()
-        call = self._connection.stream(endpoint, _PATH, pb.ConsumeResponse)
+        call = self._connection.stream(endpoint, Rpc.CONSUME, pb.ConsumeResponse)
         self._current = (endpoint, call)
         session_loss, is_broken = self._leases.session_loss, True
         try:

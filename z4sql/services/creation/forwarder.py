@@ -12,6 +12,7 @@ from typing import Final
 from grpc import StatusCode
 
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import (
     OUTCOME_UNKNOWN,
     TOO_LARGE,
@@ -126,7 +127,7 @@ class Forwarder:
         while (left_s := deadline - loop.time()) > 0:
             try:
                 answer = await self._forwarding.ask(
-                    "/z4.Collection/CreateTasks", request, left_s, wait_s=left_s, on_led=on_led
+                    Rpc.CREATE_TASKS, request, left_s, wait_s=left_s, on_led=on_led
                 )
                 if answer is not None:
                     return answer

@@ -1,0 +1,259 @@
+"""The declaration of every RPC: its path, idempotency, required role, scope, and audit and redaction rules.
+
+To add an RPC:
+
+1. Add it to ``proto/z4.proto`` and run ``make proto``.
+2. Declare it in `Rpc`.
+3. Give the fields of its request their limits in `z4sql.rpc.limits`.
+4. Write the handler in `z4sql.services`, and add it to the ``register`` method of its class.
+
+The declarations are plain data, so the client and the CLI can import them without the server or protobuf.
+`z4sql.rpc.auth` and `z4sql.rpc.audit_log` enforce them, and ``tests/proto/test_rpcs.py`` fails if they
+disagree with the protobuf descriptors.
+"""
+
+from __future__ import annotations
+
+from dataclasses import KW_ONLY, dataclass
+from enum import Enum, StrEnum, auto
+from typing import Final, Literal, Self
+
+
+class Idempotency(Enum):
+    """Whether a client may resend a request whose outcome is unknown."""
+
+    READ_ONLY = auto()
+    """The call changes nothing, so resending is always safe."""
+    IDEMPOTENT = auto()
+    """The call is a write that is safe to resend, because applying it twice does no harm."""
+    WITH_REQUEST_ID = auto()
+    """The call is a write that is safe to resend only if the request has a request ID or a session."""
+    UNSAFE = auto()
+    """The call is a write whose repetition would have another effect or another result."""
+
+
+@dataclass(frozen=True, slots=True)
+class Declaration:
+    """The rules of one RPC.
+
+    Request fields are written as dotted paths, which may pass through repeated fields.
+
+    Attributes:
+        path: The gRPC path, which is also the URL path of the JSON gateway.
+        idempotency: Whether clients may resend the request.
+        role: The role that the caller needs, or None if the RPC requires no authentication.
+        namespaces: The request field with the namespaces in which the caller needs the role.
+        keys: The request fields with the keys for which the caller needs the role.
+        key_prefix: The request field with a key prefix. The caller needs the role for all keys under it.
+        defaults_to_all: True if a request that names no namespace covers all namespaces.
+        first_message_only: True if the handler takes the scope of a stream from its first message alone.
+        audit: The action of the audit event, or None for no event. `z4sql.rpc.audit_events` can refine the
+            action and add details. The create handlers report their batches to the audit log themselves.
+        audit_aggregated: True if the audit log sums the events over a second, because programs make this call
+            frequently.
+        redacted: True if `z4sql.rpc.redaction` reduces the response for a caller without the ``read`` role.
+            If the RPC requires that role, the response is reduced unless the caller can read all namespaces.
+    """
+
+    path: str
+    idempotency: Idempotency
+    role: Literal["read", "produce", "consume", "operate", "admin"] | None
+    _: KW_ONLY
+    namespaces: str | None = None
+    keys: tuple[str, ...] = ()
+    key_prefix: str | None = None
+    defaults_to_all: bool = False
+    first_message_only: bool = False
+    audit: str | None = None
+    audit_aggregated: bool = False
+    redacted: bool = False
+
+
+_READ_ONLY, _IDEMPOTENT = Idempotency.READ_ONLY, Idempotency.IDEMPOTENT
+_WITH_ID, _UNSAFE = Idempotency.WITH_REQUEST_ID, Idempotency.UNSAFE
+
+
+class Rpc(StrEnum):
+    """The RPCs of the public API. A member is a string that equals the path of its RPC."""
+
+    declaration: Declaration
+
+    def __new__(cls, declaration: Declaration) -> Self:
+        member = str.__new__(cls, declaration.path)
+        member._value_ = declaration.path
+        member.declaration = declaration
+        return member
+
+    # Cluster administration
+    CHECK_HEALTH = Declaration("/z4.Admin/CheckHealth", _READ_ONLY, None)
+    GET_CLUSTER_ID = Declaration("/z4.Admin/GetClusterId", _READ_ONLY, None)
+    GET_CLUSTER_INFO = Declaration("/z4.Admin/GetClusterInfo", _READ_ONLY, "read", redacted=True)
+    GET_PLAN = Declaration("/z4.Admin/GetPlan", _READ_ONLY, "read")
+    GET_ROWS = Declaration(
+        "/z4.Admin/GetRows", _READ_ONLY, "read", namespaces="namespace", defaults_to_all=True
+    )
+    CHECK_STATE = Declaration("/z4.Admin/CheckState", _READ_ONLY, "read", defaults_to_all=True)
+    BACKUP = Declaration("/z4.Admin/Backup", _READ_ONLY, "admin", audit="backup")
+    ADD_CLUSTER_MEMBER = Declaration("/z4.Admin/AddClusterMember", _UNSAFE, "admin", audit="add_member")
+    REMOVE_CLUSTER_MEMBER = Declaration(
+        "/z4.Admin/RemoveClusterMember", _UNSAFE, "admin", audit="remove_member"
+    )
+    MOVE_LEADER = Declaration("/z4.Admin/MoveLeader", _IDEMPOTENT, "admin", audit="move_leader")
+    DRAIN_MEMBER = Declaration("/z4.Admin/DrainMember", _IDEMPOTENT, "admin", audit="drain_member")
+    SET_PLACEMENT = Declaration("/z4.Admin/SetPlacement", _IDEMPOTENT, "admin", audit="set_placement")
+    SET_FAULTS = Declaration("/z4.Admin/SetFaults", _IDEMPOTENT, "admin", audit="set_faults")
+    REGISTER_MEMBER = Declaration("/z4.Admin/RegisterMember", _IDEMPOTENT, "admin")
+    REPORT_MEMBER = Declaration("/z4.Admin/ReportMember", _IDEMPOTENT, "admin")
+
+    # Additional key-value stores
+    CREATE_SHARD = Declaration("/z4.Admin/CreateShard", _IDEMPOTENT, "admin", audit="create_shard")
+    DELETE_SHARD = Declaration("/z4.Admin/DeleteShard", _IDEMPOTENT, "admin", audit="delete_shard")
+    PLACE_REPLICA = Declaration("/z4.Admin/PlaceReplica", _IDEMPOTENT, "admin", audit="add_replica")
+    PROPOSE_TO_SHARD = Declaration(
+        "/z4.Admin/ProposeToShard", _WITH_ID, "admin", audit="write_keys", audit_aggregated=True
+    )
+    QUERY_SHARD = Declaration("/z4.Admin/QueryShard", _READ_ONLY, "admin")
+
+    # Namespaces
+    GET_NAMESPACE = Declaration("/z4.Admin/GetNamespace", _READ_ONLY, "read", namespaces="namespace")
+    LIST_NAMESPACES = Declaration("/z4.Admin/ListNamespaces", _READ_ONLY, "read")
+    UPDATE_NAMESPACE = Declaration(
+        "/z4.Admin/UpdateNamespace", _WITH_ID, "operate", namespaces="namespace", audit="set"
+    )
+    DELETE_NAMESPACE = Declaration(
+        "/z4.Admin/DeleteNamespace", _IDEMPOTENT, "operate", namespaces="namespace", audit="delete_namespace"
+    )
+    SET_LIMIT = Declaration(
+        "/z4.Admin/SetLimit", _IDEMPOTENT, "operate", namespaces="namespace", audit="set_limit"
+    )
+    LIST_LIMITS = Declaration("/z4.Admin/ListLimits", _READ_ONLY, "read", namespaces="namespace")
+    SET_QUOTA = Declaration("/z4.Admin/SetQuota", _IDEMPOTENT, "admin", audit="set_quota")
+    LIST_QUOTAS = Declaration("/z4.Admin/ListQuotas", _READ_ONLY, "read", namespaces="namespace")
+
+    # Tasks
+    CREATE_TASK = Declaration("/z4.Collection/CreateTask", _WITH_ID, "produce", namespaces="namespace")
+    CREATE_TASK_ASYNC = Declaration(
+        "/z4.Collection/CreateTaskAsync", _WITH_ID, "produce", namespaces="namespace"
+    )
+    CREATE_TASK_STREAM = Declaration(
+        "/z4.Collection/CreateTaskStream", _WITH_ID, "produce", namespaces="namespace"
+    )
+    CREATE_TASK_STREAM_ASYNC = Declaration(
+        "/z4.Collection/CreateTaskStreamAsync", _WITH_ID, "produce", namespaces="namespace"
+    )
+    CREATE_TASKS = Declaration(
+        "/z4.Collection/CreateTasks", _WITH_ID, "produce", namespaces="tasks.namespace"
+    )
+    CREATE_TASKS_STREAM = Declaration(
+        "/z4.Collection/CreateTasksStream", _WITH_ID, "produce", namespaces="tasks.namespace"
+    )
+    GET_TASK = Declaration("/z4.Collection/GetTask", _READ_ONLY, "read", namespaces="namespace")
+    WAIT_TASK = Declaration("/z4.Collection/WaitTask", _READ_ONLY, "read", namespaces="namespace")
+    LIST_TASKS = Declaration("/z4.Collection/ListTasks", _READ_ONLY, "read", namespaces="namespace")
+    CHANGE_TASK = Declaration(
+        "/z4.Collection/ChangeTask",
+        _WITH_ID,
+        "produce",
+        namespaces="namespace",
+        audit="change_task",
+        audit_aggregated=True,
+        redacted=True,
+    )
+    CHANGE_TASKS = Declaration(
+        "/z4.Collection/ChangeTasks", _UNSAFE, "operate", namespaces="namespace", audit="change_tasks"
+    )
+
+    # Delivery
+    CONSUME = Declaration(
+        "/z4.Queue/Consume", _WITH_ID, "consume", namespaces="start.namespaces", first_message_only=True
+    )
+    LEASE = Declaration("/z4.Queue/Lease", _WITH_ID, "consume", namespaces="namespaces")
+    SETTLE = Declaration("/z4.Queue/Settle", _IDEMPOTENT, "consume", namespaces="namespaces")
+
+    # The original Go API
+    GET_TASK_STREAM = Declaration(
+        "/z4.Collection/GetTaskStream", _UNSAFE, "consume", namespaces="namespace", first_message_only=True
+    )
+    PULL = Declaration("/z4.Queue/Pull", _UNSAFE, "consume", namespaces="reference.queue")
+    PUSH = Declaration("/z4.Queue/Push", _WITH_ID, "produce", namespaces="queue")
+    PUSH_STREAM = Declaration("/z4.Queue/PushStream", _WITH_ID, "produce", namespaces="queue")
+    GET = Declaration("/z4.Queue/Get", _READ_ONLY, "read", namespaces="reference.queue")
+    DELETE = Declaration(
+        "/z4.Queue/Delete",
+        _IDEMPOTENT,
+        "produce",
+        namespaces="reference.queue",
+        audit="remove",
+        audit_aggregated=True,
+    )
+
+    # Schedules
+    GET_SCHEDULE = Declaration("/z4.Schedules/GetSchedule", _READ_ONLY, "read", namespaces="namespace")
+    LIST_SCHEDULES = Declaration("/z4.Schedules/ListSchedules", _READ_ONLY, "read", namespaces="namespace")
+    SET_SCHEDULE = Declaration(
+        "/z4.Schedules/SetSchedule",
+        _IDEMPOTENT,
+        "produce",
+        namespaces="schedule.namespace",
+        audit="set_schedule",
+        redacted=True,
+    )
+    CHANGE_SCHEDULE = Declaration(
+        "/z4.Schedules/ChangeSchedule",
+        _WITH_ID,
+        "produce",
+        namespaces="namespace",
+        audit="change_schedule",
+        redacted=True,
+    )
+
+    # Archives
+    GET_ARCHIVE = Declaration("/z4.Archives/GetArchive", _READ_ONLY, "read", namespaces="namespace")
+    READ_FINISHED = Declaration("/z4.Archives/ReadFinished", _READ_ONLY, "read", namespaces="namespace")
+    SET_ARCHIVE = Declaration(
+        "/z4.Archives/SetArchive",
+        _IDEMPOTENT,
+        "operate",
+        namespaces="archive.namespace",
+        audit="set_archive",
+        audit_aggregated=True,
+    )
+
+    # Keys
+    GET_KEY = Declaration("/z4.KeyValue/GetKey", _READ_ONLY, "read", keys=("key",))
+    LIST_KEYS = Declaration("/z4.KeyValue/ListKeys", _READ_ONLY, "read", key_prefix="prefix")
+    WATCH_KEYS = Declaration(
+        "/z4.KeyValue/WatchKeys", _READ_ONLY, "read", key_prefix="prefix", first_message_only=True
+    )
+    SET_KEY = Declaration(
+        "/z4.KeyValue/SetKey",
+        _WITH_ID,
+        "produce",
+        keys=("key", "lease"),
+        audit="write_keys",
+        audit_aggregated=True,
+    )
+    DELETE_KEY = Declaration(
+        "/z4.KeyValue/DeleteKey",
+        _WITH_ID,
+        "produce",
+        keys=("key",),
+        audit="write_keys",
+        audit_aggregated=True,
+    )
+    WRITE_KEYS = Declaration(
+        "/z4.KeyValue/WriteKeys",
+        _WITH_ID,
+        "produce",
+        keys=("operations.set.key", "operations.set.lease", "operations.delete.key", "conditions.key"),
+        audit="write_keys",
+        audit_aggregated=True,
+    )
+    KEEP_LEASE = Declaration("/z4.KeyValue/KeepLease", _IDEMPOTENT, "produce", keys=("name",))
+    END_LEASE = Declaration(
+        "/z4.KeyValue/EndLease", _WITH_ID, "produce", keys=("name",), audit="end_lease", audit_aggregated=True
+    )
+
+
+DECLARATIONS: Final[dict[str, Declaration]] = {rpc.declaration.path: rpc.declaration for rpc in Rpc}
+"""The declarations by path."""

@@ -137,7 +137,7 @@ def leaves(value: object, name: str = "") -> Iterator[tuple[str, object]]:
 
 
 PERMITTED_FIELDS = {
-    *("id", "task_id", "number", "lease_token"),
+    *("id", "task_id", "number", "lease_token", "cluster_id"),
     *("state", "paused", "changed", "ended"),
     *("etag", "version", "index"),
     *("forwarded_to", "leader_service_address", "status", "message", "reason", "field"),
@@ -209,6 +209,7 @@ def plant_secrets(peer: PeerProcess, namespace: str) -> Mapping[str, list[Json]]
         "/z4.Queue/Lease": [{"namespaces": [namespace], "tasks_max": 0}],
         "/z4.Queue/Settle": [{"namespaces": [namespace], "acks": [{"lease_token": "1"}]}],
         "/z4.Admin/CheckHealth": [{}],
+        "/z4.Admin/GetClusterId": [{}],
     }
 
 

@@ -10,6 +10,7 @@ from tests.system.idle_process import within
 from z4sql.cli.cluster import members
 from z4sql.cli.cluster.members import DIFFERENT, EQUAL, NOT_COMPARED, MemberState, check, judge, table
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 
 _TIMEOUT_S = 5.0
 A9, B9, A8 = MemberState("a", 9, "x"), MemberState("b", 9, "x"), MemberState("a", 8, "w")
@@ -72,21 +73,21 @@ def test_a_member_that_cannot_tell_its_state_is_asked_once(
 
     def call(_address: str, method: str, *_: object) -> bytes:
         asked.append(method)
-        if method == "CheckState":
+        if method == Rpc.CHECK_STATE:
             raise Defect
         return pb.ClusterInfo(server_id="peer1").SerializeToString()
 
     monkeypatch.setattr(members, "_call_member", call)
     assert check("127.0.0.1:1", 60) == NOT_COMPARED
-    assert asked.count("CheckState") == 1 and "internal error 7" in capsys.readouterr().err
+    assert asked.count(Rpc.CHECK_STATE) == 1 and "internal error 7" in capsys.readouterr().err
 
 
 def test_a_member_that_lost_its_membership_is_not_waited_for(capsys: pytest.CaptureFixture[str]) -> None:
     """Its data was moved away, say, and nobody has added it again."""
     lost = pb.ClusterInfo(server_id="peer2", absence="it waits to be added to a cluster")
-    with answering({"GetClusterInfo": lost.SerializeToString()}) as emptied:
+    with answering({Rpc.GET_CLUSTER_INFO: lost.SerializeToString()}) as emptied:
         there = pb.ClusterInfo(server_id="peer1", cluster_id="ours")
         there.members.add(id="peer2", service_address=emptied)
-        with answering({"GetClusterInfo": there.SerializeToString()}) as target, within(_TIMEOUT_S):
+        with answering({Rpc.GET_CLUSTER_INFO: there.SerializeToString()}) as target, within(_TIMEOUT_S):
             assert check(target, 60) == NOT_COMPARED
     assert "not compared: peer2 is a member of no cluster now" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""``python -m z4sql.sql``: the SQL process of a peer, which the peer starts itself."""
+"""Entry point of the SQL process (``python -m z4sql.sql``), which a peer starts automatically."""
 
 from __future__ import annotations
 
@@ -18,7 +18,11 @@ with pause_garbage_collection():
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Serve until told to stop, or until standard input ends. Exit code 1: it could not listen."""
+    """Parse the command line and serve SQL until SIGTERM, SIGINT or the end of standard input.
+
+    Returns:
+        The exit code: 0 after a normal shutdown, or 1 if a listening socket could not be opened.
+    """
     parser = argparse.ArgumentParser(prog="python -m z4sql.sql", description=__doc__)
     parser.add_argument("--feed", type=Path, required=True, metavar="SOCKET", help="the peer's feed")
     parser.add_argument(
@@ -52,5 +56,6 @@ if __name__ == "__main__":
     code = main()
     sys.stdout.flush()
     sys.stderr.flush()
-    # Everything is closed. The binding of the engine would go on to print a page about types of its own.
+    # Everything is already closed. Skip interpreter shutdown, during which DuckDB's Python binding would
+    # print a long report about its own types.
     os._exit(code)

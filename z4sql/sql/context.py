@@ -1,4 +1,7 @@
-"""What a statement may depend on besides its text: clock, zone, session; fixed while it runs."""
+"""Defines the inputs of a statement other than its text, such as the time and session settings.
+
+These inputs do not change while the statement runs.
+"""
 
 from __future__ import annotations
 
@@ -13,19 +16,28 @@ from z4sql.sql.values.types import Collation, TableDefinition
 
 
 class Consistency(Enum):
+    """The read consistency level of a query.
+
+    ``LOCAL`` reads the local copy of the tasks, which may be stale. ``LINEARIZABLE`` first waits until the
+    copy includes every write that was committed before the query started.
+    """
+
     LOCAL = "local"
     LINEARIZABLE = "linearizable"
 
 
 @dataclass(slots=True, frozen=True)
 class ResourceLimits:
-    """What one query may use. 0 = no limit, but for those that are always limited."""
+    """The time, row and size limits of one query.
+
+    A value of 0 disables ``execution_time_ms``, ``scanned_rows_max`` or ``result_bytes_max``.
+    """
 
     execution_time_ms: int = 30_000
     scanned_rows_max: int = 20_000_000
     result_bytes_max: int = 4 << 30
     select_limit: int | None = None
-    """Rows of queries without a LIMIT of their own; 0 is none of them."""
+    """Maximum rows returned by a query that has no LIMIT clause. None means no limit, and 0 means no rows."""
 
 
 class CopyPosition(Protocol):
@@ -39,7 +51,7 @@ class CopyPosition(Protocol):
 
 
 class FixedPosition(NamedTuple):
-    """A `CopyPosition` for statements that run without a copy."""
+    """A constant `CopyPosition`, for statements that run without a copy of the tasks."""
 
     applied_index: int = 0
     lag_ms: int = 0
@@ -50,10 +62,14 @@ NO_COPY: Final = FixedPosition()
 
 @dataclass(slots=True, frozen=True)
 class StatementContext:
-    """``now_us`` is UTC; NOW() shows it in ``time_zone``. ``variable`` looks up ``@@name`` (lower case).
+    """The current time, session settings and permissions with which one statement runs.
 
-    Of ``global.name`` it gives the server's value. ``variable`` raises `SqlError` 1193 for unknown names.
-    ``sql_mode`` is a set of upper-case flags.
+    Attributes:
+        now_us: The start of the statement, in microseconds since the Unix epoch. NOW() converts it to
+            ``time_zone``.
+        sql_mode: The enabled SQL modes, in upper case.
+        variable: A function that returns the system variable ``@@name``, given its lower-case name. The form
+            ``global.name`` returns the global value. An unknown name raises `SqlError` 1193.
     """
 
     now_us: int
@@ -64,7 +80,7 @@ class StatementContext:
     connection_id: int = 1
     sql_mode: frozenset[str] = frozenset({"ONLY_FULL_GROUP_BY"})
     collation: Collation = Collation.AI_CI
-    """Of constants: what SET NAMES and ``collation_connection`` say."""
+    """The collation of string literals, as set by SET NAMES or ``collation_connection``."""
     variable: Callable[[str], object] | None = None
     user_variables: Mapping[str, object] = field(default_factory=dict)
     found_rows: int = 0
@@ -72,17 +88,20 @@ class StatementContext:
     limits: ResourceLimits = ResourceLimits()
     consistency: Consistency = Consistency.LOCAL
     grant: Grant = EVERYTHING
-    """The namespaces that the user may see."""
+    """The user's permissions, which determine the namespaces that are visible."""
     position: CopyPosition = NO_COPY
 
 
 class Catalog(Protocol):
-    """Which tables there are."""
+    """The interface for looking up databases and table definitions."""
 
     def databases(self) -> list[str]: ...
 
     def table(self, database: str, name: str) -> TableDefinition | None:
-        """The table of that name or alias (``task`` for ``tasks``), without regard to case."""
+        """Return the table with this name or alias (such as ``task`` for ``tasks``), or None.
+
+        Names are case-insensitive.
+        """
         ...
 
     def tables(self, database: str) -> list[TableDefinition]: ...

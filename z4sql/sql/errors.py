@@ -1,7 +1,9 @@
-"""SQL errors with MySQL's numbers, states and texts (MySQL manual: Server Error Message Reference).
+"""SQL errors with MySQL's error numbers, SQLSTATE values and messages.
 
-Each says what went wrong in the client's terms; none carries Python text. Classes are those that somebody
-tells apart; the words of all others are in ``errors.txt``, by their numbers.
+Messages are written for the client and never include the text of a Python exception. An error has a class
+only if callers need to distinguish it. All other messages are listed by number in ``errors.txt``.
+
+MySQL manual: Server Error Message Reference.
 """
 
 from __future__ import annotations
@@ -13,9 +15,13 @@ from typing import Final
 
 
 class SqlError(Exception):
-    """An error packet: ``code`` (errno), ``state`` (SQLSTATE, 5 characters), ``message``.
+    """An error that is sent to the client as a MySQL error packet.
 
-    ``text``: the message of a class of errors, with places for what it is given.
+    Attributes:
+        code: The MySQL error number.
+        state: The five-character SQLSTATE.
+        text: The message template of the class. The constructor's positional arguments fill its placeholders.
+        message: The formatted message.
     """
 
     code = 1105
@@ -43,27 +49,29 @@ def _messages() -> Iterator[tuple[int, tuple[str, str]]]:
 
 
 _MESSAGES: Final = dict(_messages())
-"""SQLSTATE and words by MySQL's number, with places for what an error is told."""
+"""The SQLSTATE and message template for each MySQL error number."""
 
 
 def mysql_error(code: int, *told: object) -> SqlError:
-    """An error in MySQL's words for it."""
+    """Create the MySQL error ``code``, with ``told`` as the arguments of its message template."""
     state, text = _MESSAGES[code]
     return SqlError(text.format(*told), code=code, state=state)
 
 
 class SyntaxProblem(SqlError):
+    """The statement has a syntax error."""
+
     code, state = 1064, "42000"
 
 
 class Unsupported(SqlError):
-    """Known to MySQL, not built here."""
+    """The statement uses a MySQL feature that is not implemented."""
 
     code, state = 1235, "42000"
 
 
 def unsupported(what: str, by: str = "z4") -> Unsupported:
-    """That nobody built ``what``, here or in MySQL."""
+    """Create error 1235, which reports that the product ``by`` does not support the feature ``what``."""
     return Unsupported(f"This version of {by} doesn't yet support '{what}'")
 
 
@@ -89,6 +97,8 @@ class UnknownFunction(SqlError):
 
 
 class ReadOnly(SqlError):
+    """The statement would modify data, but the SQL interface is read-only."""
+
     code, state = 1290, "HY000"
     text = (
         "The MySQL server is running with the --read-only option so it cannot execute this "
@@ -97,9 +107,10 @@ class ReadOnly(SqlError):
 
 
 class Unbounded(SqlError):
-    """A reference to `tasks` does not bound namespace and deliver_at.
+    """A query reads the ``tasks`` table without restricting ``namespace`` and ``deliver_at``.
 
-    ``corrected``: the whole statement with the bounds that it lacks, where these could be added.
+    Attributes:
+        corrected: The full statement with the missing conditions added, or None if they could not be added.
     """
 
     code, state = 1104, "42000"
@@ -110,11 +121,13 @@ class Unbounded(SqlError):
 
 
 class LimitExceeded(SqlError):
+    """The query exceeded a limit on memory, scanned rows or size."""
+
     code, state = 1104, "42000"
 
 
 class BadTemporal(SqlError):
-    """A literal that is no date or time."""
+    """A literal is not a valid date or time."""
 
     code, state = 1525, "HY000"
 
@@ -130,17 +143,20 @@ class TimedOut(SqlError):
 
 
 class CopyUnavailable(SqlError):
-    """There is no copy to read, or it did not get far enough in time: retry."""
+    """The local copy of the tasks is unavailable or did not catch up in time. Retrying is safe."""
 
     code, state = 1205, "HY000"
     text = "{}; try restarting transaction"
 
 
-# What nobody may do over SQL: administration of the server.
+# Errors for server administration, which is not permitted over SQL.
 
 
 def access_denied(privileges: str) -> SqlError:
-    """Error 1227; drivers read it as a missing privilege, not as a broken server."""
+    """Create error 1227 (access denied) for an operation that requires ``privileges``.
+
+    Drivers interpret this error as a missing privilege rather than as a server failure.
+    """
     return SqlError(
         f"Access denied; you need (at least one of) the {privileges} privilege(s) for this operation",
         code=1227,
@@ -152,7 +168,11 @@ _MARK = "refused by z4: "
 
 
 class Rejected(SqlError):
-    """Raised by a function that the engine calls. The engine passes on nothing of an error but its text."""
+    """An SQL error raised by a Python function that DuckDB calls.
+
+    DuckDB preserves only the text of an exception, so ``str()`` encodes the code, state and message.
+    `refusal` decodes them.
+    """
 
     def __init__(self, code: int, message: str, state: str = "HY000") -> None:
         super().__init__(message, code=code, state=state)
@@ -162,13 +182,16 @@ class Rejected(SqlError):
 
 
 def refused(code: int, *told: object) -> Rejected:
-    """As `mysql_error`, for functions that the engine calls."""
+    """Create the MySQL error ``code`` as a `Rejected`, for Python functions that DuckDB calls.
+
+    The arguments ``told`` fill the placeholders of the message template.
+    """
     state, text = _MESSAGES[code]
     return Rejected(code, text.format(*told), state)
 
 
 def refusal(text: str) -> SqlError | None:
-    """The error of a function inside what the engine says; None where it is another error."""
+    """Decode the `Rejected` error embedded in a DuckDB error message, or return None if there is none."""
     _, mark, told = text.partition(_MARK)
     if not mark:
         return None
@@ -176,5 +199,5 @@ def refusal(text: str) -> SqlError | None:
         (code, state, message), _ = json.JSONDecoder().raw_decode(told)
         return SqlError(str(message), code=int(code), state=str(state))
     except (TypeError, ValueError):
-        # A client's own text, which another error quotes.
+        # The marker came from a client's string, which an unrelated error message quotes.
         return None

@@ -1,7 +1,7 @@
-"""The SQL process: a follower copy of its peer's state, the engine, and the listener for MySQL clients.
+"""Runs the SQL process: a copy of the peer's state, the query engine and the MySQL listener.
 
-It is a process of its own so that no query, however bad, can hold up consensus or delivery: it is nicer, its
-memory is bounded, and it ends with its peer.
+SQL runs in a separate process so that no query can delay consensus or task delivery. The process has a lower
+CPU priority and a memory limit, and it exits when its peer does.
 """
 
 from __future__ import annotations
@@ -46,7 +46,10 @@ from z4sql.sql.wire.stream import WireSettings
 
 _NICENESS: Final = 5
 _OOM_SCORE: Final = 300
-"""Where memory runs out, the kernel ends this process, which comes back, before the peer: proc(5)."""
+"""Increment for ``oom_score_adj``, so that the OOM killer picks this process before the peer.
+
+The peer then restarts the process. See proc(5).
+"""
 _OOM_SCORE_MAX: Final = 1000
 _OWN_BYTES: Final = 768 << 20
 """Allowance for everything but queries: the copy's write buffers, caches, connections and thread stacks."""
@@ -59,9 +62,13 @@ _log = structlog.get_logger()
 
 @dataclass(slots=True, frozen=True)
 class ProcessOptions:
-    """``feed``: the peer's socket. ``json_socket``: where the peer asks for its HTTP clients, if it does.
+    """The command-line options of the SQL process.
 
-    ``memory_limit_mb``: of the engine, for all queries together.
+    Attributes:
+        feed: The Unix socket on which the peer serves its change feed.
+        json_socket: The Unix socket on which to accept the queries that the peer forwards for its HTTP
+            clients, or None to disable it.
+        memory_limit_mb: The engine's memory limit, shared by all running queries.
     """
 
     feed: Path
@@ -76,11 +83,15 @@ class ProcessOptions:
     tls_required: bool = False
     tls_required_remotely: bool = False
     reporting: bool = False
-    """Whether the parent wants to be told of what clients ask, on standard output."""
+    """Whether to report client activity to the parent process on standard output."""
 
 
 def run(options: ProcessOptions) -> int:
-    """Serve until a signal, or the end of standard input or of the parent. Returns the exit code."""
+    """Serve SQL until SIGTERM or SIGINT arrives, standard input closes, or the parent process exits.
+
+    Returns:
+        The exit code: 0 after a normal shutdown, or 1 if a listening socket could not be opened.
+    """
     configure_logging(debug=options.debug)
     tune_memory(middle_generation_threshold=20)
     _bind_to_parent()
@@ -96,7 +107,8 @@ async def _serve(options: ProcessOptions) -> int:
     loop.set_default_executor(ThreadPoolExecutor(options.queries_max + 2))
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopping.set)
-    # Sent to the peer's whole process group: the files are looked at in every login anyway.
+    # SIGHUP may be sent to the peer's whole process group. This process does not need to reload, because
+    # every login checks the files for changes.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     copy = FollowerCopy(options.feed, options.feed.with_name("copy"))
     engine = Engine(options.memory_limit_mb)
@@ -153,14 +165,14 @@ async def _serve(options: ProcessOptions) -> int:
 
 
 def _tell_parent(event: Mapping[str, object]) -> None:
-    """The parent reads standard output; logs go to standard error."""
-    # That it has ended is noticed on standard input.
+    """Send an event to the parent as a line of JSON on standard output. Logs use standard error."""
+    # If the parent has exited, `_watch_parent` detects that on standard input.
     with contextlib.suppress(BrokenPipeError):
         os.write(sys.stdout.fileno(), json.dumps(event).encode() + b"\n")
 
 
 async def _report(meter: Meter, connections: ConnectionRegistry, port: int) -> None:
-    """Tell the parent what clients did, once a second."""
+    """Report query and connection counts to the parent once per second, unless nothing changed."""
     told = 0
     while True:
         await asyncio.sleep(_REPORT_S)
@@ -172,7 +184,7 @@ async def _report(meter: Meter, connections: ConnectionRegistry, port: int) -> N
 
 
 async def _watch_parent(stopping: asyncio.Event) -> None:
-    """Stop at the end of standard input, if that is the parent's pipe."""
+    """Set ``stopping`` when standard input closes, provided that it is a pipe or a socket."""
     mode = os.fstat(sys.stdin.fileno()).st_mode
     if not stat.S_ISFIFO(mode) and not stat.S_ISSOCK(mode):
         return
@@ -185,7 +197,10 @@ async def _watch_parent(stopping: asyncio.Event) -> None:
 
 
 def _bind_to_parent() -> None:
-    """Ask the kernel for SIGTERM when the parent dies, on Linux; elsewhere standard input has to do."""
+    """Request SIGTERM from the kernel when the parent process exits.
+
+    This works only on Linux. Other systems rely on `_watch_parent`.
+    """
     if not sys.platform.startswith("linux"):
         return
     with contextlib.suppress(OSError, AttributeError):

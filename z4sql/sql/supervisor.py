@@ -1,4 +1,4 @@
-"""Keeps a peer's SQL process running, and never goes down with it."""
+"""Starts and restarts a peer's SQL process. A failure of that process never stops the peer."""
 
 from __future__ import annotations
 
@@ -18,14 +18,17 @@ _PAUSE_MAX_S: Final = 10.0
 _STABLE_S: Final = 30.0
 _STOP_TIMEOUT_S: Final = 5.0
 GIVING_BACK: Final = {"DUCKDB_JE_MALLOC_CONF": "retain:false,dirty_decay_ms:1000,muzzy_decay_ms:0"}
-"""The engine's allocator would keep all memory that a query ever took, and so the process reach its limits
-for good: jemalloc(3), ``opt.retain``."""
+"""Environment variables that configure DuckDB's allocator to return freed memory to the kernel.
+
+By default it retains all memory that any query has used, so the process would stay at its memory limit
+permanently. See ``opt.retain`` in jemalloc(3).
+"""
 
 _log = structlog.get_logger()
 
 
 class SqlSupervisor:
-    """Starts ``python -m z4sql.sql`` and starts it again, with growing pauses, whenever it ends."""
+    """Runs ``python -m z4sql.sql`` and restarts it with exponential backoff whenever it exits."""
 
     def __init__(
         self,
@@ -38,15 +41,23 @@ class SqlSupervisor:
         command: Sequence[str] | None = None,
         on_counts: Callable[[Mapping[str, Any]], None] | None = None,
     ) -> None:
-        """``security``: the process's flags for users and TLS.
+        """Configure the process without starting it.
 
-        ``on_counts``: what clients did since the last time; see `z4sql.sql.statements.metering.Meter.take`.
+        Args:
+            socket_path: The Unix socket of the peer's change feed.
+            host: The address on which to listen for MySQL clients.
+            port: The port for MySQL clients, or 0 to pick a free port.
+            debug: Whether the process logs at debug level.
+            security: Additional command-line flags for authentication and TLS.
+            command: A command to run instead of ``python -m z4sql.sql``.
+            on_counts: A callback that receives the client activity since the previous call. See
+                `z4sql.sql.statements.metering.Meter.take`.
         """
         self._on_counts = on_counts
         self.feed_socket = socket_path
         """The Unix socket on which the peer serves its change feed to the process."""
         self.json_socket = socket_path.with_name("queries")
-        """Where the process answers queries in JSON."""
+        """The Unix socket on which the process serves queries in JSON."""
         self._command = [
             *(command or (sys.executable, "-P", "-m", "z4sql.sql")),
             *("--feed", str(socket_path), "--json", str(self.json_socket)),
@@ -59,12 +70,12 @@ class SqlSupervisor:
         self._process: asyncio.subprocess.Process | None = None
         self._ready = asyncio.Event()
         self.port = port
-        """Where it listens; known when 0 was asked for as soon as it is `running`."""
+        """The port for MySQL clients. If 0 was requested, this is the actual port once `running` is true."""
         self.restarts = 0
 
     @property
     def running(self) -> bool:
-        """Whether clients are served."""
+        """Whether the process is ready to serve clients."""
         return self._ready.is_set()
 
     @property
@@ -72,16 +83,20 @@ class SqlSupervisor:
         return self._process.pid if self._process is not None else None
 
     async def start(self) -> None:
-        """Begin; returns at once."""
+        """Start the process in the background, without waiting for it to become ready."""
         self._task = asyncio.create_task(self._run(), name="sql supervisor")
 
     async def wait_ready(self, timeout_s: float) -> int:
-        """The port, once clients are served. :raises TimeoutError:"""
+        """Wait until the process is ready to serve clients, and return its port.
+
+        Raises:
+            TimeoutError: If the process is not ready within ``timeout_s`` seconds.
+        """
         await asyncio.wait_for(self._ready.wait(), timeout_s)
         return self.port
 
     async def stop(self) -> None:
-        """End the process: SIGTERM, then SIGKILL."""
+        """Stop the process with SIGTERM, or with SIGKILL if it does not exit within five seconds."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -117,7 +132,7 @@ class SqlSupervisor:
             self.restarts += 1
 
     async def _run_once(self) -> int:
-        # The process ends when its standard input does: it cannot outlive this one.
+        # The child exits when its standard input closes, so it cannot outlive this process.
         process = self._process = await asyncio.create_subprocess_exec(
             *self._command,
             stdin=asyncio.subprocess.PIPE,

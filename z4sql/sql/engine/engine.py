@@ -1,4 +1,4 @@
-"""DuckDB, locked down: it sees the text that the lowering made and the relations handed to it."""
+"""Runs queries in a sandboxed DuckDB, which sees only lowered SQL and the relations passed to it."""
 
 from __future__ import annotations
 
@@ -30,10 +30,11 @@ _RETAINED_BYTES_MAX: Final = 64 << 20
 _ALLOCATION_FAILED: Final = re.compile(r"MemoryError|bad_alloc|(?:m|re)alloc of size")
 
 _STABLE: Final = "stable"
-"""Schema in which functions that warn have the same names, but are declared as those that do not.
+"""The schema that holds non-volatile variants of the functions that raise warnings.
 
-The engine works out each call of a function that it takes for volatile, as warnings want, but lets none stand
-in the keys of a window.
+Those functions are normally declared volatile, so that DuckDB evaluates every call and no warning is lost.
+DuckDB rejects volatile functions in the keys of a window, so such a query is retried with this schema, where
+the variants have the same names.
 """
 
 _STREAMED_KINDS: Final[dict[str, type[Exception]]] = {
@@ -48,7 +49,7 @@ _log = structlog.get_logger()
 
 
 class Engine:
-    """One database per process; each running query has a cursor of its own."""
+    """The in-memory DuckDB database of the process. Each running query uses a separate cursor."""
 
     def __init__(self, memory_limit_mb: int = 512) -> None:
         self._memory_limit_mb = memory_limit_mb
@@ -85,7 +86,7 @@ class Engine:
 
     @contextmanager
     def members(self) -> Iterator[MemberExtractor]:
-        """An extractor of members of metadata, for one thread."""
+        """Provide a `MemberExtractor` with a dedicated cursor, for use by a single thread."""
         with self._cursor() as cursor:
             yield MemberExtractor(cursor)
 
@@ -93,7 +94,7 @@ class Engine:
         self._connection.close()
 
     def _define(self) -> None:
-        """The functions and macros that the lowering calls."""
+        """Install the Python functions and the macros that lowered queries call."""
         self._connection.execute(f"create schema {_STABLE}")
         for code in python_code():
             self._create(code, code.name, volatile=code.warns)
@@ -153,17 +154,25 @@ def _release_free_memory() -> None:
 
 
 class MemberExtractor:
-    """Members of flat JSON documents, exactly as a query would extract them."""
+    """Extracts members of flat JSON documents with DuckDB, so that the values match those of a query."""
 
     def __init__(self, cursor: duckdb.DuckDBPyConnection) -> None:
         self._cursor = cursor
 
     def members(self, metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]:
-        """For each leg of a JSON pointer a dictionary column: the member's text, NULL where there is none."""
+        """Extract top-level members from a column of JSON documents.
+
+        Args:
+            metadata: The JSON documents.
+            legs: The member names, each escaped as one segment of a JSON pointer.
+
+        Returns:
+            One dictionary-encoded string column for each name, with NULL for documents that lack the member.
+        """
         pointers = ["'/" + leg.replace("'", "''") + "'" for leg in legs]
         listed = ", ".join(f"found[{at + 1}] as m{at}" for at in range(len(legs)))
         self._cursor.register("documents", pa.table({"document": metadata}))
-        # All members at once: a document is parsed once for each call.
+        # Extract all members in one call, because each call parses the document again.
         extracted = f"json_extract_string(document, [{', '.join(pointers)}])"
         sql = f"select {listed} from (select {extracted} as found from documents)"  # noqa: S608 - quoted above
         found = self._cursor.sql(sql).to_arrow_table()
@@ -188,7 +197,11 @@ def _merge_batches(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch
 
 
 def _kind(error: Exception) -> type[Exception]:
-    """The class of an engine's error. Behind the first batch they come through Arrow, as text alone."""
+    """Return the exception class of a DuckDB error.
+
+    After the first batch, errors arrive through Arrow as `OSError`, so the class is inferred from the
+    message.
+    """
     if isinstance(error, OSError):
         for words, kind in _STREAMED_KINDS.items():
             if str(error).startswith(words):
@@ -197,7 +210,7 @@ def _kind(error: Exception) -> type[Exception]:
 
 
 class RunningQuery:
-    """``batches`` is walked in one thread; ``cancel`` may be called from any."""
+    """A query in DuckDB. One thread iterates over `batches`, and any thread may call `cancel`."""
 
     def __init__(
         self,
@@ -216,7 +229,11 @@ class RunningQuery:
         self._start_bytes = 0
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        """Batches of the result, as they are produced. :raises SqlError:"""
+        """Execute the query and yield the batches of its result as they are produced.
+
+        Raises:
+            SqlError: If the query fails or is canceled. DuckDB's errors are converted to MySQL's.
+        """
         self._start_bytes, _ = process_memory()
         start_budget(self._memory_limit_mb, self._start_bytes)
         try:

@@ -1,4 +1,4 @@
-"""The lowering of one statement: its state, and the walk over expressions."""
+"""Translates expression trees for DuckDB, and holds the state of the statement being translated."""
 
 from __future__ import annotations
 
@@ -30,9 +30,12 @@ from z4sql.sql.values.types import Kind, SqlType, TableDefinition
 
 @dataclass(slots=True, frozen=True)
 class Cte:
-    """What a WITH defines. ``source``: its name for the engine.
+    """A common table expression, defined by a WITH clause.
 
-    ``step``: in its own definition, the column in which the engine counts how often that was repeated.
+    Attributes:
+        source: The name of the table in the generated SQL.
+        step: The column that counts the iterations of a recursive CTE. It is set only for references from
+            within the CTE's own definition.
     """
 
     source: str
@@ -41,9 +44,13 @@ class Cte:
 
 @dataclass(slots=True, frozen=True)
 class Grouped:
-    """An expression of GROUP BY: ``raw`` is its node for the engine, ``shown`` what stands for it.
+    """An expression in a GROUP BY clause.
 
-    ``rolled_up``: the key that WITH ROLLUP leaves out of some rows.
+    Attributes:
+        node: The expression in the syntax tree.
+        raw: Its translation, evaluated for each input row.
+        shown: The translation that replaces it in clauses that are evaluated after grouping.
+        rolled_up: With WITH ROLLUP, the grouping key, which is NULL in super-aggregate rows.
     """
 
     node: exp.Expression
@@ -54,33 +61,39 @@ class Grouped:
 
 @dataclass(slots=True)
 class Scope:
-    """One SELECT, or the result of a query expression that ORDER BY names."""
+    """The grouping state of one SELECT, or of the result of a query expression that ORDER BY refers to."""
 
     block: QueryBlock
     grouped: list[Grouped] = field(default_factory=list)
     aggregated: bool = False
-    """Whether rows are groups from here on."""
+    """Whether the clauses that remain to be lowered operate on groups rather than on input rows."""
     in_aggregate: bool = False
-    """Whether the query stands in the argument of an aggregate, which sees the rows of each group."""
+    """Whether this query is inside the argument of an aggregate, where it sees the ungrouped outer rows."""
     loose: bool = False
-    """Whether ungrouped columns stand for those of some row of the group."""
+    """Whether an ungrouped column takes its value from an arbitrary row of the group, instead of failing."""
     determined: frozenset[BoundColumn] = frozenset()
-    """The columns with one value in each group."""
+    """The columns that have a single value in each group."""
     ungrouped: list[str] = field(default_factory=list)
-    """Columns that were used where a group has several values of them, as MySQL names them in errors."""
+    """The referenced columns that may have several values per group, named as in MySQL's error messages."""
 
 
 ONLY_FULL_GROUP_BY = "ONLY_FULL_GROUP_BY"
 
 
 def one_of_group(value: Typed) -> Typed:
-    """The value of some row of the group, as MySQL gives without ONLY_FULL_GROUP_BY."""
+    """Return ``value`` for an arbitrary row of the group, as MySQL does without ONLY_FULL_GROUP_BY."""
     stored = None if value.stored is None else call("first", value.stored)
     return Typed(call("first", value), value.type, stored=stored)
 
 
 def not_in_group(place: str, column: str, *, grouped: bool) -> SqlError:
-    """``place``: what names the column that has no single value, as ``expression #1 of SELECT list``."""
+    """Create the error for a column that is neither grouped nor aggregated.
+
+    Args:
+        place: The location of the reference, such as ``expression #1 of SELECT list``.
+        column: The name of the column.
+        grouped: Whether the query has a GROUP BY clause. The error is 1055 if it has, and 1140 otherwise.
+    """
     if not grouped:
         message = f"In aggregated query without GROUP BY, {place} contains nonaggregated column '{column}'"
         code = 1140
@@ -100,21 +113,26 @@ _DEPTH_MAX = 200
 
 @dataclass(slots=True)
 class LoweredQuery:
-    """``query`` is what was lowered; its types tell how many columns there are."""
+    """A query or subquery translated for DuckDB.
+
+    Attributes:
+        node: The generated SQL.
+        query: The original syntax tree, whose inferred types describe the result columns.
+    """
 
     node: Node
     query: exp.Expression
     sides: tuple[LoweredQuery, ...] = ()
-    """Of a plain UNION: what it unites. Where it is part of another UNION, all of these have one type."""
+    """The operands, if this is a plain UNION. An enclosing UNION converts all of them to its own types."""
     distinct: bool = False
-    """Whether a UNION drops rows that are there already."""
+    """Whether this is a UNION that removes duplicate rows."""
     row: tuple[Value, ...] | None = None
-    """All that it gives, where that is one row of constants."""
+    """The result, if it is a single row of constants."""
 
 
 @dataclass(slots=True)
 class SourceUse:
-    """A table that the statement reads: its name for the engine, and the columns it needs."""
+    """A table that the statement reads, with its name in the generated SQL and the required columns."""
 
     name: str
     table: TableDefinition
@@ -128,10 +146,14 @@ _handlers: dict[type[exp.Expression], tuple[NodeHandler, frozenset[str]]] = {}
 
 
 def lowers(*kinds: type[exp.Expression], reads: str, gives: Rule | None = None) -> Callable[[N], N]:
-    """Register a handler; ``reads`` are the arguments of the node that it takes into account.
+    """Return a decorator that registers a function as the translator of syntax tree nodes.
 
-    A node with any other argument set is refused: `Like(negate=True)` once inverted an answer in silence.
-    ``gives``: the type of the node; that of names and queries is known.
+    Args:
+        kinds: The sqlglot node classes that the function handles.
+        reads: The space-separated node arguments that the function takes into account. A node with any other
+            argument set is rejected, because ignoring one, such as ``negate`` of ``Like``, would silently
+            produce a wrong result.
+        gives: The rule that infers the node's type. Names and queries need none.
     """
 
     def register(handler: N) -> N:
@@ -146,37 +168,40 @@ def lowers(*kinds: type[exp.Expression], reads: str, gives: Rule | None = None) 
 
 @dataclass(slots=True)
 class Lowering:
-    """Carried through the walk; good for one statement, up to its first error."""
+    """The state of one statement's translation to DuckDB SQL. It cannot be reused after an error."""
 
     context: StatementContext
     lower_query: Callable[[Lowering, exp.Expression], LoweredQuery]
     in_order: bool = False
-    """Whether tables give their rows in the order that the outermost query asks for."""
+    """Whether the table scans already return rows in the order that the outermost query requires."""
     types: Types = field(init=False)
     scopes: list[Scope] = field(default_factory=list)
     tables: list[TableReference] = field(default_factory=list)
-    """Of the catalog, that the query reads."""
+    """The references to catalog tables that the query reads."""
     columns: dict[BoundColumn, Typed] = field(default_factory=dict)
-    """That the query needs, and what the engine has of them."""
+    """The columns that the query needs, each with its expression in the generated SQL."""
     with_tables: dict[WithTable, Cte] = field(default_factory=dict)
     in_aggregate: bool = False
     over: Operand = ""
-    """What the engine wants behind the function whose window this is."""
+    """The OVER clause to append to the window function that is being lowered."""
     depth: int = 0
     long_values: LongValues = field(default_factory=LongValues)
     operands: list[Sized] = field(default_factory=list)
     """The operands of the current expression that have been lowered so far, with their estimated lengths."""
     steady: bool = True
-    """Whether all that was lowered gives the same for the same rows; RAND() does not."""
+    """Whether everything lowered so far is deterministic. RAND(), for example, is not."""
     random_series: int = 0
-    """How many calls of RAND(N) there are so far."""
+    """The number of seeded RAND(N) calls lowered so far."""
     node: exp.Expression | None = None
-    """The expression at hand."""
+    """The expression that is currently being lowered."""
     arguments: list[Node] = field(default_factory=list)
-    """What was lowered so far of its operands."""
+    """The nodes generated so far for the operands of the current expression."""
     outermost: exp.Expression | None = None
     to_assign: set[str] = field(default_factory=set)
-    """User variables that the outermost select list sets, and below what was set so far, by name and node."""
+    """The user variables that the outermost select list assigns.
+
+    `assigned` and `assigned_by` hold the values assigned so far, by variable name and by node id.
+    """
     assigned: dict[str, Typed] = field(default_factory=dict)
     assigned_by: dict[int, Typed] = field(default_factory=dict)
 
@@ -185,23 +210,28 @@ class Lowering:
 
     @property
     def gives(self) -> SqlType:
-        """The type of the expression at hand; its operands are lowered before somebody asks for it."""
+        """The MySQL type of the current expression. Read it only after the operands have been lowered."""
         assert self.node is not None
         return self.types.of(self.node)
 
     @property
     def now_local_us(self) -> int:
-        """NOW() of this statement, in the session's zone."""
+        """The value of NOW() in the session's time zone, in microseconds since 1970."""
         return from_utc_us(self.context.now_us, self.context.time_zone)
 
     def day_of(self, value: Typed) -> str:
-        """The date of NOW(), to which a TIME belongs; nothing else depends on the clock."""
+        """Return the current date as YYYY-MM-DD if ``value`` is a TIME, or an empty string otherwise.
+
+        Converting a TIME to a datetime needs the date. Other conversions do not depend on the clock.
+        """
         return naive_text(self.now_local_us, 0)[:10] if value.kind is Kind.TIME else ""
 
     def expression(self, node: exp.Expression) -> Typed:
-        """Lower one expression.
+        """Translate one MySQL expression into a typed DuckDB expression.
 
-        :raises Unsupported: (1235) for what nobody registered, or with an argument that its handler ignores.
+        Raises:
+            Unsupported: If no handler is registered for the node, or if the node has an argument that its
+                handler does not read (1235).
         """
         outer, self.arguments = self.arguments, []
         outer_node, self.node = self.node, node
@@ -239,14 +269,15 @@ class Lowering:
         if _is_scalar_call(node) or compares_huge_values(node, self.operands):
             lowered = self.long_values.guard_call(node, lowered, self.operands)
         for grouped in groups:
-            # The same expression written otherwise: another case, with or without the table.
+            # This is a GROUP BY expression spelled differently, such as with a table prefix or in another
+            # case.
             if lowered.node == grouped.raw:
                 del self.scopes[-1].ungrouped[ungrouped:]
                 return grouped.shown
         return lowered
 
     def _listed(self, item: ListItem) -> Typed:
-        """An item of the select list of this query, or of one around it."""
+        """Lower a reference to a select list item of this query or of an enclosing query."""
         scopes = self.scopes
         at = next(at for at, scope in enumerate(scopes) if scope.block is item.block)
         self.scopes = scopes[: at + 1]
@@ -255,17 +286,17 @@ class Lowering:
         return _as_query(value) if at < len(scopes) - 1 and scopes[at].aggregated else value
 
     def query(self, node: exp.Expression) -> LoweredQuery:
-        """Lower a query inside the statement."""
+        """Translate a subquery of the statement into DuckDB SQL."""
         return self.lower_query(self, node)
 
     def value(self, column: BoundColumn) -> Typed:
-        """What the engine has of a column, which the query needs from now on."""
+        """Return the DuckDB expression for ``column``, and record that the query needs the column."""
         if column in self.columns:
             return self.columns[column]
         node: Node = Column(column.table.engine_alias, column.name)
         found, zone = Typed(node, self.types.of_column(column)), self.context.time_zone
         if found.kind is Kind.TIMESTAMP and column.table.definition is not None:
-            # The catalog's tables have instants in UTC.
+            # Catalog tables store timestamps in UTC.
             stored = node if fixed_offset_us(zone) is None else None
             found = Typed(to_local(node, zone), found.type, stored=stored)
         self.columns[column] = found
@@ -273,19 +304,26 @@ class Lowering:
 
     @contextmanager
     def within_aggregate(self) -> Iterator[None]:
-        """Inside an aggregate's argument, GROUP BY expressions stand for themselves again."""
+        """Mark the block as lowering an aggregate's argument, where expressions refer to ungrouped rows."""
         before, self.in_aggregate = self.in_aggregate, True
         yield
         self.in_aggregate = before
 
     def taken_over(self) -> Operand:
-        """`over`, for the one function that asks for it, before its arguments are looked at."""
+        """Return the pending OVER clause and clear it.
+
+        A window function calls this before lowering its arguments, so that nested functions do not get the
+        clause.
+        """
         over, self.over = self.over, ""
         return over
 
 
 def _may_skip_arguments(node: exp.Expression) -> bool:
-    """Whether operands are not worked out for each row: some never are, those of aggregates for all rows."""
+    """Return whether the operands of ``node`` are not simply evaluated once for the current row.
+
+    Conditionals may skip operands, and aggregates evaluate theirs over many rows.
+    """
     if isinstance(node, exp.Anonymous):
         return node.name.upper() in ("IF", "IFNULL", "COALESCE")
     return isinstance(node, (exp.AggFunc, exp.Window, exp.Query, exp.Case, exp.Connector))
@@ -310,7 +348,7 @@ def _column(lowering: Lowering, node: exp.Expression) -> Typed:
 
 
 def _outer_column(lowering: Lowering, column: BoundColumn) -> Typed:
-    """Of a query around this one."""
+    """Lower a correlated reference to a column of an enclosing query."""
     at = next(at for at, scope in enumerate(lowering.scopes) if column.table in scope.block.tables)
     scope, value = lowering.scopes[at], lowering.value(column)
     if lowering.in_aggregate or lowering.scopes[at + 1].in_aggregate:
@@ -321,13 +359,16 @@ def _outer_column(lowering: Lowering, column: BoundColumn) -> Typed:
 
 
 def _as_query(value: Typed) -> Typed:
-    """The value of a group around this query, which the engine takes in no other form."""
+    """Wrap a grouped value of an enclosing query in a scalar subquery, the only form DuckDB accepts."""
     stored = None if value.stored is None else clause("(select {})", value.stored)
     return Typed(clause("(select {})", value), value.type, stored=stored)
 
 
 def _of_group(lowering: Lowering, scope: Scope, column: BoundColumn, value: Typed) -> Typed:
-    """``value`` of a column that is no key, where the rows of ``scope`` may be groups."""
+    """Return the expression for a column that is not a grouping key of ``scope``.
+
+    If the column has no single value per group and that is not allowed, it is added to ``scope.ungrouped``.
+    """
     if scope.loose or column in scope.determined:
         return one_of_group(value)
     if scope.aggregated:

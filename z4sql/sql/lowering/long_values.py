@@ -26,12 +26,12 @@ _STRINGS: Final = frozenset({Kind.STRING, Kind.BINARY, Kind.JSON})
 _SHORT_BYTES: Final = 64
 _LONG_BYTES: Final = 1_024
 ACCUMULATED_BYTES: Final = 2 * _LONG_BYTES
-"""Estimate for values that grow with the number of rows: string aggregates and recursive queries."""
+"""Estimated bytes of values that grow with the number of rows: string aggregates and recursive queries."""
 _HUGE_BYTES: Final = 64 << 10
-"""Estimate from which comparisons are checked too. A checked equality cannot be used for a hash join."""
+"""Estimated bytes at which comparisons get a memory check too, which prevents their use in a hash join."""
 _UNKNOWN_BYTES: Final = 1 << 30
 _UNCHECKED_BYTES_MAX: Final = 32 << 10
-"""Total estimate for one row of a statement. Beyond it, calls with short values are checked too."""
+"""Limit on the estimated bytes for one row. Above it, calls with short values get a memory check too."""
 _VARIABLE_BYTES_MAX: Final = 16 << 20
 """Total length of the user variables in a statement. Each use is copied into the SQL for the engine."""
 _COPIES: Final = 3
@@ -66,7 +66,7 @@ class LongValues:
     """The length estimates of one statement."""
 
     longest_bytes: int = _SHORT_BYTES
-    """The largest estimate so far, which also stands for the columns of derived tables."""
+    """The largest estimate so far, in bytes. It is also the estimate for the columns of derived tables."""
     _columns: dict[BoundColumn, int] = field(default_factory=dict)
     _total_bytes: int = 0
     _variable_bytes: int = 0

@@ -1,7 +1,7 @@
-"""Rewrite rules for a query over the table of tasks alone: the same answer for less.
+"""Optimizations for lowered queries that read only the tasks table.
 
-Texts are compared through a folding of case and accents, and metadata is parsed, row by row. Here both are
-spared where it is known what the columns of tasks hold.
+A query normally folds case and accents to compare strings, and parses metadata, for every row. These rewrites
+use what is known about the task columns to avoid that work without changing the result.
 """
 
 from __future__ import annotations
@@ -32,20 +32,20 @@ from z4sql.sql.values.temporal import fixed_offset_us, transitions
 _NUMERIC: Final = re.compile(r"(?:%[YmdHMSf]|[-0-9 :/.T])+")
 _BY_QUARTER_HOUR: Final = re.compile(r"(?:%[YmdH]|[-0-9 :/.T])+")
 _BY_MINUTE: Final = re.compile(r"(?:%[YmdHM]|[-0-9 :/.T])+")
-"""Formats of times that are the same throughout a unit."""
+"""Pattern for strftime formats whose output is constant within a minute."""
 _TOLD_APART_BY: Final = frozenset({"namespace", "state", "attempts", MINUTE, QUARTER_HOUR})
 _COUNTING: Final = frozenset({"COUNT", "SUM", "AVG", "MIN", "MAX", "ANY_VALUE"})
-"""Aggregates that it is enough to tell a value and how often it is there."""
+"""Aggregates that can be computed from the distinct values and the number of times each occurs."""
 _LEG: Final = re.compile(r"/([^'\"/]+)")
 
 
 def cheaper(query: Node) -> Node:
-    """Without folding where nothing can be folded."""
+    """Return ``query`` without case and accent folding for strings that folding cannot change."""
     return query.rewritten(_unfolded)
 
 
 def _unfolded(node: Node) -> Node:
-    """States are lower-case ASCII, and digits have no case."""
+    """Remove the folding of task states, which are lowercase ASCII, and of numeric time formats."""
     match node:
         case Call(name="my_ci", operands=(Column(name="state") as state,)):
             return state
@@ -55,7 +55,7 @@ def _unfolded(node: Node) -> Node:
 
 
 def _time_format(node: object) -> str | None:
-    """How ``node`` prints deliver_at in numbers; None for all else."""
+    """Return the format string if ``node`` formats ``deliver_at`` numerically, or None otherwise."""
     match node:
         case Call(name="strftime", operands=(Column(name="deliver_at"), Constant(value=str(form)))):
             return form if _NUMERIC.fullmatch(form) else None
@@ -63,7 +63,7 @@ def _time_format(node: object) -> str | None:
 
 
 def _counts_rows(query: exp.Expression) -> bool:
-    """Whether rows that are alike make no difference to the answer of ``query`` but by their number."""
+    """Return whether ``query`` can be computed from the distinct rows and the count of each."""
     if not isinstance(query, exp.Select) or not (aggregates(query) or query.args.get("distinct")):
         return False
     return not any(
@@ -76,9 +76,16 @@ def _counts_rows(query: exp.Expression) -> bool:
 def of_counted_rows(
     query: exp.Expression, lowered: Node, columns: Sequence[str], zone: tzinfo
 ) -> tuple[Node, tuple[str, ...]] | None:
-    """``lowered`` over rows that stand for as many as their column `ROWS` says, and the columns it reads.
+    """Rewrite a query to read pre-aggregated rows, whose `ROWS` column counts the original rows.
 
-    ``columns``: those that it reads of single rows; ``zone``: that of its clocks. None where each row counts.
+    Args:
+        query: The syntax tree of the query.
+        lowered: Its translation, which reads individual rows.
+        columns: The columns that ``lowered`` reads.
+        zone: The session's time zone.
+
+    Returns:
+        The rewritten query and the columns that it reads, or None if the query needs individual rows.
     """
     if not _counts_rows(query):
         return None
@@ -93,14 +100,17 @@ def of_counted_rows(
     read += named & {MINUTE, QUARTER_HOUR}
     known = all(name in _TOLD_APART_BY or is_member(name) for name in read)
     adds = any(each.is_made_by(pattern) for each in changed.walk() for pattern in (SUM, AVERAGE))
-    # What Python works out may warn, and does so for each row.
+    # Python functions may raise warnings, which must be counted once for each original row.
     if adds or not known or changed.weight.calls_python:
         return None
     return changed, (*read, ROWS)
 
 
 def _by_units(deliver_at: Column, zone: tzinfo) -> Callable[[Node], Node]:
-    """A rule that reads a unit of time instead of ``deliver_at`` where a clock shows no more than that."""
+    """Return a rewrite rule that replaces ``deliver_at`` with its minute or quarter hour.
+
+    The rule applies only to expressions that do not need a finer resolution.
+    """
     clocks = {deliver_at: (QUARTER_HOUR, MINUTE), to_local(deliver_at, zone): _whole_units(zone)}
 
     def rule(node: Node) -> Node:
@@ -119,7 +129,7 @@ def _by_units(deliver_at: Column, zone: tzinfo) -> Callable[[Node], Node]:
 
 
 def _whole_units(zone: tzinfo) -> tuple[str, ...]:
-    """Those at whose ends the clocks of a zone change, and by which they differ from UTC."""
+    """Return the time buckets that align with all of the zone's UTC offsets and offset changes."""
     offset_us = fixed_offset_us(zone)
     steps = transitions(zone) if offset_us is None else ((0, offset_us),)
     return tuple(
@@ -130,7 +140,10 @@ def _whole_units(zone: tzinfo) -> tuple[str, ...]:
 
 
 def _shown_unit(node: Node) -> tuple[Node, str] | None:
-    """The moment of which ``node`` is a part, and a unit of time throughout which that is the same."""
+    """Return the timestamp that ``node`` truncates, and a time bucket in which ``node`` is constant.
+
+    The result is None if ``node`` is not a recognized truncation.
+    """
     match node:
         case Call(name="strftime", operands=(Node() as moment, Constant(value=str(form)))):
             for coarse, unit in ((_BY_QUARTER_HOUR, QUARTER_HOUR), (_BY_MINUTE, MINUTE)):
@@ -168,15 +181,18 @@ def _by_minute(node: Node) -> Node:
 
 
 def with_member_columns(query: Node) -> tuple[Node, tuple[str, ...], bool]:
-    """The query with members of metadata as columns, those columns, and whether it still reads metadata.
+    """Rewrite extractions of metadata members as references to columns that the scan provides.
 
-    Metadata is flat and its members are strings: what every form of extraction gives follows from the string.
+    Metadata is a flat object of strings, so every form of extraction can be derived from the member's string.
+
+    Returns:
+        The rewritten query, the names of the member columns, and whether the query still reads ``metadata``.
     """
     changed = query.rewritten(_as_column)
     columns = dict.fromkeys(each.name for each in changed.walk() if isinstance(each, Column))
     members = tuple(name for name in columns if is_member(name))
     if len({name.lower() for name in members}) < len(members):
-        # Names of the engine's columns have no case.
+        # DuckDB's column names are case-insensitive, so these members would collide.
         return query, (), True
     return changed, members, "metadata" in columns
 

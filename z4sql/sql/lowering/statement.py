@@ -1,4 +1,4 @@
-"""A whole query: what comes out for it, then UNION and WITH, one SELECT, WITH RECURSIVE, and tables.
+"""Translates whole queries for DuckDB: SELECT clauses, set operations, CTEs and table references.
 
 MySQL manual: SELECT Statement; MySQL Handling of GROUP BY; UNION Clause; WITH (Common Table Expressions).
 """
@@ -65,10 +65,14 @@ from z4sql.sql.values.types import Kind, ResultColumn, SqlType
 
 @dataclass(slots=True)
 class Lowered:
-    """``node`` for the engine; ``sources`` are the relations that it reads, by their names there.
+    """A complete statement translated for DuckDB.
 
-    ``steady``: the same rows give the same answer each time. ``row``: the answer, where that is one row of
-    constants.
+    Attributes:
+        node: The generated SQL.
+        columns: The columns of the result.
+        sources: The tables that the SQL reads, keyed by the names that it uses for them.
+        steady: Whether the query is deterministic, so that the same input rows always give the same result.
+        row: The result, if it is a single row of constants.
     """
 
     node: Node
@@ -79,14 +83,21 @@ class Lowered:
 
     @property
     def sql(self) -> str:
-        """The text for the engine, printed once."""
+        """The SQL string for DuckDB, generated on first use and then cached."""
         return str(self.node)
 
 
 def lower(bound: BoundQuery, context: StatementContext, *, in_order: bool = False) -> Lowered:
-    """Lower a query; ``in_order``: its tables give the rows in the order that it asks for.
+    """Translate a bound MySQL query into SQL for DuckDB.
 
-    :raises SqlError: as MySQL would; 1235 for what is not built here; 1436 for what is too large.
+    Args:
+        bound: The query, with its names resolved.
+        context: The session settings and the current time.
+        in_order: Whether the scans already return rows in the requested order, so ORDER BY can be omitted.
+
+    Raises:
+        SqlError: If MySQL would reject the query, if it uses an unsupported feature (1235), or if it is too
+            complex (1436).
     """
     load_domains()
     query = bound.query
@@ -107,7 +118,7 @@ def lower(bound: BoundQuery, context: StatementContext, *, in_order: bool = Fals
 
 
 def lower_query(lowering: Lowering, query: exp.Expression) -> LoweredQuery:
-    """Lower a query expression of any shape."""
+    """Translate a SELECT, a set operation or a parenthesized query, including its WITH clause."""
     with_ = query.args.get("with_")
     prefix = None if with_ is None else _lower_with(lowering, with_)
     if isinstance(query, exp.Subquery):
@@ -155,7 +166,7 @@ def _lower_set_operation(lowering: Lowering, query: exp.Expression) -> LoweredQu
     is_keyed = word == "union" and distinct and keys != [cell.node for cell in cells]
     sides = [side(lowering, each, types, distinct=distinct and not is_keyed) for each in united]
     operator = " union all " if is_keyed else f" {word}{'' if distinct else ' all'} "
-    # Of rows that count as equal, the first stays as it is.
+    # Among rows that are equal under the collation, the first is returned with its original spelling.
     distinction = clause("distinct on ({}) ", listed(keys)) if is_keyed else ""
     shown = [clause("{} as {}", *pair) for pair in zip(names, map(named, headers), strict=True)]
     rows = joined(operator, [clause("({})", each) for each in sides])
@@ -164,7 +175,7 @@ def _lower_set_operation(lowering: Lowering, query: exp.Expression) -> LoweredQu
 
 
 def _headers(query: exp.Expression) -> list[str]:
-    """What the columns of a result are called for the engine."""
+    """Return the unique names that the result columns of ``query`` have in the generated SQL."""
     while not isinstance(query, exp.Select):
         query = query.this
     return unique_names(block_of(query).headers)
@@ -179,9 +190,16 @@ def side(
     also: Node | None = None,
     step: str = "",
 ) -> Node:
-    """What a UNION unites: ``lowered`` with columns of these types, called ``c0`` and so on.
+    """Build one operand of a set operation, with its columns converted and named ``c0``, ``c1``, etc.
 
-    ``also``: one cell more, for which there is the column ``step``.
+    Args:
+        lowering: The state of the translation.
+        lowered: The operand.
+        types: The column types of the set operation.
+        distinct: Whether to replace strings with their collation keys, so that equal strings are
+            deduplicated.
+        also: An extra expression to append to the select list.
+        step: The name of the operand's extra last column, if any, which ``also`` may refer to.
     """
     cells, names = [], []
     for at, (own, type_) in enumerate(zip(lowering.types.columns(lowered.query), types, strict=True)):
@@ -195,7 +213,7 @@ def side(
 
 
 def _ordered(lowering: Lowering, query: exp.Expression, lowered: LoweredQuery) -> LoweredQuery:
-    """ORDER BY and LIMIT of a whole query expression."""
+    """Apply the ORDER BY and LIMIT clauses of a set operation or a parenthesized query."""
     order = query.args.get("order")
     if order is None and query.args.get("limit") is None and query.args.get("offset") is None:
         return lowered
@@ -210,7 +228,11 @@ def _ordered(lowering: Lowering, query: exp.Expression, lowered: LoweredQuery) -
 
 
 def limit_clause(query: exp.Expression) -> str:
-    """LIMIT and OFFSET, constants both."""
+    """Return the SQL for the LIMIT and OFFSET clauses of ``query``, or an empty string if it has none.
+
+    Raises:
+        Unsupported: If either value is not an integer literal.
+    """
     limits = ""
     for word in ("limit", "offset"):
         node = query.args.get(word)
@@ -234,7 +256,10 @@ def _scalar_subquery(lowering: Lowering, node: exp.Expression) -> Node | Typed:
 
 
 def _alone(query: exp.Expression) -> exp.Expression | None:
-    """The expression that is all there is of a query: it has its place in the one around it, as in MySQL."""
+    """Return the expression of a trivial subquery such as ``(SELECT x)``, or None for other queries.
+
+    As in MySQL, the expression is then evaluated as part of the enclosing query.
+    """
     while isinstance(query, exp.Subquery) and not any(query.args.get(name) for name in _CLAUSES):
         query = query.this
     if not isinstance(query, exp.Select) or any(query.args.get(name) for name in query.args.keys() - _ITEMS):
@@ -247,26 +272,26 @@ def _alone(query: exp.Expression) -> exp.Expression | None:
 _CLAUSES = ("order", "limit", "offset", "with_")
 _ITEMS = frozenset({"expressions", "kind"})
 _OF_ONE_ROW = frozenset({"expressions", "kind", "limit"})
-"""What a SELECT has that gives one row whatever there is in tables."""
+"""The clauses allowed in a SELECT whose single row does not depend on any table."""
 _DIGITS_MAX = 38
 
 
 def _shown(cell: Typed, name: str) -> Node:
-    """A column of the result. MySQL refuses doubles that are too large (1690)."""
+    """Build the select list item ``cell AS name``. As in MySQL, a double that overflows is error 1690."""
     if cell.kind is Kind.DOUBLE and not isinstance(cell.node, (Column, Constant)):
         return clause("{} as {}", call("my_finite", cell), named(name))
     return clause("{} as {}", cell, named(name))
 
 
 def _is_too_long(value: Value) -> bool:
-    """Whether it is a number that no column holds, which the engine refuses."""
+    """Return whether ``value`` is a number with more than 38 digits, which DuckDB rejects."""
     if isinstance(value, int):
         return len(str(abs(value))) > _DIGITS_MAX
     return isinstance(value, Decimal) and len(value.as_tuple().digits) > _DIGITS_MAX
 
 
 class _Select:
-    """The clauses of one SELECT, lowered in the order in which names come into being."""
+    """Translates one SELECT for DuckDB, processing its clauses in logical evaluation order."""
 
     def __init__(self, lowering: Lowering, scope: Scope) -> None:
         self._lowering = lowering
@@ -290,7 +315,8 @@ class _Select:
         self._list()
         having = self._having()
         for each in self._block.windows.values():
-            # Those that something uses are spelled out there; of the others errors are told as well.
+            # Named windows are inlined where they are used. Lower each one here to report errors in unused
+            # ones.
             window_specification(self._lowering, each)
         order = self._order()
         names = unique_names(self._block.headers)
@@ -328,7 +354,7 @@ class _Select:
         return clause("{} {} join {} on {}", left, item.side, right, condition)
 
     def _row(self) -> tuple[Value, ...] | None:
-        """The values of the only row, where they are constants all."""
+        """Return the result row if the query selects only constants and reads no table, or None otherwise."""
         if any(value for name, value in self._query.args.items() if name not in _OF_ONE_ROW):
             return None
         limit = self._query.args.get("limit")
@@ -341,17 +367,20 @@ class _Select:
 
     @property
     def _shows_own_digits(self) -> bool:
-        """Whether decimals reach the client as they were worked out, and not through a table of one type."""
+        """Whether decimals are sent with their per-row scale, instead of the column's common scale.
+
+        MySQL uses the common scale when the rows pass through a temporary table.
+        """
         is_outermost = self._query is self._lowering.outermost
         return is_outermost and not self._distinct and self._query.find(exp.Window) is None
 
     @property
     def _keyed(self) -> bool:
-        """Whether rows may count as equal although their texts differ."""
+        """Whether a selected value has a collation key, so that rows with different strings may be equal."""
         return any(group_key(cell) != cell.node for cell in self._cells)
 
     def _distinction(self) -> Operand:
-        """DISTINCT; of rows that count as equal, the first stays as it is."""
+        """Return the DISTINCT clause. Among equal rows, the first is returned with its original spelling."""
         if not self._distinct:
             return ""
         if not self._keyed:
@@ -385,7 +414,12 @@ class _Select:
         return clause(" group by rollup ({})" if rollup else " group by {}", listed(keys))
 
     def _grouped_node(self, node: exp.Expression) -> exp.Expression:
-        """:raises SqlError: an item that groups give rise to (1056), or another aggregate (1111)"""
+        """Resolve a GROUP BY item, which may refer to the select list, to the expression to group by.
+
+        Raises:
+            SqlError: If it refers to a select list item that has an aggregate or window function (1056), or
+                if it contains an aggregate itself (1111).
+        """
         item = list_item(bare(node))
         if item is None and has_aggregate(node):
             raise mysql_error(1111)
@@ -412,13 +446,21 @@ class _Select:
         return value
 
     def _require_grouped(self, place: str) -> None:
-        """:raises SqlError: what was lowered there has not one value for each group (1055, 1140)"""
+        """Check that the expression just lowered at ``place`` has a single value for each group.
+
+        Raises:
+            SqlError: If it uses a column that is neither grouped nor aggregated (1055, 1140).
+        """
         if self._scope.ungrouped:
             grouped = self._query.args.get("group") is not None
             raise not_in_group(place, self._scope.ungrouped[0], grouped=grouped)
 
     def _require_aggregated(self) -> None:
-        """:raises SqlError: an aggregate in ORDER BY alone, which makes no groups (3029)"""
+        """Check that ORDER BY uses aggregates only if the rest of the query is aggregated.
+
+        Raises:
+            SqlError: If only ORDER BY has an aggregate (3029).
+        """
         order = self._query.args.get("order")
         if order is None or not self._aggregated or aggregates(self._query, ordered=False):
             return
@@ -443,7 +485,7 @@ class _Select:
         if order is None:
             return "" if self._distinct else self._rolled_up()
         if self._aggregated and self._query.args.get("group") is None:
-            # One row needs no order; what stands there is looked at all the same.
+            # A single row needs no sorting, but the keys are still lowered to report errors in them.
             for each in order.expressions:
                 self._ordered_value(each)
             return ""
@@ -452,13 +494,19 @@ class _Select:
         return clause(" order by {}", listed(present)) if present else ""
 
     def _rolled_up(self) -> Operand:
-        """Each total behind the rows that it is of. MySQL manual: GROUP BY Modifiers."""
+        """Return the implicit ORDER BY of WITH ROLLUP, which puts each total after the rows it summarizes.
+
+        MySQL manual: GROUP BY Modifiers.
+        """
         keys = [each.rolled_up for each in self._scope.grouped if each.rolled_up is not None]
         ordered = [clause("grouping({0}), {0} nulls first", key) for key in keys]
         return clause(" order by {}", listed(ordered)) if keys else ""
 
     def _ordered_value(self, ordered: exp.Expression) -> tuple[exp.Expression, Typed]:
-        """What is ordered by, and its value: of an item of the select list that which is shown."""
+        """Return the expression of an ORDER BY item and its translation.
+
+        A reference to a select list item reuses that item's translation.
+        """
         node = bare(ordered.this)
         item = list_item(node)
         if item is None or item.block is not self._block or item.at in self._running:
@@ -473,7 +521,7 @@ class _Select:
         key = order_text(value)
         listed_at = next((at for at, cell in enumerate(self._cells, 1) if cell is value), 0)
         if listed_at and key == value.node and not self._lowering.steady:
-            # Worked out again, RAND() would be another.
+            # Sort by position, because evaluating RAND() again would give a different value.
             return clause("{}{}", listed_at, direction(ordered))
         if self._distinct:
             shown = [at for at, cell in enumerate(self._cells, 1) if cell.node in (value.node, key)]
@@ -484,7 +532,12 @@ class _Select:
         return clause("{}{}", key, direction(ordered))
 
     def _require_listed(self, node: exp.Expression, at: int) -> None:
-        """DISTINCT orders by what it shows. :raises SqlError: by something else (3065, 3066)"""
+        """Check that an ORDER BY item of a DISTINCT query uses only selected values.
+
+        Raises:
+            SqlError: If ONLY_FULL_GROUP_BY is enabled and the item uses a column (3065) or an aggregate
+                (3066) that is not in the select list.
+        """
         if not self._strict:
             return
         what = f"Expression #{at} of ORDER BY clause is not in SELECT list"
@@ -503,22 +556,27 @@ class _Select:
 _DEPTH = "cte_max_recursion_depth"
 _USUAL_DEPTH = 1000
 _STEP = "#step"
-"""How many steps led to a row, in a column that no query can name."""
+"""The name of the hidden column that holds the recursion depth of each row."""
 
 _IN_BLOCK = "ORDER BY / LIMIT / SELECT DISTINCT in recursive query block of Common Table Expression"
 
 
 def _readers(table: WithTable, query: exp.Expression) -> list[TableReference]:
-    """Where a part of its own definition reads a table of WITH."""
+    """Return the references to the CTE ``table`` within ``query``, which is part of its definition."""
     return [each for each in table.readers if is_within(each.node, query)]
 
 
 def _recursive(lowering: Lowering, table: WithTable) -> tuple[list[Node], Cte]:
-    """Its definitions for the engine, and what it is to those who read it.
+    """Translate a recursive CTE.
 
-    The first part tells the types, to which what the steps give is converted.
+    The nonrecursive part determines the column types, and the rows of the recursive parts are converted to
+    them.
 
-    :raises SqlError: what MySQL does not let a recursion do (3573-3577), or 1235.
+    Returns:
+        The definitions for DuckDB's WITH clause, and the `Cte` through which queries read the result.
+
+    Raises:
+        SqlError: If the CTE violates MySQL's restrictions on recursion (3573-3577) or is unsupported (1235).
     """
     query, name = table.node.this, table.engine_name
     first_part, steps = _parts(table)
@@ -528,7 +586,7 @@ def _recursive(lowering: Lowering, table: WithTable) -> tuple[list[Node], Cte]:
         f"{name}{_STEP}s",
     )
     distinct = bool(query.args.get("distinct"))
-    # Rows that differ by the number of their step would all be new to UNION.
+    # UNION DISTINCT gets no depth column, because it would prevent duplicates from being recognized.
     step = "" if distinct else _STEP
     lowering.with_tables[table] = Cte(rows, step)
     following = [lower_query(lowering, each) for each in steps]
@@ -537,7 +595,7 @@ def _recursive(lowering: Lowering, table: WithTable) -> tuple[list[Node], Cte]:
     united = partial(side, lowering, types=lowering.types.of_table(table), distinct=distinct)
     first = united(base, also=clause("0") if step else None)
     more = [united(each, also=_counted(lowering) if step else None, step=step) for each in following]
-    # The engine lets one SELECT go on, whatever that reads from.
+    # DuckDB allows only one recursive SELECT, but that SELECT may read from a union.
     rest = more[0] if len(more) == 1 else clause("select * from ({})", joined(" union all ", more))
     inner = clause("{}, {}", outer, named(step)) if step else outer
     word = "union" if distinct else "union all"
@@ -547,7 +605,11 @@ def _recursive(lowering: Lowering, table: WithTable) -> tuple[list[Node], Cte]:
 
 
 def _parts(table: WithTable) -> tuple[exp.Expression, list[exp.Expression]]:
-    """What begins, and what goes on from it. :raises SqlError: see `_recursive`"""
+    """Split a recursive CTE into its nonrecursive part and its recursive parts.
+
+    Raises:
+        SqlError: If the CTE violates MySQL's restrictions on recursion (3573-3577) or is unsupported (1235).
+    """
     query, name = table.node.this, table.node.alias
     if not isinstance(query, exp.Union):
         raise mysql_error(3573, name)
@@ -564,7 +626,7 @@ def _parts(table: WithTable) -> tuple[exp.Expression, list[exp.Expression]]:
 
 
 def _flat(query: exp.Expression, distinct: bool) -> list[exp.Expression]:
-    """What a UNION without clauses of its own unites."""
+    """Return the operands of nested UNIONs. A UNION with WITH, ORDER BY or LIMIT remains one operand."""
     own = any(query.args.get(key) for key in ("with_", "order", "limit", "offset"))
     if own or not isinstance(query, exp.Union):
         return [query]
@@ -589,7 +651,10 @@ def _check_step(step: exp.Expression, table: WithTable) -> None:
 
 
 def _counted(lowering: Lowering) -> Node:
-    """The number of a step, unless it is one too many: then 3636. MySQL manual: Limiting CTE Recursion."""
+    """Return the expression for a row's recursion depth, which raises error 3636 above the limit.
+
+    MySQL manual: Limiting CTE Recursion.
+    """
     variable = lowering.context.variable
     depth = int(str(variable(_DEPTH))) if variable is not None else _USUAL_DEPTH
     error = Constant(str(refused(3636, depth + 1, _DEPTH)))

@@ -1,20 +1,22 @@
-"""The engine's SQL as a tree of small immutable nodes, printed once when the statement is complete.
+"""Represents DuckDB SQL as a tree of small immutable nodes, which is printed once it is complete.
 
-How to write a lowering:
+Follow these rules when generating SQL:
 
-- An expression is `sql`, a pattern with operands: ``sql("strftime({}, {})", moment, constant(form))``.
-  ``{}`` takes the operands in turn, ``{0}`` by number, also several times. An operand is a node, a `Typed`,
-  or a number of the syntax: ``sql("{}::decimal(38,{})", value, scale)``.
-- Write no parentheses for the sake of precedence: an operand that needs them gets them.
-- Use an operand as often as you like: one that is large, or calls Python, is worked out once all the same.
-- **A value never goes into a pattern**, nor does any text that a client sent. Values are `constant`, which
-  quotes them; names of columns are `Column`. A ``str`` operand is printed as it is: for words of the
-  program's own, such as a type.
-- Any number of operands: ``call("coalesce", *values)``, ``joined(" and ", conditions)``, ``listed(columns)``.
-- A constant is asked of the value (``value.constant``), never read out of printed text. Nodes compare and
-  hash by what they say: ``left.node == right.node`` tells whether two expressions are the same.
-- Parts of a statement that are no expressions (``from``, ``order by``) are `clause`: as `sql`, but without
-  parentheses.
+- Build an expression with `sql` from a pattern and operands, as in ``sql("strftime({}, {})", moment,
+  constant(form))``. Each ``{}`` takes the next operand, and ``{0}`` takes one by index and may be repeated.
+  An operand is a node, a `Typed`, or an integer that is part of the syntax, as in ``sql("{}::decimal(38,{})",
+  value, scale)``.
+- Do not add parentheses for precedence. Operands are parenthesized automatically.
+- Repeat an operand freely. One that is large or calls Python is still evaluated only once.
+- **Never put a value or any client-supplied string into a pattern.** Use `constant` for values and `Column`
+  for column names, which quote them. A ``str`` operand is printed verbatim, so use it only for fixed keywords
+  such as type names.
+- For a variable number of operands, use ``call("coalesce", *values)``, ``joined(" and ", conditions)`` or
+  ``listed(columns)``.
+- Read a constant from ``value.constant``, never from the printed SQL. Nodes compare and hash structurally, so
+  ``left.node == right.node`` tests whether two expressions are the same.
+- Build parts of a statement that are not expressions (``from``, ``order by``) with `clause`, which works like
+  `sql` but adds no parentheses.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ INT_MAX: Final = 2**63 - 1
 UINT_MAX: Final = 2**64 - 1
 
 Value: TypeAlias = str | int | float | Decimal | bytes | date | None
-"""What a constant can hold; a datetime is a date, a bool an int."""
+"""The types that a constant can hold. Subclasses such as datetime and bool are included."""
 
 
 class _HasNode(Protocol):
@@ -48,7 +50,13 @@ Operands: TypeAlias = "tuple[Node | str | int, ...]"
 
 
 class Weight(NamedTuple):
-    """What it costs to write a node twice. ``size``: in words and symbols, once macros are expanded."""
+    """The estimated cost of repeating a node in the generated SQL.
+
+    Attributes:
+        size: The number of tokens after macro expansion.
+        calls_python: Whether the node calls a Python function.
+        has_query: Whether the node contains a subquery.
+    """
 
     size: int = 1
     calls_python: bool = False
@@ -56,6 +64,7 @@ class Weight(NamedTuple):
 
     @property
     def is_heavy(self) -> bool:
+        """Whether the node is expensive enough that it should be evaluated once rather than repeated."""
         return self.calls_python or self.size > _REPEATED_SIZE_MAX
 
 
@@ -64,13 +73,13 @@ _REPEATED_CONSTANT_BYTES_MAX: Final = 64 << 10
 
 
 class Node:
-    """``str(node)`` is its text for the engine. ``operands``: what it is made of."""
+    """A fragment of DuckDB SQL. ``str(node)`` returns the SQL, and ``operands`` holds its children."""
 
     __slots__ = ("_text", "_weight")
 
     operands: Operands = ()
     is_atom: bool = True
-    """Whether it can stand beside any operator without parentheses."""
+    """Whether the node can be an operand of any operator without parentheses."""
 
     def __str__(self) -> str:
         if not hasattr(self, "_text"):
@@ -90,26 +99,26 @@ class Node:
         return self._weight
 
     def walk(self) -> Iterator[Node]:
-        """This node and all below it."""
+        """Yield this node and all its descendants, in preorder."""
         yield self
         for operand in self.operands:
             if isinstance(operand, Node):
                 yield from operand.walk()
 
     def is_made_by(self, pattern: str) -> bool:
-        """Whether this is a `clause`, or an expression, of that pattern."""
+        """Return whether this node is a `Template` that `sql` or `clause` created from ``pattern``."""
         return isinstance(self, Template) and self.pattern.text == pattern
 
     def rewritten(self, rule: Callable[[Node], Node]) -> Node:
-        """This tree as ``rule`` makes each of its nodes, operands first."""
+        """Return this tree with ``rule`` applied to every node, children first."""
         return rule(self._with_each(lambda operand: operand.rewritten(rule)))
 
     def replaced(self, others: Mapping[int, Node]) -> Node:
-        """This tree with other nodes in the places of some, which are told by their ids."""
+        """Return this tree with each node whose ``id()`` is a key of ``others`` replaced by that value."""
         return others.get(id(self)) or self._with_each(lambda operand: operand.replaced(others))
 
     def _with_each(self, changed: Callable[[Node], Node]) -> Node:
-        """The same with what ``changed`` makes of each operand."""
+        """Return this node with ``changed`` applied to each child, or the node itself if none changes."""
         operands = tuple([changed(each) if isinstance(each, Node) else each for each in self.operands])
         if all(map(is_, operands, self.operands)):
             return self
@@ -123,7 +132,10 @@ class Node:
 
 
 def _sum_of(own: Weight, operands: Operands, uses: Sequence[int], *, names_heavy: bool = False) -> Weight:
-    """``own`` and that of operands, as often as they will be printed; ``names_heavy``: heavy ones once."""
+    """Return the weight ``own`` plus the weight of each operand multiplied by its count in ``uses``.
+
+    If ``names_heavy`` is true, expensive operands count only once, because they are bound to a name.
+    """
     size, calls_python, has_query = own
     for operand, count in zip(operands, uses, strict=True):
         if isinstance(operand, Node):
@@ -136,7 +148,7 @@ def _sum_of(own: Weight, operands: Operands, uses: Sequence[int], *, names_heavy
 
 @dataclass(slots=True, unsafe_hash=True, repr=False)
 class Column(Node):
-    """``relation``: its name in this query; empty for a column that is named alone."""
+    """A column reference. ``relation`` is the table's alias, or empty if the name is unqualified."""
 
     relation: str
     name: str
@@ -147,7 +159,7 @@ class Column(Node):
 
 @dataclass(slots=True, eq=False, repr=False)
 class Constant(Node):
-    """A Python value. An int is 64 bits wide, with a sign where that is enough."""
+    """A Python value as an SQL literal. An int becomes BIGINT if it fits, else UBIGINT or DECIMAL."""
 
     value: Value
 
@@ -190,14 +202,14 @@ class Constant(Node):
 
 
 def _printed_int(value: int) -> str:
-    # Left to itself the engine takes a small constant for 32 bits, and overflows.
+    # Without a cast, DuckDB treats a small literal as a 32-bit integer, and arithmetic on it overflows.
     wide = "ubigint" if 0 <= value <= UINT_MAX else "decimal(38,0)"
     type_ = "bigint" if -INT_MAX - 1 <= value <= INT_MAX else wide
     return f"({value})::{type_}" if value < 0 else f"{value}::{type_}"
 
 
 class _Function(Node):
-    """Syntax that may use its operands several times: those that are heavy are then named by a lambda."""
+    """A node whose SQL may repeat operands. Expensive ones are evaluated once and bound by a lambda."""
 
     __slots__ = ()
 
@@ -206,7 +218,7 @@ class _Function(Node):
         raise NotImplementedError
 
     def _written(self, operands: Sequence[Node | str | int]) -> str:
-        """The text with these operands."""
+        """Return the SQL of this node with ``operands`` substituted for its own."""
         raise NotImplementedError
 
     def _weighed(self) -> Weight:
@@ -218,7 +230,7 @@ class _Function(Node):
         shape, operands = self._shape, self.operands
         if not shape.repeats or not any(map(_is_heavy, operands, shape.uses)):
             return self._written(operands)
-        # A lambda may not have a query in it, but may be given what one finds.
+        # A lambda body cannot contain a subquery, so subqueries are passed in as arguments too.
         bound = [
             at
             for at, (each, uses) in enumerate(zip(operands, shape.uses, strict=True))
@@ -237,7 +249,7 @@ def _is_heavy(operand: Node | str | int, uses: int) -> bool:
 
 @dataclass(slots=True, unsafe_hash=True, repr=False)
 class Call(_Function):
-    """A function of the engine, or a macro."""
+    """A call of a DuckDB function or macro."""
 
     name: str
     operands: Operands
@@ -252,7 +264,7 @@ class Call(_Function):
 
 @dataclass(slots=True, unsafe_hash=True, repr=False)
 class Joined(Node):
-    """Any number of operands with ``separator`` between them."""
+    """Any number of operands, joined by ``separator``."""
 
     separator: str
     operands: Operands
@@ -266,7 +278,7 @@ class Joined(Node):
 
 @dataclass(slots=True, unsafe_hash=True, repr=False)
 class Template(_Function):
-    """Syntax with operands in it."""
+    """An SQL pattern together with the operands that fill its placeholders."""
 
     pattern: Pattern
     operands: Operands
@@ -293,10 +305,12 @@ def _as_atom(operand: Node | str | int) -> str:
 
 
 class Pattern:
-    """What a template is before it has operands; there is one object for each text.
+    """A parsed SQL pattern with ``{}`` placeholders. Instances are cached by their text.
 
-    ``places``: for each operand its number, whether brackets or commas enclose it, the text behind it.
-    ``function``: of a pattern that is nothing but a call with operands, its name.
+    Attributes:
+        places: For each placeholder, the index of its operand, whether it is already delimited by brackets or
+            commas, and the text that follows it.
+        function: The name of the function if the pattern is just a call on its operands, or an empty string.
     """
 
     __slots__ = ("function", "is_atom", "places", "shape", "start", "text")
@@ -311,7 +325,7 @@ class Pattern:
         )
         self.is_atom = is_clause or _is_atom(text)
         operands = [f"operand_{number}_" for number in range(1 + max(numbers, default=-1))]
-        # Operands side by side are words of their own.
+        # Add spaces so that adjacent operands are counted as separate tokens.
         words = self.start + "".join(f" {operands[number]} {behind}" for number, _, behind in self.places)
         self.shape = _shape_of(words, operands, _macros())
         if is_clause or _AGGREGATE.search(text):
@@ -330,11 +344,14 @@ def _is_enclosed(before: str, behind: str) -> bool:
 
 _QUOTED_TEXT: Final = re.compile(r"'(?:[^']|'')*'")
 _SINGLE: Final = re.compile(r"(?:\w+|\{\d*\}|case (?:(?! end\b).)*? end)(?:::\w+(?:\([\d,{}]*\))?)*")
-"""A word, an operand or one CASE, perhaps with casts behind it."""
+"""Pattern for a word, a placeholder or a single CASE expression, optionally followed by casts."""
 
 
 def _is_atom(text: str) -> bool:
-    """Whether a pattern stays one thing beside any operator: a word, call or parentheses, perhaps cast."""
+    """Return whether a pattern needs no parentheses when it is used as an operand.
+
+    This is true of a word, a call or a parenthesized expression, optionally followed by casts.
+    """
     text = _QUOTED_TEXT.sub("''", text)
     if _SINGLE.fullmatch(text):
         return True
@@ -352,32 +369,40 @@ _clause: Final = cache(partial(Pattern, is_clause=True))
 
 
 def sql(pattern: str, *operands: Operand) -> Node:
-    """An expression; see the rules at the top."""
+    """Build a DuckDB expression by filling the ``{}`` placeholders of ``pattern`` with ``operands``.
+
+    Operands are parenthesized as needed. A ``str`` operand is inserted without quoting, so wrap values in
+    `constant`. The module docstring has the full rules.
+    """
     known, nodes = _expression(pattern), _nodes(operands)
     return Call(known.function, nodes) if known.function else Template(known, nodes)
 
 
 def clause(pattern: str, *operands: Operand) -> Node:
-    """A part of a statement that is no expression."""
+    """Build a part of a statement, such as ORDER BY, by filling the placeholders of ``pattern``.
+
+    Unlike `sql`, this never adds parentheses around the operands.
+    """
     return Template(_clause(pattern), _nodes(operands))
 
 
 def call(name: str, *operands: Operand) -> Node:
-    """A call of a function of the engine."""
+    """Build a call of the DuckDB function or macro ``name``."""
     return Call(name, _nodes(operands))
 
 
 def joined(separator: str, operands: Iterable[Operand]) -> Node:
-    """Operands with an operator between them, as ``" and "``."""
+    """Join ``operands`` with an SQL operator such as ``" and "``."""
     return Joined(separator, _nodes(operands))
 
 
 def listed(operands: Iterable[Operand]) -> Node:
-    """Operands with commas between them."""
+    """Join ``operands`` into a comma-separated SQL list."""
     return Joined(", ", _nodes(operands))
 
 
 def constant(value: Value) -> Node:
+    """Build an SQL literal for ``value``, with any necessary quoting."""
     return Constant(value)
 
 
@@ -386,17 +411,17 @@ def _nodes(operands: Iterable[Operand]) -> Operands:
 
 
 def quoted(value: str) -> str:
-    """A text constant for the engine."""
+    """Return ``value`` as a quoted DuckDB string literal."""
     return "'" + value.replace("'", "''") + "'"
 
 
 def named(identifier: str) -> str:
-    """A quoted identifier for the engine."""
+    """Return ``identifier`` as a quoted DuckDB identifier."""
     return '"' + identifier.replace('"', '""') + '"'
 
 
 MACROS: Final = Path(__file__).with_name("macros.sql").read_text()
-"""What the engine knows besides its own functions."""
+"""The SQL script that defines z4's macros in DuckDB."""
 _DEFINITION: Final = re.compile(r"create or replace macro (\w+)\(([^)]*)\) as (.*);$", re.MULTILINE)
 _TOKEN: Final = re.compile(
     r"'(?>(?:[^']|'')*)'|\"(?>(?:[^\"]|\"\")*)\"|(?P<open>\w*\()|(?P<close>\))|(?P<comma>,)|\w+|\S"
@@ -405,19 +430,26 @@ _AGGREGATE: Final = re.compile(
     r"\b(?:any_value|arg_m\w+|avg|bool_\w+|count|first|grouping|json_group\w+|list|max|min|string_agg|sum)\("
     r"|\bover\b"
 )
-"""What must see its argument for each row: no lambda can name that argument."""
+"""Pattern for aggregate and window calls, whose per-row arguments cannot be bound by a lambda."""
 
 
 SIZE_MAX: Final = 150_000
-"""In words and symbols: what the engine takes in within a second or two. It counts none of the memory that
-macros take, and cannot be interrupted while it expands them."""
+"""Maximum size of a statement in tokens, which DuckDB can prepare in one or two seconds.
+
+The limit is needed because DuckDB does not count the memory used for macro expansion, and cannot be
+interrupted during it.
+"""
 
 
 class Shape(NamedTuple):
-    """Syntax with holes for operands.
+    """The size and properties of an SQL pattern, function or macro, excluding its operands.
 
-    ``size``: in words and symbols without the operands, once macros are expanded.
-    ``uses``: how often each operand then stands there.
+    Attributes:
+        size: The number of tokens after macro expansion.
+        uses: The number of times that each operand appears after macro expansion.
+        repeats: Whether an operand is repeated and may be bound by a lambda.
+        calls_python: Whether it calls a Python function.
+        has_query: Whether it contains a subquery.
     """
 
     size: int
@@ -429,7 +461,7 @@ class Shape(NamedTuple):
 
 @cache
 def call_shape(name: str, count: int) -> Shape:
-    """Of the function or macro ``name`` with ``count`` arguments."""
+    """Return the `Shape` of a call of the function or macro ``name`` with ``count`` arguments."""
     macro = _macros().get(name)
     if macro is not None and len(macro.uses) == count:
         return macro
@@ -440,23 +472,26 @@ def call_shape(name: str, count: int) -> Shape:
 def _macros() -> Mapping[str, Shape]:
     found: dict[str, Shape] = {}
     for name, listed_, body in _DEFINITION.findall(MACROS):
-        # Macros stand before those that use them.
+        # Each macro is defined before the macros that use it.
         found[name] = _shape_of(body, [one.strip() for one in listed_.split(",")], found)
     return found
 
 
 def _shape_of(text: str, operands: Sequence[str], macros: Mapping[str, Shape]) -> Shape:
-    """Of syntax in which ``operands`` are the words that stand for what it is given."""
+    """Compute the `Shape` of the SQL ``text``, in which ``operands`` are the names of the parameters."""
     words = _words(text, macros)
     uses = tuple([words[one] for one in operands])
-    # All functions of our own that are no macros are written in Python.
+    # Every `my_` function that is not a macro is implemented in Python.
     called = re.findall(r"\bmy_\w+(?=\()", text)
     calls_python = any(name not in macros or macros[name].calls_python for name in called)
     return Shape(words.total() - sum(uses), uses, max(uses, default=0) > 1, calls_python, "select " in text)
 
 
 def _words(text: str, macros: Mapping[str, Shape]) -> Counter[str]:
-    """How often each word and symbol stands there once macros are expanded, whose own count as their name."""
+    """Count the occurrences of each token in ``text`` after macro expansion.
+
+    The tokens of a macro's body are counted under the macro's name.
+    """
     names: list[str] = [""]
     found: list[list[Counter[str]]] = [[Counter()]]
     for token in _TOKEN.finditer(text):

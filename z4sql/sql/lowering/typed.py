@@ -1,4 +1,4 @@
-"""A translated expression: its DuckDB node with its MySQL type, and its conversion to other types."""
+"""Defines `Typed`, a DuckDB expression with its MySQL type, and the conversions between types."""
 
 from __future__ import annotations
 
@@ -33,28 +33,29 @@ from z4sql.sql.values.types import Kind, SqlType
 
 @dataclass(slots=True, eq=False)
 class Typed:
-    """A node of the engine's SQL with its MySQL type; see `tree` for how to make one."""
+    """A DuckDB expression together with its MySQL type. The `tree` module explains how to build nodes."""
 
     node: Node
     type: SqlType
     exact: Node | None = None
-    """The number that a value counts as in arithmetic, where it is not what is shown."""
+    """The numeric value to use in arithmetic, if it differs from the displayed value."""
     stored: Node | None = field(default=None, kw_only=True)
-    """The instant in UTC of a TIMESTAMP column, where its clock reading does not tell it."""
+    """The stored UTC value of a TIMESTAMP column, if it cannot be recovered from the local time."""
     whole: Node | None = field(default=None, kw_only=True)
-    """A decimal as a whole number, where MySQL cuts it instead of rounding."""
+    """The integer value of a decimal, if MySQL truncates it instead of rounding."""
     text: Node | None = field(default=None, kw_only=True)
-    """A decimal as it is shown, where not all rows have the same number of digits."""
+    """The display string of a decimal, if the number of digits varies between rows."""
     unrounded: Typed | None = field(default=None, kw_only=True)
-    """An average, which is rounded when it is shown, and not where it stands in arithmetic."""
+    """The full-precision value of an average, which is rounded for display but not in arithmetic."""
 
     @property
     def constant(self) -> Value:
-        """The value of a constant; None also for all that is worked out for each row."""
+        """The Python value of a constant expression, or None if it is NULL or not a constant."""
         return self.node.value if isinstance(self.node, Constant) else None
 
     @property
     def double(self) -> Node:
+        """This numeric value cast to DOUBLE."""
         return sql("{}::double", self.exact or self.node)
 
     @property
@@ -62,24 +63,24 @@ class Typed:
         return self.type.kind
 
     def like(self, node: Node) -> Typed:
-        """Another node with all else as it is."""
+        """Return a copy with ``node`` as its expression and all other fields unchanged."""
         return replace(self, node=node)
 
     def typed(self, type_: SqlType) -> Typed:
-        """The same node with another type."""
+        """Return a copy with ``type_`` as its MySQL type, without converting the value."""
         return replace(self, type=type_)
 
 
 def once(values: Sequence[Typed], body: Callable[[Sequence[Typed]], Node]) -> Node:
-    """``body`` of values that it uses in several nodes: what is costly has a name there.
+    """Build ``body(values)`` so that expensive values are evaluated once even if ``body`` repeats them.
 
-    Within one pattern `sql` does so by itself.
+    This is needed only across several nodes, because `sql` already does it within one pattern.
     """
     return _with_names(body(values), [value.node for value in values])
 
 
 def with_arguments_once(value: Typed, arguments: Sequence[Node]) -> Typed:
-    """What a function made of these arguments, none of which is worked out twice if that is costly."""
+    """Rewrite the function result ``value`` so that expensive ``arguments`` are evaluated only once."""
     if not any(each.weight.is_heavy for each in arguments):
         return value
     changed: dict[str, Any] = {}
@@ -90,7 +91,10 @@ def with_arguments_once(value: Typed, arguments: Sequence[Node]) -> Typed:
 
 
 def _with_names(node: Node, arguments: Iterable[Node]) -> Node:
-    """``node`` with a name for each of ``arguments``, by identity, that is costly and there several times."""
+    """Rewrite ``node`` to bind each expensive, repeated argument to a lambda variable.
+
+    Arguments are matched by object identity.
+    """
     heavy = {id(each): each for each in arguments if each.weight.is_heavy}
     if not heavy:
         return node
@@ -101,14 +105,14 @@ def _with_names(node: Node, arguments: Iterable[Node]) -> Node:
     name = f"it_{crc32(' '.join(map(str, repeated)).encode()):08x}"
     names: dict[int, Node] = {id(each): sql("{}[{}]", name, at) for at, each in enumerate(repeated, 1)}
     body = node.replaced(names)
-    # A lambda may not have a query in it.
+    # A lambda body cannot contain a subquery.
     if body.weight.has_query:
         return node
     return sql("list_transform([row({})], lambda {}: {})[1]", listed(repeated), name, body)
 
 
 def _uses(node: Node, heavy: Mapping[int, Node], size_min: int) -> Iterator[int]:
-    """The ids of those of ``heavy`` that stand in ``node``, each as often as it does."""
+    """Yield the id of a node in ``heavy`` for each time that it occurs in ``node``."""
     for operand in node.operands:
         if id(operand) in heavy:
             yield id(operand)
@@ -117,13 +121,13 @@ def _uses(node: Node, heavy: Mapping[int, Node], size_min: int) -> Iterator[int]
 
 
 def constant_text(value: Typed) -> str | None:
-    """The text of a text constant; None for everything that is worked out per row."""
+    """Return the value of a string constant, or None for any other expression."""
     if value.kind is not Kind.STRING:
         return None
     return value.constant if isinstance(value.constant, str) else None
 
 
-# Values as other types. MySQL manual: Type Conversion in Expression Evaluation.
+# Type conversions. MySQL manual: Type Conversion in Expression Evaluation.
 
 _NUMBER = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*", re.ASCII)
 _WHOLE = re.compile(r"\s*([+-]?\d+)", re.ASCII)
@@ -131,7 +135,7 @@ _WHOLE_DIGITS = 18
 
 
 def number(value: Typed) -> Typed:
-    """As a number: text counts by its numeric prefix, instants as YYYYMMDDHHMMSS."""
+    """Convert ``value`` to a number. A string uses its numeric prefix, and a datetime YYYYMMDDHHMMSS."""
     if value.kind is Kind.BINARY and value.exact:
         return Typed(value.exact, UINT)
     type_ = numeric(value.type)
@@ -139,7 +143,7 @@ def number(value: Typed) -> Typed:
 
 
 def without_truth(value: Typed) -> Typed:
-    """As results and variables have it: truth values are numbers."""
+    """Convert a boolean to the integer 0 or 1, for a result or a variable. Other types are unchanged."""
     return number(value) if value.kind is Kind.BOOL else value
 
 
@@ -169,7 +173,10 @@ def _number(value: Typed, scale: int) -> Node:
 
 
 def _number_of_text(value: Typed, wanted: str = "DOUBLE") -> Node:
-    """``wanted``: what a warning says that the text is not; '' is no DECIMAL."""
+    """Convert a string to a number, with a warning if the string is not entirely numeric.
+
+    ``wanted`` is the type named in the warning. An empty string is a valid DOUBLE but not a valid DECIMAL.
+    """
     written = constant_text(value)
     if written is None:
         return call("my_num" if wanted == "DOUBLE" else "my_decimal_num", value)
@@ -180,12 +187,12 @@ def _number_of_text(value: Typed, wanted: str = "DOUBLE") -> Node:
 
 
 def number_of_seconds(value: Typed) -> Typed:
-    """As a number of seconds: of a text a decimal."""
+    """Convert ``value`` to a number of seconds. An invalid string raises the warning for DECIMAL."""
     return Typed(_number_of_text(value, "DECIMAL"), DOUBLE) if value.kind is Kind.STRING else number(value)
 
 
 def integer(value: Typed) -> Node:
-    """As a whole number with a sign, rounded."""
+    """Convert ``value`` to a signed 64-bit integer, with MySQL's rounding rules."""
     if value.whole:
         return value.whole
     if value.kind is Kind.BINARY and value.exact:
@@ -198,8 +205,8 @@ def integer(value: Typed) -> Node:
     if converted.kind is Kind.DECIMAL:
         return sql("my_whole_decimal({})", converted)
     if converted.kind is Kind.DOUBLE:
-        # Of constants MySQL takes the nearest number that there is; what is worked out it refuses, and
-        # that a minus stands before a constant counts as worked out.
+        # MySQL clamps a constant that is out of range, but rejects a computed value. A negative constant
+        # counts as computed, because it is a unary minus.
         known = converted.constant
         name = "my_clamped_signed" if isinstance(known, float) and known >= 0 else "my_whole_double"
         return call(name, sql("round_even({}, 0)", converted))
@@ -207,7 +214,11 @@ def integer(value: Typed) -> Node:
 
 
 def _without_fraction(value: Typed) -> Typed:
-    """Of instants and times the nearest whole second: their digits alone do not round up to a minute."""
+    """Round a datetime or TIME to whole seconds.
+
+    This must precede the conversion to a number, whose digits would not carry from 59 seconds to the next
+    minute.
+    """
     if not value.type.scale:
         return value
     if value.kind in INSTANTS:
@@ -229,7 +240,7 @@ def _whole_of_text(value: Typed) -> Node:
 
 
 def bits_of(value: Typed) -> Node:
-    """As 64 bits. MySQL manual: Bit Functions and Operators."""
+    """Convert ``value`` to an unsigned 64-bit integer. MySQL manual: Bit Functions and Operators."""
     if value.kind is Kind.UINT:
         return value.node
     if value.kind is Kind.BINARY and value.exact:
@@ -242,7 +253,7 @@ def bits_of(value: Typed) -> Node:
 
 
 def as_text(value: Typed) -> Typed:
-    """As text, printed as MySQL prints it."""
+    """Convert ``value`` to a string, formatted as in MySQL."""
     return value if value.kind is Kind.STRING else Typed(value.text or _printed(value), printed(value.type))
 
 
@@ -269,7 +280,7 @@ def _printed(value: Typed) -> Node:
 
 
 def as_bytes(value: Typed) -> Node:
-    """As bytes: text by its UTF-8."""
+    """Convert ``value`` to a binary string. Other types are formatted and then encoded as UTF-8."""
     return value.node if value.kind is Kind.BINARY else sql("encode({})", as_text(value))
 
 
@@ -283,7 +294,7 @@ _INSTANTS: Final = {
     Kind.JSON: "my_json_datetime({})",
     Kind.BINARY: "my_datetime(my_text({}))",
 }
-"""How values become datetimes."""
+"""The SQL pattern that converts each kind of value to a datetime."""
 _TIMES: Final = {
     Kind.DATE: "(case when {} is not null then 0 end)::bigint",
     Kind.DATETIME: "(epoch_us({})%86400000000)",
@@ -298,9 +309,15 @@ _TIMES: Final = {
 
 
 def instant(value: Typed, today: str = "", *, day: bool = False) -> Typed:
-    """As a datetime; NULL where a text is none. ``today``: the date that a TIME belongs to.
+    """Convert ``value`` to a DATETIME. An invalid string becomes NULL.
 
-    ``day``: only the date is wanted, and missed in the warning.
+    Args:
+        value: The expression to convert.
+        today: The date to combine with a TIME, as YYYY-MM-DD.
+        day: Whether only the date is needed, so that a warning reports an invalid date instead of a datetime.
+
+    Raises:
+        Unsupported: If ``value`` is a TIME and ``today`` is empty.
     """
     if value.kind in INSTANTS:
         found = value.node
@@ -326,7 +343,7 @@ def _instant_of_text(value: Typed, wanted: str) -> Node:
 
 
 def clock_time(value: Typed) -> Typed:
-    """As a TIME: of a datetime its time of day; NULL where a text is none."""
+    """Convert ``value`` to a TIME. A datetime yields its time of day, and an invalid string NULL."""
     if value.kind is Kind.TIME:
         return value
     gives = time(fsp(value.type))
@@ -337,7 +354,7 @@ def clock_time(value: Typed) -> Typed:
 
 
 def truth(value: Typed) -> Node:
-    """As a condition: true for what is neither zero nor NULL."""
+    """Convert ``value`` to a boolean condition, which is true if the value is neither zero nor NULL."""
     if value.kind is Kind.BOOL:
         return value.node
     if value.kind is Kind.NULL:
@@ -345,13 +362,13 @@ def truth(value: Typed) -> Node:
     if value.kind in INSTANTS or value.kind is Kind.DATE:
         return sql("(case when {} is not null then true end)", value)
     if value.kind is Kind.JSON:
-        # All but the number 0 are true, '"0"' and 'false' too.
+        # Every JSON value except the number 0 is true, including '"0"' and 'false'.
         return sql("(my_json_key({}::varchar)<>my_json_key('0'))", value)
     return sql("({}<>0)", number(value))
 
 
 def alike(values: Sequence[Typed]) -> list[Typed]:
-    """``values``, of which several are compared: texts all in the one collation that decides for them."""
+    """Give ``values`` their common collation if all of them are strings, so that they can be compared."""
     if any(value.kind is not Kind.STRING for value in values):
         return list(values)
     common = common_type(value.type for value in values)
@@ -359,7 +376,7 @@ def alike(values: Sequence[Typed]) -> list[Typed]:
 
 
 def convert(value: Typed, target: SqlType) -> Node:
-    """``value`` as ``target``, which `unify` found for it."""
+    """Convert ``value`` to ``target``, the common type that `unify` chose for it and other values."""
     if value.kind is Kind.NULL:
         return sql("null::{}", engine_type(target))
     match target.kind:
@@ -390,22 +407,22 @@ _ENGINE_TYPES: Final = {
 
 
 def engine_type(type_: SqlType) -> str:
-    """The engine's name for a type."""
+    """Return the name of the DuckDB type that represents the MySQL type ``type_``."""
     return f"decimal(38,{type_.scale})" if type_.kind is Kind.DECIMAL else _ENGINE_TYPES[type_.kind]
 
 
 DIVISION_DIGITS = 4
-"""The default of div_precision_increment."""
+"""The number of digits that division adds to the scale (MySQL's default ``div_precision_increment``)."""
 _WORD_DIGITS = 9
 _DIGITS_MAX = 18
-"""Of a quotient: the engine's decimals have 38 digits in all."""
+"""Maximum fractional digits computed for a quotient. DuckDB's decimals have 38 digits in total."""
 
 
 def quotient(left: Typed, right: Typed, *, warns: bool = False) -> Typed:
-    """``left`` / ``right`` of exact numbers; NULL where ``right`` is zero, which may be worth a warning.
+    """Divide two exact numbers, giving a DECIMAL with four more fractional digits than ``left``.
 
-    It has four digits more than ``left``. Rounded are whole words of nine digits, those behind are cut off.
-    MySQL manual: Precision Math.
+    As in MySQL, the quotient is first truncated to a multiple of nine fractional digits and then rounded.
+    Division by zero yields NULL, and raises a warning if ``warns`` is true. MySQL manual: Precision Math.
     """
     scale = min(left.type.scale + DIVISION_DIGITS, SCALE_MAX)
     whole = divided(left, right, warns=warns)
@@ -413,7 +430,7 @@ def quotient(left: Typed, right: Typed, *, warns: bool = False) -> Typed:
 
 
 def divided(left: Typed, right: Typed, *, warns: bool = False) -> Typed:
-    """The quotient with all the digits that MySQL works out."""
+    """Divide two exact numbers, keeping all the digits that MySQL computes before it rounds."""
     scale = min(left.type.scale + DIVISION_DIGITS, SCALE_MAX)
     left, right = unrounded(left), unrounded(right)
     left_digits, right_digits = _whole_words(left.type.scale), _whole_words(right.type.scale)
@@ -430,15 +447,23 @@ def divided(left: Typed, right: Typed, *, warns: bool = False) -> Typed:
 
 
 def unrounded(value: Typed) -> Typed:
-    """A number as arithmetic takes it."""
+    """Return the full-precision form of ``value`` for use in arithmetic, or ``value`` if it has none."""
     return value.unrounded or value
 
 
 def divisor(left: Typed, right: Typed, node: Node, *, warns: bool) -> Node:
-    """``right``, which the engine knows as ``node``, to divide by: NULL where it is zero."""
+    """Wrap a divisor so that it is NULL if it is zero.
+
+    Args:
+        left: The dividend.
+        right: The divisor.
+        node: The DuckDB expression for ``right`` to wrap.
+        warns: Whether division by zero raises a warning.
+    """
     if right.constant:
         return node
-    # Nothing is divided by zero where the dividend is NULL. What is large is taken for a number.
+    # A NULL dividend raises no warning. An expensive dividend is assumed not to be NULL, so that it is not
+    # evaluated twice.
     return (
         sql("my_divisor({}, {})", "1" if left.node.weight.is_heavy else left, node)
         if warns
@@ -451,23 +476,23 @@ def _whole_words(digits: int) -> int:
 
 
 def unscaled(value: Typed, scale: int) -> Node:
-    """A number as a whole one: without its point, which has ``scale`` digits behind it."""
+    """Convert a number to a 128-bit integer by multiplying it by ``10**scale``."""
     if not scale:
         return sql("{}::hugeint", value)
     return sql("({}::decimal(38,{}) * {}::decimal({},0))::hugeint", value, scale, 10**scale, scale + 1)
 
 
-# Instants in UTC, and what clocks of a zone show.
+# Conversions between UTC and local time.
 
 
 def to_local(instant: Node, zone: tzinfo) -> Node:
-    """A UTC timestamp as a clock in ``zone`` shows it."""
+    """Convert the UTC timestamp expression ``instant`` to local time in ``zone``."""
     offset = fixed_offset_us(zone)
     if offset is not None:
         return _moved(instant, offset)
     if not isinstance(instant, Column) and isinstance(zone, ZoneInfo):
         return call("my_to_zone", instant, constant(str(zone)))
-    # Newest first: most rows are recent.
+    # Test the newest transition first, because most rows are recent.
     (_, first), *steps = transitions(zone)
     branches = [
         clause("when {} >= {} then {}", instant, constant(EPOCH + start * MICROSECOND), offset // 1_000_000)
@@ -478,7 +503,7 @@ def to_local(instant: Node, zone: tzinfo) -> Node:
 
 
 def to_utc(shown: Node, zone: tzinfo) -> Node:
-    """The UTC timestamp at which a clock in ``zone`` shows that; see `to_utc_us`."""
+    """Convert the expression ``shown`` from local time in ``zone`` to UTC, by the rules of `to_utc_us`."""
     offset = fixed_offset_us(zone)
     return call("my_from_zone", shown, constant(str(zone))) if offset is None else _moved(shown, -offset)
 

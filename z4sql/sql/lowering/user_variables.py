@@ -1,7 +1,10 @@
-"""``@name := expression`` in the select list that names the result. MySQL manual: User-Defined Variables.
+"""Translates user variables, including ``@name := expression`` in the outermost select list.
 
-The manual leaves the order of evaluation open. What does not depend on it is worked out; running numbers and
-totals (``@n := @n + 1``) follow the rows of the result; all else is refused with what to write instead.
+MySQL leaves the order of evaluation undefined, so assignments are supported if they do not depend on it.
+Counters and running totals (``@n := @n + 1``) are also supported, and follow the order of the result. Any
+other use is rejected with an error that suggests an alternative.
+
+MySQL manual: User-Defined Variables.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from z4sql.sql.parser.nodes import bare
 from z4sql.sql.values.types import Kind, SqlType
 
 FIXED: Final = "fixed"
-"""Marks a variable that was set before the statement began."""
+"""Node metadata key that marks a variable whose value was assigned before the statement started."""
 
 _REMEDY: Final = (
     "number rows by ROW_NUMBER() OVER (...), add up by SUM(...) OVER (ORDER BY ...), or look at other rows"
@@ -34,26 +37,34 @@ _SO_FAR: Final = "over (rows between unbounded preceding and current row)"
 
 @dataclass(slots=True, frozen=True)
 class Running:
-    """A column that is worked out row by row: ``operator`` and the column's own value, from ``start`` on."""
+    """A running total such as ``@n := @n + step``.
+
+    It begins at ``start``, and ``operator`` ("+" or "-") applies ``step`` to it for each row.
+    """
 
     start: Typed
     operator: str
     step: Typed
 
     def total(self, column: str) -> Typed:
-        """The value in each row, over the name of the column that holds the steps."""
+        """Return the window expression for the running total, given the column that holds the steps."""
         type_ = self.step.type
         added = Typed(clause("(sum({}) {})::{}", column, _SO_FAR, engine_type(type_)), type_)
         total = combined(self.start, added, self.operator)
-        # The engine's sum passes over NULL; a variable stays NULL from there on.
+        # DuckDB's SUM skips NULL, but a variable stays NULL once NULL has been added to it.
         whole = clause("count(*) {} = count({}) {}", _SO_FAR, column, _SO_FAR)
         return Typed(clause("case when {} then {} end", whole, total), total.type)
 
 
 def assigned_columns(query: exp.Expression, count: int) -> list[tuple[int, str]]:
-    """Columns of the result, of which there are ``count``, and the variables that they set.
+    """Return the result column index and the variable name of each assignment in the select list.
 
-    :raises SqlError: (1235) a column between two stars cannot be told.
+    Args:
+        query: The outermost query.
+        count: The number of result columns, after ``*`` has been expanded.
+
+    Raises:
+        SqlError: If an assignment is between two ``*`` items, so that its position is unknown (1235).
     """
     if not isinstance(query, exp.Select):
         return []
@@ -69,15 +80,19 @@ def assigned_columns(query: exp.Expression, count: int) -> list[tuple[int, str]]
 
 
 def may_assign(lowering: Lowering, query: exp.Select) -> None:
-    """Note the variables that ``query``, the outermost one, sets."""
+    """Record ``query`` as the outermost query, together with the user variables that it assigns."""
     lowering.outermost = query
     lowering.to_assign = {name for item in query.expressions for name in _variables(item)}
 
 
 def assigned(lowering: Lowering, query: exp.Select, item: exp.Expression) -> Typed | Running | None:
-    """The value of an item of the outermost select list, which sets a variable; None when it sets none.
+    """Translate an item of the outermost select list if it assigns a user variable.
 
-    :raises SqlError: (1235) it depends on the order in which rows are worked out.
+    Returns:
+        The assigned value, a `Running` for a running total, or None if the item is not an assignment.
+
+    Raises:
+        SqlError: If the result would depend on the order of evaluation (1235).
     """
     node = item.unalias().unnest()
     if not isinstance(node, exp.PropertyEQ):
@@ -97,7 +112,13 @@ def assigned(lowering: Lowering, query: exp.Select, item: exp.Expression) -> Typ
 
 
 def with_running(query: Node, names: Sequence[str], running: dict[int, Running]) -> Node:
-    """``query`` with its running columns, over its rows in their order."""
+    """Wrap ``query`` in a SELECT that computes running totals in the order of its rows.
+
+    Args:
+        query: The lowered query, whose columns hold the steps of the totals.
+        names: The names of all its columns.
+        running: The running totals, by column index.
+    """
     cells = [
         clause("{} as {}", running[at].total(named(name)), named(name)) if at in running else named(name)
         for at, name in enumerate(names)
@@ -106,7 +127,7 @@ def with_running(query: Node, names: Sequence[str], running: dict[int, Running])
 
 
 def variable_name(node: exp.Expression) -> str:
-    """The name of a user variable, which has no case."""
+    """Return the name of a user variable in lower case, since these names are case-insensitive."""
     inner = node.this
     return (inner.name if isinstance(inner, exp.Expression) else str(inner)).lower()
 
@@ -182,9 +203,11 @@ _INITIAL: Final = frozenset({"expressions", "limit"})
 
 
 def split_initial(query: exp.Expression) -> tuple[exp.Expression, list[str]]:
-    """``query`` as it is once its derived tables without rows have set their variables, and their SELECTs.
+    """Extract derived tables that only initialize variables, such as ``(SELECT @n := 0) AS init``.
 
-    The query itself is not changed.
+    Returns:
+        The query with those assignments replaced by reads of the variables, and the SELECT statements that
+        must run first to set them. ``query`` itself is not modified.
     """
     if not isinstance(query, exp.Select) or not any(_is_initial(table) for table in _tables(query)):
         return query, []

@@ -23,11 +23,16 @@ TIME_MAX_US: Final = (838 * 3600 + 59 * 60 + 59) * 1_000_000
 _FULL: Final = re.compile(r"\d{2,4}\D(\d{1,2})\D(\d{1,2})[T ]+(\d+)", re.ASCII)
 _LONG: Final = re.compile(r"\d{14}", re.ASCII)
 _TIME: Final = re.compile(r"(?:(\d+) +(?=\d))?(\d+)(?::(\d+)(?::(\d+))?)?(?:\.(\d*))?", re.ASCII)
-"""``[days ]hours:minutes:seconds``, or HHMMSS."""
+"""Pattern for a TIME string: ``[days ]hours:minutes:seconds`` or ``HHMMSS``."""
 
 
 def read_time(text: str) -> tuple[int | None, bool]:
-    """A text as TIME in microseconds, of a datetime its time part; whether all of it was read and fits."""
+    """Parse a string as a TIME. A datetime string yields its time of day.
+
+    Returns:
+        The time in microseconds (None if it is invalid), and whether the whole string was parsed and the
+        value was in range. A value out of range is clamped to `TIME_MAX_US`.
+    """
     stripped = text.strip()
     dated = _FULL.match(stripped)
     if dated or _LONG.match(stripped):
@@ -35,7 +40,7 @@ def read_time(text: str) -> tuple[int | None, bool]:
         if found is not None and not found.goes_on:
             return (found.moment - EPOCH) // MICROSECOND % DAY_US, True
         if found is None and dated:
-            # Whether a month has the day matters to dates only: 30 February has its time.
+            # MySQL checks the length of the month only for dates, so February 30 still has a valid time.
             if int(dated[1]) > 12 or int(dated[2]) > 31 or int(dated[3]) > 23:
                 return None, False
             stripped = stripped[dated.start(3) :]
@@ -50,7 +55,7 @@ def read_time(text: str) -> tuple[int | None, bool]:
 
 
 def _unsigned_time(text: str) -> tuple[int | None, int]:
-    """The time, and where what was read ends."""
+    """Parse a TIME without a sign, and return its microseconds (or None) and the end of the match."""
     match = _TIME.match(text)
     if match is None:
         return None, 0
@@ -62,7 +67,7 @@ def _unsigned_time(text: str) -> tuple[int | None, int]:
 
 
 def _packed(number: int, micros: int) -> int | None:
-    """HHMMSS."""
+    """Convert a number of the form HHMMSS to microseconds and add ``micros``. Return None if invalid."""
     return _clock(0, number // 10_000, number // 100 % 100, number % 100, micros)
 
 
@@ -73,12 +78,12 @@ def _clock(days: int, hours: int, minutes: int, seconds: int, micros: int) -> in
 
 
 def _micros(fraction: str | None) -> int:
-    """Six digits of a fraction, rounded by the seventh."""
+    """Convert the digits after a decimal point to microseconds, rounding on the seventh digit."""
     return (int((fraction or "")[:7].ljust(7, "0")) + 5) // 10
 
 
 def written_number(text: str) -> str:
-    """A number, printed plainly, with all digits of YYYYMMDD[HHMMSS] or YYMMDD[HHMMSS]."""
+    """Pad a decimal number with leading zeros to the length of YYMMDD[HHMMSS] or YYYYMMDD[HHMMSS]."""
     whole, point, fraction = text.partition(".")
     return (
         whole.rjust(next((size for size in (6, 8, 12, 14) if len(whole) <= size), 0), "0") + point + fraction
@@ -86,13 +91,16 @@ def written_number(text: str) -> str:
 
 
 def datetime_of_number(text: str) -> datetime | None:
-    """A number, printed plainly, as a date or datetime."""
+    """Parse a decimal number such as ``20240131`` as a datetime, or return None if it is invalid."""
     found = read_temporal(written_number(text)) if text.partition(".")[0].isdecimal() else None
     return None if found is None else found.moment
 
 
 def time_of_number(text: str) -> int | None:
-    """A number, printed plainly, as HHMMSS; one that is long enough as a datetime."""
+    """Parse a decimal number of the form HHMMSS as a TIME in microseconds, or return None if invalid.
+
+    A number with more than 10 digits before the point is parsed as a datetime and yields its time of day.
+    """
     whole, _, fraction = text.removeprefix("-").partition(".")
     if not whole.isdecimal():
         return None
@@ -109,18 +117,23 @@ def time_of_number(text: str) -> int | None:
 
 MICROSECONDS_MAX: Final = 320_000_000_000_000_000
 MONTHS_MAX: Final = 120_000
-"""More leave the calendar from anywhere."""
+"""Maximum interval in months. A longer one would move any date out of the supported range."""
 
 
 def amount_of(unit: str, text: str) -> int | None:
-    """An interval of several units: months of YEAR_MONTH, else microseconds. NULL for too many numbers."""
+    """Parse an interval with a compound unit, such as ``'1:30'`` for HOUR_MINUTE.
+
+    Returns:
+        The number of months for YEAR_MONTH, or of microseconds for other units. None if ``text`` has more
+        fields than the unit or the interval is too long.
+    """
     units = fields_of(unit)
     numbers = re.findall(r"\d+", text)
     if len(numbers) > len(units):
         return None
     total = 0
     for digits, each in zip(numbers, units[len(units) - len(numbers) :], strict=True):
-        # A fraction of a second is written with its leading zeros.
+        # Microseconds are written as a decimal fraction, so "5" means 500000.
         count = int(digits.ljust(6, "0") if each == "MICROSECOND" else digits)
         total += count * (UNIT_MONTHS.get(each) or UNIT_US[each])
     if total > (MONTHS_MAX if unit == "YEAR_MONTH" else MICROSECONDS_MAX):

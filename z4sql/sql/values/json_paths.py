@@ -10,7 +10,11 @@ from z4sql.sql.errors import refused
 from z4sql.sql.memory import cache_patterns
 
 Leg = str | int | tuple[Any, ...]
-"""A name, a position (-1 is the last), ``("members",)``, ``("cells",)``, ``("to", a, b)``, ``("any",)``."""
+"""One step of a JSON path.
+
+It is a member name, an array index (-1 is the last element), ``("members",)`` for ``.*``, ``("cells",)`` for
+``[*]``, ``("to", a, b)`` for ``[a to b]``, or ``("any",)`` for ``**``.
+"""
 JsonPath = tuple[Leg, ...]
 
 _START: Final = re.compile(r"\s*\$\s*", re.ASCII)
@@ -30,7 +34,11 @@ _LEG: Final = re.compile(
 
 @cache_patterns
 def path_legs(text: str) -> JsonPath:
-    """The legs of a path. :raises Rejected: (3143)"""
+    """Parse a JSON path such as ``$.a[0]`` into its steps.
+
+    Raises:
+        Rejected: If the path is invalid (3143).
+    """
     found, legs, at = _START.match(text), [], 0
     while found is not None and found.end() < len(text):
         at = found.end()
@@ -63,7 +71,10 @@ def _leg(found: re.Match[str]) -> Leg:
 
 
 def is_identifier(name: str) -> bool:
-    """As MySQL has it, which looks at the lowest byte of each character."""
+    """Return whether ``name`` may appear without quotes in a JSON path.
+
+    As in MySQL, only the lowest byte of each character is checked.
+    """
     lowest = "".join(chr(ord(letter) & 0xFF) for letter in name)
     return re.fullmatch(_NAME, lowest, re.ASCII) is not None
 
@@ -75,12 +86,20 @@ def _position(text: str) -> int:
 
 @cache_patterns
 def read_paths(encoded: str) -> tuple[JsonPath, ...]:
-    """The paths of a JSON list of texts. :raises Rejected: (3143)"""
+    """Parse a JSON array of path strings.
+
+    Raises:
+        Rejected: If a path is invalid (3143).
+    """
     return tuple(map(path_legs, json.loads(encoded)))
 
 
 def require_one_place(legs: JsonPath) -> JsonPath:
-    """:raises Rejected: (3149) the path may lead to several places."""
+    """Check that a JSON path matches at most one value, and return the path.
+
+    Raises:
+        Rejected: If the path contains a wildcard or an array range (3149).
+    """
     if any(isinstance(leg, tuple) for leg in legs):
         raise refused(3149)
     return legs

@@ -13,7 +13,7 @@ _ARGUMENTS_MAX: Final = 4096
 
 
 class Signature(NamedTuple):
-    """A function that takes ``least`` to ``most`` arguments."""
+    """The name and kind of an SQL function, and its minimum and maximum number of arguments."""
 
     name: str
     kind: str

@@ -1,6 +1,6 @@
-"""Instants as MySQL writes them, and the session's time zone.
+"""Parses and formats MySQL's dates and datetimes, and converts between time zones.
 
-MySQL manual: Date and Time Literals. What MySQL refuses raises 1525; nothing is guessed.
+Literals that MySQL rejects raise error 1525 here too. MySQL manual: Date and Time Literals.
 """
 
 from __future__ import annotations
@@ -27,10 +27,13 @@ UNIT_US: Final = {
     "WEEK": 7 * DAY_US,
 }
 FIELDS: Final = ("YEAR", "MONTH", "DAY", "HOUR", "MINUTE", "SECOND", "MICROSECOND")
-"""Units that an instant is written in."""
+"""The fields of a datetime, from the most significant to the least significant."""
 
 _MARK: Final = r"[!-/:-@\[-`{-~]+"
-"""Any punctuation may stand between the parts. MySQL manual: Date and Time Literals."""
+"""Pattern for the delimiter between fields, which may be any punctuation.
+
+MySQL manual: Date and Time Literals.
+"""
 _DELIMITED: Final = re.compile(
     rf"(\d{{1,9}}){_MARK}(\d{{1,9}}){_MARK}(\d{{1,9}})"
     rf"(?:(?:T|\s+|{_MARK})(\d{{1,9}})(?:{_MARK}(\d{{1,9}})(?:{_MARK}(\d{{1,9}})(?:\.(\d*))?)?)?)?"
@@ -38,45 +41,56 @@ _DELIMITED: Final = re.compile(
     re.ASCII,
 )
 _DIGITS: Final = re.compile(r"([\dT]+)(?=[.\s]|$)(?:\.(\d*))?", re.ASCII)
-"""YYYYMMDD[HHMMSS] and YYMMDD[HHMMSS]."""
+"""Pattern for a date without delimiters: YYYYMMDD[HHMMSS] or YYMMDD[HHMMSS]."""
 _TIMED_DIGITS: Final = 12
 
 
 def fields_of(unit: str) -> tuple[str, ...]:
-    """Of DAY_MINUTE these are DAY, HOUR and MINUTE."""
+    """Return the fields that an interval unit covers, such as DAY, HOUR and MINUTE for DAY_MINUTE."""
     first, _, last = unit.partition("_")
     return FIELDS[FIELDS.index(first) : FIELDS.index(last or first) + 1]
 
 
 @dataclass(slots=True, frozen=True)
 class Temporal:
-    """``naive_us``: microseconds from 1970 as if the text were UTC. ``offset_us``: of the zone it names."""
+    """A parsed date or datetime.
+
+    Attributes:
+        naive_us: Microseconds since the Unix epoch, computed as if the value were in UTC.
+        fsp: The number of fractional-second digits, from 0 to 6.
+        is_date: Whether the string had no time part.
+        offset_us: The UTC offset given in the string, in microseconds, or None if there was none.
+    """
 
     naive_us: int
     fsp: int
     is_date: bool
     offset_us: int | None = None
     goes_on: bool = False
-    """Whether more stands behind it in the text."""
+    """Whether the string had trailing characters after the date or datetime."""
 
     @property
     def moment(self) -> datetime:
-        """In UTC where the text names an offset."""
+        """The value as a naive datetime, converted to UTC if the string had a UTC offset."""
         return EPOCH + timedelta(microseconds=self.naive_us - (self.offset_us or 0))
 
     def utc_us(self, zone: tzinfo) -> int:
-        """The instant, for a session in ``zone``."""
+        """Return microseconds since the Unix epoch, assuming ``zone`` if the value has no UTC offset."""
         if self.offset_us is not None:
             return self.naive_us - self.offset_us
         return to_utc_us(self.naive_us, zone)
 
     def local_us(self, zone: tzinfo) -> int:
-        """What a clock in ``zone`` shows, as naive microseconds."""
+        """Return the local time in ``zone``, as naive microseconds since 1970."""
         return self.naive_us if self.offset_us is None else from_utc_us(self.naive_us - self.offset_us, zone)
 
 
 def parse_temporal(text: str) -> Temporal:
-    """Read a date or datetime. :raises BadTemporal: (1525) when MySQL would refuse it."""
+    """Parse a date or datetime literal.
+
+    Raises:
+        BadTemporal: If MySQL would reject the literal (1525).
+    """
     parsed = try_temporal(text)
     if parsed is None:
         raise BadTemporal(f"Incorrect DATETIME value: '{text}'")
@@ -84,13 +98,17 @@ def parse_temporal(text: str) -> Temporal:
 
 
 def try_temporal(text: str) -> Temporal | None:
-    """As `parse_temporal`; None when it is no date."""
+    """Parse a date or datetime literal, or return None if it is invalid or has trailing characters."""
     found = read_temporal(text)
     return None if found is None or found.goes_on else found
 
 
 class Written(NamedTuple):
-    """What a text has of a date: ``fields`` are its year, month, day, hour, minute and second."""
+    """The parts of a date or datetime string, before validation.
+
+    ``fields`` holds the year, month, day, hour, minute and second. ``goes_on`` is true if the string has
+    trailing characters.
+    """
 
     fields: tuple[int, int, int, int, int, int]
     fraction: str
@@ -100,7 +118,7 @@ class Written(NamedTuple):
 
 
 def read_temporal(text: str) -> Temporal | None:
-    """The date or datetime that a text begins with; None for none, and for a day that there is not."""
+    """Parse the date or datetime at the start of ``text``, or return None if there is no valid one."""
     found = read_written(text)
     if found is None:
         return None
@@ -114,12 +132,16 @@ def read_temporal(text: str) -> Temporal | None:
 
 
 def read_written(text: str) -> Written | None:
-    """As `read_temporal`, of whatever numbers."""
+    """Split the date or datetime at the start of ``text`` into fields, without checking their ranges.
+
+    Returns:
+        The fields, or None if the string does not start with a recognized format.
+    """
     text = text.lstrip()
     if found := _DELIMITED.match(text):
         *parts, fraction, zone = found.groups()
         if parts[3] is not None and zone is None and text.startswith(("+", "-"), found.end()):
-            # The offset of a time zone, but none that there is.
+            # The time is followed by a malformed UTC offset.
             return None
     elif found := _DIGITS.match(text):
         digits, zone = found[1].replace("T", ""), None
@@ -144,11 +166,11 @@ def _offset_us(zone: str | None) -> int | None:
 
 
 _OFFSET_MIN, _OFFSET_MAX = -(13 * 60 + 59), 14 * 60
-"""Minutes. MySQL manual: MySQL Server Time Zone Support."""
+"""The range of valid UTC offsets, in minutes. MySQL manual: MySQL Server Time Zone Support."""
 
 
 def zone_of(text: str) -> tzinfo | None:
-    """A named zone or an offset; None when there is no such zone."""
+    """Return the time zone for a name or an offset such as ``+02:00``, or None if it is unknown."""
     # The cache must not retain long strings. MySQL's zone names have at most 64 characters.
     return _find_zone(text) if len(text) <= 64 else None
 
@@ -172,15 +194,16 @@ def _find_zone(text: str) -> tzinfo | None:
 
 @lru_cache(maxsize=1)
 def _zone_names() -> dict[str, str]:
-    """Names of zones by what they are in lower case: MySQL compares them without case."""
+    """Map lower-case time zone names to their canonical spelling, since MySQL ignores their case."""
     return {name.lower(): name for name in available_timezones()}
 
 
 def to_utc_us(naive_us: int, zone: tzinfo) -> int:
-    """The instant at which a clock in ``zone`` shows ``naive_us``.
+    """Convert a local time in ``zone`` to UTC. Both are in microseconds since 1970.
 
-    Of two, where the clock is put back, the first. Where it is put forward, a reading that never is means the
-    moment of the change, and keeps its fraction of a second (MySQL: TIME_to_gmt_sec()).
+    If the local time is ambiguous because the clocks were set back, the earlier time is returned. If it does
+    not exist because the clocks were set forward, the result is the time of the transition plus the original
+    fraction of a second. This matches MySQL's ``TIME_to_gmt_sec()``.
     """
     offset = fixed_offset_us(zone)
     if offset is not None:
@@ -194,7 +217,7 @@ def to_utc_us(naive_us: int, zone: tzinfo) -> int:
 
 
 def from_utc_us(utc_us: int, zone: tzinfo) -> int:
-    """What a clock in ``zone`` shows at ``utc_us``."""
+    """Convert a UTC time to the local time in ``zone``. Both are in microseconds since 1970."""
     if zone is UTC:
         return utc_us
     try:
@@ -205,14 +228,14 @@ def from_utc_us(utc_us: int, zone: tzinfo) -> int:
 
 
 def naive_text(naive_us: int, fsp: int = 6) -> str:
-    """``YYYY-MM-DD HH:MM:SS[.ffffff]`` of a naive instant."""
+    """Format microseconds since 1970 as ``YYYY-MM-DD HH:MM:SS``, with ``fsp`` fractional digits."""
     moment = EPOCH + timedelta(microseconds=naive_us)
     text = moment.strftime("%Y-%m-%d %H:%M:%S").rjust(19, "0")
     return f"{text}.{moment.microsecond:06d}"[: 20 + fsp] if fsp else text
 
 
 def fixed_offset_us(zone: tzinfo) -> int | None:
-    """The offset of a zone that has had no other since 1970; None for one that has."""
+    """Return the zone's UTC offset in microseconds, or None if the offset has changed since 1970."""
     if zone is UTC:
         return 0
     if isinstance(zone, timezone):
@@ -223,7 +246,11 @@ def fixed_offset_us(zone: tzinfo) -> int | None:
 
 @lru_cache(maxsize=64)
 def transitions(zone: tzinfo) -> tuple[tuple[int, int], ...]:
-    """(utc_us, offset_us) from which on each offset of a zone holds, 1970 to 2037, ascending."""
+    """Return the changes of a zone's UTC offset from 1970 through 2037, in ascending order.
+
+    Each item is ``(utc_us, offset_us)``: the time from which an offset applies, and that offset. The first
+    item starts in the distant past.
+    """
     found: list[tuple[int, int]] = []
     step = 14 * 86_400_000_000
     at, end = 0, (datetime(2038, 1, 1) - EPOCH) // MICROSECOND

@@ -21,7 +21,7 @@ _MICROSECONDS: Final = pa.timestamp("us")
 
 
 def render_text(column: pa.Array, type: SqlType) -> pa.Array:
-    """The cells of ``column`` as bytes; NULL stays NULL."""
+    """Encode each value of ``column`` for MySQL's text protocol. NULL values remain NULL."""
     match type.kind:
         case Kind.STRING | Kind.JSON | Kind.BINARY:
             return _bytes(column)
@@ -42,7 +42,10 @@ def render_text(column: pa.Array, type: SqlType) -> pa.Array:
 
 
 def few_texts(column: pa.Array, type: SqlType) -> list[bytes | None]:
-    """As `render_text`, cell by cell: of few cells each costs less than a pass over the column."""
+    """Encode a short column for MySQL's text protocol, and return the values as a list.
+
+    For a few rows, encoding each value in Python is faster than the vectorized `render_text`.
+    """
     if column.null_count == len(column):
         return [None] * len(column)
     match type.kind:
@@ -57,7 +60,7 @@ def few_texts(column: pa.Array, type: SqlType) -> list[bytes | None]:
 
 
 def value_texts(values: Sequence[Any], type: SqlType) -> list[bytes | None]:
-    """Of whole numbers, texts, bytes, or instants in microseconds."""
+    """Encode integers, strings, bytes or timestamps (in microseconds) for MySQL's text protocol."""
     if values.count(None) == len(values):
         return [None] * len(values)
     if type.kind in (Kind.DATETIME, Kind.TIMESTAMP):
@@ -68,7 +71,7 @@ def value_texts(values: Sequence[Any], type: SqlType) -> list[bytes | None]:
 
 
 def instant_text(instant_us: int, fsp: int) -> bytes:
-    """``YYYY-MM-DD HH:MM:SS[.ffffff]``, with ``fsp`` digits behind the point."""
+    """Format microseconds since 1970 as ``YYYY-MM-DD HH:MM:SS``, with ``fsp`` fractional digits."""
     seconds, micros = divmod(instant_us, _SECOND_US)
     text = _second_text(seconds)
     return b"%b.%06d" % (text, micros) if fsp == 6 else text + (b".%06d" % micros)[: fsp + 1] if fsp else text
@@ -76,7 +79,7 @@ def instant_text(instant_us: int, fsp: int) -> bytes:
 
 @lru_cache(maxsize=4096)
 def _second_text(seconds: int) -> bytes:
-    """Rows that stand together have much the same times."""
+    """Format seconds since 1970 as a datetime. It is cached because adjacent rows often share a time."""
     days, second = divmod(seconds, _DAY_S)
     minute = second // 60
     return b"%b %02d:%02d:%02d" % (_day_text(days), minute // 60, minute % 60, second % 60)
@@ -97,7 +100,7 @@ def _bytes(column: pa.Array) -> pa.Array:
 
 
 def _instants(column: pa.Array, fsp: int) -> pa.Array:
-    # Arrow prints microseconds as `YYYY-MM-DD HH:MM:SS.ffffff`, which is MySQL's form of fsp 6.
+    # Arrow formats timestamps as `YYYY-MM-DD HH:MM:SS.ffffff`, which matches MySQL with 6 fractional digits.
     text = column.cast(pa.timestamp("us")).cast(pa.string())
     if fsp < 6:
         text = pc.utf8_slice_codeunits(text, 0, 19 if fsp == 0 else 20 + fsp)
@@ -106,7 +109,7 @@ def _instants(column: pa.Array, fsp: int) -> pa.Array:
 
 def _decimals(column: pa.Array, scale: int) -> pa.Array:
     if not pa.types.is_decimal(column.type) and not pa.types.is_integer(column.type):
-        return _bytes(column)  # as texts, each with digits of its own
+        return _bytes(column)  # Already strings, each with its own number of digits.
     if pa.types.is_decimal(column.type) and column.type.scale == scale:
         # Arrow prints very small decimals with an exponent, as Java does.
         text = column.cast(pa.string()).to_pylist() if column.type.scale > 6 else None

@@ -1,4 +1,4 @@
-"""MySQL types of columns and expressions, and what a batch of a result looks like in Arrow.
+"""The MySQL types of columns and expressions, and their representation in Arrow result batches.
 
 ==============================  =====================================================
 `Kind`                          Arrow column that the engine produces
@@ -27,6 +27,8 @@ import pyarrow as pa
 
 
 class Kind(Enum):
+    """The category of a MySQL type, without its length, scale or collation."""
+
     NULL = auto()
     BOOL = auto()
     INT = auto()
@@ -43,16 +45,16 @@ class Kind(Enum):
 
 
 class Collation(Enum):
-    """How text compares. MySQL manual: Unicode Character Sets."""
+    """The rules for comparing strings. MySQL manual: Unicode Character Sets."""
 
     BIN_0900 = "utf8mb4_0900_bin"  # binary, no padding
     BIN = "utf8mb4_bin"  # binary, PAD SPACE
-    AI_CI = "utf8mb4_0900_ai_ci"  # without case and accents, no padding
+    AI_CI = "utf8mb4_0900_ai_ci"  # case- and accent-insensitive, no padding
     BINARY = "binary"
 
 
 def collation_called(name: str) -> Collation | None:
-    """How text compares by MySQL's collation of that name; None where that is not built."""
+    """Return the `Collation` that implements MySQL's collation ``name``, or None if it is unsupported."""
     if name.endswith("0900_bin") or name == "binary":
         return Collation.BIN_0900
     if name.endswith("_bin"):
@@ -62,10 +64,13 @@ def collation_called(name: str) -> Collation | None:
 
 @dataclass(slots=True, frozen=True)
 class SqlType:
-    """``length``: characters (STRING), bytes (BINARY), digits (DECIMAL); 0 = the kind's usual one.
+    """The MySQL type of a column or an expression.
 
-    ``scale``: digits after the point of a DECIMAL; of seconds (fsp, 0 to 6) for temporal kinds, and of texts
-    that are read as such.
+    Attributes:
+        length: The number of characters (STRING), bytes (BINARY) or digits (DECIMAL). 0 selects the default
+            for the kind.
+        scale: The number of digits after the point of a DECIMAL. For temporal kinds, and for strings that are
+            parsed as such, it is the number of fractional-second digits (0 to 6).
     """
 
     kind: Kind
@@ -73,11 +78,14 @@ class SqlType:
     scale: int = 0
     collation: Collation = Collation.AI_CI
     coercibility: int = 4
-    """Whose collation decides where texts meet: that of the lowest. MySQL manual: Collation Coercibility."""
+    """The precedence of the collation. When strings are combined, the lowest value wins.
+
+    MySQL manual: Collation Coercibility.
+    """
     flat: bool = False
-    """Whether it is a JSON document whose members are all strings, as task metadata is."""
+    """Whether the value is a JSON document whose members are all strings, as task metadata is."""
     string: bool = False
-    """Whether it is a member of such a document: a JSON string, or nothing."""
+    """Whether the value was extracted from a `flat` document, and so is a JSON string or NULL."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -94,10 +102,13 @@ class ColumnDefinition:
 
 @dataclass(slots=True, frozen=True)
 class TableDefinition:
-    """``bounded`` tables are refused without bounds on namespace and deliver_at.
+    """The name, columns and properties of a table.
 
-    ``aliases`` maps further accepted column names to real ones (``queue`` -> ``namespace``).
-    Names of columns compare without case; of tables and databases too.
+    The names of databases, tables and columns are case-insensitive.
+
+    Attributes:
+        bounded: Whether a query must restrict ``namespace`` and ``deliver_at`` to read the table.
+        aliases: Alternative column names, mapped to the real ones (``queue`` to ``namespace``).
     """
 
     database: str
@@ -105,20 +116,21 @@ class TableDefinition:
     columns: tuple[ColumnDefinition, ...]
     bounded: bool = False
     one_row_a_key: bool = True
-    """Each key of the ranges is a row, so that keys alone tell how many there are."""
+    """Whether each key in the scanned ranges is exactly one row, so that rows can be counted by key."""
     live: bool = False
-    """Its rows are told by the peer when they are asked for."""
+    """Whether the rows are requested from the peer at query time."""
     view: bool = False
     names_columns: bool = False
-    """Results call its columns as they are spelled here, however a query spells them.
+    """Whether result headers use the column names as defined here, regardless of the query's spelling.
 
-    MySQL manual: INFORMATION_SCHEMA Introduction; most of its tables are views.
+    MySQL does this for views, which most of its INFORMATION_SCHEMA tables are. MySQL manual:
+    INFORMATION_SCHEMA Introduction.
     """
     comment: str = ""
     aliases: dict[str, str] = field(default_factory=dict, hash=False)
 
     def column(self, name: str) -> ColumnDefinition | None:
-        """The column called ``name`` or one of its aliases."""
+        """Return the column with this name or alias, ignoring case, or None if there is none."""
         wanted = name.lower()
         wanted = self.aliases.get(wanted, wanted)
         for column in self.columns:
@@ -129,7 +141,7 @@ class TableDefinition:
 
 @dataclass(slots=True, frozen=True)
 class ResultColumn:
-    """One column of a result, as its definition packet tells it."""
+    """The metadata of a result column, as sent in MySQL's column definition packet."""
 
     name: str
     type: SqlType
@@ -142,7 +154,7 @@ class ResultColumn:
 
 
 Scalar = str | int | float | Decimal | None
-"""What a variable holds, and an expression gives that is assigned."""
+"""A value that can be assigned to an SQL variable."""
 
 
 _ARROW_TYPES: Final[dict[Kind, pa.DataType]] = {
@@ -159,29 +171,30 @@ _ARROW_TYPES: Final[dict[Kind, pa.DataType]] = {
     Kind.TIMESTAMP: pa.timestamp("us"),
     Kind.TIME: pa.int64(),
 }
-"""Of every kind but DECIMAL, which has a scale."""
+"""The Arrow type of each kind except DECIMAL, whose Arrow type depends on the scale."""
 
 
 def arrow_type(sql_type: SqlType) -> pa.DataType:
-    """Of a column of that type, as the table above says."""
+    """Return the Arrow type that represents a result column of type ``sql_type``."""
     return pa.decimal128(38, sql_type.scale) if sql_type.kind is Kind.DECIMAL else _ARROW_TYPES[sql_type.kind]
 
 
-# Numbers and times as MySQL writes them.
+# Formatting of numbers and times, as in MySQL.
 
 _SURE_DIGITS: Final = 15
-"""That every double keeps: C's DBL_DIG."""
+"""The number of decimal digits that a double always preserves (``DBL_DIG`` in C)."""
 _SURE: Final = 10.0**_SURE_DIGITS
 _WIDEST: Final = 350
 TEXT_WIDTH: Final = 22
-"""Of a double that becomes a text inside of an expression. MySQL: MAX_DOUBLE_STR_LENGTH."""
+"""Maximum characters when an expression converts a double to a string (MySQL's MAX_DOUBLE_STR_LENGTH)."""
 
 
 def double_text(number: float, width: int = _WIDEST) -> bytes:
-    """The shortest text that reads back as ``number``, in MySQL's form: 37, 0.1, 1e20, 0.0000001.
+    """Format a double as MySQL does, with the fewest digits that round-trip: 37, 0.1, 1e20, 0.0000001.
 
-    With an exponent where it has none of those digits behind the point that a double is sure of, or is wider
-    than ``width``; then it has as many digits as there is room for. MySQL: ``my_gcvt``.
+    Scientific notation is used for integers with more than 15 digits, for magnitudes below 1e-15, and if the
+    plain form is longer than ``width`` characters. The mantissa is then rounded to fit in ``width``. This
+    matches MySQL's ``my_gcvt``.
     """
     text = repr(number).removesuffix(".0")
     if "e" not in text and abs(number) < _SURE and len(text) <= width:
@@ -203,7 +216,7 @@ def double_text(number: float, width: int = _WIDEST) -> bytes:
 
 
 def time_text(microseconds: int, fsp: int) -> bytes:
-    """``[-]HHH:MM:SS[.ffffff]``; hours may exceed a day."""
+    """Format a TIME as ``[-]HH:MM:SS`` with ``fsp`` fractional digits. The hours may exceed 24."""
     sign = "-" if microseconds < 0 else ""
     seconds, fraction = divmod(abs(microseconds), 1_000_000)
     hours, rest = divmod(seconds, 3600)

@@ -12,15 +12,15 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 CONDITIONS_MAX: Final = 1_024
-"""The default of max_error_count."""
+"""The default number of warnings stored per query (MySQL's ``max_error_count``)."""
 CONCAT_BYTES_MAX: Final = 1_024
-"""The default of group_concat_max_len."""
+"""The default maximum length of a GROUP_CONCAT result, in bytes (``group_concat_max_len``)."""
 _VALUE_MAX: Final = 128
-"""Characters of a value in a message. MySQL's errmsg: ``'%-.128s'``."""
+"""Maximum characters of a value quoted in a message. MySQL's messages use ``'%-.128s'``."""
 
 
 class RaisedCondition(NamedTuple):
-    """A row of SHOW WARNINGS; ``level`` is its first column."""
+    """One row of SHOW WARNINGS."""
 
     code: int
     message: str
@@ -28,9 +28,10 @@ class RaisedCondition(NamedTuple):
 
 
 class Warnings:
-    """The warnings of one query: ``count`` of all, and the first ones in full.
+    """The warnings of one query.
 
-    Written by the query's thread alone.
+    ``count`` is the total number of warnings, and ``conditions`` stores the first ``kept_max`` of them. Only
+    the query's thread may modify this object.
     """
 
     __slots__ = ("_kept_max", "_once", "concat_bytes_max", "conditions", "count", "kept")
@@ -42,22 +43,22 @@ class Warnings:
         self.count = 0
         self._once: set[str] = set()
         self.kept: dict[int, Iterator[float]] = {}
-        """Series that the query takes further from row to row, by their places in the statement."""
+        """The state of each seeded RAND() call, keyed by the call's position in the statement."""
 
     def add(self, code: int, messages: Iterable[str], count: int) -> None:
-        """``count`` warnings, of which ``messages`` are read only as far as there is room for them."""
+        """Record ``count`` warnings, consuming only as many ``messages`` as can still be stored."""
         self.count += count
         room = self._kept_max - len(self.conditions)
         for _, message in zip(range(min(room, count)), messages, strict=False):
             self.conditions.append(RaisedCondition(code, message))
 
     def precede(self, conditions: Sequence[RaisedCondition]) -> None:
-        """``conditions`` came before all others."""
+        """Insert ``conditions`` before all warnings recorded so far."""
         self.count += len(conditions)
         self.conditions = [*conditions, *self.conditions][: self._kept_max]
 
     def add_once(self, code: int, message: str) -> None:
-        """One warning, unless it is there."""
+        """Record a warning, unless this method has already recorded the same message."""
         if message not in self._once:
             self._once.add(message)
             self.add(code, (message,), 1)
@@ -72,7 +73,7 @@ _current = _Current()
 
 @contextmanager
 def collecting(warnings: Warnings) -> Iterator[None]:
-    """What this thread works out inside warns there."""
+    """Record the warnings that this thread raises in ``warnings``, until the block exits."""
     before, _current.warnings = _current.warnings, warnings
     try:
         yield
@@ -86,23 +87,31 @@ def current_warnings() -> Warnings | None:
 
 
 def warn(code: int, message: str) -> None:
-    """One warning of the query that this thread runs."""
+    """Record a warning for the query that runs in this thread, if warnings are being collected."""
     if _current.warnings is not None:
         _current.warnings.add(code, (message,), 1)
 
 
 def warn_once(code: int, message: str) -> None:
-    """As `warn`, of a constant: MySQL converts it once for all rows."""
+    """Record a warning for this thread's query, at most once for each message.
+
+    Use this for constants, which MySQL converts once rather than once per row.
+    """
     if _current.warnings is not None:
         _current.warnings.add_once(code, message)
 
 
 def kept(place: int, begin: Callable[[], Iterator[float]]) -> Iterator[float]:
-    """The series that this thread's query has at a place, which ``begin`` makes for the first row."""
+    """Return a number sequence that persists across the rows of this thread's query.
+
+    Args:
+        place: The position in the statement of the function call that owns the sequence.
+        begin: A function that creates the sequence on first use.
+    """
     found = {} if _current.warnings is None else _current.warnings.kept
     return found[place] if place in found else found.setdefault(place, begin())
 
 
 def shown(value: str) -> str:
-    """A value as messages show it."""
+    """Truncate a value to the 128 characters that MySQL includes in a message."""
     return value[:_VALUE_MAX]

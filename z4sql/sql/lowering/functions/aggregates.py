@@ -1,4 +1,4 @@
-"""Aggregates and window functions. MySQL manual: Aggregate Functions; Window Functions."""
+"""Translates aggregate and window functions. MySQL manual: Aggregate Functions; Window Functions."""
 
 from __future__ import annotations
 
@@ -50,12 +50,13 @@ COUNT_ROWS: Final = "count(*){}"
 COUNT_VALUES: Final = "count({}{}){}"
 SUM: Final = "sum({}{}){}"
 SUM_OF_WHOLE: Final = "sum({}({})){}"
-"""Of numbers without a fraction."""
+"""The SQL pattern for SUM over integers. It is distinct from `SUM` so that rewrites can recognize it."""
 AVERAGE: Final = "avg({}{}){}"
 _WHOLE: Final = frozenset({Kind.BOOL, Kind.INT, Kind.UINT})
 
 
 def argument(lowering: Lowering, node: exp.Expression) -> Typed:
+    """Translate the argument of an aggregate function, which is evaluated on the ungrouped rows."""
     with lowering.within_aggregate():
         return lowering.expression(node)
 
@@ -76,13 +77,13 @@ def _count(lowering: Lowering, arguments: Arguments) -> Node:
 
 
 def _value(arguments: Arguments) -> tuple[str, exp.Expression]:
-    """("distinct " or nothing, what is behind it)"""
+    """Split an aggregate's only argument into a prefix (``"distinct "`` or ``""``) and the expression."""
     (value,) = arguments
     return ("distinct ", value.expressions[0]) if isinstance(value, exp.Distinct) else ("", value)
 
 
 def _type_of_sum(types: Types, arguments: Arguments, digits: int = 0) -> SqlType:
-    """``digits``: how many more the result has than what is added up."""
+    """Return the result type of SUM or AVG. ``digits`` is added to the scale of an exact argument."""
     _, node = _value(arguments)
     type_ = types.number(node)
     if type_.kind is Kind.DOUBLE or types.of(node).kind is Kind.NULL:
@@ -107,7 +108,7 @@ def _summed(word: str, value: Typed, over: Operand) -> Node:
 def _avg(lowering: Lowering, arguments: Arguments) -> Typed:
     over, (word, node) = lowering.taken_over(), _value(arguments)
     value, type_ = number(argument(lowering, node)), lowering.gives
-    # Among doubles it is one that was never rounded.
+    # Floating-point arithmetic uses the unrounded average.
     mean = clause(AVERAGE, word, value.double, over)
     if type_.kind is Kind.DOUBLE:
         return Typed(mean, type_)
@@ -156,12 +157,16 @@ def _any_value(lowering: Lowering, arguments: Arguments) -> Node | Typed:
 
 
 def at_instant(lowering: Lowering, value: Typed, utc: Node) -> Typed:
-    """One of the instants of ``value``, a TIMESTAMP column."""
+    """Wrap ``utc``, an aggregate over the TIMESTAMP column ``value``, for display in the session's zone."""
     return Typed(to_local(utc, lowering.context.time_zone), value.type, stored=utc)
 
 
 def _over_rows(names: str, gives: Gives, pattern: str, *readers: Reader) -> None:
-    """Register functions that the engine has, with places for the arguments and for the window."""
+    """Register aggregate or window functions that DuckDB provides directly.
+
+    ``pattern`` has one placeholder for each argument, which is converted by the matching item of ``readers``,
+    and a final one for the OVER clause.
+    """
     is_aggregate = SIGNATURES[names.split(maxsplit=1)[0]].kind == "aggregate"
 
     @function(names, gives)
@@ -189,11 +194,11 @@ for _name, _empty in (("or", 0), ("xor", 0), ("and", 2**64 - 1)):
 
 
 def _concatenated(node: exp.Expression) -> tuple[bool, Arguments]:
-    """Whether each text counts once, and what the texts are made of."""
+    """Return whether a GROUP_CONCAT call has DISTINCT, and the expressions that it concatenates."""
     value = node.this.this if isinstance(node.this, exp.Order) else node.this
     is_distinct = isinstance(value, exp.Distinct)
     nodes: Arguments = value.expressions if is_distinct else [value]
-    # So the parser has several arguments.
+    # The parser wraps multiple arguments in a Concat node.
     has_several = len(nodes) == 1 and isinstance(nodes[0], exp.Concat)
     return is_distinct, nodes[0].expressions if has_several else nodes
 
@@ -227,7 +232,11 @@ def _group_concat(lowering: Lowering, node: exp.Expression) -> Node:
 
 
 def _ordered_by(lowering: Lowering, ordered: exp.Expression, parts: Sequence[Typed]) -> Node:
-    """A number alone is the position of an argument. :raises SqlError: of none (1054)"""
+    """Return the sort key of an ORDER BY item in GROUP_CONCAT. An integer is an argument's position.
+
+    Raises:
+        SqlError: If there is no argument at that position (1054).
+    """
     node = ordered.this
     if isinstance(node, exp.Literal) and node.is_int:
         if not 0 < int(str(node.this)) <= len(parts):
@@ -237,7 +246,7 @@ def _ordered_by(lowering: Lowering, ordered: exp.Expression, parts: Sequence[Typ
 
 
 def _sorted_by(value: Typed) -> Node:
-    """Of JSON documents, the shorter ones come first here."""
+    """Return the sort key of ``value`` within GROUP_CONCAT, where JSON is sorted by length first."""
     if value.kind is not Kind.JSON:
         return order_text(value)
     return sql("lpad(octet_length(encode({0}::varchar))::varchar, 9, '0') || {0}::varchar", value)
@@ -246,7 +255,10 @@ def _sorted_by(value: Typed) -> Node:
 def _distinct_texts(
     parts: Sequence[Typed], whole: Node, keys: Sequence[Node], descending: Sequence[bool], separator: Node
 ) -> Node:
-    """Each text once, as it is written first, in the order of ``keys``; without any, in their own order."""
+    """Build GROUP_CONCAT(DISTINCT ...), which keeps the first spelling of each distinct string.
+
+    The strings are sorted by ``keys``, or by their own values if there are no keys.
+    """
     same = joined(" || chr(0) || ", [sql("{}::varchar", group_key(part)) for part in parts])
     text = clause("[{}, {}]", same, whole)
     present = sql("{} is not null", whole)
@@ -257,11 +269,12 @@ def _distinct_texts(
         )
         rows = clause("list({} order by {}) filter (where {})", text, order, present)
         return call("my_joined_once", rows, separator)
-    # NULL is the last in a row, and the first in MySQL.
+    # DuckDB sorts NULL last within a row value, but MySQL sorts it first.
     ordered = [sql("({} is not null, {})", key, key) for key in keys or map(_sorted_by, parts)]
     row = clause("row({}, {})", listed(ordered), text)
     towards = "desc" if True in descending else "asc"
-    # Sorted outside: the engine takes no ORDER BY there whose expression may warn.
+    # Sort outside the aggregate, because DuckDB rejects an ORDER BY there if its expression may raise
+    # warnings.
     rows = clause("list(distinct {}) filter (where {})", row, present)
     sorted_rows = sql("list_sort({}, {})", rows, Constant(towards))
     return call(
@@ -273,7 +286,7 @@ def _distinct_texts(
 
 @in_python("my_joined_once")
 def joined_once(texts: list[list[str | None]], separator: str) -> str:
-    """The second of each pair; of those whose first is the same, only that of the first pair."""
+    """Join the strings of ``[key, string]`` pairs, using only the first pair for each key."""
     first: dict[str | None, str] = {}
     for key, text in texts:
         first.setdefault(key, text or "")
@@ -282,11 +295,15 @@ def joined_once(texts: list[list[str | None]], separator: str) -> str:
 
 
 def direction(ordered: exp.Expression) -> str:
-    """NULL comes first in ascending order, last in descending. MySQL manual: Working with NULL Values."""
+    """Return the SQL sort direction of an ORDER BY item, with NULL sorted as the lowest value.
+
+    MySQL manual: Working with NULL Values.
+    """
     return " desc nulls last" if ordered.args.get("desc") else " asc nulls first"
 
 
 def order_key(lowering: Lowering, ordered: exp.Expression) -> Node:
+    """Translate an ORDER BY item into its sort key and direction."""
     return clause("{}{}", order_text(lowering.expression(ordered.this)), direction(ordered))
 
 
@@ -295,7 +312,10 @@ declare("GROUP_CONCAT")
 
 @function("GROUPING", INT)
 def _grouping(lowering: Lowering, arguments: Arguments) -> Node:
-    """Which of the keys a row of WITH ROLLUP is the total of. MySQL manual: GROUPING()."""
+    """Translate GROUPING(), which reports the keys that a WITH ROLLUP row aggregates over.
+
+    MySQL manual: GROUPING().
+    """
     if not lowering.scopes[-1].grouped:
         raise mysql_error(1111)
     keys = []
@@ -321,7 +341,11 @@ _over_rows("LAST_VALUE", _first_type, "last_value({}){}", _as_it_is)
 
 
 def _rows_counted(lowering: Lowering, node: exp.Expression, name: str, least: int) -> Node:
-    """How many rows: a whole constant. :raises SqlError: it is none, or too small (1210)"""
+    """Translate the row count argument of a window function, an integer literal or a variable.
+
+    Raises:
+        SqlError: If it is any other expression, or a literal less than ``least`` (1210).
+    """
     is_variable = isinstance(node, (exp.Parameter, exp.SessionParameter))
     if not is_variable and not (isinstance(node, exp.Literal) and node.is_int and int(node.this) >= least):
         raise mysql_error(1210, name)
@@ -388,17 +412,18 @@ class _Window:
 
 
 def window_specification(lowering: Lowering, node: exp.Expression) -> Node:
-    """What stands between the parentheses of OVER.
+    """Translate a window definition into the SQL between the parentheses of OVER.
 
-    :raises SqlError: no such window (3579), one behind itself (3580), one that adds too much (3581-3583), or
-        numbers as keys (3592).
+    Raises:
+        SqlError: If it refers to an unknown window (3579), has a circular reference (3580), overrides an
+            inherited clause (3581-3583), or uses an integer as a key (3592).
     """
     window = _resolved(node, lowering.scopes[-1].block.windows if lowering.scopes else {}, ())
     parts: list[Operand] = []
     ordered = [] if window.order is None else window.order.expressions
     keys = (*window.partition, *(each.this for each in ordered))
     if any(isinstance(each, exp.Literal) and each.is_int for each in keys):
-        # GROUP BY takes numbers for places of the select list.
+        # Unlike GROUP BY, a window cannot refer to select list items by position.
         raise mysql_error(3592, window_name(node))
     if window.partition:
         parted = [group_key(lowering.expression(each)) for each in window.partition]
@@ -436,16 +461,18 @@ def _resolved(
     return _Window(inherited.partition, own.order or inherited.order, own.frame)
 
 
-# Which rows around its own a window function sees. MySQL manual: Window Function Frame Specification.
+# Window frames. MySQL manual: Window Function Frame Specification.
 
 _DATES: Final = INSTANTS | {Kind.DATE}
 _PLACES: Final = {"PRECEDING": 0, "CURRENT ROW": 1, "FOLLOWING": 2}
 
 
 def frame_text(lowering: Lowering, name: str, frame: exp.Expression, keys: Sequence[Typed]) -> Node:
-    """The frame of the window ``name``, whose rows are in the order of ``keys``.
+    """Translate the ROWS or RANGE frame of the window ``name``, whose ORDER BY values are ``keys``.
 
-    :raises SqlError: bounds that are none (3584-3586), or none for that order (3587-3589, 3596).
+    Raises:
+        SqlError: If the bounds are invalid (3584-3586), or do not suit the frame's unit or sort keys
+            (3587-3589, 3596).
     """
     kind = str(frame.args["kind"])
     bounds = [(frame.args.get(end), frame.args.get(f"{end}_side", "CURRENT ROW")) for end in ("start", "end")]
@@ -455,7 +482,10 @@ def frame_text(lowering: Lowering, name: str, frame: exp.Expression, keys: Seque
 
 
 def _check_bounds(name: str, kind: str, bounds: Sequence[tuple[object, str]], keys: set[Kind]) -> None:
-    """``keys``: of what kind the only key of the order is; NULL where there is none, or several."""
+    """Raise MySQL's error if the bounds of a window frame are invalid.
+
+    ``keys`` holds the kind of the only ORDER BY key, or NULL if there is not exactly one key.
+    """
     (start, before), (end, behind) = bounds
     offsets = [isinstance(each, exp.Interval) for each in (start, end) if isinstance(each, exp.Expression)]
     in_range = kind == "RANGE" and bool(offsets)

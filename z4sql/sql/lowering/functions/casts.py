@@ -1,4 +1,4 @@
-"""CAST and CONVERT. MySQL manual: Cast Functions and Operators."""
+"""Translates CAST, CONVERT and COLLATE. MySQL manual: Cast Functions and Operators."""
 
 from __future__ import annotations
 
@@ -49,11 +49,15 @@ _FLOAT_BITS, _DOUBLE_BITS = 24, 53
 _DIGITS_MAX, _SCALE_MAX = 65, 30
 _ENGINE_DIGITS_MAX = 38
 _DECIMAL_DIGITS = 10
-"""Of a DECIMAL that names no number of them."""
+"""The precision of a DECIMAL that is declared without one."""
 
 
 def sizes_of(target: exp.Expression) -> list[int]:
-    """The numbers in parentheses. :raises SqlError: no numbers (1064), or larger than any length (1439)"""
+    """Return the size parameters of a type, such as ``[10, 2]`` for DECIMAL(10, 2).
+
+    Raises:
+        SqlError: If a size is not an integer literal (1064) or exceeds 32 bits (1439).
+    """
     sizes = []
     for size in target.expressions or []:
         if not isinstance(size, exp.DataTypeParam):
@@ -68,7 +72,11 @@ def sizes_of(target: exp.Expression) -> list[int]:
 
 
 def _digits_of_second(kind: str, sizes: list[int]) -> int:
-    """Behind the seconds. :raises SqlError: more than 6 (1426)"""
+    """Return the fractional-second precision of a temporal type, which defaults to 0.
+
+    Raises:
+        SqlError: If it is greater than 6 (1426).
+    """
     digits = sizes[0] if sizes else 0
     if digits > 6:
         raise mysql_error(1426, digits, kind, 6)
@@ -77,11 +85,15 @@ def _digits_of_second(kind: str, sizes: list[int]) -> int:
 
 _NOT_LATIN1 = r"[^\x00-\xFF€‚ƒ„…†‡ˆ‰Š‹ŒŽ‘’“”•–—˜™š›œžŸ]"
 _REPLACED = {"ascii": r"[^\x00-\x7F]", "latin1": _NOT_LATIN1, "utf8mb3": r"[\x{10000}-\x{10FFFF}]"}
-"""What a character set has no code for, by its name."""
+"""Patterns for the characters that each character set cannot represent."""
 
 
 def _charset(target: exp.Expression) -> str:
-    """That of a text. :raises SqlError: there is no such character set (1115)"""
+    """Return the character set of a cast to a string type, which defaults to utf8mb4.
+
+    Raises:
+        SqlError: If the character set is unknown (1115).
+    """
     name = target.args["kind"].name if target.this is exp.DType.CHARACTER_SET else "utf8mb4"
     known = character_set(name.lower())
     if known is None:
@@ -90,7 +102,7 @@ def _charset(target: exp.Expression) -> str:
 
 
 def _in_charset(value: Typed, name: str) -> Node:
-    """``value`` as text of a character set; what that lacks becomes a question mark."""
+    """Convert ``value`` to the character set ``name``, replacing unsupported characters with ``?``."""
     if name == "binary":
         return as_bytes(value)
     if value.kind is Kind.BINARY and name == "latin1":
@@ -112,7 +124,11 @@ def _to_unsigned(value: Typed) -> Node:
 
 
 def _precision(sizes: list[int], target: exp.Expression) -> tuple[int, int]:
-    """Digits, and those of them behind the point. :raises SqlError: more than there may be (1425 to 1427)"""
+    """Return the precision and scale of a DECIMAL type.
+
+    Raises:
+        SqlError: If either is too large, or if the scale exceeds the precision (1425-1427).
+    """
     precision, scale = [*sizes, 0, 0][:2]
     name = target.parent.this.sql("mysql") if target.parent is not None else ""
     precision = precision or max(_DECIMAL_DIGITS, scale)
@@ -127,7 +143,7 @@ def _precision(sizes: list[int], target: exp.Expression) -> tuple[int, int]:
 
 def _to_decimal(value: Typed, sizes: list[int], target: exp.Expression) -> Node:
     precision, scale = _precision(sizes, target)
-    # More digits than the engine has are refused where a value has them, not before.
+    # A precision above DuckDB's maximum is accepted. It is an error only if a value needs that many digits.
     digits = min(precision, _ENGINE_DIGITS_MAX)
     engine_type = f"decimal({digits},{scale})"
     most = Decimal(10) ** (digits - scale) - Decimal(1).scaleb(-scale)
@@ -162,7 +178,7 @@ def _to_time(value: Typed, fsp: int) -> Node:
     clock = clock_time(value)
     if fsp >= clock.type.scale:
         return clock.node
-    # A half is rounded away from midnight.
+    # Round half away from zero.
     unit = 10 ** (6 - fsp)
     return sql("(({0} + sign({0}) * {1}) // {2} * {2})::bigint", clock, unit // 2, unit)
 
@@ -181,7 +197,11 @@ _DATETIMES = frozenset({"DATETIME", "TIMESTAMP", "TIMESTAMPTZ"})
 
 
 def type_named(target: exp.Expression) -> SqlType:
-    """:raises Unsupported: (1235) there is no such type here"""
+    """Return the `SqlType` for a type name in CAST, JSON_VALUE or JSON_TABLE.
+
+    Raises:
+        Unsupported: If z4 does not implement the type (1235).
+    """
     kind, sizes = target.this.name, sizes_of(target)
     if kind == "DECIMAL":
         return decimal(_precision(sizes, target)[1])
@@ -211,7 +231,8 @@ def _cast(lowering: Lowering, node: exp.Expression) -> Node | Typed:
     target = node.args["to"]
     kind, sizes = target.this.name, sizes_of(target)
     if kind == "TIMESTAMPTZ":
-        # TIMESTAMP '...' is a constant with the digits that it has; CAST knows DATETIME only.
+        # This is a TIMESTAMP '...' literal, since CAST accepts only DATETIME. It keeps the precision that it
+        # was written with.
         local_us = parse_temporal(str(node.this.this)).local_us(lowering.context.time_zone)
         return constant(EPOCH + timedelta(microseconds=local_us))
     if kind == "JSON":
@@ -257,7 +278,11 @@ def _cast(lowering: Lowering, node: exp.Expression) -> Node | Typed:
 
 
 def _collation(name: str) -> Collation:
-    """How text compares by it. :raises SqlError: there is no such collation (1273)"""
+    """Return the `Collation` that implements the MySQL collation ``name``.
+
+    Raises:
+        SqlError: If the collation is unknown (1273).
+    """
     found = collation_called(name)
     if found is None:
         raise mysql_error(1273, name)
@@ -275,7 +300,7 @@ def _collate(lowering: Lowering, node: exp.Expression) -> Node:
     name = node.expression.name.lower()
     known, value = collation(name), lowering.expression(node.this)
     charset = "binary" if value.kind in (Kind.NULL, Kind.BINARY) else "utf8mb4"
-    # Columns of system tables have texts of utf8mb3 in MySQL, and tools compare them as such.
+    # MySQL's system tables have utf8mb3 columns, so client tools apply utf8mb3 collations to them.
     also = "utf8mb3" if isinstance(node.this, exp.Column) else "binary"
     if known is not None and known[1] not in (charset, "binary", also):
         raise mysql_error(1253, name, charset)

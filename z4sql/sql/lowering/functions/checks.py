@@ -20,9 +20,10 @@ from z4sql.sql.values.warnings import CONCAT_BYTES_MAX, current_warnings, shown,
 
 
 def _warning(name: str, arguments: str, code: int, form: str, gives: str = "TINYINT") -> _OverColumns:
-    """Register what warns of each row without NULL; ``form`` has places for its values.
+    """Register a function that raises the warning ``code`` for each row that has no NULL argument.
 
-    Gives zeros, of any other type than TINYINT NULLs.
+    The arguments fill the placeholders of the message ``form``. The function returns zeros if ``gives`` is
+    TINYINT, and NULLs of that type otherwise.
     """
 
     def warned(*columns: pa.Array) -> pa.Array:
@@ -34,7 +35,7 @@ def _warning(name: str, arguments: str, code: int, form: str, gives: str = "TINY
         size = len(there)
         return pa.array(np.zeros(size, np.int8)) if gives == "TINYINT" else pa.nulls(size, _NULLS[gives])
 
-    # The engine counts the parameters of what is registered.
+    # DuckDB checks the number of parameters, so a variadic function cannot be registered directly.
     def warned_of_one(column: pa.Array) -> pa.Array:
         return warned(column)
 
@@ -53,7 +54,8 @@ _warning("my_bad_value", "VARCHAR VARCHAR", 1292, "Truncated incorrect {} value:
 _warning("my_bad_argument", "VARCHAR VARCHAR", 1411, "Incorrect string value: ''{1}'' for function {0}")
 _warning("my_bad_json", "VARCHAR VARCHAR", 3156, _JSON_CAST)
 _warning("my_out_of_range", "VARCHAR VARCHAR", 1264, "Out of range value for column '{}' at row 1")
-# The divisor is for the engine: without it a constant dividend would be a constant call, made in any case.
+# The divisor is passed only so that the call is not constant. With a constant dividend, DuckDB would
+# otherwise evaluate it unconditionally.
 _warning("my_by_zero", "VARCHAR VARCHAR", 1365, "Division by 0")
 _warning("my_no_logarithm", "DOUBLE", 3020, "Invalid argument for logarithm", "DOUBLE")
 _warning("my_out_of_calendar", "TIMESTAMP", 1441, "Datetime function: datetime field overflow", "TIMESTAMP")
@@ -62,7 +64,10 @@ _warning("my_too_long", "VARCHAR VARCHAR", 1301, _TRUNCATED, "INTEGER")
 
 @over_columns("my_bad_constant", "VARCHAR VARCHAR", "TINYINT")
 def bad_constant(kinds: pa.Array, texts: pa.Array) -> pa.Array:
-    """As ``my_bad_value`` for a constant, which MySQL converts once for all rows. Gives zeros."""
+    """Raise warning 1292 for an invalid constant, and return a column of zeros.
+
+    Unlike ``my_bad_value``, this warns only once, because MySQL converts a constant once for all rows.
+    """
     for kind, text in islice(_pairs(kinds, texts), 1):
         warn_once(1292, f"Truncated incorrect {kind} value: '{shown(text)}'")
     return pa.array(np.zeros(len(texts), np.int8))
@@ -86,7 +91,7 @@ def fits_packet(function: str, size_bytes: int) -> bool:
 
 @over_columns("my_cut", "VARCHAR VARCHAR", "VARCHAR")
 def cut_concat(texts: pa.Array, separators: pa.Array) -> pa.Array:
-    """GROUP_CONCAT's texts, as long as group_concat_max_len lets them be."""
+    """Truncate GROUP_CONCAT results to ``group_concat_max_len`` bytes, with a warning for each one cut."""
     warnings = current_warnings()
     most = CONCAT_BYTES_MAX if warnings is None else warnings.concat_bytes_max
     sizes = pc.binary_length(texts)

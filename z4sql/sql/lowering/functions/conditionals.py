@@ -1,4 +1,4 @@
-"""IF, CASE, COALESCE and their kin. MySQL manual: Flow Control Functions."""
+"""Translates IF, CASE, COALESCE, GREATEST and similar. MySQL manual: Flow Control Functions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _DATED = INSTANTS | {Kind.DATE}
 
 
 def _type_of_choice(types: Types, nodes: Arguments) -> SqlType:
-    """Of values of which one is chosen; among dates, a time is one of today."""
+    """Return the common type of alternative results. A TIME mixed with dates counts as a DATETIME."""
     found = types.each(nodes)
     kinds = {type_.kind for type_ in found} - {Kind.NULL}
     if kinds & _DATED and kinds <= _DATED | {Kind.TIME}:
@@ -28,7 +28,7 @@ def _type_of_choice(types: Types, nodes: Arguments) -> SqlType:
 
 
 def _operands(lowering: Lowering, nodes: Arguments) -> list[Typed]:
-    """Values of which one is chosen, or by which a choice is made."""
+    """Translate alternative results. If the result is a datetime, each TIME gets the current date."""
     values = [lowering.expression(node) for node in nodes]
     if lowering.gives.kind not in INSTANTS:
         return values
@@ -36,10 +36,10 @@ def _operands(lowering: Lowering, nodes: Arguments) -> list[Typed]:
 
 
 def _chosen(lowering: Lowering, values: Sequence[Typed], built: Callable[[Sequence[Node]], Node]) -> Typed:
-    """What ``built`` makes of ``values``, once they are of one type."""
+    """Convert ``values`` to the result type, and combine them into one expression with ``built``."""
     type_ = lowering.gives
     scales = {value.type.scale for value in values if value.kind is not Kind.NULL}
-    # As a text, each decimal keeps its own digits.
+    # When displayed as a string, each decimal keeps its own scale.
     is_mixed = type_.kind is Kind.DECIMAL and len(scales) > 1
     text = built([as_text(value).node for value in values]) if is_mixed else None
     return Typed(built([convert(value, type_) for value in values]), type_, text=text)
@@ -52,7 +52,7 @@ def _if(lowering: Lowering, arguments: Arguments) -> Typed:
 
 
 def _chooses(value: Typed) -> Node:
-    """As a condition of IF and CASE, which take the number of a JSON value, of whatever type it is."""
+    """Convert ``value`` to a condition for IF or CASE, which first convert any JSON value to a number."""
     return sql("({}<>0)", number(value)) if value.kind is Kind.JSON else truth(value)
 
 
@@ -76,7 +76,7 @@ def _case(lowering: Lowering, node: exp.Expression) -> Typed:
 
 
 def _cases(conditions: Sequence[Node], results: Sequence[Node]) -> Node:
-    """The result of the first condition that holds; the last result has none."""
+    """Build a CASE expression. ``results`` has one more item than ``conditions``, for the ELSE branch."""
     branches = [clause("when {} then {}", *each) for each in zip(conditions, results, strict=False)]
     return clause("(case {} else {} end)", joined(" ", branches), results[-1])
 
@@ -99,9 +99,10 @@ def _nullif(lowering: Lowering, arguments: Arguments) -> Node:
 
 
 def _extreme(lowering: Lowering, arguments: Arguments, word: str) -> Node:
-    """GREATEST and LEAST: NULL when any is; the engine's own skip NULLs.
+    """Translate GREATEST or LEAST, which return NULL if any argument is NULL. DuckDB's versions skip NULL.
 
-    MySQL manual: Comparison Functions: with a text among them all compare as texts, with a date as dates.
+    If any argument is a date, all are compared as dates. Otherwise, if any is a string, all are compared as
+    strings. MySQL manual: Comparison Functions.
     """
     values, type_ = _operands(lowering, arguments), lowering.gives
     if type_.kind is Kind.STRING and any(value.kind in _DATED for value in values):
@@ -111,7 +112,7 @@ def _extreme(lowering: Lowering, arguments: Arguments, word: str) -> Node:
         return _unless_missing(converted, lambda parts: call(word, *parts))
 
     def found(parts: Sequence[Typed]) -> Node:
-        # Of texts that count as equal, the least is the first and the greatest the last.
+        # Among strings that are equal under the collation, LEAST returns the first and GREATEST the last.
         keyed = [sql("row({}, {}, {})", order_text(part), at, part) for at, part in enumerate(parts)]
         return sql("{}[3]", call(word, *keyed))
 
@@ -119,7 +120,7 @@ def _extreme(lowering: Lowering, arguments: Arguments, word: str) -> Node:
 
 
 def _unless_missing(values: Sequence[Typed], found: Callable[[Sequence[Typed]], Node]) -> Node:
-    """NULL where one of ``values`` is."""
+    """Build ``found(values)``, guarded so that the result is NULL if any of ``values`` is NULL."""
 
     def whole(parts: Sequence[Typed]) -> Node:
         missing = joined(" or ", [sql("{} is null", part) for part in parts])
@@ -129,7 +130,7 @@ def _unless_missing(values: Sequence[Typed], found: Callable[[Sequence[Typed]], 
 
 
 def _dated(lowering: Lowering, values: list[Typed]) -> list[Typed]:
-    """Dates as texts, and all else as the texts of dates; what is none counts as the first of all."""
+    """Format all values as date strings of one format. An invalid date becomes the earliest date."""
     moments = [instant(value, lowering.day_of(value)) for value in values]
     whole_days = all(value.kind is Kind.DATE for value in values if value.kind in _DATED)
     type_ = DATE if whole_days else datetime(max(moment.type.scale for moment in moments))

@@ -1,4 +1,4 @@
-"""DATE_FORMAT, STR_TO_DATE and their specifiers. MySQL manual: Date and Time Functions, DATE_FORMAT."""
+"""Implements DATE_FORMAT, STR_TO_DATE and week numbers. MySQL manual: Date and Time Functions."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from z4sql.sql.values.types import Kind, SqlType
 from z4sql.sql.values.warnings import shown, warn
 
 _SAME: Final = "HSYabdfjmpy%"
-"""Specifiers that strftime has too, of the engine as of Python."""
+"""The format specifiers that mean the same in MySQL as in DuckDB's and Python's strftime."""
 _STRFTIME: Final = {letter: f"%{letter}" for letter in _SAME} | {
     "I": "%I",
     "M": "%B",
@@ -57,14 +57,14 @@ _PIECE: Final = re.compile(r"%(.)|(.)", re.DOTALL)
 
 
 def written_format(lowering: Lowering, node: exp.Expression) -> str | Typed:
-    """A format as the client wrote it; what is no constant as the text that it becomes."""
+    """Return a format argument as a Python string if it is constant, or else as a string expression."""
     value = as_text(lowering.expression(node))
     known = constant_text(value)
     return value if known is None else known
 
 
 def formatted(moment: Operand, pattern: str | Typed) -> Node:
-    """``moment`` (a timestamp) printed by a MySQL pattern."""
+    """Build the expression that formats the timestamp ``moment`` with a DATE_FORMAT pattern."""
     if isinstance(pattern, Typed):
         return sql("my_date_format({}, {})", moment, pattern)
     if not pattern:
@@ -91,7 +91,7 @@ def _date_format(lowering: Lowering, arguments: Arguments) -> Node:
 
     def of_zeros(text: Operand) -> Node:
         printed = call("my_zero_date", text, given)
-        # Less than January's first day is no date.
+        # A number below 101 (January 1, as MMDD) is not a date.
         return sql("(case when {} >= 101 then {} end)", number(value), printed) if is_number else printed
 
     is_number = value.kind in NUMBERS
@@ -100,7 +100,7 @@ def _date_format(lowering: Lowering, arguments: Arguments) -> Node:
 
 @in_python("my_date_format")
 def date_format(moment: datetime, pattern: str) -> str | None:
-    """DATE_FORMAT by a pattern that is no constant."""
+    """Implement DATE_FORMAT in Python, for patterns that are not constant. An empty one gives NULL."""
 
     def written(found: re.Match[str]) -> str:
         match found[1]:
@@ -121,7 +121,7 @@ def date_format(moment: datetime, pattern: str) -> str | None:
 
 @in_python("my_zero_date")
 def zero_date(text: str, pattern: str) -> str | None:
-    """DATE_FORMAT of a date whose month or day is zero; NULL for all others."""
+    """Implement DATE_FORMAT for a date with a zero year, month or day. Return None for other input."""
     found = date_of(text)
     if found is None or all(found.fields[:3]) or (not found.fields[1] and re.search("%[Mb]", pattern)):
         return None
@@ -130,7 +130,7 @@ def zero_date(text: str, pattern: str) -> str | None:
     parts |= {} if month else {"m": "00", "c": "0"}
     parts |= {} if day else {"d": "00", "e": "0", "D": "0th"}
     shown = datetime(max(year, MINYEAR + 1), month or 1, day or 1, hour, minute, second)
-    # Weeks and their days are those of the day before the first.
+    # For week numbers and weekdays, a zero day or month counts as the one before the first.
     counted = shown - timedelta(31 * (not month) + (not day))
 
     def known(letter: re.Match[str]) -> str:
@@ -149,9 +149,16 @@ def with_zeros(
     *,
     day: bool = True,
 ) -> Node:
-    """What ``part`` makes of a date, and ``of_zeros`` of the text of one whose month or day is zero.
+    """Build a date function that also accepts dates with a zero month or day, such as ``2024-00-00``.
 
-    Only texts and numbers can be such dates, which are no instants. ``day``: see `instant`.
+    Only strings and numbers can hold such dates, because they are not valid timestamps.
+
+    Args:
+        lowering: The state of the translation.
+        value: The date argument.
+        part: Builds the result from a valid timestamp.
+        of_zeros: Builds the result from the string of a date with zeros.
+        day: Whether only the date is needed. See `instant`.
     """
     moment = instant(value, lowering.day_of(value), day=day)
     if value.kind is Kind.STRING and not isinstance(moment.node, Constant):
@@ -164,7 +171,10 @@ def with_zeros(
 
 
 def time_of_day(value: Typed) -> Typed:
-    """As a TIME; of a text or number that is a date its midnight, where TIME() takes it for a time."""
+    """Convert ``value`` to a TIME, treating a string or number that holds only a date as midnight.
+
+    This differs from TIME(), which parses such a value as a time.
+    """
     if value.kind not in NUMBERS | {Kind.STRING}:
         return clock_time(value)
     return Typed(call("my_time_of_day", as_text(value)), time_type(6))
@@ -178,7 +188,11 @@ def _time_format(lowering: Lowering, arguments: Arguments) -> Node:
 
 @in_python("my_time_format")
 def time_format(microseconds: int, pattern: str) -> str | None:
-    """TIME_FORMAT: hours may exceed a day; NULL where a name of a day or month is asked for."""
+    """Implement TIME_FORMAT, whose hours may exceed 24.
+
+    The result is None if the pattern needs a calendar date, as weekday names, month names and week numbers
+    do.
+    """
     if re.search("%[DMUVWXabjuvwx]", pattern):
         return None
     hours = abs(microseconds) // 3_600_000_000
@@ -203,17 +217,21 @@ def _get_format(lowering: Lowering, arguments: Arguments) -> Node:
 
 
 def _first_week(year: int, mode: int) -> int:
-    """The ordinal of the day on which week 1 begins."""
+    """Return the day ordinal on which week 1 of ``year`` starts, for the WEEK() mode ``mode``."""
     before = year - 1
     first = 365 * before + before // 4 - before // 100 + before // 400 + 1
     weekday = (first + 6) % 7 if mode & 1 else first % 7
-    # It is the first week that begins in the year, or the first that has four days in it.
+    # Depending on the mode, week 1 is the first week that starts in the year or the first with four days in
+    # it.
     has_to_begin = bool(mode & 1) == bool(mode & 4)
     return first - weekday + 7 * (weekday > (0 if has_to_begin else 3))
 
 
 def _week(moment: datetime, mode: int, *, in_year: bool) -> tuple[int, int]:
-    """The year of a week and its number there, which is 0 before week 1 if that has to be ``in_year``."""
+    """Return the year and the week number of ``moment``.
+
+    If ``in_year`` is true, the year is always the date's own, and days before week 1 are in week 0.
+    """
     day, year = moment.toordinal(), moment.year
     if not in_year:
         year += (day >= _first_week(year + 1, mode)) - (day < _first_week(year, mode))
@@ -222,13 +240,13 @@ def _week(moment: datetime, mode: int, *, in_year: bool) -> tuple[int, int]:
 
 @in_python("my_week")
 def week_number(moment: datetime, mode: int) -> int:
-    """WEEK."""
+    """Implement WEEK(): return the week number of ``moment`` under MySQL's week ``mode`` (0 to 7)."""
     return _week(moment, mode, in_year=not mode & 2)[1]
 
 
 @in_python("my_year_week_in")
 def year_week(moment: datetime, mode: int) -> int:
-    """YEARWEEK."""
+    """Implement YEARWEEK(): return the year and week as YYYYWW, under MySQL's week ``mode`` (0 to 7)."""
     year, number = _week(moment, mode, in_year=False)
     return year * 100 + number
 
@@ -239,7 +257,7 @@ _CLOCK_PARTS: Final = re.compile("%[HhIiklsSTrpf]")
 _DAY_PARTS: Final = re.compile("%[aBbcDdejMmUuVvWwXxYy]")
 _MONTHS, _DAYS = tuple(calendar.month_name)[1:], tuple(calendar.day_name)
 _DIGITS: Final = {"Y": 4, "X": 4, "x": 4, "j": 3, "f": 6, "w": 1}
-"""Of numbers that may have more or fewer than two."""
+"""The maximum number of digits for each numeric specifier whose maximum is not two."""
 _NAMES: Final = {"M": _MONTHS, "b": tuple(calendar.month_abbr)[1:], "W": _DAYS, "a": tuple(calendar.day_abbr)}
 _SKIPPED: Final = {".": r"[^\w\s]*", "@": r"[^\W\d_]*", "#": "[0-9]*"}
 
@@ -247,7 +265,7 @@ _T = TypeVar("_T")
 
 
 def _type_of_parsed(types: Types, arguments: Arguments) -> SqlType:
-    """That of the parts which the format has, if that is known."""
+    """Return the type of STR_TO_DATE, which depends on the specifiers if the format is a constant."""
     known = Folder(types.context).brief(arguments[1])
     if not isinstance(known, Text):
         return datetime_type(6)
@@ -268,7 +286,10 @@ def _str_to_date(lowering: Lowering, arguments: Arguments) -> Node:
 
 @in_python("my_str_to_date", warns=True)
 def str_to_date(text: str, pattern: str) -> datetime | None:
-    """A text that ends early leaves the rest zero; NULL where that is no date."""
+    """Implement STR_TO_DATE for a date or datetime result. Invalid input gives None and a warning.
+
+    If ``text`` ends before the pattern does, the remaining fields are zero.
+    """
     kind = "datetime" if _CLOCK_PARTS.search(pattern) else "date"
 
     def made(parts: Mapping[str, str]) -> datetime:
@@ -279,14 +300,17 @@ def str_to_date(text: str, pattern: str) -> datetime | None:
 
 @in_python("my_str_to_time", warns=True)
 def str_to_time(text: str, pattern: str) -> int | None:
-    """By a pattern that has no part of a date: microseconds."""
+    """Implement STR_TO_DATE for a pattern without date specifiers, returning a TIME in microseconds."""
     return _parsed(text, pattern, ("time", "time"), lambda parts: _clock(parts) // MICROSECOND)
 
 
 def _parsed(
     text: str, pattern: str, kinds: tuple[str, str], made: Callable[[Mapping[str, str]], _T]
 ) -> _T | None:
-    """What is ``made`` of the parts of ``text``; ``kinds``: what that is called if it is none, or goes on."""
+    """Match ``text`` against ``pattern`` and build a value with ``made``, or return None if it is invalid.
+
+    ``kinds`` holds the type names for two warnings: an invalid value, and trailing characters.
+    """
     form, letters = _form(pattern)
     found = form.match(text)
     try:
@@ -304,12 +328,12 @@ def _parsed(
 
 @cache_patterns
 def _form(pattern: str) -> tuple[re.Pattern[str], str]:
-    """What reads by a pattern, and the specifiers whose parts its groups are."""
+    """Compile a STR_TO_DATE pattern, and return the regex with the specifier letter of each group."""
     pattern = pattern.replace("%T", "%H:%i:%S").replace("%r", "%I:%i:%S %p")
     letters, form = "", ""
     for letter, plain in reversed(_PIECE.findall(pattern)):
         if letter or not plain.isspace():
-            # The text may end behind each part.
+            # The input may end after any field.
             form = rf"\s*{_part(letter) if letter else re.escape(plain)}(?:\s*\Z|{form})"
             letters = letter + letters
     return re.compile(form), letters
@@ -324,7 +348,7 @@ def _part(letter: str) -> str:
         return "((?i:[AP]M))"
     if letter not in "DHISUVXYcdefhijklmsuvwxy":
         return "((?!))"
-    # The last letters are those of 1st, 2nd, 3rd and 4th.
+    # %D is followed by an ordinal suffix, as in 1st, 2nd, 3rd and 4th.
     return rf"([0-9]{{1,{_DIGITS.get(letter, 2)}}}+){'.{0,2}+' if letter == 'D' else ''}"
 
 
@@ -333,7 +357,11 @@ def _number(parts: Mapping[str, str], letters: str) -> int:
 
 
 def _clock(parts: Mapping[str, str]) -> timedelta:
-    """:raises ValueError: there is no such time"""
+    """Return the time of day from parsed fields, which are keyed by specifier letter.
+
+    Raises:
+        ValueError: If the fields are not a valid time.
+    """
     hour, minute, second = (_number(parts, letters) for letters in ("HkhIl", "i", "sS"))
     is_halved = any(letter in parts for letter in "hIl")
     if (is_halved and not 1 <= hour <= 12) or ("p" in parts and not is_halved):
@@ -345,14 +373,18 @@ def _clock(parts: Mapping[str, str]) -> timedelta:
 
 
 def _day(parts: Mapping[str, str]) -> date:
-    """:raises ValueError: there is no such day"""
+    """Return the date from parsed fields, which are keyed by specifier letter.
+
+    Raises:
+        ValueError: If the fields are not a valid date.
+    """
     year = _number(parts, "Yy")
     if len(parts.get("Y") or parts.get("y") or "none") <= 2:
         year += 2000 if year < 70 else 1900
     weekday = (_number(parts, "w") or 7) if "w" in parts else _place(parts, _DAYS, "Wa")
     if weekday and (letter := next((each for each in "UuVv" if each in parts), "")):
         mode = "UuVv".index(letter)
-        # Of the last two, X and x are the year.
+        # %V requires the year as %X, and %v requires it as %x. %U and %u allow neither.
         if [each for each in "Xx" if each in parts] != (["Xx"[mode - 2]] if mode > 1 else []):
             raise ValueError
         number = int(parts[letter])
@@ -366,6 +398,6 @@ def _day(parts: Mapping[str, str]) -> date:
 
 
 def _place(parts: Mapping[str, str], names: tuple[str, ...], letters: str) -> int:
-    """The number of a name, from 1 on; 0 for none."""
+    """Return the 1-based position in ``names`` of the parsed month or weekday name, or 0 if absent."""
     found = next((parts[letter][:3].title() for letter in letters if letter in parts), "")
     return [name[:3] for name in names].index(found) + 1 if found else 0

@@ -32,14 +32,17 @@ from z4sql.sql.values.types import time_text
 from z4sql.sql.values.warnings import shown, warn, warn_once
 
 _DATED: Final = re.compile(r"\s*(?:\d{1,4}[^\d\s:]+\d{1,2}[^\d\s]+\d|\d{8}(?!\d)|\d{12})", re.ASCII)
-"""Begins as a date does, and not as a time."""
+"""Pattern for strings that start with a date rather than a time."""
 
 
-# What the engine calls. A constant is converted once for all rows, and warns once.
+# Conversions that DuckDB calls. The variants for constants warn once rather than once per row.
 
 
 def _read_by_the_engine(kind: str, tell: Callable[[int, str], None]) -> None:
-    """Register what reads texts and tells what was wrong with them as MySQL does."""
+    """Register the functions that parse a string as a datetime, date or time.
+
+    ``kind`` becomes part of their names, and ``tell`` records their warnings.
+    """
 
     @in_python(f"my_{kind}_datetime", warns=True)
     def any_datetime(text: str) -> datetime | None:
@@ -48,7 +51,7 @@ def _read_by_the_engine(kind: str, tell: Callable[[int, str], None]) -> None:
 
     @in_python(f"my_{kind}_day", warns=True)
     def any_day(text: str) -> datetime | None:
-        """As above where only the date is wanted."""
+        """Parse a datetime for a caller that needs only the date, with the warning for invalid dates."""
         found = read_temporal(text)
         if found is None or found.goes_on:
             tell(1292, f"Truncated incorrect date value: '{shown(text)}'")
@@ -96,11 +99,11 @@ def any_time_of_number(text: str) -> int | None:
     return microseconds
 
 
-# Parts of a date in a text, where the month, the day or both may be zero.
+# Dates in strings, whose month and day may be zero.
 
 
 def date_of(text: str) -> Written | None:
-    """What a text has of a date; None where that is none, and of zeros alone."""
+    """Parse a date whose fields may be zero. Return None if it is invalid or is 0000-00-00."""
     found = read_written(text)
     if found is None or not any(found.fields[:3]):
         return None
@@ -114,14 +117,14 @@ def date_of(text: str) -> Written | None:
 
 @in_python("my_day_if_dated")
 def day_if_dated(text: str) -> int | None:
-    """The day of a date, NULL where there is none; 0 of what is a time."""
+    """Return the day of the month in ``text``: 0 if the string is a time, or None for an invalid date."""
     found = date_of(text)
     return 0 if not _DATED.match(text) else None if found is None else found.fields[2]
 
 
 @in_python("my_time_of_day", warns=True)
 def time_of_day(text: str) -> int | None:
-    """A text as a TIME; of a date its midnight."""
+    """Parse a string as a TIME in microseconds. A date without a time gives 0, which is midnight."""
     found = date_of(text) if _DATED.match(text) else None
     return 0 if found is not None and found.is_date else _told_time(text)
 
@@ -136,7 +139,10 @@ _OFFSET: Final = re.compile(r"(?<=:\d\d)[+-]\d\d:\d\d$", re.ASCII)
 
 @in_python("my_json_moment", warns=True)
 def json_datetime(text: str) -> datetime | None:
-    """A JSON string as a datetime: read strictly, but an offset behind it does not count."""
+    """Parse a JSON string strictly as a datetime, ignoring a trailing UTC offset.
+
+    An invalid string gives None and warning 3156.
+    """
     found = try_temporal(_OFFSET.sub("", text))
     if found is None or text.endswith("Z"):
         warn(3156, "Invalid JSON value for CAST to DATETIME from column json_extract at row 1")
@@ -146,7 +152,10 @@ def json_datetime(text: str) -> datetime | None:
 
 @in_python("my_json_clock", warns=True)
 def json_time(text: str) -> int | None:
-    """A JSON string as a TIME, which has a colon, or is a whole instant in digits."""
+    """Parse a JSON string as a TIME in microseconds, or return None with warning 3156.
+
+    The string must contain a colon or be a full datetime in digits.
+    """
     microseconds, whole = read_time(_OFFSET.sub("", text))
     if not whole or "T" in text or (":" not in text and len(text.strip()) < len("YYMMDDhhmmss")):
         warn(3156, "Invalid JSON value for CAST to TIME from column json_extract at row 1")
@@ -154,12 +163,12 @@ def json_time(text: str) -> int | None:
     return microseconds
 
 
-# Sums and differences of texts that may be datetimes or times. Of a known type the engine does them itself.
+# Arithmetic on strings that may hold either a datetime or a time. DuckDB handles operands of known types.
 
 
 @in_python("my_time_added", warns=True)
 def time_added(text: str, added_us: int) -> str | None:
-    """ADDTIME to a text: a datetime stays one, and so does a time."""
+    """Implement ADDTIME for a string. The result is a datetime or a time string, like the input."""
     value = _moment_or_time(text)
     if value is None:
         return None
@@ -175,7 +184,7 @@ def time_added(text: str, added_us: int) -> str | None:
 
 @in_python("my_time_between", warns=True)
 def time_between(text: str, other: str) -> int | None:
-    """TIMEDIFF of texts: NULL between a datetime and a time."""
+    """Implement TIMEDIFF for two strings, in microseconds. Mixing a datetime and a time gives None."""
     one, two = _moment_or_time(text), _moment_or_time(other)
     if one is None or two is None or one[0] != two[0]:
         return None
@@ -183,7 +192,7 @@ def time_between(text: str, other: str) -> int | None:
 
 
 def _moment_or_time(text: str) -> tuple[bool, int] | None:
-    """(whether the text is a date or datetime, its microseconds)."""
+    """Parse a datetime or a time, and return whether it has a date and its value in microseconds."""
     if _DATED.match(text):
         found = _told_datetime(text)
         return None if found is None else (True, (found.moment - EPOCH) // MICROSECOND)

@@ -1,4 +1,7 @@
-"""Dates, times, intervals and time zones. MySQL manual: Date and Time Functions; Time Zone Support."""
+"""Translates the functions for dates, times, intervals and time zones.
+
+MySQL manual: Date and Time Functions; Time Zone Support.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +73,10 @@ _DAYS_TO_EPOCH: Final = 719_528
 
 
 def moment(lowering: Lowering, node: exp.Expression, *, day: bool = False) -> Typed:
-    """A function's argument as a datetime; ``day``: the function reads its date only."""
+    """Translate a function argument and convert it to a DATETIME.
+
+    Set ``day`` if the function uses only the date, which changes the warning for invalid values.
+    """
     operand = lowering.expression(node)
     return instant(operand, lowering.day_of(operand), day=day)
 
@@ -80,7 +86,7 @@ def _plain_text(value: Typed) -> Node:
 
 
 def _digits_of(types: Types, arguments: Arguments) -> int:
-    """Of a second that what is made of these values has."""
+    """Return the greatest fractional-second precision among ``arguments``."""
     return max(map(fsp, types.each(arguments)))
 
 
@@ -92,11 +98,15 @@ def _time_type(types: Types, arguments: Arguments) -> SqlType:
     return time(_digits_of(types, arguments))
 
 
-# --- the clock
+# --- the current date and time
 
 
 def _digits(name: str, arguments: Arguments) -> int:
-    """Digits behind the point. :raises SqlError: more than 6 (1426), or no number as it is written (1064)"""
+    """Return the fractional-second precision passed to a function such as NOW(3), or 0 by default.
+
+    Raises:
+        SqlError: If it is greater than 6 (1426) or is not an integer literal (1064).
+    """
     if not arguments:
         return 0
     (node,) = arguments
@@ -109,7 +119,7 @@ def _digits(name: str, arguments: Arguments) -> int:
 
 
 def _clock(names: str, name: str, *, is_utc: bool, gives: Callable[[int], SqlType]) -> None:
-    """What a clock shows when the statement begins; more digits than are asked for are cut off."""
+    """Register functions that return the statement's start time, truncated to the requested precision."""
 
     @function(names, lambda _, arguments: gives(_digits(name, arguments)))
     def handler(lowering: Lowering, _arguments: Arguments) -> Node:
@@ -146,7 +156,10 @@ formula("TIME", _time_type, "{}", clock_time)
 
 
 def _of_day(names: str, pattern: str, gives: SqlType = INT, *, zeros: str = "") -> None:
-    """Functions of dates, of which the time does not matter. ``zeros``: what `with_zeros` is given."""
+    """Register functions that use only the date of their arguments and translate to ``pattern``.
+
+    ``zeros`` is the SQL pattern for dates with a zero month or day. See `with_zeros`.
+    """
 
     @function(names, gives)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
@@ -175,7 +188,7 @@ _DATE_PARTS: Final = {
     "WEEK": ("my_week_sunday({})::bigint", "my_zero_date({}, '%U')::bigint"),
     "YEAR_MONTH": ("(year({0})*100+month({0}))::bigint", "my_zero_date({}, '%Y%m')::bigint"),
 }
-"""By the units of EXTRACT; the second is for dates with zeros."""
+"""Two SQL patterns for each date unit of EXTRACT: for valid dates, and for dates with zero fields."""
 
 for _unit in ("YEAR", "MONTH", "DAY", "QUARTER"):
     _of_day(_unit, _DATE_PARTS[_unit][0], zeros=_DATE_PARTS[_unit][1])
@@ -189,7 +202,7 @@ formula("TIME_TO_SEC", INT, "({}//1000000)", clock_time)
 
 
 def _week_mode(lowering: Lowering, arguments: Arguments) -> Operand:
-    """0 to 7: higher bits do not count, and what is negative or NULL counts as 0."""
+    """Return the mode argument of WEEK or YEARWEEK, modulo 8. A negative or NULL mode counts as 0."""
     if not arguments:
         return 0
     (node,) = arguments
@@ -199,7 +212,7 @@ def _week_mode(lowering: Lowering, arguments: Arguments) -> Operand:
 
 
 def _weeks(name: str, known: Mapping[int, str], in_python_: str) -> None:
-    """``known``: what the engine has itself, by mode."""
+    """Register a week function. Modes in ``known`` map to SQL functions, and others use ``in_python_``."""
 
     @function(name, INT)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
@@ -221,7 +234,7 @@ def _extract(lowering: Lowering, node: exp.Expression) -> Node:
         part = with_zeros(lowering, value, *(partial(sql, each) for each in _DATE_PARTS[unit]))
         if value.kind not in NUMBERS:
             return part
-        # Of what is less than January's first day 0 alone is a date here.
+        # The only number below 101 (January 1, as MMDD) that EXTRACT accepts as a date is 0.
         return sql("(case when {0} >= 101 then {1} when {0} = 0 then 0 end)", number(value), part)
     value, day = lowering.expression(node.expression), constant(0)
     if value.kind is Kind.JSON and unit.startswith("DAY_"):
@@ -249,7 +262,7 @@ def _extract(lowering: Lowering, node: exp.Expression) -> Node:
 @function("SEC_TO_TIME", lambda types, arguments: time(fsp(types.number(arguments[0]))))
 def _sec_to_time(lowering: Lowering, arguments: Arguments) -> Node:
     value = number_of_seconds(lowering.expression(arguments[0]))
-    # An average is cut where it is shown, not rounded.
+    # An average is truncated to the displayed precision, not rounded.
     pattern = "(case when {0} is not null then (greatest(least({0},3020399),-3020399)*1000000)::bigint end)"
     return sql(pattern, value.unrounded or value)
 
@@ -286,7 +299,7 @@ formula(
 # --- intervals
 
 _NARROW: Final = frozenset({"year", "month", "quarter", "week", "day"})
-"""Units that the engine counts in 32 bits."""
+"""The interval units for which DuckDB takes a 32-bit count."""
 _TIMED: Final = INSTANTS | {Kind.DATE}
 _TEMPORAL: Final = _TIMED | {Kind.TIME}
 
@@ -306,7 +319,10 @@ def _signed(amount: Operand, sign: int) -> Operand:
 
 
 def interval(lowering: Lowering, amount: exp.Expression, unit: str, sign: int = 1) -> Node:
-    """``INTERVAL amount unit``; NULL for one that leaves any calendar."""
+    """Translate ``INTERVAL amount unit``, negated if ``sign`` is -1.
+
+    The result is NULL if the interval is longer than the supported range of dates.
+    """
     value, word = lowering.expression(amount), unit.lower()
     if "_" in unit:
         word = "month" if unit == "YEAR_MONTH" else "microsecond"
@@ -325,19 +341,22 @@ def interval(lowering: Lowering, amount: exp.Expression, unit: str, sign: int = 
 
 
 def _digits_of_seconds(type_: SqlType) -> int:
-    """Behind the point of an interval. A text may have any."""
+    """Return the fractional digits of a SECOND interval of this type. A string gets the maximum."""
     return FSP_MAX if type_.kind is Kind.STRING else fsp(type_)
 
 
 def _moves_days(unit: str) -> bool:
-    """Whether the time of day stays."""
+    """Return whether an interval in ``unit`` leaves the time of day unchanged."""
     return not re.search("HOUR|MINUTE|SECOND", unit)
 
 
 def type_of_moved(
     types: Types, base: exp.Expression, amount: exp.Expression, unit: exp.Expression | None
 ) -> SqlType:
-    """Of ``base`` moved by an interval, without ``unit`` one of days. A text or a number becomes a text."""
+    """Return the result type of adding ``INTERVAL amount unit`` to ``base``.
+
+    A ``unit`` of None means days. If ``base`` is a string or a number, the result is a string.
+    """
     name, type_ = "DAY" if unit is None else unit.name, types.of(base)
     digits = _digits_of_seconds(types.of(amount)) if name == "SECOND" else FSP_MAX if "MICRO" in name else 0
     if type_.kind is Kind.DATE and _moves_days(name):
@@ -350,13 +369,16 @@ def type_of_moved(
 def shift(
     lowering: Lowering, base: exp.Expression, amount: exp.Expression, unit: exp.Expression | None, sign: int
 ) -> Node:
-    """``base`` moved by an interval; NULL where that leaves the calendar."""
+    """Translate ``base + INTERVAL amount unit``, or the subtraction if ``sign`` is -1.
+
+    A ``unit`` of None means days. The result is NULL if it is outside the supported range of dates.
+    """
     name, value = "DAY" if unit is None else unit.name, lowering.expression(base)
     change, type_ = interval(lowering, amount, name, sign), lowering.gives
     if value.kind is Kind.NULL:
         return sql("null::{}", engine_type(type_))
     if type_.kind is Kind.TIME:
-        # The engine moves moments only: a time counts from its first one.
+        # DuckDB adds intervals only to timestamps, so treat the TIME as an offset from the epoch.
         return sql("my_clamped_time(epoch_us(make_timestamp({}) + {}))", value, change)
     moved = sql("my_moved({} + {})", instant(value, lowering.day_of(value)), change)
     if type_.kind is Kind.STRING:
@@ -365,7 +387,7 @@ def shift(
 
 
 def _shifted(arguments: Arguments) -> tuple[exp.Expression, exp.Expression, exp.Expression | None]:
-    """What DATE_ADD and its like move, how far, and the unit: they take an interval, or so many days."""
+    """Return the base, amount and unit of a call such as DATE_ADD. A plain number of days has no unit."""
     value, amount = arguments
     return (
         (value, amount.this, amount.args["unit"])
@@ -393,13 +415,13 @@ def _timestamp_add(lowering: Lowering, arguments: Arguments) -> Node:
 
 
 def _type_of_clock_sum(types: Types, arguments: Arguments) -> SqlType:
-    """Of a text or a number the answer is a text."""
+    """Return the type of ADDTIME or SUBTIME, which is a string if the base is a string or a number."""
     kind, digits = types.of(arguments[0]).kind, _digits_of(types, arguments)
     return datetime(digits) if kind in _TIMED else time(digits) if kind is Kind.TIME else TEXT
 
 
 def _clock_sum(name: str, sign: int) -> None:
-    """ADDTIME and SUBTIME."""
+    """Register ADDTIME (``sign`` 1) or SUBTIME (``sign`` -1)."""
 
     @function(name, _type_of_clock_sum)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
@@ -418,7 +440,7 @@ _clock_sum("SUBTIME", -1)
 
 @function("TIMEDIFF", _time_type)
 def _timediff(lowering: Lowering, arguments: Arguments) -> Node:
-    """NULL between a time and a date or datetime."""
+    """Translate TIMEDIFF, which is NULL if one argument is a time and the other a date or datetime."""
     sides = [lowering.expression(argument) for argument in arguments]
     kinds = {side.kind for side in sides}
     if Kind.NULL in kinds or (kinds <= _TEMPORAL and kinds & _TIMED and Kind.TIME in kinds):
@@ -430,7 +452,7 @@ def _timediff(lowering: Lowering, arguments: Arguments) -> Node:
     return sql("my_clamped_time(epoch_us({}) - epoch_us({}))", *map(instant, sides))
 
 
-# --- instants and time zones
+# --- Unix timestamps and time zones
 
 
 def _type_of_unix_timestamp(types: Types, arguments: Arguments) -> SqlType:
@@ -447,7 +469,7 @@ def _unix_timestamp(lowering: Lowering, arguments: Arguments) -> Node | Typed:
     is_stored = isinstance(node, (exp.Column, exp.AggFunc)) and given.kind in INSTANTS
     utc = given.stored if is_stored else None
     utc = utc or to_utc(instant(given, lowering.day_of(given)).node, lowering.context.time_zone)
-    # What is no instant, or out of range, counts as zero.
+    # An invalid or out-of-range datetime gives 0.
     utc_us = call("epoch_us", utc) if is_stored else sql("my_unix_us({} is null, {})", given, utc)
     whole = sql("({} // 1000000)", utc_us)
     if lowering.gives.kind is Kind.INT:
@@ -494,7 +516,7 @@ def _convert_tz(lowering: Lowering, arguments: Arguments) -> Node:
 
 @in_python("my_converted")
 def converted(shown: moment_type, source: str, target: str) -> moment_type | None:
-    """CONVERT_TZ between zones that may be others for each row."""
+    """Implement CONVERT_TZ for time zones that are not constants. An unknown zone gives None."""
     zones = zone_of(source), zone_of(target)
     if zones[0] is None or zones[1] is None:
         return None
@@ -510,7 +532,7 @@ _Integers = npt.NDArray[np.int64]
 
 @over_columns("my_to_zone", "TIMESTAMP VARCHAR", "TIMESTAMP", warns=False)
 def to_zone(moments: pa.Array, zones: pa.Array) -> pa.Array:
-    """UTC as a clock in the zone shows it; ``zones``: the name of one zone, again and again."""
+    """Convert a column of UTC timestamps to local time. Every row of ``zones`` holds the same zone name."""
     if not len(moments):
         return pa.array([], _MOMENTS)
     starts, offsets = _steps(zones[0].as_py())
@@ -520,7 +542,10 @@ def to_zone(moments: pa.Array, zones: pa.Array) -> pa.Array:
 
 @over_columns("my_from_zone", "TIMESTAMP VARCHAR", "TIMESTAMP", warns=False)
 def from_zone(moments: pa.Array, zones: pa.Array) -> pa.Array:
-    """What a clock in the zone shows, in UTC; see `to_utc_us` for readings shown twice or never."""
+    """Convert a column of local times to UTC. Every row of ``zones`` holds the same zone name.
+
+    Ambiguous and nonexistent local times are handled as in `to_utc_us`.
+    """
     if not len(moments):
         return pa.array([], _MOMENTS)
     starts, offsets = _steps(zones[0].as_py())
@@ -538,14 +563,17 @@ def _microseconds(moments: pa.Array) -> _Integers:
 
 
 def _moments(us: _Integers, alike: pa.Array) -> pa.Array:
-    """``us``, NULL where ``alike`` is."""
+    """Convert microseconds to an Arrow timestamp column that is NULL in the same rows as ``alike``."""
     nulls = alike.is_null().to_numpy(zero_copy_only=False)
     return pa.array(us, pa.int64(), mask=nulls).cast(_MOMENTS)
 
 
 @lru_cache(maxsize=64)
 def _steps(zone: str) -> tuple[_Integers, _Integers]:
-    """Instants at which another offset begins, and the offsets, of which there is one more."""
+    """Return the UTC times at which a zone's offset changes, and the offsets, in microseconds.
+
+    The offsets include the one before the first change, so that array has one more item.
+    """
     steps = transitions(ZoneInfo(zone))
     starts = np.array([start for start, _ in steps[1:]], np.int64)
     return starts, np.array([offset for _, offset in steps], np.int64)

@@ -1,6 +1,7 @@
-"""JSON documents: read from texts and values, printed, compared, merged, and found and changed by path.
+"""Parses, prints, compares, merges, searches and edits JSON documents as MySQL does.
 
-In the engine a document is the text that MySQL prints for it. MySQL manual: The JSON Data Type.
+Within DuckDB, a document is represented by the string that MySQL would print for it. MySQL manual: The JSON
+Data Type.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from z4sql.sql.values.warnings import warn_once
 
 JsonValue = dict[str, "JsonValue"] | list["JsonValue"] | str | int | float | Decimal | bool | None
 
-# What documents are compared by.
+# Sort keys for comparing documents.
 
 _NULL, _NUMBER, _STRING, _OBJECT, _ARRAY, _BOOLEAN = (bytes((rank,)) for rank in range(1, 7))
 _END: Final = b"\0"
@@ -40,7 +41,7 @@ _REST_BIAS: Final = 1 << 127
 
 @in_python("my_json_key")
 def json_key(document: str) -> bytes:
-    """Bytes that compare as the document does; equal for equal documents."""
+    """Return a sort key whose byte order matches MySQL's ordering and equality of JSON documents."""
     return _key(json.loads(document))
 
 
@@ -57,18 +58,18 @@ def _key(value: JsonValue) -> bytes:
         case list():
             return _ARRAY + b"".join(map(_key, value)) + _END
         case dict():
-            # Of unequal objects MySQL promises an order, but not which.
+            # MySQL guarantees a consistent order for unequal objects, but does not specify it.
             members = b"".join(_text_key(name) + _key(value[name]) for name in by_name(value))
             return _OBJECT + len(value).to_bytes(4, "big") + members
 
 
 def _text_key(value: str) -> bytes:
-    """With an end that is before every other character."""
+    """Encode a string for a sort key, with a terminator that sorts before every character."""
     return value.encode(errors="surrogatepass").replace(_END, _END + b"\xff") + _END + _END
 
 
 def _number(value: float | Decimal) -> bytes:
-    """By the nearest double, and what a whole number has beyond it."""
+    """Encode a number for a sort key, as the nearest double followed by an integer's difference from it."""
     nearest = float(value) + 0.0
     (bits,) = struct.unpack(">Q", struct.pack(">d", nearest))
     ordered = bits ^ (_SIGN if bits < _SIGN else (1 << 64) - 1)
@@ -76,7 +77,7 @@ def _number(value: float | Decimal) -> bytes:
     return struct.pack(">Q", ordered) + (rest + _REST_BIAS).to_bytes(16, "big")
 
 
-# Texts that clients send for documents.
+# Parsing of JSON supplied by clients.
 
 DEPTH_MAX: Final = 100
 _TEXT: Final = re.compile(r'"(?:[^"\\]|\\.)*"', re.DOTALL)
@@ -86,7 +87,12 @@ _INT_DIGITS: Final = 20
 
 
 def read_json(text: str) -> JsonValue:
-    """The value of a text. :raises json.JSONDecodeError: :raises Rejected: nested too deeply (3157)"""
+    """Parse a JSON string under MySQL's rules.
+
+    Raises:
+        json.JSONDecodeError: If the string is not valid JSON.
+        Rejected: If it is nested more than `DEPTH_MAX` levels deep (3157).
+    """
     if text.count("[") + text.count("{") > DEPTH_MAX:
         marks = re.sub(r"[^][{}]", "", _TEXT.sub("", text))
         if max(accumulate((1 if mark in "[{" else -1 for mark in marks), initial=0)) > DEPTH_MAX:
@@ -111,12 +117,16 @@ def _finite(digits: str) -> float:
 
 
 def _no_number(text: str) -> Never:
-    """What Python takes for a number, and JSON does not."""
+    """Reject a number that Python's parser accepts but JSON does not, such as NaN or Infinity."""
     raise json.JSONDecodeError("Invalid number", text, 0)
 
 
 def argument_of(text: str, number: int, function: str) -> JsonValue:
-    """The value of a function's argument. :raises Rejected: (3141, 3157)"""
+    """Parse the JSON string that was passed as argument ``number`` of the SQL function ``function``.
+
+    Raises:
+        Rejected: If the string is not valid JSON (3141) or is nested too deeply (3157).
+    """
     try:
         return read_json(text)
     except json.JSONDecodeError as error:
@@ -130,13 +140,13 @@ def _bad_argument(error: json.JSONDecodeError, number: int, function: str) -> st
 
 @in_python("my_json")
 def json_argument(text: str, number: int, function: str) -> str:
-    """A text as a JSON document."""
+    """Validate the JSON in argument ``number`` of an SQL function, and return it in canonical form."""
     return canonical(argument_of(text, number, function))
 
 
 @in_python("my_json_or_null", warns=True)
 def json_or_null(text: str, function: str) -> str | None:
-    """As `json_argument` where a text that is no JSON is worth a warning only."""
+    """Return a JSON string in canonical form, or return None with a warning if it is invalid."""
     try:
         return canonical(read_json(text))
     except json.JSONDecodeError as error:
@@ -146,7 +156,11 @@ def json_or_null(text: str, function: str) -> str | None:
 
 @in_python("my_json_valid")
 def json_valid(text: str) -> bool:
-    """JSON_VALID. :raises Rejected: nested too deeply (3157)"""
+    """Implement JSON_VALID: return whether ``text`` is valid JSON.
+
+    Raises:
+        Rejected: If the document is nested too deeply (3157).
+    """
     try:
         read_json(text)
     except json.JSONDecodeError:
@@ -156,25 +170,29 @@ def json_valid(text: str) -> bool:
 
 @in_python("my_json_unquote")
 def json_unquote(text: str) -> str:
-    """JSON_UNQUOTE of a text: as it is, unless it is in quotes. :raises Rejected: those of no JSON (3141)"""
+    """Implement JSON_UNQUOTE for a string. A string without enclosing double quotes is unchanged.
+
+    Raises:
+        Rejected: If the string is quoted but is not a valid JSON string (3141).
+    """
     if len(text) < 2 or text[0] != '"' or text[-1] != '"':
         return text
     return str(argument_of(text, 1, "json_unquote"))
 
 
-# Values and the texts that stand for them in the engine.
+# Conversion between Python values and the canonical strings that represent them in DuckDB.
 
 _READ_INT_MAX: Final = 2**32 - 1
 
 
 def loaded(document: str) -> JsonValue:
-    """The value of a text that `canonical` printed."""
+    """Parse a JSON document that is already in the form produced by `canonical`, without MySQL's checks."""
     value: JsonValue = json.loads(document, parse_float=json_number)
     return value
 
 
 def json_number(digits: str) -> float | Decimal:
-    """A double prints as it is read; what does not is a decimal."""
+    """Parse a non-integer JSON number as a float if it prints back identically, or else as a Decimal."""
     number = float(digits)
     return number if _double(number) == digits else Decimal(digits)
 
@@ -185,17 +203,21 @@ def _double(number: float) -> str:
 
 
 def by_name(names: Iterable[str]) -> list[str]:
-    """Names of members in MySQL's order: by length in bytes, then by bytes."""
+    """Sort the member names of a JSON object as MySQL does: by length in bytes, then bytewise."""
     return sorted(names, key=lambda name: (len(name.encode()), name.encode()))
 
 
 def canonical(value: JsonValue) -> str:
-    """A JSON value as MySQL prints it."""
+    """Serialize a JSON value on one line, exactly as MySQL prints it."""
     return _printed(value, ", ", "", "")
 
 
 def _printed(value: JsonValue, between: str, indent: str, line: str) -> str:
-    """``indent`` for each level behind ``line``; both are empty where all is on one line."""
+    """Serialize a JSON value, with ``between`` as the separator of members and elements.
+
+    ``line`` is the line break with the current indentation, and ``indent`` is added for each level. Both are
+    empty for single-line output.
+    """
     match value:
         case dict() if value:
             inner = line + indent
@@ -231,13 +253,13 @@ def _text(value: JsonValue) -> str:
 
 @in_python("my_json_pretty")
 def json_pretty(document: str) -> str:
-    """JSON_PRETTY."""
+    """Implement JSON_PRETTY: format a document over several lines, indented by two spaces."""
     return _printed(loaded(document), ",", "  ", "\n")
 
 
 @in_python("my_json_depth")
 def json_depth(document: str) -> int:
-    """JSON_DEPTH."""
+    """Implement JSON_DEPTH: return the nesting depth, which is 1 for a scalar or an empty container."""
     return _depth(loaded(document))
 
 
@@ -256,12 +278,15 @@ def _members(value: JsonValue) -> Collection[JsonValue]:
 
 
 _SMALL, _LARGE = 2, 4
-"""Bytes of the counts and offsets in a document, which is large where 16 bits do not count its bytes."""
+"""The size in bytes of counts and offsets in MySQL's binary JSON: 2 below 64 KiB, and 4 otherwise."""
 
 
 @in_python("my_json_size")
 def json_size(document: str) -> int:
-    """JSON_STORAGE_SIZE: bytes of MySQL's binary form (json_binary.h), a byte for its type among them."""
+    """Implement JSON_STORAGE_SIZE: return the bytes of a document in MySQL's binary format.
+
+    The size includes the leading type byte. See MySQL's json_binary.h.
+    """
     value = loaded(document)
     size = _stored_size(value, _SMALL)
     return 1 + (size if size < 1 << 16 else _stored_size(value, _LARGE))
@@ -276,7 +301,7 @@ def _stored_size(value: JsonValue, offset: int) -> int:
         case float():
             return 8
         case Decimal():
-            # Four bytes for nine digits, on either side of the point.
+            # Every nine digits take four bytes, counted separately on each side of the decimal point.
             _, digits, exponent = value.as_tuple()
             sides = (max(len(digits) + int(exponent), 0), -int(exponent))
             return 4 + sum(side // 9 * 4 + (side % 9 + 1) // 2 for side in sides)
@@ -284,7 +309,7 @@ def _stored_size(value: JsonValue, offset: int) -> int:
             size = len(value.encode())
             return max(1, -(-size.bit_length() // 7)) + size
     names = sum(offset + 2 + len(name.encode()) for name in value) if isinstance(value, dict) else 0
-    # An entry holds a small value itself.
+    # Small values are stored inline in their entry.
     beside = (0 if _fits(each, offset) else _stored_size(each, offset) for each in _members(value))
     return 2 * offset + names + (1 + offset) * len(value) + sum(beside)
 
@@ -307,16 +332,22 @@ _TYPE_NAMES: Final = {
 
 @in_python("my_json_type")
 def json_type(document: str) -> str:
-    """JSON_TYPE."""
+    """Implement JSON_TYPE: return the name of a document's type, such as OBJECT or INTEGER."""
     value = loaded(document)
-    # So MySQL takes whole numbers that it reads from a text.
+    # MySQL reports integers above 32 bits as unsigned when it has parsed them from a string.
     is_large = isinstance(value, int) and value > _READ_INT_MAX
     return "UNSIGNED INTEGER" if is_large else _TYPE_NAMES[type(value)]
 
 
 @in_python("my_json_object")
 def json_object_of(members: str) -> str:
-    """An object of a JSON list of names and values in turn; of several values of a name, the last."""
+    """Build a JSON object from a JSON array of alternating names and values.
+
+    If a name is repeated, its last value is used.
+
+    Raises:
+        Rejected: If a name is null (3158).
+    """
     cells = loaded(members)
     assert isinstance(cells, list)
     named: dict[str, JsonValue] = {}
@@ -329,7 +360,7 @@ def json_object_of(members: str) -> str:
 
 @in_python("my_json_contains")
 def json_contains(document: str, candidate: str) -> bool:
-    """JSON_CONTAINS."""
+    """Implement JSON_CONTAINS: return whether ``candidate`` is contained in ``document``."""
     return _contains(loaded(document), loaded(candidate))
 
 
@@ -347,7 +378,7 @@ def _contains(target: JsonValue, candidate: JsonValue) -> bool:
 
 @in_python("my_json_overlaps")
 def json_overlaps(document: str, other: str) -> bool:
-    """JSON_OVERLAPS: a pair of members, an element, or a value in common."""
+    """Implement JSON_OVERLAPS: return whether two documents share a member, an element or a scalar."""
     one, two = loaded(document), loaded(other)
     if isinstance(one, dict) and isinstance(two, dict):
         return any(name in two and _key(member) == _key(two[name]) for name, member in one.items())
@@ -358,19 +389,25 @@ def json_overlaps(document: str, other: str) -> bool:
 
 @in_python("my_json_member_of")
 def json_member_of(candidate: str, document: str) -> bool:
-    """MEMBER OF: an element of an array; of what is no array, the value itself."""
+    """Implement MEMBER OF: return whether ``candidate`` is an element of the array ``document``.
+
+    A document that is not an array is treated as an array with one element.
+    """
     value = loaded(candidate)
     return any(_key(value) == _key(cell) for cell in listed(loaded(document)))
 
 
 def listed(value: JsonValue) -> list[JsonValue]:
-    """The cells of an array; a value that is none stands for an array of itself."""
+    """Return ``value`` if it is a JSON array, or else a list that contains only ``value``."""
     return value if isinstance(value, list) else [value]
 
 
 @in_python("my_json_merge_patch")
 def json_merge_patch(document: str | None, patch: str | None) -> str | None:
-    """JSON_MERGE_PATCH of two documents: RFC 7396. What is NULL is unknown, until it is replaced."""
+    """Implement JSON_MERGE_PATCH for two documents, as specified in RFC 7396.
+
+    An SQL NULL gives NULL, except that a patch that is not an object replaces a NULL document.
+    """
 
     def merge(target: JsonValue, change: JsonValue) -> JsonValue:
         if not isinstance(change, dict):
@@ -390,7 +427,7 @@ def json_merge_patch(document: str | None, patch: str | None) -> str | None:
 
 @in_python("my_json_merge_preserve")
 def json_merge_preserve(document: str, other: str) -> str:
-    """JSON_MERGE_PRESERVE of two documents."""
+    """Implement JSON_MERGE_PRESERVE for two documents, keeping both values of duplicate members."""
 
     def merge(one: JsonValue, two: JsonValue) -> JsonValue:
         if isinstance(one, dict) and isinstance(two, dict):
@@ -401,17 +438,24 @@ def json_merge_preserve(document: str, other: str) -> str:
     return canonical(merge(loaded(document), loaded(other)))
 
 
-# --- values as documents
+# --- conversion of SQL values to JSON
 
 _VARCHAR, _LONG_BLOB = 15, 251
-"""MySQL: enum_field_types."""
+"""Type codes from MySQL's ``enum_field_types``, which appear in the JSON form of binary strings."""
 _RANKS = {Kind.DATE: "07", Kind.TIME: "08", Kind.DATETIME: "09", Kind.TIMESTAMP: "09"}
 
 
 def document(value: Typed, argument: int, function: str) -> Typed:
-    """A function's argument that is, or is read as, a JSON document.
+    """Convert the argument of a JSON function to a document, parsing it if it is a string.
 
-    :raises SqlError: it is bytes (3144), or something else (3146)
+    Args:
+        value: The argument.
+        argument: Its 1-based position, for error messages.
+        function: The name of the SQL function, for error messages.
+
+    Raises:
+        SqlError: If the argument is a binary string (3144), or any other type except JSON, string or NULL
+            (3146).
     """
     match value.kind:
         case Kind.JSON:
@@ -426,14 +470,14 @@ def document(value: Typed, argument: int, function: str) -> Typed:
 
 
 def unquoted(value: Typed) -> Node:
-    """What ``->>`` gives: a JSON string without quotes, all else as it is printed."""
+    """Convert a JSON value to a string as ``->>`` does: unquote a string, and serialize anything else."""
     if value.type.string:
         return sql("json_extract_string({}, {})", value, Constant("$"))
     return sql("my_json_text({})", value)
 
 
 def json_text(value: Typed) -> Node:
-    """The JSON text that stands for a value inside a new document, that of null for NULL."""
+    """Serialize an SQL value for inclusion in a new JSON document. SQL NULL becomes ``null``."""
     return sql("coalesce({},'null')", _scalar_text(value))
 
 
@@ -457,12 +501,12 @@ def _scalar_text(value: Typed) -> Node:
 
 
 def member_text(lowering: Lowering, node: exp.Expression) -> Node:
-    """A new member's JSON text."""
+    """Translate an expression and serialize it as a value in a new JSON object or array."""
     return json_text(member(lowering, node))
 
 
 def member(lowering: Lowering, node: exp.Expression) -> Typed:
-    """What becomes JSON: TRUE and FALSE stay booleans there."""
+    """Translate an expression that will be converted to JSON, keeping TRUE and FALSE as booleans."""
     value = truth_of(node) or lowering.expression(node)
     if value.kind is Kind.BINARY and is_content(node):
         return value.typed(replace(value.type, length=2**32 - 1))
@@ -470,7 +514,10 @@ def member(lowering: Lowering, node: exp.Expression) -> Typed:
 
 
 def is_content(node: exp.Expression) -> bool:
-    """Whether bytes are a column's, of any length. To MySQL those of a length are of another type."""
+    """Return whether a binary expression comes from a column and has no maximum length.
+
+    MySQL treats such a value as a BLOB, and gives a different type to the result of CAST, LEFT or RIGHT.
+    """
     bare = node.unnest()
     name = bare.name.upper() if isinstance(bare, exp.Anonymous) else ""
     is_cut = isinstance(bare, exp.Cast) or name in ("LEFT", "RIGHT")
@@ -478,21 +525,24 @@ def is_content(node: exp.Expression) -> bool:
 
 
 def truth_of(node: exp.Expression) -> Typed | None:
-    """TRUE or FALSE as a boolean, which is a number everywhere else; None for all other expressions."""
+    """Return the literal TRUE or FALSE as a boolean, or None if ``node`` is any other expression.
+
+    Outside JSON, these literals are the integers 1 and 0.
+    """
     return Typed(Constant(bool(node.this)), BOOL) if isinstance(node, exp.Boolean) else None
 
 
 def as_json(value: Typed) -> Typed:
-    """CAST(.. AS JSON)."""
+    """Translate ``CAST(value AS JSON)``, which parses a string and serializes other types."""
     if value.kind in (Kind.JSON, Kind.STRING, Kind.NULL):
         return document(value, 1, "cast_as_json")
     return Typed(sql("(case when {} is not null then {} end)::json", value, json_text(value)), JSON)
 
 
 def order_key(value: Typed) -> Node:
-    """What JSON documents, and values compared with them, are compared by."""
+    """Return the key for comparing or sorting ``value`` under MySQL's rules for JSON values."""
     if value.kind in _RANKS:
-        # It ranks above every value that documents of z4 hold.
+        # Temporal types rank above every type that z4's JSON documents can contain.
         return sql("(case when {} is not null then unhex('{}') end)", value, _RANKS[value.kind])
     if value.kind is not Kind.JSON:
         return sql("my_json_key({})", _scalar_text(value))
@@ -500,18 +550,21 @@ def order_key(value: Typed) -> Node:
 
 
 def json_string(value: Typed) -> Node | None:
-    """The text of a value that is a string, and of JSON a string or nothing; None for all others."""
+    """Return the plain string of an SQL string, or of a JSON value that is known to be a string or NULL.
+
+    The result is None for any other type.
+    """
     if value.kind is Kind.STRING:
         return value.node
     return sql("json_extract_string({}, {})", value, Constant("$")) if value.type.string else None
 
 
 _PLACE_BYTES: Final = 200
-"""Memory for one match of a path, in addition to the characters of its location."""
+"""Bytes of memory for one match of a path, in addition to the characters of its location."""
 
 
 def places(value: JsonValue, legs: JsonPath) -> dict[str, JsonValue]:
-    """What is where the path leads, by the path of each place."""
+    """Return the values in a document that match the path ``legs``, keyed by their exact paths."""
     return dict(_located(value, legs, "$"))
 
 
@@ -547,7 +600,7 @@ def _children(value: JsonValue, leg: Leg) -> Iterator[tuple[str, JsonValue]]:
             cells = listed(value)
             start, end = (edge if edge >= 0 else len(cells) + edge for edge in (first, last))
             for index in range(max(start, 0), min(end, len(cells) - 1) + 1):
-                # A value that is no array stands for an array of itself.
+                # A value that is not an array is treated as an array with one element.
                 yield f"[{index}]" if isinstance(value, list) else "", cells[index]
 
 
@@ -555,12 +608,17 @@ def _member_leg(name: str) -> str:
     return f".{name}" if is_identifier(name) else f".{_text(name)}"
 
 
-# Documents by path. Paths come as JSON lists of texts.
+# Functions that access documents by path. Paths are passed as JSON arrays of strings.
 
 
 @in_python("my_json_find")
 def json_find(document: str, paths: str) -> str | None:
-    """JSON_EXTRACT: the value of one plain path, else a list of all that were found; NULL for nothing."""
+    """Implement JSON_EXTRACT, given the paths as a JSON array of strings.
+
+    Returns:
+        The matching value if there is one path without wildcards or ranges, and otherwise an array of all
+        matches. None if nothing matches.
+    """
     value, every = loaded(document), read_paths(paths)
     found = [one for legs in every for one in places(value, legs).values()]
     if not found:
@@ -571,14 +629,18 @@ def json_find(document: str, paths: str) -> str | None:
 
 @in_python("my_json_exists")
 def json_exists(document: str, mode: str, paths: str) -> bool:
-    """JSON_CONTAINS_PATH; ``mode`` is one or all."""
+    """Implement JSON_CONTAINS_PATH: return whether "one" or "all" (``mode``) of the paths exist."""
     value = loaded(document)
     found = (bool(places(value, legs)) for legs in read_paths(paths))
     return all(found) if _is_all(mode, "json_contains_path") else any(found)
 
 
 def _is_all(mode: str, function: str) -> bool:
-    """:raises Rejected: (3154)"""
+    """Return True if ``mode`` is "all" and False if it is "one", ignoring case.
+
+    Raises:
+        Rejected: If it is neither (3154).
+    """
     if mode.lower() not in ("one", "all"):
         raise refused(3154, function)
     return mode.lower() == "all"
@@ -586,7 +648,10 @@ def _is_all(mode: str, function: str) -> bool:
 
 @in_python("my_json_search")
 def json_search(document: str, mode: str, pattern: str, escape: str, paths: str) -> str | None:
-    """JSON_SEARCH: the paths of texts like ``pattern``, the first one or all."""
+    """Implement JSON_SEARCH: return the paths of the strings that match the LIKE ``pattern``.
+
+    ``mode`` is "one" for the first match or "all" for every match. The result is None if nothing matches.
+    """
     like, value, every = _like(pattern, escape or "\\"), loaded(document), _is_all(mode, "json_search")
     starts = [start for legs in read_paths(paths) or ((),) for start in places(value, legs).items()]
     texts = dict(text for where, start in starts for text in _texts(start, where))
@@ -616,12 +681,16 @@ def _like(pattern: str, escape: str) -> re.Pattern[str]:
 
 @in_python("my_json_edit")
 def json_edit(mode: str, document: str, edits: str) -> str | None:
-    """JSON_SET and its like. ``edits``: a JSON list of pairs of a path, alone in a list,
-    and a value; they are made one after another.
+    """Implement JSON_SET and the other functions that modify a document, and return the new document.
 
-    ``mode``: set, insert, replace, remove, append or put (JSON_ARRAY_INSERT).
+    Args:
+        mode: "set", "insert", "replace", "remove", "append" or "put" (JSON_ARRAY_INSERT).
+        document: The document to modify.
+        edits: A JSON array of ``[[path], value]`` pairs, which are applied in order.
 
-    :raises Rejected: several places (3149), the document itself to be removed (3153), no cell (3165)
+    Raises:
+        Rejected: If a path has a wildcard or range (3149), if "remove" targets the root (3153), or if a "put"
+            path does not end in an array index (3165).
     """
     value = loaded(document)
     changes: list[tuple[list[str], JsonValue]] = json.loads(edits, parse_float=json_number)
@@ -638,7 +707,7 @@ def json_edit(mode: str, document: str, edits: str) -> str | None:
 
 
 def _without_wrapping(value: JsonValue, legs: JsonPath) -> JsonPath:
-    """The path without the positions of values that are no arrays, each of which is the value itself."""
+    """Remove from a path the array indexes that apply to non-arrays, where they select the value itself."""
     real: list[Leg] = []
     for leg in legs:
         if isinstance(leg, str) or isinstance(value, list):
@@ -672,7 +741,7 @@ _K = TypeVar("_K", str, int)
 def _changed(
     cells: dict[_K, JsonValue], at: _K, rest: JsonPath, mode: str, new: JsonValue
 ) -> dict[_K, JsonValue]:
-    """The members of an object or an array with the one ``at`` a key edited."""
+    """Return the members of an object or array, with the edit applied at the key or index ``at``."""
     if rest or mode == "append":
         return {**cells, at: _edited(cells[at], rest, mode, new)} if at in cells else cells
     if mode == "remove":
@@ -683,39 +752,53 @@ def _changed(
 
 # JSON paths in a query. MySQL manual: JSON Path Syntax.
 #
-# Paths that consist of names only reach the engine as JSON pointers, where a document is one of z4's own:
-# a pointer copes with dots, spaces and quotes in a name. All others go to our own functions as written.
+# For z4's own documents, a path that consists only of member names is passed to DuckDB as a JSON pointer,
+# which allows dots, spaces and quotes in names. All other paths are passed unchanged to the Python functions.
 
 
 class Paths(NamedTuple):
-    """``listed``: a JSON list of the paths, for our functions. ``legs``: of each, where all are constants."""
+    """The path arguments of a JSON function call.
+
+    Attributes:
+        listed: An expression for the paths as a JSON array of strings, which the Python functions take.
+        legs: The parsed steps of each path, or None unless all the paths are constants.
+    """
 
     listed: Node
     legs: tuple[tuple[Leg, ...], ...] | None
 
     @property
     def names(self) -> tuple[Leg, ...] | None:
-        """The legs of one constant path that consists of names only."""
+        """The member names of the path, or None unless there is one constant path of only member names."""
         return names_of(self.legs)
 
 
 def names_of(legs: Sequence[tuple[Leg, ...]] | None) -> tuple[Leg, ...] | None:
-    """Those of a path that is the only one, if they are names all."""
+    """Return the member names of the only path in ``legs``.
+
+    The result is None if there is not exactly one path, or if it has a step that is not a member name.
+    """
     if legs is None or len(legs) != 1 or not all(isinstance(leg, str) for leg in legs[0]):
         return None
     return legs[0]
 
 
 def known_legs(nodes: Sequence[exp.Expression]) -> tuple[tuple[Leg, ...], ...] | None:
-    """Those of paths that are constants all. :raises SqlError: no path (3143)"""
+    """Parse JSON path arguments if all of them are literals, or return None otherwise.
+
+    Raises:
+        SqlError: If a path is invalid (3143).
+    """
     constants = [text for text in map(path_text, nodes) if text is not None]
     return tuple(map(path_legs, constants)) if len(constants) == len(nodes) else None
 
 
 def paths(lowering: Lowering, nodes: Sequence[exp.Expression], *, one_place: bool = False) -> Paths:
-    """The paths of a call.
+    """Translate the path arguments of a JSON function, validating them now if they are all literals.
 
-    :raises SqlError: no path (3143); with ``one_place`` one that may lead to several places (3149)
+    Raises:
+        SqlError: If a path is invalid (3143), or if ``one_place`` is true and a path has a wildcard or range
+            (3149).
     """
     texts, legs = list(map(path_text, nodes)), known_legs(nodes)
     if legs is not None:
@@ -730,10 +813,10 @@ def paths(lowering: Lowering, nodes: Sequence[exp.Expression], *, one_place: boo
 
 
 def pointer(names: Sequence[Leg]) -> Node:
-    """The path of these names as the engine takes it."""
+    """Return the JSON pointer for a sequence of member names, as an SQL string literal."""
     return Constant("".join("/" + str(name).replace("~", "~0").replace("/", "~1") for name in names))
 
 
 def path_text(node: exp.Expression) -> str | None:
-    """A constant path as the client wrote it; None for what is worked out."""
+    """Return the string of a JSON path argument if it is a literal, or None otherwise."""
     return str(node.this) if isinstance(node, exp.Literal) else None

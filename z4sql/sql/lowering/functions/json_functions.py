@@ -1,4 +1,4 @@
-"""JSON functions. MySQL manual: JSON Functions."""
+"""Translates MySQL's JSON functions for DuckDB. MySQL manual: JSON Functions."""
 
 from __future__ import annotations
 
@@ -61,14 +61,14 @@ def _text_of(value: Typed) -> Node:
 
 
 def _type_of_extract(document_: SqlType, names: tuple[Leg, ...] | None) -> SqlType:
-    """Of a flat document, a name leads to a string, or to nothing, for certain."""
+    """Return the type of JSON_EXTRACT. A member of a flat document is known to be a string or NULL."""
     if document_.flat and names == ():
         return document_
     return replace(JSON, string=document_.flat and names is not None and len(names) == 1)
 
 
 def extract(value: Typed, found: Paths) -> Typed:
-    """JSON_EXTRACT."""
+    """Build JSON_EXTRACT of the paths ``found`` from ``value``, in native SQL if the document is flat."""
     names, type_ = found.names, _type_of_extract(value.type, found.names)
     if value.type.flat and names == ():
         return value
@@ -97,7 +97,10 @@ def _json_keys(lowering: Lowering, arguments: Arguments) -> Node:
 def _inside(
     lowering: Lowering, arguments: Arguments, path: int, function_: str, *, one_place: bool = True
 ) -> Typed:
-    """The document that a call begins with, or the value at the path that is its argument number ``path``."""
+    """Translate a call's first argument as a document, and apply the optional path argument to it.
+
+    ``path`` is the index of the path in ``arguments``.
+    """
     value = _document(lowering, arguments[0], 1, function_)
     return (
         extract(value, paths(lowering, arguments[path:], one_place=one_place)) if arguments[path:] else value
@@ -113,14 +116,18 @@ def _json_type(lowering: Lowering, arguments: Arguments) -> Node:
 
 
 def _name_text(value: Typed) -> Node:
-    """The JSON text of a member's name. :raises SqlError: bytes (3144)"""
+    """Serialize ``value`` as the quoted name of a JSON object member.
+
+    Raises:
+        SqlError: If it is a binary string (3144).
+    """
     if value.kind is Kind.BINARY:
         raise mysql_error(3144)
     return json_text(as_text(value))
 
 
 def _enclosed(parts: Sequence[Operand], marks: str = "[]") -> Node:
-    """JSON texts as one list, or as one object."""
+    """Join serialized JSON items into an array, or into an object if ``marks`` is ``"{}"``."""
     if not parts:
         return constant(marks)
     return sql("{} || {} || {}", constant(marks[0]), joined(" || ', ' || ", parts), constant(marks[1]))
@@ -146,7 +153,10 @@ def _array(lowering: Lowering, members: Arguments) -> Node:
 
 
 def _edits(name: str, mode: str) -> None:
-    """A document with values put at paths, which come in turn; of a removal, paths alone."""
+    """Register a function that modifies a document, such as JSON_SET.
+
+    It takes alternating paths and values after the document, or only paths if ``mode`` is "remove".
+    """
     step = 1 if mode == "remove" else 2
 
     @function(name, JSON)
@@ -172,7 +182,11 @@ _edits("JSON_ARRAY_INSERT", "put")
 
 
 def _only_text(value: Typed, function_: str) -> Typed:
-    """:raises SqlError: bytes (3144), or no text (3064)"""
+    """Check that an argument is a string or NULL, and return it as a string.
+
+    Raises:
+        SqlError: If it is a binary string (3144) or has another type (3064).
+    """
     if value.kind is Kind.BINARY:
         raise mysql_error(3144)
     if value.kind not in (Kind.STRING, Kind.NULL):
@@ -209,7 +223,11 @@ def _json_contains(lowering: Lowering, arguments: Arguments) -> Node:
 
 
 def _one_or_all(lowering: Lowering, node: exp.Expression, function_: str) -> Typed:
-    """:raises SqlError: a constant that is neither (3154)"""
+    """Translate the "one" or "all" argument of JSON_CONTAINS_PATH or JSON_SEARCH.
+
+    Raises:
+        SqlError: If it is a literal with any other value (3154).
+    """
     if isinstance(node, exp.Literal) and str(node.this).lower() not in _ONE_OR_ALL:
         raise mysql_error(3154, function_)
     return as_text(lowering.expression(node))
@@ -296,7 +314,7 @@ absent(
 
 @lowers(exp.JSONArrayContains, reads="this expression", gives=BOOL)
 def _member_of(lowering: Lowering, node: exp.Expression) -> Node:
-    """MySQL manual: MEMBER OF()."""
+    """Translate ``value MEMBER OF (array)``. MySQL manual: MEMBER OF()."""
     value = member(lowering, node.this)
     cells = _text_of(_document(lowering, node.expression, 2, "member of"))
     known = sql("case when {} is not null then {} end", value, json_text(value))
@@ -321,7 +339,7 @@ def _object_aggregate(lowering: Lowering, arguments: Arguments) -> Node:
     return sql("my_json_object({})::json", _enclosed([members]))
 
 
-# JSON_VALUE and JSON_TABLE: what is in a document as values of a type. MySQL manual: JSON Functions.
+# JSON_VALUE and JSON_TABLE, which convert parts of a document to SQL types. MySQL manual: JSON Functions.
 
 _ENGINE_TYPES: Final = {
     **dict.fromkeys(("UINT", "UMEDIUMINT"), "uinteger"),
@@ -329,11 +347,14 @@ _ENGINE_TYPES: Final = {
     "BOOLEAN": "tinyint",
     "YEAR": "smallint",
 }
-"""Of whole numbers that the engine calls otherwise."""
+"""DuckDB's names for the integer types whose MySQL names it does not use."""
 
 
 def _as_type(value: Typed, target: exp.Expression, *, column: bool = False) -> Node:
-    """A JSON value as one of the type ``target``; NULL where it is none. ``column``: of JSON_TABLE."""
+    """Convert a JSON value to the SQL type ``target``, or to NULL if it cannot be converted.
+
+    ``column`` selects the rules of JSON_TABLE instead of those of JSON_VALUE.
+    """
     if not value.type.string:
         value = Typed(sql("nullif({}::varchar,'null')::json", value), JSON)
     kind, sizes, type_, text = target.this.name, sizes_of(target), type_named(target), unquoted(value)
@@ -343,7 +364,7 @@ def _as_type(value: Typed, target: exp.Expression, *, column: bool = False) -> N
             whole = sql("try_cast(my_json_whole({}) as {})", value, _ENGINE_TYPES.get(kind, kind))
             return sql("{}::{}", whole, engine_type(type_))
         case Kind.DOUBLE:
-            # Blanks may stand behind a decimal, but not here.
+            # Trailing spaces are accepted for DECIMAL but not for DOUBLE.
             digits = sql("(case when {} not like '% ' then my_json_digits({}) end)", text, value)
             return sql("try_cast({} as double)", digits)
         case Kind.DECIMAL:
@@ -358,7 +379,7 @@ def _as_type(value: Typed, target: exp.Expression, *, column: bool = False) -> N
         case Kind.DATETIME if column:
             return instant(dated).node
         case Kind.DATETIME:
-            # A date alone, and what has a T, is of another type.
+            # JSON_VALUE does not accept a date without a time, or a "T" separator, as a DATETIME.
             return sql("(case when {0} not like '%T%' and length({0})>10 then {1} end)", text, instant(dated))
     if column:
         text = sql("(case when json_type({}) not in ('ARRAY','OBJECT') then {} end)", value, text)
@@ -368,7 +389,10 @@ def _as_type(value: Typed, target: exp.Expression, *, column: bool = False) -> N
 
 
 def _only(found: Typed, asked: Paths, *, column: bool) -> Typed:
-    """The only value at a path. Of several a column gets the list, and JSON_VALUE nothing."""
+    """Unwrap the single match of a path that has a wildcard or range.
+
+    If there are several matches, a JSON_TABLE column gets the whole array and JSON_VALUE gets NULL.
+    """
     if asked.legs is None or not any(isinstance(leg, tuple) for leg in asked.legs[0]):
         return found
     first = sql("my_json_find({}, {})", _text_of(found), constant('["$[0]"]'))
@@ -381,7 +405,7 @@ _SHOWN_TYPES: Final = {
     "UBIGINT": "UNSIGNED",
     **dict.fromkeys(("BINARY", "CHAR", "CHARACTER_SET", "NCHAR"), "STRING"),
 }
-"""What errors call types that have another name here."""
+"""The names that error messages use for types, if they differ from the parser's names."""
 _NUMBERS: Final = {
     **dict.fromkeys((Kind.INT, Kind.UINT), "INTEGER"),
     Kind.DECIMAL: "DECIMAL",
@@ -390,14 +414,18 @@ _NUMBERS: Final = {
 
 
 def _told(code: int, *told: object) -> Node:
-    """The text of an error that the engine may raise."""
+    """Return the MySQL error ``code`` as an encoded string literal for DuckDB's ``error()`` function."""
     return constant(str(refused(code, *told)))
 
 
 class _Handled(NamedTuple):
-    """What ON EMPTY and ON ERROR ask for: an action, or the value behind DEFAULT, which ``default`` reads.
+    """The ON EMPTY and ON ERROR clauses of JSON_VALUE or of a JSON_TABLE column.
 
-    ``problems``: the text of each error.
+    Attributes:
+        said: The action or DEFAULT expression of each clause, under the keys "empty" and "error".
+        problems: The encoded error to raise for each of these keys.
+        target: The SQL type of the result.
+        default: A function that translates a DEFAULT expression to that type.
     """
 
     said: Mapping[str, object]
@@ -406,7 +434,14 @@ class _Handled(NamedTuple):
     default: Callable[[exp.Expression], Node]
 
     def or_else(self, value: Node, given: Typed, document_: Typed, found: Typed) -> Node:
-        """``value``, made of what was ``found`` in a document that was ``given``, or what stands for it."""
+        """Wrap ``value`` so that the ON EMPTY or ON ERROR action applies if it is missing or invalid.
+
+        Args:
+            value: The result, converted to the target type.
+            given: The original argument. If it is NULL, so is the result.
+            document_: The parsed document, which is NULL if the argument is not valid JSON.
+            found: The JSON value at the path, which is NULL if nothing matches.
+        """
         if not any(self.said.get(event) for event in self.problems):
             return value
         pattern = (
@@ -449,7 +484,12 @@ def _json_value(lowering: Lowering, node: exp.Expression) -> Node:
 
 
 def json_table(lowering: Lowering, node: exp.Expression) -> Node:
-    """A query for the rows. :raises Unsupported: (1235); :raises SqlError: a wrong path (3143)"""
+    """Translate a JSON_TABLE call into a SELECT that produces its rows.
+
+    Raises:
+        Unsupported: If a column has an unsupported type (1235).
+        SqlError: If a path is invalid (3143).
+    """
     value = document(lowering.expression(node.this), 1, "json_table")
     nested = [each for each in node.args["schema"].find_all(exp.JSONColumnDef, bfs=False) if _is_level(each)]
     cells = []
@@ -467,14 +507,17 @@ def _is_level(column: exp.Expression) -> bool:
 
 
 def _paths_of(level: exp.Expression) -> list[object]:
-    """The path of a COLUMNS clause, and those of the clauses inside."""
+    """Return ``[path, nested]`` for a COLUMNS clause, where ``nested`` has the same for each NESTED PATH."""
     path, schema = level.args["path"].name, level.args.get("nested_schema") or level.args["schema"]
     path_legs(path)
     return [path, [_paths_of(column) for column in schema.expressions if _is_level(column)]]
 
 
 def _cell(lowering: Lowering, column: exp.Expression, level: int) -> Node:
-    """A column of the rows of a ``level``, of which `json_rows` gives the numbers and the documents."""
+    """Translate a JSON_TABLE column that belongs to the COLUMNS clause with the index ``level``.
+
+    The expression reads that clause's row number and document from the output of `json_rows`.
+    """
     number, row = (sql("one_[{}]", 2 * level + place) for place in (1, 2))
     if column.args.get("ordinality"):
         return sql("{}::ubigint", number)
@@ -507,7 +550,16 @@ define(
 
 @in_python("my_json_rows")
 def json_rows(document: str, paths: str) -> list[list[str | None]]:
-    """The rows of JSON_TABLE: for each level of its paths the number of a row there, and its document."""
+    """Expand a document into the rows of JSON_TABLE.
+
+    Args:
+        document: The JSON document.
+        paths: The paths of the COLUMNS clauses as JSON, in the recursive form ``[path, [nested, ...]]``.
+
+    Returns:
+        One list per row, with two items for each COLUMNS clause: its row number and the matched document.
+        Both are None if the clause does not contribute to the row.
+    """
     rows, size_bytes = [], 0
     for row in _rows(loaded(document), json.loads(paths)):
         # Nested rows share their parent's document here, but the engine makes copies for each of them.

@@ -1,4 +1,4 @@
-"""Functions of numbers, and numbers as text. MySQL manual: Mathematical Functions; FORMAT()."""
+"""Translates numeric functions and formats numbers. MySQL manual: Mathematical Functions; FORMAT()."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ from z4sql.sql.values.warnings import kept, shown, warn, warn_once
 
 _INT_DIGITS = 18
 DIGITS_MAX = 37
-"""Of a whole number of the engine's."""
+"""Maximum number of integer digits that rounding can remove within DuckDB's 38-digit numbers."""
 
 
 _DOUBLE_DIGITS = 400
-"""More than any double has, before or behind the point."""
+"""An upper bound on the number of digits that a double has on either side of the decimal point."""
 
 
 def _measured_type(types: Types, arguments: Arguments) -> SqlType:
-    """As a number; instants and times count as doubles where they are rounded."""
+    """Return the numeric type of the value to round. Temporal and other non-numeric values are DOUBLE."""
     type_ = types.of(arguments[0])
     return numeric(type_) if type_.kind in NUMBERS or type_.kind is Kind.NULL else DOUBLE
 
@@ -45,7 +45,7 @@ def _measured(value: Typed) -> Typed:
 
 
 def _places(context: StatementContext, arguments: Arguments) -> int | Null | None:
-    """How many digits ROUND and TRUNCATE leave behind the point, where that is a constant."""
+    """Return the number of decimal places for ROUND or TRUNCATE, or None if it is not a constant."""
     known = Folder(context).fold(arguments[1]) if len(arguments) > 1 else Number(Decimal(0))
     if isinstance(known, Null):
         return known
@@ -54,7 +54,10 @@ def _places(context: StatementContext, arguments: Arguments) -> int | Null | Non
 
 
 def _type_to_places(types: Types, arguments: Arguments) -> SqlType:
-    """It has no more digits behind the point than the argument. MySQL manual: Mathematical Functions."""
+    """Return the type of ROUND or TRUNCATE, whose scale never exceeds that of the argument.
+
+    MySQL manual: Mathematical Functions.
+    """
     type_, places = _measured_type(types, arguments), _places(types.context, arguments)
     if type_.kind is Kind.DECIMAL and isinstance(places, int):
         return decimal(min(places, type_.scale))
@@ -64,7 +67,11 @@ def _type_to_places(types: Types, arguments: Arguments) -> SqlType:
 def _to_places(
     lowering: Lowering, arguments: Arguments, cut: Callable[[Typed, int], Node], macro: str
 ) -> Node:
-    """ROUND and TRUNCATE. ``cut``: an exact number to so many digits; ``macro``: the same of doubles."""
+    """Translate ROUND or TRUNCATE.
+
+    ``cut`` reduces an exact number to a given number of decimal places, and ``macro`` names the SQL macro
+    that does the same for doubles.
+    """
     value, places = _measured(lowering.expression(arguments[0])), _places(lowering.context, arguments)
     type_ = engine_type(lowering.gives)
     if isinstance(places, Null):
@@ -77,7 +84,7 @@ def _to_places(
     if value.kind is Kind.DOUBLE:
         bounded = sql("greatest(least({0}, {1}), -{1})", wanted, _DOUBLE_DIGITS)
         return call("my_placed", wanted, call(macro, value, bounded))
-    # The engine rounds to a known number of digits only.
+    # DuckDB rounds decimals only to a constant number of places, so generate a branch for each number.
     scale = value.type.scale
     cases = [clause("when {} then {}::{}", at, cut(value, at), type_) for at in range(-DIGITS_MAX, scale)]
     bounded = sql("greatest(least({}, {}), -{})", wanted, scale, DIGITS_MAX)
@@ -96,7 +103,7 @@ def _cut(value: Typed, digits: int) -> Node:
         return sql("{}::decimal(38,{})", value, scale)
     size = f"decimal({abs(digits) + 1},{max(digits, 0)})"
     unit = sql("{}::{}", constant(Decimal(1).scaleb(-digits)), size)
-    # The remainder has the sign of the dividend: taking it away moves towards zero.
+    # The remainder has the sign of the dividend, so subtracting it truncates toward zero.
     return sql("({0}::decimal(38,{1}) - {0}::decimal(38,{1}) % {2})", value, scale, unit)
 
 
@@ -105,7 +112,7 @@ declare("TRUNCATE", _type_to_places, lower=partial(_to_places, cut=_cut, macro="
 
 
 def _whole_type(types: Types, arguments: Arguments) -> SqlType:
-    """Of a decimal a whole number, if all that it can be are 64 bits."""
+    """Return the type of CEIL or FLOOR. A DECIMAL gives an integer if all its values fit in 64 bits."""
     type_ = _measured_type(types, arguments)
     if type_.kind is not Kind.DECIMAL:
         return type_
@@ -178,7 +185,7 @@ def _pi() -> Typed:
 
 
 def _digits(value: Typed) -> Typed:
-    """As text to be read as a number; hexadecimal constants as the numbers that they are."""
+    """Convert an argument of CONV, BIN or OCT to a string. A hexadecimal literal counts as its number."""
     return as_text(number(value) if value.kind is Kind.BINARY and value.exact else value)
 
 
@@ -189,13 +196,13 @@ formula("CONV", TEXT, "my_conv({}, {}, {})", _digits, integer, integer)
 
 @function("RAND", DOUBLE, is_steady=False)
 def _random(lowering: Lowering, arguments: Arguments) -> Node:
-    """RAND(N) of a constant goes on from row to row; of what a row has, it begins anew with each."""
+    """Translate RAND. A constant seed starts one sequence for all rows, and a column reseeds for each row."""
     if not arguments:
         return sql("random()")
     lowering.random_series += 1
     place = 0 if arguments[0].find(exp.Column) else lowering.random_series
     seed = sql("coalesce({}, 0)", integer(lowering.expression(arguments[0])))
-    # The last argument is for the engine, which works out a call of constants alone once for all rows.
+    # The last argument prevents DuckDB from treating the call as a constant and evaluating it only once.
     return call("my_next_random", constant(place), seed, sql("random()"))
 
 
@@ -203,7 +210,7 @@ _RANDOM_MAX: Final = 0x3FFFFFFF
 
 
 def _random_series(seed: int) -> Iterator[float]:
-    """What MySQL's generator gives. MySQL: ``randominit``, ``my_rnd``."""
+    """Yield the same sequence as MySQL's random number generator (``randominit`` and ``my_rnd``)."""
     bits = seed % 2**32
     one = (bits * 0x10001 + 55_555_555) % 2**32 % _RANDOM_MAX
     other = bits * 0x10000001 % 2**32 % _RANDOM_MAX
@@ -215,11 +222,14 @@ def _random_series(seed: int) -> Iterator[float]:
 
 @in_python("my_next_random", warns=True)
 def next_random(place: int, seed: int, _row: float) -> float:
-    """Of the series at a place of the statement; of place 0 the first one."""
+    """Return the next value of the RAND(seed) call at position ``place`` in the statement.
+
+    If ``place`` is 0, the generator is reseeded and its first value is returned.
+    """
     return next(kept(place, lambda: _random_series(seed)) if place else _random_series(seed))
 
 
-# FORMAT(), as people write numbers where they live.
+# FORMAT(), which formats numbers for a locale.
 
 _DECIMALS_MAX: Final = 30
 _WIDE: Final = Context(prec=400)
@@ -243,10 +253,10 @@ _MARKS: Final = {
     "',": "it_CH rm_CH",
     "\0,": "bg_BG",
 }
-"""Between thousands, where there is anything, and before the decimals, by locale."""
+"""The locales that use each set of separators: an optional thousands separator, then the decimal mark."""
 _MARKS_OF: Final = {name.lower(): marks for marks, names in _MARKS.items() for name in names.split()}
 _INDIAN: Final = frozenset({"en_in", "ta_in", "te_in"})
-"""Locales with groups of two digits in front of the last three."""
+"""Locales that group digits in pairs before the last three, as in 12,34,567."""
 
 
 def _written(value: Decimal, locale: str) -> str:
@@ -271,7 +281,7 @@ def _format(lowering: Lowering, arguments: Arguments) -> Node:
 
 @in_python("my_format", warns=True)
 def format_exact(value: str, decimals: int, locale: str) -> str:
-    """A number as it is printed; a half is rounded away from zero."""
+    """Implement FORMAT for an exact number that is given as a string, rounding half away from zero."""
     places = max(0, min(decimals, _DECIMALS_MAX))
     rounded = Decimal(value).quantize(Decimal(1).scaleb(-places), ROUND_HALF_UP, _WIDE)
     return _written(rounded or abs(rounded), locale)
@@ -279,7 +289,7 @@ def format_exact(value: str, decimals: int, locale: str) -> str:
 
 @in_python("my_format_double", warns=True)
 def format_double(value: float, decimals: int, locale: str) -> str:
-    """A double, of which a half is rounded to the even neighbour."""
+    """Implement FORMAT for a double, rounding half to even."""
     places = max(0, min(decimals, _DECIMALS_MAX))
     scaled = value * 10.0**places
     rounded = round(scaled, 0) / 10.0**places if isfinite(scaled) else value
@@ -288,7 +298,7 @@ def format_double(value: float, decimals: int, locale: str) -> str:
 
 @in_python("my_format_bytes")
 def format_bytes(count: float) -> str:
-    """FORMAT_BYTES. MySQL manual: Performance Schema Functions."""
+    """Implement FORMAT_BYTES, which gives "1.50 KiB" for 1536. MySQL manual: Performance Schema Functions."""
     power = next((each for each in range(6, 0, -1) if abs(count) >= 1024**each), 0)
     return f"{count / 1024**power:.2f} {'KMGTPE'[power - 1]}iB" if power else f"{int(count):4d} bytes"
 
@@ -298,7 +308,7 @@ _TIME_UNITS: Final = {86_400e12: "d", 3_600e12: "h", 60e12: "min", 1e12: "s", 1e
 
 @in_python("my_format_pico_time")
 def format_pico_time(picoseconds: float) -> str:
-    """FORMAT_PICO_TIME."""
+    """Implement FORMAT_PICO_TIME: format a duration with a readable unit, such as "1.50 ms"."""
     size = next((each for each in _TIME_UNITS if abs(picoseconds) >= each), None)
     if size is None:
         return f"{int(picoseconds):3d} ps"
@@ -308,14 +318,17 @@ def format_pico_time(picoseconds: float) -> str:
 
 @in_python("my_conv", warns=True)
 def conv(text: str, source: int, target: int) -> str | None:
-    """CONV between bases 2 to 36; of a negative base, numbers have a sign. MySQL manual: CONV()."""
+    """Implement CONV: convert the number ``text`` from base ``source`` to base ``target`` (2 to 36).
+
+    A negative ``target`` makes the result signed. An invalid base gives None. MySQL manual: CONV().
+    """
     signed, source, target = target < 0, abs(source), abs(target)
     if not 2 <= source <= 36 or not 2 <= target <= 36 or not text:
         return None
     match = re.match(r"\s*([+-]?)([0-9A-Za-z]*)", text, re.ASCII)
     sign, written = match.groups() if match else ("", "")
     read = list(takewhile(lambda digit: digit < source, (int(character, 36) for character in written)))
-    # As far as it is told apart: a number of a million digits takes minutes.
+    # Cap the value at 2**64, because parsing a million digits exactly would take minutes.
     number = reduce(lambda value, digit: min(value * source + digit, 2**64), read, 0)
     if not read or number >= 2**64:
         warn(1292, f"Truncated incorrect DECIMAL value: '{shown(text)}'")
@@ -331,5 +344,5 @@ def conv(text: str, source: int, target: int) -> str | None:
 
 @in_python("my_wide_double")
 def wide_double(number: float) -> str:
-    """A very large or small number as text."""
+    """Format a very large or very small double as MySQL does when it converts one to a string."""
     return double_text(number, TEXT_WIDTH).decode()

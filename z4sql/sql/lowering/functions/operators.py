@@ -1,4 +1,7 @@
-"""Constants, arithmetic, bits and logic. MySQL manual: Operators; Precision Math."""
+"""Translates literals and the arithmetic, bitwise, logical and comparison operators.
+
+MySQL manual: Operators; Precision Math.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +78,7 @@ from z4sql.sql.values.types import Collation, Kind, SqlType
 
 
 def _value_of(node: exp.Expression) -> Value:
-    """What a constant says."""
+    """Return the Python value of a literal. TRUE and FALSE become 1 and 0."""
     if isinstance(node, exp.Null):
         return None
     if isinstance(node, exp.Boolean):
@@ -100,13 +103,16 @@ def _literal(_lowering: Lowering, node: exp.Expression) -> Node:
 
 @lowers(exp.HexString, exp.BitString, reads="this is_integer", gives=BINARY)
 def _bytes(_lowering: Lowering, node: exp.Expression) -> Typed:
-    """Bytes that count as a number where one is wanted. MySQL manual: Hexadecimal Literals."""
+    """Translate a hexadecimal or bit literal, which is a binary string except in a numeric context.
+
+    MySQL manual: Hexadecimal Literals.
+    """
     value = constant_bytes(node)
     known = int.from_bytes(value)
     return Typed(Constant(value), BINARY, exact=sql("{}::ubigint", known) if known <= UINT_MAX else None)
 
 
-# Arithmetic. A rule tells the type of the numbers that both operands are.
+# Arithmetic. The type rules apply after both operands have been converted to numbers.
 
 
 def _type_of_sum(types: Types, node: exp.Expression) -> SqlType:
@@ -118,7 +124,7 @@ def _type_of_sum(types: Types, node: exp.Expression) -> SqlType:
 
 
 def combined_type(left: SqlType, right: SqlType, *, is_product: bool = False) -> SqlType:
-    """Of two numbers by ``+``, ``-`` or ``*``."""
+    """Return the result type of adding or subtracting two numbers, or of multiplying if ``is_product``."""
     kinds = {left.kind, right.kind}
     if Kind.DOUBLE in kinds:
         return DOUBLE
@@ -128,7 +134,7 @@ def combined_type(left: SqlType, right: SqlType, *, is_product: bool = False) ->
 
 
 def combined(left: Typed, right: Typed, operator: str) -> Typed:
-    """Two numbers by ``+``, ``-`` or ``*``."""
+    """Build the expression ``left operator right`` for two numbers and ``+``, ``-`` or ``*``."""
     type_ = combined_type(left.type, right.type, is_product=operator == "*")
     if type_.kind is Kind.DOUBLE:
         return Typed(sql("({} {} {})", left.double, operator, right.double), type_)
@@ -153,7 +159,7 @@ def _sum(lowering: Lowering, node: exp.Expression) -> Node:
 
 
 def _of_numbers(rule: Callable[[SqlType, SqlType], SqlType]) -> Rule:
-    """The type of an operator by those of its operands, as numbers."""
+    """Return a type rule for a binary operator that applies ``rule`` to its operands' numeric types."""
     return lambda types, node: rule(types.number(node.this), types.number(node.expression))
 
 
@@ -164,7 +170,10 @@ def _multiply(lowering: Lowering, node: exp.Expression) -> Node:
 
 @lowers(exp.Interval, reads="this", gives=INT)
 def _interval(lowering: Lowering, node: exp.Expression) -> Node:
-    """MySQL manual: INTERVAL(N, N1, N2, ...), how many of the bounds are not above N."""
+    """Translate INTERVAL(N, N1, N2, ...), which counts the ascending bounds that are at most N.
+
+    MySQL manual: INTERVAL().
+    """
     if not isinstance(node.this, exp.Tuple) or len(node.this.expressions) < 2:
         raise unsupported("interval in this place")
     value, *bounds = (number(lowering.expression(each)).double for each in node.this.expressions)
@@ -184,7 +193,7 @@ def _type_of_negative(types: Types, node: exp.Expression) -> SqlType:
 def _negate(lowering: Lowering, node: exp.Expression) -> Node | Typed:
     value, type_ = number(lowering.expression(node.this)), lowering.gives
     known = value.constant
-    # Larger doubles are no constants any more: where a whole number is wanted, MySQL refuses them.
+    # Do not fold larger doubles into constants, because MySQL rejects them where an integer is required.
     if isinstance(known, (int, Decimal)) or (isinstance(known, float) and abs(known) <= INT_MAX):
         return Constant(-known)
     if value.kind is Kind.UINT:
@@ -193,7 +202,7 @@ def _negate(lowering: Lowering, node: exp.Expression) -> Node | Typed:
 
 
 def _warns(lowering: Lowering) -> bool:
-    """Whether a division by zero is worth a warning. MySQL manual: ERROR_FOR_DIVISION_BY_ZERO."""
+    """Return whether division by zero raises a warning. MySQL manual: ERROR_FOR_DIVISION_BY_ZERO."""
     return "ERROR_FOR_DIVISION_BY_ZERO" in lowering.context.sql_mode
 
 
@@ -235,7 +244,7 @@ def _divide_whole(lowering: Lowering, node: exp.Expression) -> Node:
 
 
 def remainder_type(left: SqlType, right: SqlType) -> SqlType:
-    """Of ``%`` and MOD(): the sign is that of the dividend, and so is the type of a whole number."""
+    """Return the result type of ``%`` or MOD(). An integer result is unsigned if the dividend is."""
     type_ = unify([left, right])
     return UINT if type_.kind in (Kind.INT, Kind.UINT) and left.kind is Kind.UINT else type_
 
@@ -246,7 +255,7 @@ def _modulo(lowering: Lowering, node: exp.Expression) -> Node:
 
 
 def remainder(lowering: Lowering, left: Typed, right: Typed) -> Node:
-    """Of two numbers."""
+    """Build the expression ``left % right`` for two numbers. It is NULL if ``right`` is zero."""
     type_, warns = remainder_type(left.type, right.type), _warns(lowering)
     if type_.kind is Kind.DOUBLE:
         return sql("({} % {})", left.double, divisor(left, right, right.double, warns=warns))
@@ -278,7 +287,7 @@ def _bitwise(lowering: Lowering, node: exp.Expression) -> Node:
 
 @lowers(exp.And, exp.Or, reads="this expression", gives=BOOL)
 def _chain(lowering: Lowering, node: exp.Expression) -> Node:
-    """AND and OR of any number of conditions, which the parser nests in one another."""
+    """Translate a chain of AND or OR conditions, flattening the parser's nested binary nodes."""
     kind, parts = type(node), []
     while isinstance(node, kind):
         parts.append(node.expression)
@@ -307,11 +316,11 @@ _FLIPPED = {"<": ">", ">": "<", "<=": ">=", ">=": "<="}
 _TEMPORAL = INSTANTS | {Kind.DATE}
 _LISTED_MIN = 9
 _CONVERTED = NUMBERS | {Kind.BINARY, Kind.STRING}
-"""What a constant may be that a column of instants is compared with."""
+"""The kinds of constants that are converted to datetimes when compared with a date or datetime."""
 
 
 def key(text: Typed, collation: Collation) -> Node:
-    """What stands for a text so that equal keys are equal texts, in the same order."""
+    """Return an expression whose values are equal exactly if the strings are equal under ``collation``."""
     match collation:
         case Collation.BIN:
             return sql("rtrim({}, {})", text, Constant(" "))
@@ -322,14 +331,14 @@ def key(text: Typed, collation: Collation) -> Node:
 
 
 def ordered_key(text: Typed, collation: Collation) -> Node:
-    """As `key`, in the order of the collation."""
+    """Return an expression that sorts the string ``text`` in the order of ``collation``."""
     return sql("my_ci_order({})", text) if collation is Collation.AI_CI else key(text, collation)
 
 
 def group_key(value: Typed) -> Node:
-    """What to group, order and compare rows by."""
+    """Return the key by which ``value`` is grouped and deduplicated, taking its collation into account."""
     if value.stored is not None:
-        # A clock that is put back shows two instants alike, and would mix the order of those around them.
+        # Use UTC, because local times repeat when clocks are set back, which would merge or reorder values.
         return value.stored
     if value.kind is Kind.STRING:
         return key(value, value.type.collation)
@@ -339,14 +348,14 @@ def group_key(value: Typed) -> Node:
 
 
 def order_text(value: Typed) -> Node:
-    """What to order rows by; also what the least and the greatest are found by."""
+    """Return the key by which ``value`` is sorted in ORDER BY and compared by MIN and MAX."""
     if value.kind is Kind.STRING and value.stored is None:
         return ordered_key(value, value.type.collation)
     return order_key(value) if value.type.flat else group_key(value)
 
 
 def compare(lowering: Lowering, operator: str, left: Typed, right: Typed) -> Node:
-    """``left operator right`` as a condition."""
+    """Build the condition ``left operator right``, with MySQL's type conversions and collations."""
     if Kind.NULL not in (left.kind, right.kind):
         return sql(_ENGINE[operator], *_comparable(lowering, left, right, ordered=operator in _FLIPPED))
     if operator != "<=>":
@@ -357,9 +366,10 @@ def compare(lowering: Lowering, operator: str, left: Typed, right: Typed) -> Nod
 def _comparable(
     lowering: Lowering, left: Typed, right: Typed, *, ordered: bool = False
 ) -> tuple[Operand, Operand]:
-    """Both sides of a comparison as the engine compares them plainly; ``ordered``: by ``<`` and the like.
+    """Convert both operands so that DuckDB's native comparison gives the same result as MySQL's.
 
-    MySQL manual: Type Conversion in Expression Evaluation; Comparison and Ordering of JSON Values.
+    Set ``ordered`` for ``<``, ``<=``, ``>`` and ``>=``, which need sort keys rather than equality keys. MySQL
+    manual: Type Conversion in Expression Evaluation; Comparison and Ordering of JSON Values.
     """
     kinds = {left.kind, right.kind}
     if left.stored is not None and right.stored is not None:
@@ -391,7 +401,10 @@ def is_null(value: Operand) -> Node:
 
 
 def compare_scalars(lowering: Lowering, operator: str, left: Typed, right: Typed) -> Node:
-    """As `compare` where MySQL knows no JSON, as in CASE: beside a number it is one, else its text."""
+    """Build a comparison for a context in which MySQL does not apply its JSON rules, such as CASE.
+
+    A JSON operand is converted to a number if the other operand is a number, and to a string otherwise.
+    """
     if left.kind is Kind.JSON:
         left = _without_json(left, right)
     if right.kind is Kind.JSON:
@@ -404,18 +417,25 @@ def _without_json(value: Typed, other: Typed) -> Typed:
 
 
 def _is_date_number(value: Typed) -> bool:
-    """Whether a constant reads as a date; other numbers compare with a datetime's YYYYMMDDHHMMSS."""
+    """Return whether ``value`` is an integer constant that is a valid date, such as 20240131.
+
+    Other numbers are compared numerically with a datetime's YYYYMMDDHHMMSS form.
+    """
     known = value.constant
     return isinstance(known, int) and known >= 0 and datetime_of_number(str(known)) is not None
 
 
 def _comparable_instant(lowering: Lowering, value: Typed) -> Node:
-    """:raises BadTemporal: a text constant that is none (1525)"""
+    """Convert an operand to a timestamp for comparison with a date or datetime.
+
+    Raises:
+        BadTemporal: If it is a string constant that is not a valid date (1525).
+    """
     known = constant_text(value)
     if known is not None:
         return _instant_constant(parse_temporal(known).local_us(lowering.context.time_zone))
     if value.kind is Kind.STRING:
-        # A text that is no date counts as 0000-00-00, which is before all others.
+        # An invalid date string counts as 0000-00-00, which is earlier than every valid date.
         return sql(
             "(case when {0} is not null then coalesce(my_datetime({0}), {1}) end)", value, FIRST_MOMENT
         )
@@ -447,11 +467,13 @@ def _compare_nodes(lowering: Lowering, operator: str, left: exp.Expression, righ
 
 
 def converted(lowering: Lowering, one: _Side, other: _Side) -> tuple[Typed, Typed]:
-    """Two sides of a comparison: a constant that a column of instants is compared with as an instant.
+    """Return both operands of a comparison, converting a constant that is compared with a datetime column.
 
-    MySQL manual: Type Conversion in Expression Evaluation. The planner reads such constants alike.
+    The constant becomes a datetime, in the same way as in the planner. Each operand is given as its
+    translation and its syntax tree. MySQL manual: Type Conversion in Expression Evaluation.
 
-    :raises BadTemporal: it is none
+    Raises:
+        BadTemporal: If the constant is not a valid date.
     """
     return _beside(lowering, one, other), _beside(lowering, other, one)
 
@@ -472,9 +494,10 @@ def _beside(lowering: Lowering, side: _Side, other: _Side) -> Typed:
 
 
 def _quantified(lowering: Lowering, operator: str, left: exp.Expression, right: exp.Expression) -> Node:
-    """ALL and ANY. MySQL manual: Row Subqueries.
+    """Translate a comparison with ALL or ANY of a subquery. MySQL manual: Row Subqueries.
 
-    :raises SqlError: a row is compared in another way than by IN or NOT IN (1241)
+    Raises:
+        SqlError: If a row is compared with anything other than ``= ANY`` or ``<> ALL`` (1241).
     """
     every = isinstance(right, exp.All)
     if (operator, every) in (("=", False), ("<>", True)):
@@ -485,7 +508,7 @@ def _quantified(lowering: Lowering, operator: str, left: exp.Expression, right: 
         word = "all" if every else "any"
         return sql("({} {} {} ({}))", number(value), operator, word, inner)
     holds = compare(lowering, operator, value, cell)
-    # Of no rows ALL is true and ANY false; NULL is in between.
+    # For an empty subquery, ALL is true and ANY is false. NULL follows three-valued logic.
     decided = (
         "case when count(*)=0 then true when bool_and({0}) is false then false"
         " when bool_or({0} is null) then null else true end"
@@ -499,7 +522,11 @@ def _quantified(lowering: Lowering, operator: str, left: exp.Expression, right: 
 def _columns_of(
     lowering: Lowering, query: exp.Expression, relation: str, count: int
 ) -> tuple[LoweredQuery, list[Typed]]:
-    """A query, and its columns where it is called ``relation``. :raises SqlError: it has others (1241)"""
+    """Translate a subquery, and return it with references to its columns under the alias ``relation``.
+
+    Raises:
+        SqlError: If it does not have exactly ``count`` columns (1241).
+    """
     lowered, types = lowering.query(query), lowering.types.columns(query)
     if len(types) != count:
         raise mysql_error(1241, count)
@@ -508,7 +535,7 @@ def _columns_of(
 
 @lowers(exp.Between, reads="this low high", gives=BOOL)
 def _between(lowering: Lowering, node: exp.Expression) -> Node:
-    """All three are compared as one type, which is not that of JSON."""
+    """Translate BETWEEN, which compares all three operands as one type and does not use JSON ordering."""
     nodes = (node.this, node.args["low"], node.args["high"])
     values = [lowering.expression(each) for each in nodes]
     kinds = {each.kind for each in values}
@@ -527,7 +554,7 @@ def _between(lowering: Lowering, node: exp.Expression) -> Node:
 @function("ROW", NULL)
 @lowers(exp.Tuple, reads="expressions", gives=NULL)
 def _row(_lowering: Lowering, _node: object) -> Node:
-    """:raises SqlError: a row where only one value may stand (1241)"""
+    """Raise error 1241 for a row constructor that is used where a single value is required."""
     raise mysql_error(1241, 1)
 
 
@@ -563,7 +590,10 @@ def _listed_in(value: Operand, members: Iterable[Operand]) -> Node:
 
 
 def _in_numbers(value: Typed, members: list[Typed]) -> Node | None:
-    """A long list of whole numbers, where the engine can look values up instead of comparing with each."""
+    """Build a native IN for a long list of integers, so that DuckDB can use a lookup.
+
+    The result is None if the types require a separate comparison with each member.
+    """
     if any(member.kind is not Kind.INT for member in members):
         return None
     if value.kind is Kind.INT:
@@ -618,7 +648,7 @@ def _like(lowering: Lowering, node: exp.Expression) -> Node:
         left, right = key(value, collation), key(pattern, collation)
     known = constant_text(pattern)
     if escape and (known is None or known.endswith(escape)):
-        # At the end of a pattern it stands for itself; the engine refuses it there.
+        # MySQL treats a trailing escape character as a literal, but DuckDB rejects it.
         right = sql("my_pattern({}, {})", right, Constant(escape))
     operator = "not like" if node.args.get("negate") else "like"
     return sql("({} {} {} escape {})", left, operator, right, Constant(escape))
@@ -630,9 +660,13 @@ _Pair = tuple[Typed, Typed]
 def compare_rows(
     lowering: Lowering, operator: str, left: exp.Expression, right: exp.Expression
 ) -> Node | None:
-    """Compare two rows, or one with the row of a query; None where neither side is a row.
+    """Build a comparison of a row constructor with another row or a subquery.
 
-    :raises SqlError: they have different numbers of columns (1241)
+    Returns:
+        The condition, or None if neither operand is a row constructor.
+
+    Raises:
+        SqlError: If the operands have different numbers of columns (1241).
     """
     left, right = bare(left), bare(right)
     if row(left) is None:
@@ -652,7 +686,7 @@ def compare_rows(
 
 
 def _with_query(lowering: Lowering, operator: str, values: list[Typed], query: exp.Expression) -> Node:
-    """NULL where the query has no row; more than one are the engine's to refuse."""
+    """Compare a row with a subquery. The result is NULL for no rows, and DuckDB rejects multiple rows."""
     inner, columns = _columns_of(lowering, query, "row_", len(values))
     holds = _compared(lowering, operator, list(zip(values, columns, strict=True)))
     names = ", ".join(f"c{position}" for position in range(len(values)))
@@ -660,7 +694,7 @@ def _with_query(lowering: Lowering, operator: str, values: list[Typed], query: e
 
 
 def _compared(lowering: Lowering, operator: str, pairs: list[_Pair]) -> Node:
-    """From left to right: the first columns that differ decide."""
+    """Compare two rows column by column. For ordering, the first pair that differs decides."""
     if operator in ("=", "<=>", "<>"):
         parts = [compare(lowering, operator, one, other) for one, other in pairs]
         return sql("({})", joined(" or " if operator == "<>" else " and ", parts))

@@ -1,4 +1,4 @@
-"""Python functions that the engine calls by a name, and the types that it calls them with."""
+"""The registry of Python functions that generated SQL can call, with their DuckDB types."""
 
 from __future__ import annotations
 
@@ -16,7 +16,16 @@ P = TypeVar("P", bound=Callable[..., object])
 
 @dataclass(slots=True, frozen=True)
 class PythonCode:
-    """What the engine calls ``name``. ``over_columns``: with Arrow arrays, else with a row's values."""
+    """A Python function that is installed in DuckDB as a user-defined function.
+
+    Attributes:
+        name: The function's name in SQL.
+        call: The implementation.
+        arguments: The DuckDB types of the parameters.
+        result: The DuckDB type of the result.
+        warns: Whether it has side effects such as warnings, so that DuckDB must not skip or reuse calls.
+        over_columns: Whether it takes Arrow arrays instead of the values of one row.
+    """
 
     name: str
     call: Callable[..., Any]
@@ -42,11 +51,17 @@ _TYPES: Final = {
 
 
 def in_python(name: str, *, warns: bool = False, copies: int = 32) -> Callable[[P], P]:
-    """Register a function that the engine calls for each row, by the types of its parameters.
+    """Return a decorator that registers a Python function for DuckDB to call once per row.
 
-    One with a parameter that may be None gets NULLs; of all others NULL makes NULL. ``warns``: the engine has
-    to call it as often as rows ask for it, and only then. ``copies``: see `PythonCode`. The default
-    is enough for a function that creates an object for every few characters, as a JSON parser does.
+    The SQL types are derived from the type annotations. If any parameter accepts None, the function receives
+    NULL arguments. Otherwise a NULL argument gives NULL without a call.
+
+    Args:
+        name: The function's name in SQL.
+        warns: Whether it has side effects such as warnings, so that DuckDB must call it exactly once for each
+            row that needs it.
+        copies: The memory for one call, as a multiple of the length of its string arguments. The default is
+            enough for a function that creates an object for every few characters, as a JSON parser does.
     """
 
     def register(call: P) -> P:
@@ -62,7 +77,14 @@ def in_python(name: str, *, warns: bool = False, copies: int = 32) -> Callable[[
 
 
 def over_columns(name: str, arguments: str, result: str, *, warns: bool = True) -> Callable[[P], P]:
-    """Register what the engine calls with Arrow arrays. ``arguments``: types, with spaces between."""
+    """Return a decorator that registers a vectorized function, which DuckDB calls with Arrow arrays.
+
+    Args:
+        name: The function's name in SQL.
+        arguments: The DuckDB types of the parameters, separated by spaces.
+        result: The DuckDB type of the result.
+        warns: Whether it has side effects such as warnings, so that DuckDB must not skip or reuse calls.
+    """
 
     def register(call: P) -> P:
         _known[name] = PythonCode(name, call, tuple(arguments.split()), result, warns, True)
@@ -77,7 +99,7 @@ def _engine_type(hint: Any) -> str:
 
 
 def _on_null_null(call: Callable[..., Any]) -> Callable[..., Any]:
-    # The engine counts the parameters of what is registered: `wraps` shows it those of the implementation.
+    # DuckDB checks the number of parameters, and `wraps` exposes the signature of the implementation.
     @wraps(call)
     def unless_null(*arguments: object) -> Any:
         return None if None in arguments else call(*arguments)
@@ -87,13 +109,13 @@ def _on_null_null(call: Callable[..., Any]) -> Callable[..., Any]:
 
 @cache
 def load_domains() -> None:
-    """Every domain registers its functions when it is imported."""
+    """Import every module of this package, so that each one registers its SQL functions."""
     package = import_module(__name__.rpartition(".")[0])
     for module in pkgutil.iter_modules(package.__path__):
         import_module(f"{package.__name__}.{module.name}")
 
 
 def python_code() -> list[PythonCode]:
-    """All that the engine may call."""
+    """Return all the Python functions that must be installed in DuckDB."""
     load_domains()
     return list(_known.values())

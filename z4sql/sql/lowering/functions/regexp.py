@@ -1,7 +1,8 @@
-"""Regular expressions. MySQL manual: Regular Expressions; Server Errors (ER_REGEXP_*).
+"""Implements the REGEXP functions. MySQL manual: Regular Expressions; Server Errors (ER_REGEXP_*).
 
-MySQL's are those of ICU. `regex` reads nearly all of them, look-around and back-references too, and is
-stopped where it takes long. Plain patterns, which most are, the engine's own RE2 reads alike, and faster.
+MySQL uses ICU's syntax. The `regex` package supports nearly all of it, including lookaround and
+backreferences, and is run with a timeout. Most patterns are simple enough for DuckDB's RE2, which gives the
+same result faster.
 """
 
 from __future__ import annotations
@@ -29,20 +30,20 @@ from z4sql.sql.memory import PACKET_BYTES, reserve
 from z4sql.sql.values.types import Collation, Kind
 
 _MATCH_S_MAX: Final = 0.2
-"""Of the processor, for one text. MySQL manual: regexp_time_limit, which is of that order."""
+"""Maximum CPU seconds for matching one string, comparable to MySQL's ``regexp_time_limit``."""
 _PATTERN_MAX: Final = 4_000
-"""Characters of what is not plain: to read it costs some 20 us for each."""
+"""Maximum characters in a pattern. Compiling takes about 20 microseconds per character."""
 _REPEATED_MAX: Final = 50_000
-"""Repetitions of repeated groups."""
+"""Maximum product of the repetition counts in a pattern that has repeated groups."""
 _PLAIN: Final = re.compile(
     r"""(?:[\w ,;:@/=<>"'%&~!.|)^-]|\((?!\?)|[*+?](?![*+?])|\\[^\w]|\[\^?[\w .:@/-]+\])*""", re.ASCII
 )
 _FOLDED: Final = re.compile("ss|f[fil]|st", re.IGNORECASE)
-"""What one letter is the same as, without regard to case."""
+"""Letter sequences that case-insensitively match a single character, such as "ss" for "ß"."""
 _NO_GROUP: Final = re.compile(r"\(\?(?![:>#=!]|<[=!A-Za-z]|[ismwx-]*[:)])|\(\*")
 _NO_INTERVAL: Final = re.compile(r"\{(?!\d+(?:,\d*)?\})")
 _ESCAPED: Final = re.compile(r"\\[pPNx]\{[^}]*\}|\\.|\[\^?\]?(?:\\.|\[:\^?\w+:\]|[^\]\\])*\]", re.DOTALL)
-"""What holds no operators: it is taken away before they are looked at."""
+"""Pattern for escapes and character classes, which are masked before operators are checked."""
 
 _PROBLEMS: Final = {
     3691: r"missing \)|unbalanced parenthesis",
@@ -55,12 +56,19 @@ _PROBLEMS: Final = {
     3685: r"unknown property|undefined character",
     4007: r"repeat count too big",
 }
-"""Parts of what `regex` says, by MySQL's error."""
+"""For each MySQL error number, a pattern for the corresponding error messages of `regex`."""
 
 
 @lru_cache(maxsize=256)
 def _compiled(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
-    """``mode``: letters of match_type, of which the last ``c`` or ``i`` counts. :raises Rejected:"""
+    """Compile a MySQL regular expression for the SQL function ``name``.
+
+    ``mode`` holds the letters of the ``match_type`` argument. If it has both ``c`` and ``i``, the last one
+    applies.
+
+    Raises:
+        Rejected: If the mode or the pattern is invalid, or if the pattern is too large.
+    """
     if set(mode) - set("cimnu"):
         raise refused(1210, name)
     if not pattern or "[[:<:]]" in pattern or "[[:>:]]" in pattern:
@@ -91,7 +99,7 @@ def _compiled(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
 
 
 def _respelt(found: re.Match[str]) -> str:
-    """What ICU writes otherwise: a back-reference by name, and a character by its code."""
+    """Rewrite an ICU named backreference or hexadecimal escape in the syntax of `regex`."""
     return f"(?P={found[1]})" if found[1] else f"\\U{found[2]:>08}"
 
 
@@ -103,7 +111,14 @@ def _syntax(pattern: str, at: int) -> Rejected:
 def _matches(  # noqa: PLR0917 - as above
     text: str, pattern: str, position: int, mode: str, name: str, behind: int = 1
 ) -> Iterator[regex.Match[str]]:
-    """From ``position`` on, which may be so far behind the end. :raises Rejected:"""
+    """Yield the matches in ``text``, starting at the 1-based ``position``.
+
+    ``position`` may exceed the length of the string by at most ``behind``.
+
+    Raises:
+        Rejected: If the pattern is invalid, the position is out of range (3686), or matching times out
+            (3699).
+    """
     found = _compiled(pattern, mode, name)
     if position < 1 or position > max(len(text) + behind, 1):
         raise refused(3686)
@@ -115,7 +130,7 @@ def _matches(  # noqa: PLR0917 - as above
 
 @in_python("my_regexp_like", copies=8)
 def regexp_like(text: str, pattern: str, mode: str) -> bool:
-    """Whether a part of the text matches."""
+    """Implement REGEXP_LIKE: return whether ``pattern`` matches anywhere in ``text``."""
     return any(True for _ in _matches(text, pattern, 1, mode, "regexp_like"))
 
 
@@ -123,7 +138,10 @@ def regexp_like(text: str, pattern: str, mode: str) -> bool:
 def regexp_instr(  # noqa: PLR0917 - as MySQL has them
     text: str, pattern: str, position: int, occurrence: int, behind: int, mode: str
 ) -> int:
-    """Where a match begins, or with ``behind`` what is behind it; 0 for none."""
+    """Implement REGEXP_INSTR: return the 1-based position of a match, or 0 if there is none.
+
+    If ``behind`` is 1, the result is the position after the end of the match instead of its start.
+    """
     if behind not in (0, 1):
         raise Rejected(1210, "Incorrect arguments to regexp_instr: return_option must be 1 or 0.")
     found = next(
@@ -134,7 +152,7 @@ def regexp_instr(  # noqa: PLR0917 - as MySQL has them
 
 @in_python("my_regexp_substr", copies=8)
 def regexp_substr(text: str, pattern: str, position: int, occurrence: int, mode: str) -> str | None:
-    """What matches; NULL for nothing."""
+    """Implement REGEXP_SUBSTR: return the given occurrence of a match, or None if there is none."""
     _require_position(position, "regexp_substr")
     found = next(
         islice(_matches(text, pattern, position, mode, "regexp_substr"), max(occurrence, 1) - 1, None), None
@@ -146,7 +164,7 @@ def regexp_substr(text: str, pattern: str, position: int, occurrence: int, mode:
 def regexp_replace(  # noqa: PLR0917 - as MySQL has them
     text: str, pattern: str, new: str, position: int, occurrence: int, mode: str
 ) -> str:
-    """With ``new`` in the place of one match, or of all for occurrence 0."""
+    """Implement REGEXP_REPLACE: replace one match with ``new``, or all matches if ``occurrence`` is 0."""
     _require_position(position, "regexp_replace")
     first, last = (max(occurrence, 1) - 1, max(occurrence, 1)) if occurrence else (0, None)
     out, end = "", 0
@@ -170,7 +188,11 @@ _REFERENCE: Final = re.compile(r"\\u([0-9A-Fa-f]{4})|\\(.|$)|\$(\d+)|\$\{(\w+)\}
 
 
 def _replacement(match: regex.Match[str], new: str) -> str:
-    """``$1`` is a group; of its digits as many count as make one. A backslash takes the next character."""
+    """Expand the group references and escapes in the replacement string ``new``.
+
+    A reference such as ``$1`` consumes as many digits as form a valid group number. A backslash escapes the
+    next character.
+    """
 
     def expanded(part: re.Match[str]) -> str:
         code, letter, number, name, _ = part.groups()
@@ -192,11 +214,12 @@ def _replacement(match: regex.Match[str], new: str) -> str:
 
 
 def _operands(lowering: Lowering, nodes: Arguments, name: str) -> tuple[Operand, Operand, str]:
-    """The text that is looked at, the pattern, and the letter for its case.
+    """Translate the subject and the pattern, and return them with the case flag, ``c`` or ``i``.
 
-    Contents without a greatest length are bytes, each of which counts as a character.
+    A BLOB subject is matched bytewise, with each byte treated as one character.
 
-    :raises SqlError: other bytes (3995)
+    Raises:
+        SqlError: If any other binary string is combined with a nonbinary string (3995).
     """
     value, pattern = (lowering.expression(node) for node in nodes[:2])
     is_content_alone = name != "regexp_replace" and is_content(nodes[0])
@@ -244,7 +267,11 @@ def _regexp_like(lowering: Lowering, arguments: Arguments) -> Node:
 
 
 def _search(name: str, gives: Gives, texts: int, defaults: Sequence[int]) -> None:
-    """Register what takes so many ``texts``, then numbers that have ``defaults``, and a match_type."""
+    """Register a REGEXP function that is implemented in Python.
+
+    It takes ``texts`` string arguments, then optional integers with the given ``defaults``, and then an
+    optional ``match_type``.
+    """
     numbers_end = texts + len(defaults)
 
     @function(name, gives)

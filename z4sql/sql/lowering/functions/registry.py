@@ -1,8 +1,8 @@
-"""MySQL's functions, one row each. What nobody registered is refused, never guessed.
+"""The registry of MySQL's functions. A call of an unregistered function is an error.
 
-A domain registers what it has: `function` stands above the code that writes a call for the engine, and
-`in_python`, of `python_code`, above what the engine then calls for each row. What type a call gives is said
-apart from how it is written: as a type, or as a rule over the arguments.
+The `function` decorator registers the code that translates a call into DuckDB SQL. If that SQL needs a Python
+function for each row, `python_code.in_python` registers it. The result type is declared separately from the
+translation, either as a fixed type or as a rule over the arguments.
 """
 
 from __future__ import annotations
@@ -39,18 +39,21 @@ class Function:
     gives: Gives = NULL
     lower: FunctionHandler | None = None
     is_steady: bool = True
-    """Whether it gives the same for the same row, and does nothing else."""
+    """Whether the function is deterministic and has no side effects."""
     instead: str = ""
-    """What does the same, where the function is absent."""
+    """For an unimplemented function, the alternative that the error message suggests."""
 
 
 _functions: dict[str, Function] = {}
 
 
 def function(names: str, gives: Gives, *, is_steady: bool = True) -> Callable[[F], F]:
-    """Register what writes the calls of functions for the engine.
+    """Return a decorator that registers the translation of MySQL functions into DuckDB SQL.
 
-    ``names`` are separated by spaces. Each must be listed in ``values/signatures.txt``.
+    Args:
+        names: The function names, separated by spaces. Each must be listed in ``values/signatures.txt``.
+        gives: The result type, or a rule that derives it from the arguments.
+        is_steady: Whether the functions are deterministic and have no side effects.
     """
 
     def register(handler: F) -> F:
@@ -61,7 +64,10 @@ def function(names: str, gives: Gives, *, is_steady: bool = True) -> Callable[[F
 
 
 def over_values(names: str, gives: Gives, *readers: Reader) -> Callable[[W], W]:
-    """As `function`, of what needs the values of the arguments alone. ``readers``: as what each is read."""
+    """Return a decorator like `function`, for a translation that needs only the argument values.
+
+    Each argument is lowered, converted by the matching item of ``readers``, and passed positionally.
+    """
 
     def register(write: W) -> W:
         def handler(lowering: Lowering, arguments: Arguments) -> Node | Typed:
@@ -75,7 +81,11 @@ def over_values(names: str, gives: Gives, *readers: Reader) -> Callable[[W], W]:
 
 
 def formula(names: str, gives: Gives, pattern: str, *readers: Reader) -> None:
-    """As `over_values`, of one expression as `tree.sql` reads it. Arguments that are left out are NULL."""
+    """Register MySQL functions that translate to the single SQL expression ``pattern``.
+
+    Each argument is converted by the matching item of ``readers`` and fills a placeholder, as in `tree.sql`.
+    Omitted arguments are NULL.
+    """
 
     @over_values(names, gives, *readers)
     def written(*operands: Operand) -> Node:
@@ -85,24 +95,31 @@ def formula(names: str, gives: Gives, pattern: str, *readers: Reader) -> None:
 def declare(
     names: str, gives: Gives = NULL, *, is_steady: bool = True, lower: FunctionHandler | None = None
 ) -> None:
-    """Register functions; without ``gives`` and ``lower`` those whose syntax the parser has a node for."""
+    """Register the space-separated functions ``names`` with a result type and the translator ``lower``.
+
+    Omit ``gives`` and ``lower`` for a function with special syntax, which the parser represents by a
+    dedicated node.
+    """
     for name in names.split():
         _functions[name] = Function(SIGNATURES[name], gives, lower, is_steady)
 
 
 def absent(names: str, instead: str = "") -> None:
-    """Register functions that MySQL has and that are not built here; ``instead``: what does the same."""
+    """Register MySQL functions that z4 does not implement, so that calling one raises error 1235.
+
+    ``names`` is separated by spaces, and ``instead`` is an alternative to suggest in the error message.
+    """
     for name in names.split():
         _functions[name] = Function(SIGNATURES[name], instead=instead)
 
 
 def named(name: str) -> Function | None:
-    """The function of that name, in whatever case; None where MySQL has none."""
+    """Return the registered function with this name, ignoring case, or None if it is unknown."""
     return every_function().get(name.upper())
 
 
 def every_function() -> Mapping[str, Function]:
-    """All of them, by name in upper case."""
+    """Return all registered SQL functions, keyed by upper-case name."""
     load_domains()
     return _functions
 

@@ -1,4 +1,4 @@
-"""Functions and variables of the session. MySQL manual: Information Functions."""
+"""Translates session functions and system variables. MySQL manual: Information Functions."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ from z4sql.sql.memory import require_running
 from z4sql.sql.values.types import Collation, Kind, SqlType
 
 _SLEEP_S: Final = 0.02
-"""After which a query that sleeps looks whether it has to end."""
+"""The interval, in seconds, at which SLEEP() checks whether its query has been stopped."""
 
 
 def constant(value: object) -> Node:
-    """What a variable holds."""
+    """Return the value of a variable as an SQL literal. A boolean becomes 0 or 1."""
     if isinstance(value, bool):
         return Constant(int(value))
     return Constant(value if value is None or isinstance(value, int | float | Decimal) else str(value))
 
 
 def _variable(context: StatementContext, node: exp.Expression) -> object:
-    """The value of ``@@name``, and its name."""
+    """Return the current value of the system variable ``@@name`` that ``node`` refers to."""
     if context.variable is None:
         raise unsupported("@@variables")
     scope = str(node.args.get("kind") or "").lower()
@@ -53,7 +53,7 @@ def _session_variable(lowering: Lowering, node: exp.Expression) -> Node:
 
 
 def _of_session(names: str, value: Callable[[StatementContext], object]) -> None:
-    """Register functions without arguments, which tell something of the session."""
+    """Register functions that take no arguments and return ``value(context)`` as a constant."""
 
     def gives(types: Types, _: Arguments) -> SqlType:
         return replace(type_of_value(value(types.context)), coercibility=3)
@@ -68,7 +68,7 @@ def _version(context: StatementContext) -> object:
 
 
 _of_session("DATABASE SCHEMA", lambda context: context.database)
-# The account that let the user in, which is one of any host.
+# The account that authenticated the user. Accounts match any host.
 _of_session("CURRENT_USER", lambda context: f"{context.user}@%")
 _of_session("USER SESSION_USER SYSTEM_USER", lambda context: f"{context.user}@{context.host}")
 _of_session("CURRENT_ROLE", lambda _: "NONE")
@@ -92,7 +92,12 @@ def _sleep(lowering: Lowering, arguments: Arguments) -> Node:
 
 @in_python("my_sleep", warns=True)
 def sleep(seconds: float | None) -> int:
-    """Wait, unless the query has to end. :raises Rejected: (1210) NULL, or less than no time"""
+    """Implement SLEEP: wait for ``seconds`` and return 0.
+
+    Raises:
+        Rejected: If ``seconds`` is NULL or negative (1210).
+        SqlError: If the query is stopped while it waits.
+    """
     if seconds is None or seconds < 0:
         raise Rejected(1210, "Incorrect arguments to sleep.")
     end_s = time.monotonic() + seconds
@@ -104,7 +109,7 @@ def sleep(seconds: float | None) -> int:
 
 @function("BENCHMARK", INT)
 def _benchmark(lowering: Lowering, arguments: Arguments) -> Node:
-    """Nothing is worked out for its own sake."""
+    """Translate BENCHMARK without evaluating its expression. A negative count gives NULL, and others 0."""
     return sql("(case when {} >= 0 then 0 end)::bigint", integer(lowering.expression(arguments[0])))
 
 
@@ -125,7 +130,7 @@ def _collation_of(lowering: Lowering, arguments: Arguments) -> Node:
 
 @function("COERCIBILITY", INT)
 def _coercibility(lowering: Lowering, arguments: Arguments) -> Node:
-    """MySQL manual: Collation Coercibility in Expressions."""
+    """Translate COERCIBILITY to a constant. MySQL manual: Collation Coercibility in Expressions."""
     type_ = lowering.expression(arguments[0]).type
     kinds = {Kind.NULL: 6, Kind.STRING: type_.coercibility, Kind.BINARY: type_.coercibility, Kind.JSON: 2}
     return constant(kinds.get(type_.kind, 5))

@@ -1,4 +1,4 @@
-"""Functions of texts and bytes, of addresses and UUIDs. MySQL manual: String Functions."""
+"""Implements the functions for strings, IP addresses and UUIDs. MySQL manual: String Functions."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ _POSITION_MAX = 2**31 - 1
 
 
 def _type_of_texts(types: Types, texts: Arguments, *, like_first: bool = False) -> SqlType:
-    """Of what is made of texts: bytes if there are bytes among them.
+    """Return the result type of a string function, which is binary if any of ``texts`` is binary.
 
-    ``like_first``: it has the collation of the first.
+    If ``like_first`` is true, the result has the collation of the first argument.
     """
     found = types.each(texts)
     if any(type_.kind is Kind.BINARY for type_ in found):
@@ -50,7 +50,7 @@ def _type_of_texts(types: Types, texts: Arguments, *, like_first: bool = False) 
 
 
 def same_type(types: Types, arguments: Arguments) -> SqlType:
-    """That of the first argument, which is a text or bytes."""
+    """Return the string type of the first argument, which is binary only if that argument is binary."""
     type_ = types.of(arguments[0])
     return BINARY if type_.kind is Kind.BINARY else printed(type_)
 
@@ -60,13 +60,16 @@ def _printed_type(types: Types, arguments: Arguments) -> SqlType:
 
 
 class _Texts(NamedTuple):
-    """Arguments of a function of texts; with bytes among them all are texts of as many characters."""
+    """The string arguments of a function, and their common type.
+
+    If any argument is binary, all are decoded as Latin-1, so that each byte is one character.
+    """
 
     texts: list[Typed]
     type: SqlType
 
     def gives(self, text: Node) -> Node:
-        """The function's text as its result."""
+        """Convert the computed string to the result type, encoding it again if the arguments were binary."""
         return call("my_octets", text) if self.type.kind is Kind.BINARY else text
 
 
@@ -95,7 +98,8 @@ formula("UNHEX", BINARY, "my_unhex({})", as_text)
 formula("COMPRESS", BINARY, "my_compress({})", as_bytes)
 formula("UNCOMPRESS", BINARY, "my_uncompress({})", as_bytes)
 formula("UNCOMPRESSED_LENGTH", INT, "my_uncompressed_length({})", as_bytes)
-# Of sys, for lists such as `sql_mode`. MySQL manual: sys Schema Stored Functions.
+# Functions of the sys schema for comma-separated lists such as `sql_mode`. MySQL manual: sys Schema Stored
+# Functions.
 formula(
     "LIST_ADD",
     TEXT,
@@ -119,7 +123,10 @@ def _length(value: Typed) -> Node:
 
 
 def _of_texts(name: str, pattern: str, *, numbers: Sequence[int] = (), like_first: bool = False) -> None:
-    """Register a function that is one expression over texts, and ``numbers`` at these places among them."""
+    """Register a string function that translates to the single SQL expression ``pattern``.
+
+    The arguments at the indexes ``numbers`` are converted to integers, and the others to strings.
+    """
 
     def texts(arguments: Arguments) -> Arguments:
         return [each for at, each in enumerate(arguments) if at not in numbers]
@@ -195,7 +202,7 @@ def _substring(lowering: Lowering, arguments: Arguments) -> Node:
     begin = first if is_plain else call("my_position", first)
     part = call("substr", value, begin, *(call("my_not_negative", each) for each in count))
     if not is_plain:
-        # Position 0 and positions before the beginning give an empty text.
+        # Position 0 and positions before the start give an empty string.
         outside = sql("{0}=0 or {0}<-length({1})", begin, value)
         part = sql("(case when {} then left({}, 0) else {} end)", outside, value, part)
     return found.gives(part)
@@ -213,7 +220,7 @@ def _padded(name: str) -> None:
         width = call("my_width", constant(name), length, 1 if found.type.kind is Kind.BINARY else 4)
         if constant_text(fill):
             return found.gives(call(name, value, width, fill))
-        # The engine refuses to pad with nothing, even where no row asks for it.
+        # DuckDB rejects an empty padding string, even if no row uses the result.
         pattern = sql("case when {0}='' then ' ' else {0} end", fill)
         return found.gives(call("my_padded", call(name, value, width, pattern), value, length, fill))
 
@@ -225,7 +232,7 @@ _padded("rpad")
 def _trims(name: str, position: str) -> None:
     @function(name, _type_of_texts)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
-        """Only ``TRIM(removed FROM text)`` has a second argument."""
+        """Translate a trim call. Only ``TRIM(removed FROM text)`` has a second argument."""
         found = _texts(lowering, arguments)
         text, *pieces = found.texts
         if pieces and len(constant_text(pieces[0]) or "") != 1:
@@ -252,7 +259,7 @@ def _located(lowering: Lowering, arguments: Arguments) -> Node:
     if len(arguments) < 3:
         return sql("{}::bigint", call(search, inside, wanted))
     begin = integer(lowering.expression(arguments[2]))
-    # An empty text is found everywhere, but not behind the end.
+    # An empty string is found at every position, but not beyond the end.
     size = sql("null") if constant_text(wanted) else call("length", inside)
     at = call(search, sql("substr({}, {})", inside, begin), wanted)
     return sql("my_located({}, {}, {})::bigint", at, begin, size)
@@ -292,7 +299,7 @@ def _export_set(lowering: Lowering, arguments: Arguments) -> Node:
 
 @in_python("my_exported", warns=True, copies=1)
 def exported(bits: int, on: str, off: str, separator: str, count: int) -> str | None:
-    """EXPORT_SET, from the lowest bit on."""
+    """Implement EXPORT_SET: join ``on`` or ``off`` for each of ``count`` bits, starting at the lowest."""
     parts = [on if bits >> at & 1 else off for at in range(count if 0 <= count <= 64 else 64)]
     size = sum(map(len, parts)) + len(separator) * (len(parts) - 1)
     return separator.join(parts) if fits_packet("export_set", size) else None
@@ -305,7 +312,7 @@ def _field(lowering: Lowering, arguments: Arguments) -> Node:
         # MySQL manual: FIELD(): all as strings, all as numbers, or else as doubles.
         members = [Typed(number(member).double, DOUBLE) for member in members]
     else:
-        # The collation of the first decides, whatever those of the others are.
+        # The first argument's collation applies, regardless of the others.
         first, *others = [as_text(member) for member in members]
         members = [first, *(other.typed(first.type) for other in others)]
 
@@ -361,7 +368,7 @@ def _strcmp(lowering: Lowering, arguments: Arguments) -> Node:
 
 
 _ESCAPED = {92: "chr(92)", 39: "chr(39)", 0: "'0'", 26: "'Z'"}
-"""Behind a backslash, by the code of what QUOTE escapes."""
+"""For each character code that QUOTE escapes, the SQL for the character that follows the backslash."""
 
 
 @over_values("QUOTE", _printed_type, as_text)
@@ -373,9 +380,9 @@ def _quote(text: Typed) -> Node:
 
 
 _CANDIDATES_MAX = 1_000
-"""Stretches that differ from what is sought in their bytes alone: each costs as much as it is long."""
+"""Maximum candidate matches that `find` checks. Each check takes time proportional to its length."""
 _INVALID_BYTES = 6
-"""Of a wrong character, in a message."""
+"""The number of bytes of an invalid string that a warning quotes."""
 _SOUNDS = {
     **dict.fromkeys("BFPV", "1"),
     **dict.fromkeys("CGJKQSXZ", "2"),
@@ -393,7 +400,7 @@ def first_byte(data: bytes) -> int:
 
 @in_python("my_trim", copies=3)
 def trim(text: str, piece: str, position: str) -> str:
-    """TRIM of a text of any length, as often as it stands there."""
+    """Implement TRIM: remove all repetitions of ``piece`` from the LEADING, TRAILING or BOTH ends."""
     if not piece:
         return text
     start, end = 0, len(text)
@@ -406,18 +413,19 @@ def trim(text: str, piece: str, position: str) -> str:
 
 @in_python("my_backwards", copies=3)
 def backwards(text: str) -> str:
-    """By code points: the engine's own goes by what is seen as one character."""
+    """Reverse a string by code points, as MySQL does. DuckDB's function reverses grapheme clusters."""
     return text[::-1]
 
 
 @in_python("my_ord", copies=3)
 def ord_(text: str) -> int:
+    """Implement ORD: return the UTF-8 bytes of the first character as a big-endian integer."""
     return int.from_bytes(text[:1].encode(), "big") if text else 0
 
 
 @in_python("my_soundex", copies=64)
 def soundex(text: str) -> str:
-    """SOUNDEX: a sound counts once until another comes, whatever vowels stand between."""
+    """Implement MySQL's SOUNDEX, which merges repeated codes even if vowels separate them."""
     letters = [letter for letter in text if (letter.isascii() and letter.isalpha()) or letter >= "\xc0"]
     if not letters:
         return ""
@@ -429,19 +437,19 @@ def soundex(text: str) -> str:
 
 @in_python("my_char")
 def char(number: int) -> bytes:
-    """CHAR: the bytes of a number of 32 bits, without those that lead it and are zero."""
+    """Implement CHAR for one argument: return its low 32 bits as bytes, without leading zero bytes."""
     return (number % 2**32).to_bytes(4, "big").lstrip(b"\0") or b"\0"
 
 
 @in_python("my_find", copies=512)
 def find(text: str, piece: str) -> int:
-    """Where ``piece`` stands in a text, whatever case and accents, from 1 on; 0 where it does not.
+    """Return the 1-based position of ``piece`` in ``text``, ignoring case and accents, or 0 if absent.
 
-    MySQL compares stretches of as many bytes only (my_instr_mb), so that no ``e`` is found in ``é``.
+    As in MySQL's ``my_instr_mb``, a match must have the same length in bytes, so ``e`` does not match ``é``.
     """
     parts, sought, size = list(map(_folded, text)), "".join(map(_folded, piece)), len(piece.encode())
     edges = list(enumerate(accumulate(map(len, parts), initial=0)))
-    # What is left of a combining character is nothing: it belongs to the one before.
+    # A combining character folds to an empty string, and belongs to the preceding character.
     starts, ends = {length: at for at, length in edges}, {length: at for at, length in reversed(edges)}
     bytes_before = list(accumulate((len(character.encode()) for character in text), initial=0))
     folded = "".join(parts)
@@ -472,13 +480,13 @@ def sha2(data: bytes | None, bits: int | None) -> str | None:
 
 @in_python("my_compress", copies=3)
 def compress(data: bytes) -> bytes:
-    """COMPRESS: how long the bytes are, and what zlib makes of them."""
+    """Implement COMPRESS: return the length in four bytes, followed by the zlib-compressed data."""
     return len(data).to_bytes(4, "little") + zlib.compress(data) if data else data
 
 
 @in_python("my_uncompress", warns=True, copies=3)
 def uncompress(data: bytes) -> bytes | None:
-    """UNCOMPRESS: NULL for what `compress` did not make."""
+    """Implement UNCOMPRESS. Corrupt or oversized data gives None and a warning."""
     if not data:
         return data
     size = uncompressed_length(data)
@@ -509,7 +517,7 @@ def uncompressed_length(data: bytes) -> int:
 
 @in_python("my_text", warns=True, copies=3)
 def decoded(data: bytes) -> str | None:
-    """Bytes as text; NULL where they are no UTF-8."""
+    """Decode bytes as UTF-8, or return None with a warning if they are invalid."""
     try:
         return data.decode()
     except UnicodeDecodeError as error:
@@ -521,13 +529,13 @@ def decoded(data: bytes) -> str | None:
 
 @in_python("my_latin1", copies=3)
 def latin1(data: bytes) -> str:
-    """Bytes as text of as many characters, for LIKE and LOCATE on blobs."""
+    """Decode bytes as Latin-1, one character per byte, so that LIKE and LOCATE can work on BLOBs."""
     return data.decode("latin-1")
 
 
 @in_python("my_binary", warns=True, copies=3)
 def sized_binary(data: bytes, size: int) -> bytes:
-    """CAST AS BINARY(n): cut, or with zeros at its end."""
+    """Implement CAST AS BINARY(size): pad ``data`` with zero bytes, or truncate it with a warning."""
     if len(data) > size:
         written = "".join(chr(one) if 32 <= one < 127 else f"\\x{one:02X}" for one in data[:128])
         warn(1292, f"Truncated incorrect BINARY({size}) value: '{shown(written)}'")
@@ -537,7 +545,7 @@ def sized_binary(data: bytes, size: int) -> bytes:
 
 @in_python("my_octets", copies=3)
 def octets(text: str) -> bytes:
-    """What `latin1` made of bytes as bytes again."""
+    """Encode a string as Latin-1, which reverses `latin1`."""
     return text.encode("latin-1")
 
 
@@ -565,7 +573,10 @@ def _uuid(_lowering: Lowering, _arguments: object) -> Node:
 
 @in_python("my_inet_aton", warns=True)
 def inet_aton(text: str) -> int | None:
-    """INET_ATON; a short address leaves the middle zero, and so does nothing between two points."""
+    """Implement INET_ATON: convert an IPv4 address to an integer, or return None if it is invalid.
+
+    Missing middle parts and empty parts count as zero, so ``127.1`` means ``127.0.0.1``.
+    """
     parts = [part or "0" for part in text.split(".")]
     is_right = all(part.isdecimal() and part.isascii() and int(part) < 256 for part in parts)
     if not text or text.endswith(".") or len(parts) > 4 or not is_right:
@@ -585,9 +596,13 @@ def inet_ntoa(number: int) -> str | None:
 
 @in_python("my_uuid_to_bin")
 def uuid_to_bin(text: str, swap: int) -> bytes:
-    """UUID_TO_BIN. ``swap``: with the parts of the time in the order of their weight.
+    """Implement UUID_TO_BIN: convert a UUID string to 16 bytes.
 
-    :raises Rejected: it is none (1411)
+    If ``swap`` is nonzero, the time-low and time-high fields are swapped, so that the most significant comes
+    first.
+
+    Raises:
+        Rejected: If the string is not a valid UUID (1411).
     """
     try:
         data = uuid.UUID(text).bytes

@@ -9,6 +9,7 @@ from itertools import islice
 from typing import Final
 
 from raftcore import InvariantViolation, Store
+from z4sql.tasks.archives import archives_in
 from z4sql.tasks.events import decode_events
 from z4sql.tasks.keys import (
     AT_TIME,
@@ -259,7 +260,14 @@ def _check_quotas(store: Store, counts: Counter[tuple[bytes, int]]) -> Iterator[
             for key, data in store.scan(TASK + part, TASK + part + b"\xff" * (SUFFIX_BYTES + 1))
             if _read(data) is not None
         )
-        actual = sum(count for (part, _), count in counts.items() if quota.covers(part[1:])), sum(sizes)
+        tasks = sum(count for (part, _), count in counts.items() if quota.covers(part[1:]))
+        copies = [
+            usage
+            for part, archive in archives_in(store)
+            if quota.covers(part[1:])
+            for usage in (archive.older_copies, archive.newer_copies)
+        ]
+        actual = tasks + sum(one.tasks for one in copies), sum(sizes) + sum(one.size_bytes for one in copies)
         if actual != (recorded := (quota.used_tasks, quota.used_bytes)):
             yield f"quota {quota.name!r}: its tasks and bytes are {actual}, but it records {recorded}"
 

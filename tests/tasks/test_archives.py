@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
+import random
 from collections import Counter
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from tests.tasks.audit import audit
 from tests.tasks.life_history import NAMESPACES, History
-from tests.tasks.task_log import opened
+from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.archives import SET
+from z4sql.tasks.commands import LifeCommands
+from z4sql.tasks.errors import QuotaExceeded
+from z4sql.tasks.lifecycle import (
+    ChangeKind,
+    RangeChange,
+    RangeKind,
+    TaskChange,
+    change_outcome,
+    range_outcome,
+)
 from z4sql.tasks.machine import TaskMachine
+from z4sql.tasks.model import NewTask, id_place, range_places
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FINISHED
 
@@ -94,3 +107,107 @@ def test_a_redriven_task_that_waits_for_its_archive_leaves_nothing_behind(tmp_pa
     assert TaskReader(machine.store).archive("a") is None
     assert not list(machine.store.keys(b"k", b"l"))
     machine.close()
+
+
+class ArchivedNamespace:
+    """The archived namespace ``a`` on a task machine."""
+
+    def __init__(self, machine: TaskMachine) -> None:
+        self.machine, self.log, self.reader = machine, TaskLog(), TaskReader(machine.store)
+        self.life = LifeCommands(self.log.builder)
+        self.apply(self.log.builder.set_archive("a", 0, pb.Archive()))
+
+    def apply(self, *commands: bytes) -> bytes:
+        """Apply the commands as one entry, and return the result of the last one."""
+        return self.machine.apply([self.log.add(*commands)])[0][-1]
+
+    def build_change(self, task_id: str, kind: ChangeKind, payload: bytes | None = None) -> bytes:
+        self.log.now_us += 1
+        return self.life.change_task(TaskChange(id_place("a", task_id), kind, payload=payload))
+
+    def build_range(self, kind: RangeKind) -> bytes:
+        self.log.now_us += 1
+        return self.life.change_tasks(RangeChange(*range_places("a", 0, 1 << 62), kind))
+
+    def archive(self, limit: int) -> list[bytes]:
+        """Archive at most ``limit`` finishes, and return their payloads."""
+        self.log.now_us += 1
+        self.apply(self.log.builder.set_limit("other", "k", running_max=1))  # Advances the machine's clock.
+        known = self.reader.archive("a") or pb.Archive()
+        found, end = self.reader.finishes("a", known.after, limit)
+        moved = pb.Archive(after=end or found[-1].position)
+        assert self.apply(self.log.builder.set_archive("a", known.revision, moved)) == SET
+        return [one.task.payload for one in found]
+
+    def get_usage(self) -> tuple[int, int]:
+        (quota,) = self.reader.quotas()
+        return quota.used_tasks, quota.used_bytes
+
+
+@pytest.mark.parametrize("limit", [{"max_tasks": 4}, {"max_bytes": 45_000}], ids=["tasks", "bytes"])
+@pytest.mark.parametrize("release", ["archive", "end", "delete"])
+def test_copies_of_redriven_tasks_count_toward_quotas(
+    tmp_path: Path, limit: dict[str, int], release: str
+) -> None:
+    with closing(opened(tmp_path / "state")) as machine:
+        space = ArchivedNamespace(machine)
+        build = space.log.builder
+        (task_id,) = space.log.create(machine, [NewTask("a", payload=bytes(9_998))]).ids
+        for number in range(4):
+            if number == 2:
+                space.apply(build.set_quota("a*", **limit))
+            space.apply(space.build_change(task_id, ChangeKind.CANCEL))
+            result = space.apply(space.build_change(task_id, ChangeKind.REDRIVE))
+        with pytest.raises(QuotaExceeded):
+            change_outcome(result)
+        with pytest.raises(QuotaExceeded):
+            range_outcome(space.apply(space.build_range(RangeKind.REDRIVE)))
+        assert space.get_usage() == (4, 40_000)
+        space.apply(space.build_range(RangeKind.PURGE))
+        assert space.get_usage() == (3, 30_000) and not audit(machine.store)
+        if release == "archive":
+            assert len(space.archive(100)) == 3
+        elif release == "end":
+            space.apply(build.set_archive("a", (space.reader.archive("a") or pb.Archive()).revision, None))
+        else:
+            space.apply(build.delete_namespace("a"))
+        assert space.get_usage() == (0, 0) and not audit(machine.store)
+        assert sum(len(value) for _, value in machine.store.scan(b"", b"\xff")) < 9_998
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_archive_has_the_payload_of_each_finish(tmp_path: Path, seed: int) -> None:
+    """The task is updated between its finishes and removed at the end, while the archiver lags."""
+    with closing(opened(tmp_path / "state")) as machine, closing(opened(tmp_path / "replica")) as replica:
+        chance, space = random.Random(seed), ArchivedNamespace(machine)
+        space.apply(space.log.builder.set_quota("a", max_tasks=1_000))
+        expected, archived = [chance.randbytes(5_000)], []
+        (task_id,) = space.log.create(machine, [NewTask("a", payload=expected[0])]).ids
+        for _ in range(40):
+            commands = []
+            for _ in range(chance.randint(1, 2)):
+                expected.append(chance.randbytes(chance.choice((10, 5_000))))
+                kinds = (ChangeKind.CANCEL, ChangeKind.REDRIVE)
+                commands += [space.build_change(task_id, kind) for kind in kinds]
+                commands.append(space.build_change(task_id, ChangeKind.UPDATE, expected[-1]))
+            space.apply(*commands)
+            if chance.random() < 0.5:
+                archived += space.archive(chance.randint(1, 4))
+            assert space.get_usage()[0] >= len(expected) - len(archived) and not audit(machine.store)
+        space.apply(space.build_change(task_id, ChangeKind.REMOVE))
+        replica.apply(space.log.entries)
+        assert TaskReader(replica.store).state_hash() == space.reader.state_hash()
+        assert archived + space.archive(1_000) == expected[:-1]
+        assert space.get_usage() == (0, 0)
+
+
+def test_redrive_of_a_range_copies_a_bounded_size_in_one_command(tmp_path: Path) -> None:
+    with closing(opened(tmp_path / "state")) as machine:
+        space = ArchivedNamespace(machine)
+        for _ in range(6):
+            space.log.create(machine, [NewTask("a", payload=bytes(1 << 20))])
+        space.apply(space.build_range(RangeKind.CANCEL))
+        first = range_outcome(space.apply(space.build_range(RangeKind.REDRIVE)))
+        assert first.changed == 4 and first.next_place is not None
+        rest = RangeChange(first.next_place, range_places("a", 0, 1 << 62)[1], RangeKind.REDRIVE)
+        assert range_outcome(space.apply(space.life.change_tasks(rest))).changed == 2

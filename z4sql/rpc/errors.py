@@ -178,10 +178,10 @@ def unique_key_held(task_id: str, code: StatusCode = StatusCode.ALREADY_EXISTS) 
     )
 
 
-def quota_exceeded(violation: QuotaExceeded) -> CallError:
-    """Return the error for a write that does not fit into a quota. It suggests no retry delay."""
+def quota_exceeded(violation: QuotaExceeded, prefix: str = "") -> CallError:
+    """Return the error for a write that does not fit into a quota. ``prefix`` starts its message."""
     return CallError(
-        StatusCode.RESOURCE_EXHAUSTED, str(violation), reason=QUOTA_EXCEEDED, field=violation.field
+        StatusCode.RESOURCE_EXHAUSTED, f"{prefix}{violation}", reason=QUOTA_EXCEEDED, field=violation.field
     )
 
 

@@ -146,6 +146,8 @@ class TaskChanges:
                 count += changed
         except CallError as error:
             raise _broken_off(error, count) if count else error from None
+        except QuotaExceeded as violation:
+            raise quota_exceeded(violation, f"{count} tasks were redriven, and then: ") from None
         finally:
             if kind is RangeKind.PURGE:
                 self._metrics.removed("ChangeTasks", request.namespace, count)

@@ -5,6 +5,12 @@ is redriven before, its record as it was is kept until it is archived: so each f
 
 An archive changes by `SetArchive`, which does nothing unless its sender knows the present state: of two
 programs that archive the same namespace only one gets on.
+
+From cluster version 4, the copy of a redriven task includes its payload and counts toward quotas. Copies are
+deleted by key range, which does not reveal their sizes, so the archive record has their totals in two
+generations. New copies join the newer one. A generation stops counting when its last copy is archived, and
+the newer one then replaces the older one. Usage is therefore never too low, and it is exact whenever the
+archiver has caught up.
 """
 
 from __future__ import annotations
@@ -17,11 +23,23 @@ from typing import Final, NamedTuple
 from raftcore import Batch, Store
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.keys import ARCHIVE, BIAS, FINISH, KEPT, SUFFIX_BYTES, TASK, TIME_BYTES, index_key
+from z4sql.tasks.keys import (
+    ARCHIVE,
+    BIAS,
+    FINISH,
+    KEPT,
+    KEPT_PAYLOAD,
+    SUFFIX_BYTES,
+    TASK,
+    TIME_BYTES,
+    index_key,
+)
+from z4sql.tasks.quotas import Quota, QuotaTable
 from z4sql.tasks.record import Record
 from z4sql.urls import strip_credentials
 
 _TAIL_BYTES: Final = TIME_BYTES + SUFFIX_BYTES
+_AFTER_ALL: Final = b"\xff" * (_TAIL_BYTES + 1)
 SET: Final = b"\1"
 """The result of a command that was carried out; nothing of one that was not."""
 _TEXT_BYTES_MAX: Final = 4_096
@@ -37,9 +55,15 @@ class Finish(NamedTuple):
 
 
 class ArchiveTable:
-    """The archives of a machine. Namespaces are as they stand in keys."""
+    """The archives of a task machine. Namespaces are given with their length prefix.
 
-    def __init__(self) -> None:
+    Attributes:
+        counts_copies: True if new copies include large payloads and count toward quotas (cluster version 4).
+    """
+
+    def __init__(self, quotas: QuotaTable) -> None:
+        self.counts_copies = False
+        self._quotas = quotas
         self._archives: dict[bytes, pb.Archive] = {}
         self._kept: dict[bytes, bytes] = {}
         """The last position that is kept of a namespace, where some is."""
@@ -63,12 +87,18 @@ class ArchiveTable:
         if command.HasField("archive"):
             after = command.archive.after
             if part in self._kept:
-                self._batch.delete_range(KEPT + part, KEPT + part + after + b"\0")
+                self._delete_copies(part, after + b"\0")
                 if after >= self._kept[part]:
                     del self._kept[part]
             archive = self._archives[part] = pb.Archive()
             archive.CopyFrom(command.archive)
             archive.revision = revision
+            if former is not None:
+                remaining = self._release_copies(part, former, after)
+                for generation, usage in zip(
+                    (archive.older_copies, archive.newer_copies), remaining, strict=False
+                ):
+                    generation.CopyFrom(usage)
             self._batch.put(ARCHIVE + part, archive.SerializeToString())
         else:
             self.forget(part)
@@ -76,19 +106,64 @@ class ArchiveTable:
 
     def forget(self, part: bytes) -> None:
         """The namespace is deleted."""
-        if self._archives.pop(part, None) is not None:
+        if (archive := self._archives.pop(part, None)) is not None:
+            self._release_copies(part, archive, _AFTER_ALL)
             self._batch.delete(ARCHIVE + part)
         if self._kept.pop(part, None) is not None:
-            self._batch.delete_range(KEPT + part, KEPT + part + b"\xff" * (_TAIL_BYTES + 1))
+            self._delete_copies(part, _AFTER_ALL)
 
-    def keep(self, place: bytes, record: Record) -> None:
-        """The end of a finished task is taken back."""
-        part = place[:-SUFFIX_BYTES]
-        archive = self._archives.get(part)
-        key = index_key(KEPT, place, record.finished_at_us)
-        if archive is not None and key[-_TAIL_BYTES:] > archive.after:
-            self._kept[part] = max(self._kept.get(part, b""), key[-_TAIL_BYTES:])
-            self._batch.put(key, record.encode())
+    def needs_copy(self, place: bytes, record: Record) -> bool:
+        """Return True if a finished task still has to be archived, so that a redrive must retain a copy."""
+        archive = self._archives.get(place[:-SUFFIX_BYTES])
+        return (
+            archive is not None
+            and index_key(KEPT, place, record.finished_at_us)[-_TAIL_BYTES:] > archive.after
+        )
+
+    def keep(self, place: bytes, record: Record, payload: bytes | None) -> None:
+        """Retain a copy of a finished task that is being redriven and for which `needs_copy` is true.
+
+        Args:
+            place: The task key.
+            record: The record before the redrive.
+            payload: The payload if it is stored separately, or None to copy only the record.
+        """
+        part, key = place[:-SUFFIX_BYTES], index_key(KEPT, place, record.finished_at_us)
+        position = key[-_TAIL_BYTES:]
+        self._kept[part] = max(self._kept.get(part, b""), position)
+        self._batch.put(key, record.encode())
+        if payload is not None:
+            self._batch.put(KEPT_PAYLOAD + part + position, payload)
+        if self.counts_copies:
+            archive = self._archives[part]
+            usage = archive.newer_copies
+            usage.tasks += 1
+            usage.size_bytes += record.size_bytes
+            usage.last = max(usage.last, position)
+            self._batch.put(ARCHIVE + part, archive.SerializeToString())
+            self._quotas.count_copies(part, 1, record.size_bytes)
+
+    def add_copies_to(self, quota: Quota) -> None:
+        """Add the existing copies in the namespaces of a new quota to its usage."""
+        for part in self._kept:
+            if quota.covers(part[1:]):
+                for usage in (self._archives[part].older_copies, self._archives[part].newer_copies):
+                    quota.used_tasks += usage.tasks
+                    quota.used_bytes += usage.size_bytes
+
+    def _release_copies(self, part: bytes, archive: pb.Archive, after: bytes) -> list[pb.CopyUsage]:
+        """Subtract the generations that end at or before ``after`` from the quotas, and return the others."""
+        remaining = []
+        for usage in (archive.older_copies, archive.newer_copies):
+            if usage.last > after:
+                remaining.append(usage)
+            elif usage.tasks:
+                self._quotas.count_copies(part, -usage.tasks, -usage.size_bytes)
+        return remaining
+
+    def _delete_copies(self, part: bytes, end: bytes) -> None:
+        for kind in (KEPT, KEPT_PAYLOAD):
+            self._batch.delete_range(kind + part, kind + part + end)
 
 
 def archives_in(store: Store) -> Iterator[tuple[bytes, pb.Archive]]:

@@ -20,6 +20,8 @@ _CHANGED_TASK_US: Final = 50
 """Leasing, settling or deleting a task."""
 _KEYED_TASK_US: Final = 100
 """Creating a task that needs lookups, or that may be the first of its namespace."""
+_REDRIVE_US: Final = 2_000
+"""Redriving a task, which may copy a payload of 1 MiB for the archive."""
 _UNKNOWN_US: Final = 1_000_000
 """A command whose work depends on the state. It gets an entry to itself."""
 
@@ -41,6 +43,8 @@ def estimate_cost_us(data: bytes) -> int:
             items = len(command.retire.forget) + len(command.retire.expire)
         case "refresh_lanes":
             items = len(command.refresh_lanes.lanes)
+        case "change_task" if command.change_task.kind == pb.ChangeTask.REDRIVE:
+            return _REDRIVE_US
         case "change_task" | "set_limit" | "set_schedule" | "set_archive":
             items = 1
         case "set_namespace" if not command.set_namespace.namespace.endswith("*"):

@@ -20,6 +20,7 @@ A key is a byte for its kind, a name with its length, then numbers, big-endian.
 ``h``  archive:    namespace -> up to where its finished tasks are archived (`z4sql.tasks.archives`)
 ``q``  quota:      namespace or pattern, without its length -> limits and usage (`z4sql.tasks.quotas`)
 ``k``  kept:       as ``f`` -> record of a finish that was taken back before it was archived
+``j``  kept payload: as ``k`` -> payload of that finish, unless it is stored in the record
 ``x``  expiry:     stamp | request key or unique key -> empty
 ``m``  meta:       name -> applied index, leader clock, members
 0xff   columns:    number -> decoded columns, only in an SQL process's copy; no part of the state or its hash
@@ -63,6 +64,7 @@ OCCURRENCE = b"o"
 ARCHIVE = b"h"
 QUOTA = b"q"
 KEPT = b"k"
+KEPT_PAYLOAD = b"j"
 EXPIRY = b"x"
 META = b"m"
 COLUMNS = b"\xff"

@@ -48,6 +48,8 @@ RANGE_LIMIT_MAX: Final = 1_000
 """Tasks that one change of a range examines at most, whatever its limit says."""
 RETIRED_MAX: Final = 1_000
 """Places that one Retire command may name."""
+_MAX_COPIED_BYTES: Final = 4 << 20
+"""The size of archive copies at which the redrive of a range stops. It must be the same on all replicas."""
 
 K = TypeVar("K", bound=IntEnum)
 
@@ -58,6 +60,8 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _NOTHING_ASKED: Final = pb.ChangeTask()
 OVER_QUOTA_RESULT: Final = b"\xff"
 """The first byte of the result of a change that exceeded a quota. The figures follow as JSON."""
+_RANGE_OVER_QUOTA: Final = OVER_QUOTA_RESULT * 4
+"""The same for a range. No count of changed tasks has this value."""
 _RETIRED = struct.Struct("<II")
 
 
@@ -248,7 +252,7 @@ def change_outcome(result: bytes) -> Changed:
     """Decode the result of a change.
 
     Raises:
-        QuotaExceeded: If an update did not fit into a quota.
+        QuotaExceeded: If an update or a redrive did not fit into a quota.
     """
     if result.startswith(OVER_QUOTA_RESULT):
         raise QuotaExceeded(*json.loads(result[1:]))
@@ -262,6 +266,13 @@ def range_result(changed: RangeChanged) -> bytes:
 
 
 def range_outcome(result: bytes) -> RangeChanged:
+    """Decode the result of a change of a range.
+
+    Raises:
+        QuotaExceeded: If the first task of a redrive did not fit into a quota.
+    """
+    if result.startswith(_RANGE_OVER_QUOTA):
+        raise QuotaExceeded(*json.loads(result.removeprefix(_RANGE_OVER_QUOTA)))
     changed, examined = _CHANGED_RANGE.unpack_from(result)
     return RangeChanged(changed, examined, result[_CHANGED_RANGE.size :] or None)
 
@@ -448,6 +459,8 @@ def change_task(table: TaskTable, command: pb.ChangeTask, now: ClusterMoment, *,
         return _refused(ChangeProblem.WRONG_STATE)
     if kind is ChangeKind.REDRIVE and (rival := _rival(table, place, record, now)) is not None:
         return change_result(Changed(rival, ChangeProblem.UNIQUE_KEY_HELD))
+    if _makes_counted_copy(table, place, record, kind) and (violation := _check_copy(table, place, record)):
+        return OVER_QUOTA_RESULT + json.dumps(violation.args).encode()
     if kind is ChangeKind.UPDATE:
         added_bytes = _added_bytes(record, command)
         if violation := find_violation(table.quotas.covering(place[:-SUFFIX_BYTES]), 0, added_bytes):
@@ -455,6 +468,20 @@ def change_task(table: TaskTable, command: pb.ChangeTask, now: ClusterMoment, *,
         table.quotas.count(place, 0, added_bytes)
     changed = _change(table, place, record, kind, now, asked=command, by_clock=by_clock)
     return change_result(Changed(changed, None))
+
+
+def _makes_counted_copy(table: TaskTable, place: bytes, record: Record, kind: ChangeKind) -> bool:
+    """Return True if a change retains a copy of the task for the archive, and quotas count that copy."""
+    return (
+        kind is ChangeKind.REDRIVE
+        and table.archives.counts_copies
+        and table.archives.needs_copy(place, record)
+    )
+
+
+def _check_copy(table: TaskTable, place: bytes, record: Record) -> QuotaExceeded | None:
+    """Return the error for retaining a copy of a task, or None if the copy fits into all quotas."""
+    return find_violation(table.quotas.covering(place[:-SUFFIX_BYTES]), 1, record.size_bytes)
 
 
 def _added_bytes(record: Record, update: pb.ChangeTask) -> int:
@@ -470,13 +497,21 @@ def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) 
     wanted = {state for state in ALLOWED_STATES[kind] if not command.states or command.states >> state & 1}
     limit = max(1, min(command.limit, RANGE_LIMIT_MAX))
     found = table.walk(command.from_place, command.to_place, limit + 1)
-    changed = 0
-    for place, data in found[:limit]:
+    changed = copied_bytes = 0
+    for examined, (place, data) in enumerate(found[:limit]):
         record = Record(data)
         if record.state not in wanted:
             continue
         if kind is ChangeKind.REDRIVE and _rival(table, place, record, now) is not None:
             continue
+        if _makes_counted_copy(table, place, record, kind):
+            violation = _check_copy(table, place, record)
+            if violation and not changed:
+                return _RANGE_OVER_QUOTA + json.dumps(violation.args).encode()
+            if violation or copied_bytes >= _MAX_COPIED_BYTES:
+                # The next command starts with this task, and reports a violation that remains.
+                return range_result(RangeChanged(changed, examined, place))
+            copied_bytes += record.size_bytes
         _change(table, place, record, kind, now, asked=_NOTHING_ASKED)
         changed += 1
     next_place = found[limit][0] if len(found) > limit else None
@@ -520,7 +555,7 @@ def _change(
             if asked.HasField("payload"):
                 table.put_payload(place, record, asked.payload)
         case ChangeKind.REDRIVE:
-            table.archives.keep(place, record)
+            table.keep_for_archive(place, record)
             record.attempts = 0
             record.add_event(EventKind.REDRIVEN, stamp_us)
             record.state = int(State.SCHEDULED)

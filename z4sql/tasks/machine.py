@@ -56,7 +56,6 @@ from z4sql.tasks.errors import InvalidTask, NewerCommand, QuotaExceeded
 from z4sql.tasks.keys import (
     AT_TIME,
     DUE,
-    PAYLOAD,
     SEQUENCE_BITS,
     SUFFIX_BYTES,
     TASK,
@@ -158,9 +157,9 @@ class TaskMachine:
         self.requests = RequestTable()
         self.lanes = LaneTable()
         self.schedules = ScheduleTable()
-        self.archives = ArchiveTable()
         self.counters = CounterTable()
         self.quotas = QuotaTable()
+        self.archives = ArchiveTable(self.quotas)
         self.applied_index = Index(0)
         self.applied_term = 0
         self.clock_us = 0
@@ -455,6 +454,7 @@ class _Slice:
         clock_us = self._clock_us = max(self._clock_us, command.stamp_us)
         self._cluster_version = max(self._cluster_version, command.version)
         self._namespaces.heeds_patterns = self._cluster_version >= 3
+        self._tasks.archives.counts_copies = self._cluster_version >= 4
         if self._requests.due(clock_us):
             self._expire_requests(command)
         now = self._lanes.now = ClusterMoment(clock_us, clock_us + self._clock.offset_us)
@@ -526,6 +526,7 @@ class _Slice:
         if quota is None:
             quota = Quota(name, first_sequence=first + self._made)
             quota.used_tasks = self._counters.total(quota)
+            self._tasks.archives.add_copies_to(quota)
         if command.HasField("max_tasks"):
             quota.max_tasks = command.max_tasks
         if command.HasField("max_bytes"):
@@ -692,14 +693,14 @@ class _Slice:
             if not one or find_violation(self._quotas.covering(names[0]), count, size_bytes):
                 return self._create_each_once(command, first)
             self._quotas.count(places[0] + _SEQUENCE.pack(first), count, size_bytes)
-        put, pack = self._batch.put, _SEQUENCE.pack
+        pack = _SEQUENCE.pack
         keys = [place + pack(sequence) for sequence, place in enumerate(places, first)]
         if create.orders:
             self._tasks.put_new(keys, records, list(create.orders))
         else:
             self._put_plain(create, keys, records)
         for position, payload in create.payloads.items():
-            put(PAYLOAD + keys[position], payload)
+            self._tasks.put_large_payload(keys[position], payload)
         if self._machine.observer is not None:
             self._created += keys
         if self._looked_up:
@@ -763,7 +764,7 @@ class _Slice:
             order = create.orders[position] if create.orders else b""
             self._tasks.put_new([place + suffix], [record], [order])
             if position in create.payloads:
-                batch.put(PAYLOAD + place + suffix, create.payloads[position])
+                self._tasks.put_large_payload(place + suffix, create.payloads[position])
             if self._looked_up:
                 self._tasks.know([place + suffix], [record])
         self._blind = self._blind or not self._looked_up

@@ -3,7 +3,7 @@
 Every stored task counts, in any state, until it is deleted. Its size is the length of its payload plus the
 length of its metadata as JSON. The quota of a pattern limits the sum over all matching namespaces, and a task
 must fit into every quota that covers it. Quotas are stored apart from namespace settings, so changing or
-deleting a namespace does not affect them.
+deleting a namespace does not affect them. The copies that `z4sql.tasks.archives` retains count like tasks.
 
 Usage is updated in the same batch as the tasks. A new quota takes its task count from the namespace counters.
 It *measures* the size of older tasks in bounded steps, one log command each. Until the last step,
@@ -156,6 +156,13 @@ class QuotaTable:
             quota.used_tasks += tasks
             if quota.is_measured(place):
                 quota.used_bytes += size_bytes
+            self._changed.add(quota.name)
+
+    def count_copies(self, part: bytes, tasks: int, size_bytes: int) -> None:
+        """Like `count`, for the copies that the archive of a namespace retains. They are never measured."""
+        for quota in self.covering(part):
+            quota.used_tasks += tasks
+            quota.used_bytes += size_bytes
             self._changed.add(quota.name)
 
     def put(self, quota: Quota) -> None:

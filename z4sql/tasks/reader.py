@@ -20,6 +20,7 @@ from z4sql.tasks.keys import (
     COUNTER,
     DUE,
     FINISH,
+    KEPT_PAYLOAD,
     LANE,
     META,
     MOVED,
@@ -200,8 +201,12 @@ class TaskReader:
             record = Record(data)
             payload = record.payload
             if record.apart:
-                # Of a task that was redriven it is that of today.
-                payload = self._store.get(PAYLOAD + id_place_of(lies_at, record)) or b""
+                # Cluster version 3 did not copy the payload of a redriven task.
+                payload = (
+                    self._store.get(KEPT_PAYLOAD + part + position)
+                    or self._store.get(PAYLOAD + id_place_of(lies_at, record))
+                    or b""
+                )
             found.append(FinishedTask(position, Task.from_record(lies_at, data, payload, clock)))
             size += _weigh(found[-1].task)
         return found, None if len(found) == limit else max(after, end)

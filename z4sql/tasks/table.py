@@ -155,6 +155,7 @@ class TaskTable:
         self._batch: Batch
         self._records: dict[bytes, bytes | None] = {}
         self._moved: dict[bytes, bytes | None] = {}
+        self._payloads: dict[bytes, bytes] = {}
         self.unwritten_bytes = 0
         """About how much of changed tasks is held in memory."""
 
@@ -165,6 +166,7 @@ class TaskTable:
         self.unique_keys.begin(batch, lambda id_place: self.find(self.located(id_place)))
         self._records.clear()
         self._moved.clear()
+        self._payloads.clear()
         self.unwritten_bytes = 0
 
     @property
@@ -315,7 +317,7 @@ class TaskTable:
             self._moved[origin] = time_bytes(deliver_at_us)
             self._batch.put(MOVED + origin, time_bytes(deliver_at_us))
         if payload is not None:
-            self._batch.put(PAYLOAD + origin, payload)
+            self.put_large_payload(origin, payload)
         data = record.encode()
         self.put_new([target], [data], [record.order])
         self.know([target], [data])
@@ -327,9 +329,25 @@ class TaskTable:
         was_apart = record.apart
         record.set_payload(payload)
         if record.apart:
-            self._batch.put(PAYLOAD + id_place_of(place, record), payload)
+            self.put_large_payload(id_place_of(place, record), payload)
         elif was_apart:
             self._batch.delete(PAYLOAD + id_place_of(place, record))
+
+    def put_large_payload(self, id_place: bytes, payload: bytes) -> None:
+        """Store a payload that is too large for its record."""
+        self._batch.put(PAYLOAD + id_place, payload)
+        self._payloads[id_place] = payload
+
+    def keep_for_archive(self, place: bytes, record: Record) -> None:
+        """Retain a copy of a finished task that is being redriven, if its archive still needs it."""
+        if not self.archives.needs_copy(place, record):
+            return
+        payload = None
+        if record.apart and self.archives.counts_copies:
+            origin = id_place_of(place, record)
+            payload = self._payloads.get(origin) or self._store.get(PAYLOAD + origin)
+            self.unwritten_bytes += record.payload_length
+        self.archives.keep(place, record, payload)
 
     def remove(self, place: bytes, record: Record, *, is_retired: bool = False) -> None:
         """Forget a task, as it was found, and all that hangs on it.

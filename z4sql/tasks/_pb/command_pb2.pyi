@@ -78,18 +78,32 @@ class SetArchive(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., revision: _Optional[int] = ..., archive: _Optional[_Union[Archive, _Mapping]] = ...) -> None: ...
 
 class Archive(_message.Message):
-    __slots__ = ("location", "after", "file", "revision", "cluster_id")
+    __slots__ = ("location", "after", "file", "revision", "cluster_id", "older_copies", "newer_copies")
     LOCATION_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     FILE_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    OLDER_COPIES_FIELD_NUMBER: _ClassVar[int]
+    NEWER_COPIES_FIELD_NUMBER: _ClassVar[int]
     location: str
     after: bytes
     file: str
     revision: int
     cluster_id: str
-    def __init__(self, location: _Optional[str] = ..., after: _Optional[bytes] = ..., file: _Optional[str] = ..., revision: _Optional[int] = ..., cluster_id: _Optional[str] = ...) -> None: ...
+    older_copies: CopyUsage
+    newer_copies: CopyUsage
+    def __init__(self, location: _Optional[str] = ..., after: _Optional[bytes] = ..., file: _Optional[str] = ..., revision: _Optional[int] = ..., cluster_id: _Optional[str] = ..., older_copies: _Optional[_Union[CopyUsage, _Mapping]] = ..., newer_copies: _Optional[_Union[CopyUsage, _Mapping]] = ...) -> None: ...
+
+class CopyUsage(_message.Message):
+    __slots__ = ("tasks", "size_bytes", "last")
+    TASKS_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LAST_FIELD_NUMBER: _ClassVar[int]
+    tasks: int
+    size_bytes: int
+    last: bytes
+    def __init__(self, tasks: _Optional[int] = ..., size_bytes: _Optional[int] = ..., last: _Optional[bytes] = ...) -> None: ...
 
 class Lease(_message.Message):
     __slots__ = ("places", "next_attempt_at_us", "lease_until_us", "owner", "session", "session_stream", "by_calls")

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import random
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
 import pytest
 from croniter import croniter
+from cronsim import CronSim
 
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
@@ -305,6 +307,30 @@ def test_last_occurrence_of_an_outage_equals_that_of_a_linear_search(zone: str) 
         while (next_us := calendar.after(last_us) or 0) <= until_us:
             last_us = next_us
         assert calendar.last(first_us, until_us) == last_us, cron
+
+
+@pytest.mark.parametrize("zone", ["UTC", "America/New_York"])
+@pytest.mark.parametrize(
+    "days",
+    ["*/31 * 1#3", "*/30 * 1#2,5#4", "*/28 2 1#5", "29 2 */7", "L 2 */7", "* 2 5L", "31 2 1#5", "13 * */5"],
+)
+def test_rare_expression_is_evaluated_without_testing_every_day(
+    monkeypatch: pytest.MonkeyPatch, days: str, zone: str
+) -> None:
+    """The first two expressions never match. The times must equal those of cronsim's own search."""
+    cron, start = f"30 2 {days}", datetime(2026, 12, 24, tzinfo=ZoneInfo(zone))
+    expected = [round(at.timestamp() * 1e6) for at in islice(CronSim(cron, start), 5)]
+    tested, match_day = [], CronSim.match_day
+    monkeypatch.setattr(CronSim, "match_day", lambda self, day: tested.append(day) or match_day(self, day))
+    calendar, found = Calendar(pb.Schedule(cron=cron, time_zone=zone)), [us(start.isoformat())]
+    while len(found) <= 5 and (next_us := calendar.after(found[-1])) is not None:
+        found.append(next_us)
+    assert found[1:] == expected
+    assert len(tested) < 1_000
+
+
+def test_rare_expression_ends_before_the_last_representable_year() -> None:
+    assert len(times(pb.Schedule(cron="0 0 29 2 */7", first_day="9900-01-01"), "2026-01-01T00:00", 9)) < 9
 
 
 def test_last_occurrence_of_a_long_outage_takes_few_evaluations(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import random
 import struct
+from calendar import monthrange
 from collections.abc import Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, timedelta, tzinfo
+from datetime import MAXYEAR, UTC, date, datetime, timedelta, tzinfo
 from difflib import get_close_matches
-from functools import cache
+from functools import cache, lru_cache
 from heapq import merge
 from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo, available_timezones
@@ -58,6 +59,8 @@ _STATE: Final = struct.Struct("<qqQ")
 _NEVER: Final = 0
 _YEAR_MAX: Final = 9_900
 """No times are reckoned behind it: a last day there, 9999-12-31 say, bounds nothing."""
+_SEARCH_YEARS: Final = 50
+"""How far cronsim searches. Every combination of a date and a weekday recurs within 40 years."""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 _FIELDS: Final = "minute, hour, day of the month, month, day of the week"
@@ -285,13 +288,48 @@ class Calendar:
         return (datetime(day.year, day.month, day.day, tzinfo=self._zone) - _EPOCH) // _MICROSECOND
 
 
+class _Cron(CronSim):
+    """A cron iterator that skips months without a matching day.
+
+    cronsim tests every day for up to 50 years. The matching days of a month depend only on its length and its
+    first weekday, so this class tests the days of at most 28 such months before it finds a match.
+    """
+
+    def __init__(self, expression: str, start: datetime) -> None:
+        super().__init__(expression, start)
+        self._has_match: dict[tuple[int, int], bool] = {}
+
+    def advance_month(self) -> None:
+        """Move to the next selected month that has a matching day, unless the current month is one.
+
+        Raises:
+            StopIteration: If there is no such month.
+        """
+        year, month = self.dt.year, self.dt.month
+        end_year = min(year + _SEARCH_YEARS + 1, MAXYEAR)
+        while month not in self.months or not self._has_matching_day(year, month):
+            year, month = (year, month + 1) if month < 12 else (year + 1, 1)
+            if year >= end_year:
+                raise StopIteration
+        if (year, month) != (self.dt.year, self.dt.month):
+            self.dt = datetime(year, month, 1, tzinfo=self.dt.tzinfo)
+
+    def _has_matching_day(self, year: int, month: int) -> bool:
+        shape = monthrange(year, month)
+        if shape not in self._has_match:
+            days = (date(year, month, day) for day in range(1, shape[1] + 1))
+            self._has_match[shape] = any(map(self.match_day, days))
+        return self._has_match[shape]
+
+
+@lru_cache(maxsize=256)
 def _parse_cron(expression: str, zone: tzinfo) -> CronSim:
-    """Parse a cron expression, or raise `InvalidTask` if it is invalid."""
+    """Parse a cron expression, or raise `InvalidTask` if it is invalid. Copy the result before iterating."""
     expression = _NAMED.get(expression.strip().lower(), expression)
     if len(expression.split()) != 5:
         raise InvalidTask("cron", f"must have five fields ({_FIELDS}), as in 0 9 * * MON")
     try:
-        return CronSim(expression, _EPOCH.astimezone(zone))
+        return _Cron(expression, _EPOCH.astimezone(zone))
     except CronSimError as problem:
         raise InvalidTask("cron", f"{problem}; the fields are {_FIELDS}, as in 0 9 * * MON") from None
 
@@ -315,7 +353,9 @@ def _zone(name: str) -> tzinfo:
         return ZoneInfo(name)
     except (KeyError, ValueError, OSError):
         known = _list_zones()
-        near = get_close_matches(name, known, n=1) or [one for one in known if one.endswith(f"/{name}")]
+        # A high cutoff lets difflib reject most names without comparing them in full.
+        near = get_close_matches(name, known, n=1, cutoff=0.8)
+        near = near or [one for one in known if one.endswith(f"/{name}")]
         hint = f"did you mean {near[0]}?" if near else "give one as Europe/Berlin"
         raise InvalidTask("time_zone", f"{name!r} is no time zone; {hint}") from None
 

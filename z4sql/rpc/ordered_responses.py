@@ -12,16 +12,16 @@ from z4sql.rpc.methods import Context
 from z4sql.rpc.request_memory import Holder
 
 STREAM_SHARE: Final = 4
-"""What a stream may have under way however many there are, and however large its items."""
+"""The number of requests that a stream may have in flight even if the shared window is full."""
 _STREAM_BYTES: Final = 4 << 20
-"""Of items for whose answers one stream waits: an answer has the payload, too.
+"""The size limit for the pending requests of one stream, whose responses repeat the payloads.
 
-More only in its `STREAM_SHARE`, while all together need little.
+A stream may exceed it within its `STREAM_SHARE`, as long as the shared memory is not scarce.
 """
 
 
 class Slot:
-    """The place of one answer in its stream."""
+    """The position of one response in its stream."""
 
     __slots__ = ("answer", "size")
 
@@ -31,7 +31,7 @@ class Slot:
 
 
 class Window:
-    """How many items may be under way at once, in equal parts for the streams that have any."""
+    """A limit on the requests in flight, which is divided equally among the active streams."""
 
     __slots__ = ("items", "size", "streams")
 
@@ -41,14 +41,14 @@ class Window:
 
 
 class OrderedResponses:
-    """Answers of a stream, given in the order of the requests."""
+    """The responses of one stream, which are written in request order."""
 
     def __init__(self, window: Window, holder: Holder) -> None:
-        """``window`` may be shared with other streams; ``holder`` is this one's."""
+        """Initialize the queue. Streams may share `window`, but `holder` belongs to this stream alone."""
         self._holder = holder
         self._slots: deque[Slot] = deque()
         self._bytes = 0
-        """Of the items that have a slot."""
+        """The total size of the open slots."""
         self._window = window
         self._under_way = 0
         self._room = asyncio.Event()
@@ -57,9 +57,9 @@ class OrderedResponses:
         self._failure: BaseException | None = None
 
     async def open(self, size: int) -> Slot:
-        """A place for the answer to one more item, of ``size`` bytes, once there is room."""
+        """Wait for capacity, and reserve the slot for the response to a request of `size` bytes."""
         self._holder.hold(size)
-        # Most of the time there is, and waiting for what is there costs as much as parsing the item.
+        # Check first: there is usually capacity, and awaiting a set event costs as much as parsing a request.
         while not self._has_room(size):
             self._room.clear()
             await self._room.wait()
@@ -92,17 +92,17 @@ class OrderedResponses:
             self._changed.set()
 
     def finish(self) -> None:
-        """No further requests come."""
+        """Record that no more requests will arrive."""
         self._finished = True
         self._changed.set()
 
     def fail(self, error: BaseException) -> None:
-        """An answer will never come."""
+        """Make `write` raise `error`, because a response will never be produced."""
         self._failure = error
         self._changed.set()
 
     async def write(self, context: Context, reading: Awaitable[None]) -> None:
-        """Write them as the client takes them, while ``reading`` opens more. Raises what `fail` was told."""
+        """Write responses as they become ready, while `reading` runs concurrently and opens their slots."""
         reader = call_task(reading)
         try:
             while True:

@@ -51,7 +51,7 @@ from z4sql.tasks.record import STATE_NAMES, State
 
 _NAMED_IN_ONE_GO: Final = 250
 RANGE_TIMEOUT_S: Final = 600.0
-"""How long a change of a range may take for a caller that sets no deadline."""
+"""The timeout of a bulk change if the caller sets no deadline."""
 _RANGE_KINDS: Final = {kind.name.lower(): kind for kind in RangeKind}
 _KINDS: Final = {kind.name.lower(): kind for kind in ChangeKind}
 
@@ -139,7 +139,7 @@ class TaskChanges:
         if request.task_ids:
             steps = self._named_steps(request, kind, wanted, context)
         else:
-            # What comes into the range while it is changed is changed, too; the caller's deadline ends it.
+            # Tasks that enter the range meanwhile are changed too, so only the deadline bounds the work.
             steps = self._steps(lo, hi, kind, wanted, context)
         try:
             async for changed in steps:
@@ -154,7 +154,7 @@ class TaskChanges:
         return pb.ChangeTasksResponse(changed=count).SerializeToString()
 
     async def delete_namespace(self, data: bytes, context: Context) -> bytes:
-        """Purge it until nothing is left, and forget it then."""
+        """Purge all tasks of a namespace, and then delete the namespace."""
         request = parse(pb.DeleteNamespaceRequest, data)
         passed = await self._forwarding.unary(Rpc.DELETE_NAMESPACE, data, context, RANGE_TIMEOUT_S)
         if passed is not None:
@@ -187,7 +187,7 @@ class TaskChanges:
     async def _steps(
         self, lo: bytes, hi: bytes, kind: RangeKind, states: frozenset[State], context: Context
     ) -> AsyncIterator[int]:
-        """Change a range of places in bounded commands; how many tasks each of them changed."""
+        """Change the tasks in a key range with bounded commands, and yield the count of each command."""
         place: bytes | None = lo
         while place is not None:
             step = RangeChange(place, hi, kind, states, RANGE_LIMIT_MAX)
@@ -202,9 +202,9 @@ class TaskChanges:
     async def _named_steps(
         self, request: pb.ChangeTasksRequest, kind: RangeKind, states: frozenset[State], context: Context
     ) -> AsyncIterator[int]:
-        """Change the tasks that are named, each as it was read here: how many, again and again.
+        """Change the tasks in ``task_ids`` in chunks, and yield the number changed in each chunk.
 
-        One that goes another way meanwhile is left alone.
+        Each change is conditional on the etag that was read, so a concurrently modified task is skipped.
         """
 
         async def changed(task: Task) -> bool:
@@ -224,7 +224,7 @@ class TaskChanges:
     async def _named(
         self, request: pb.ChangeTasksRequest, states: frozenset[State]
     ) -> AsyncIterator[list[Task]]:
-        """The tasks that ``request`` names, in one of ``states``, some at a time; without payloads."""
+        """Yield the tasks in ``task_ids`` that are in one of `states`, in chunks and without payloads."""
         ids = list(dict.fromkeys(request.task_ids))
         for at in range(0, len(ids), _NAMED_IN_ONE_GO):
             reader = self._open_reader()
@@ -236,7 +236,7 @@ class TaskChanges:
             await asyncio.sleep(0)
 
     async def _count(self, namespace: str, from_us: int, to_us: int, wanted: frozenset[State]) -> int:
-        """How many tasks a change would change, now."""
+        """Count the tasks in the range that are in one of the `wanted` states."""
         count, after = 0, None
         while True:
             page = self._open_reader().page(
@@ -283,7 +283,12 @@ class TaskChanges:
 
 
 def _check_named(request: pb.ChangeTasksRequest) -> None:
-    """:raises CallError: :raises InvalidTask: when tasks are named that cannot exist."""
+    """Validate the ``task_ids`` of a request.
+
+    Raises:
+        CallError: If the request also has a time range.
+        InvalidTask: If an ID is malformed.
+    """
     if not request.task_ids:
         return
     if request.HasField("from") or request.HasField("to"):
@@ -293,7 +298,7 @@ def _check_named(request: pb.ChangeTasksRequest) -> None:
 
 
 def _broken_off(error: CallError, count: int) -> CallError:
-    """A change of a range ended amid its steps: it may not be said any more that nothing was done."""
+    """Return the error for a bulk change that failed after it had changed `count` tasks."""
     return CallError(
         StatusCode.DEADLINE_EXCEEDED,
         f"broken off ({error.reason}) after {count} tasks were changed; ask again for the rest",
@@ -302,7 +307,11 @@ def _broken_off(error: CallError, count: int) -> CallError:
 
 
 def _change(request: pb.ChangeTaskRequest) -> TaskChange:
-    """What is asked for. :raises CallError:"""
+    """Convert a request to a `TaskChange`.
+
+    Raises:
+        CallError: INVALID_ARGUMENT if the change is missing or a field is invalid.
+    """
     name = request.WhichOneof("change")
     if name is None:
         raise invalid("change", f"is required: one of {', '.join(_KINDS)}")

@@ -39,9 +39,9 @@ from z4sql.tasks.record import LAST_ERROR_BYTES_MAX, RESULT_BYTES_MAX
 DELIVERIES_PER_MESSAGE_MAX: Final = 128
 OUTCOMES_PER_MESSAGE_MAX: Final = 500
 MESSAGE_BYTES: Final = 1 << 20
-"""A message ends behind the task that reaches it."""
+"""The target size of a response. The task that reaches it is the last one in the message."""
 UNANSWERED_MAX: Final = 20_000
-"""Settlements that may be under way or unread; then the consumer is not read from."""
+"""The number of pending or unsent settlements at which the server stops reading from the consumer."""
 SESSION_BYTES_MIN: Final = 16
 SESSION_BYTES_MAX: Final = 64
 _BEGUN_PER_STEP: Final = 500
@@ -72,7 +72,7 @@ class ConsumeService:
 
 
 class ConsumeStream:
-    """``own_address``: where clients reach this leader. ``on_sent`` is told namespace and count."""
+    """One Consume call on the leader, which connects the gRPC stream to a consumer of the dispatcher."""
 
     def __init__(
         self,
@@ -82,7 +82,15 @@ class ConsumeStream:
         on_sent: Callable[[str, int], None],
         start_field: str = "start.",
     ) -> None:
-        """``start_field``: where errors say that the fields of a start stand."""
+        """Initialize the stream.
+
+        Args:
+            dispatcher: The dispatcher that leases tasks to the consumer.
+            own_address: The service address of this leader, which is reported to the client.
+            context: The context of the call.
+            on_sent: Called with a namespace and the number of its tasks that were sent.
+            start_field: The prefix for the fields of ConsumeStart in error messages.
+        """
         self._start_field = start_field
         self._on_sent = on_sent
         self._dispatcher = dispatcher
@@ -92,11 +100,16 @@ class ConsumeStream:
         self._room = asyncio.Event()
         self._room.set()
         self._settled: deque[bytes] = deque()
-        """Outcomes, each as a field of a ConsumeResponse."""
+        """The unsent settlement results, each encoded as a field of a ConsumeResponse."""
         self._unanswered = 0
 
     async def run(self) -> None:
-        """Until the consumer or the leadership ends. :raises CallError:"""
+        """Serve the stream until the client closes its side and all of its settlements are confirmed.
+
+        Raises:
+            CallError: If a message is invalid, the session is taken over, or this peer stops being the
+                leader.
+        """
         data = await self._context.read()
         if not isinstance(data, bytes):
             return
@@ -121,7 +134,7 @@ class ConsumeStream:
             consumer.leave(broken=broken)
 
     async def _read(self, consumer: Consumer) -> None:
-        """Take in what the consumer says, until it says no more."""
+        """Process the messages of the client until it closes its side of the stream."""
         while isinstance(data := await self._context.read(), bytes):
             request = parse(pb.ConsumeRequest, data)
             if request.HasField("start"):
@@ -252,7 +265,7 @@ class ConsumeStream:
         self._end.wake.set()
 
     async def _write(self, consumer: Consumer) -> None:
-        """Send deliveries and outcomes as there are any; returns when the consumer has said its last word."""
+        """Send deliveries and settlement results until the client has finished and no result is pending."""
         while True:
             self._end.wake.clear()
             while consumer.has_ready or self._settled:
@@ -277,7 +290,21 @@ class ConsumeStream:
 def registered(
     dispatcher: Dispatcher, start: pb.ConsumeStart, claim: Claim, end: StreamEnd, start_field: str
 ) -> Consumer:
-    """A consumer as ``start`` asks for it; ``start_field``: as for a `ConsumeStream`. :raises CallError:"""
+    """Validate a ConsumeStart and register its consumer with the dispatcher.
+
+    Args:
+        dispatcher: The dispatcher of this peer.
+        start: The namespaces, name and lease duration of the consumer.
+        claim: The session and the leases that the consumer resumes.
+        end: Receives the notifications of the dispatcher.
+        start_field: The prefix for the fields of `start` in error messages.
+
+    Returns:
+        The registered consumer.
+
+    Raises:
+        CallError: If a field is invalid, this peer is not the leader, or the session has a newer stream.
+    """
     name = start.consumer or f"consumer-{uuid.uuid4().hex[:12]}"
     if start.lease_ms and not LEASE_MS_MIN <= start.lease_ms <= LEASE_MS_MAX:
         raise invalid(
@@ -299,13 +326,17 @@ def registered(
 
 
 def check_session(session: bytes, field: str) -> None:
-    """:raises CallError: it is too short to be nobody else's, or too long."""
+    """Validate the length of a session ID, which must be long enough to be unique.
+
+    Raises:
+        CallError: INVALID_ARGUMENT for `field` if the ID is too short or too long. An empty ID is valid.
+    """
     if session and not SESSION_BYTES_MIN <= len(session) <= SESSION_BYTES_MAX:
         raise invalid(field, f"must have {SESSION_BYTES_MIN} to {SESSION_BYTES_MAX} bytes")
 
 
 def _claim(start: pb.ConsumeStart) -> Claim:
-    """:raises CallError: naming what is wrong with it."""
+    """Return the session and leases that a consumer resumes, or raise `CallError` if they are invalid."""
     check_session(start.session, "start.session")
     if start.session and not start.session_stream:
         raise invalid("start.session_stream", "must count the session's streams from 1")
@@ -321,7 +352,7 @@ def _taken_over() -> CallError:
 
 
 class StreamEnd:
-    """Wakes whoever writes to the stream, for whatever there is to do, and tells whether it is to end."""
+    """Wakes the writer of a stream when it has work, and tracks whether the stream must close."""
 
     def __init__(self) -> None:
         self.wake = asyncio.Event()
@@ -339,12 +370,16 @@ class StreamEnd:
         self.wake.set()
 
     def ends_with(self, reading: asyncio.Task[None]) -> None:
-        """Once ``reading`` is over the client has said its last word."""
+        """Treat the completion of `reading` as the end of the client's input."""
         self._reading = reading
         reading.add_done_callback(self._on_read)
 
     def has_come(self) -> bool:
-        """Whether the client has said its last word. :raises CallError: when this peer ends the stream."""
+        """Return True if the client has closed its side of the stream.
+
+        Raises:
+            CallError: If the dispatcher closed the consumer, or if a message of the client was rejected.
+        """
         match self._closing:
             case None:
                 pass
@@ -367,12 +402,12 @@ class StreamEnd:
         return True
 
     def cancel(self) -> None:
-        """Read no more."""
+        """Stop reading from the client."""
         if self._reading is not None:
             self._reading.cancel()
 
     def _on_read(self, reading: asyncio.Task[None]) -> None:
         if not reading.cancelled():
-            # Marks it as seen, should nobody wait for it any more.
+            # Retrieve the exception, so that asyncio does not log it if the writer has already exited.
             reading.exception()
         self.wake.set()

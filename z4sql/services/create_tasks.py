@@ -36,25 +36,25 @@ from z4sql.tasks.model import (
 T = TypeVar("T")
 
 STREAMS_WINDOW: Final = 768
-"""Items that may be under way at once, shared by all streams; then senders are held back.
+"""The maximum number of streamed creates in flight on all streams, beyond which backpressure applies.
 
-Whoever creates beside streams that flood waits for all of theirs.
+It also bounds the number of creates that a unary create waits for while streams saturate the peer.
 """
 CREATES_BYTES_MAX = 256 << 20
-"""Of all batches and streamed tasks that are under way, and of answers that their clients have not taken."""
+"""The memory limit for batches and streamed creates in flight, including their unread responses."""
 _STREAM_BATCHES: Final = 8
 _LAST_WORDS_S: Final = 0.1
 _UNREAD: Final = pb.CreateTaskRequest()
 
 
 class StreamItems(NamedTuple):
-    """What a stream of creates consists of; ``method`` counts them."""
+    """The item format of a create stream. `method` is the label under which its tasks are counted."""
 
     method: str
     request_of: Callable[[bytes], bytes] = lambda data: data
-    """Makes an encoded CreateTaskRequest of an item."""
+    """Converts an encoded item to an encoded CreateTaskRequest."""
     error_of: Callable[[CallError], CallError] = lambda error: error
-    """Names fields as the item does."""
+    """Converts an error so that it uses the field names of the item."""
 
 
 class TaskCreates:
@@ -69,10 +69,14 @@ class TaskCreates:
         on_stream: Callable[[Context], Callable[[str], None]],
         clock_us: Callable[[], int],
     ) -> None:
-        """``on_created`` is told method, namespace and count of the tasks that were created through here.
+        """Initialize the handlers. They take callbacks because they are on the hot path.
 
-        ``on_batch``: of each batch, how many by their namespaces, and its call. ``on_stream`` gives what is
-        told the namespace of each task that a stream creates. ``clock_us``: the cluster's.
+        Args:
+            creator: Commits the tasks, locally or through the leader.
+            on_created: Called with the method, the namespace and the number of tasks that this peer accepted.
+            on_batch: Called for each batch with its task counts by namespace and the context of its call.
+            on_stream: Called for each stream. It returns a function that receives the namespace of each task.
+            clock_us: Returns the wall-clock time of the cluster.
         """
         self._clock_us = clock_us
         self._on_batch = on_batch
@@ -94,7 +98,17 @@ class TaskCreates:
         self.create_one(data, headers, "CreateTask", answer)
 
     def create_one(self, data: bytes, headers: CallHeaders, method: str, answer: Answer) -> None:
-        """Answer with the encoded CreateTaskResponse, in time; counted as ``method``. :raises CallError:"""
+        """Create one task, and pass the response or the error to `answer` by the caller's deadline.
+
+        Args:
+            data: An encoded CreateTaskRequest.
+            headers: The headers of the call, which hold its deadline.
+            method: The label under which the task is counted.
+            answer: Called once with an encoded CreateTaskResponse or an error.
+
+        Raises:
+            CallError: If the request is rejected immediately. In that case, `answer` is not called.
+        """
         request = parse(pb.CreateTaskRequest, data)
         is_over = False
 
@@ -132,7 +146,7 @@ class TaskCreates:
         await self.create_stream(context, StreamItems("CreateTaskStream"))
 
     async def create_stream(self, context: Context, items: StreamItems) -> None:
-        """Items are answered in order while later ones are under way; a bad item does not end the stream."""
+        """Serve a stream of creates, responding in request order. An invalid item does not close it."""
         tell = self._on_stream(context)
 
         def created(namespace: str) -> None:
@@ -144,7 +158,11 @@ class TaskCreates:
 
     @asynccontextmanager
     async def _answers(self, window: Window) -> AsyncIterator[OrderedResponses]:
-        """Of a stream. :raises CallError: it took none for longer than all others, who need its memory."""
+        """Provide the response queue of one stream.
+
+        Raises:
+            CallError: If memory is exhausted and this stream has left its responses unread the longest.
+        """
         with self._memory.holder() as holder:
             async with holder.yielding(_gave_way()):
                 yield OrderedResponses(window, holder)
@@ -199,7 +217,7 @@ class TaskCreates:
 
     async def create_tasks(self, data: bytes, context: Context) -> bytes:
         with self._memory.holder() as holder:
-            async with holder.yielding(busy()):  # not once it has begun
+            async with holder.yielding(busy()):  # A batch that has started is never evicted.
                 holder.hold(len(data))
             if is_forwarded(context):
                 return await _within(call_task(self._creator.lead_batch(data)), context)
@@ -209,7 +227,7 @@ class TaskCreates:
         return answer.data
 
     async def create_tasks_stream(self, context: Context) -> None:
-        """Batches, answered in order, several under way."""
+        """Serve a stream of batches. Several batches run concurrently, and responses are sent in order."""
         batches: set[asyncio.Task[None]] = set()
         async with self._answers(Window(_STREAM_BATCHES)) as answers:
             try:
@@ -221,7 +239,7 @@ class TaskCreates:
     async def _read_batches(
         self, context: Context, answers: OrderedResponses, batches: set[asyncio.Task[None]]
     ) -> None:
-        """``batches``: those under way. What ends the reading does not end them: they are answered."""
+        """Start each received batch and track it in `batches`. Started batches outlive this method."""
 
         def ended(batch: asyncio.Task[None]) -> None:
             batches.discard(batch)
@@ -255,7 +273,7 @@ class TaskCreates:
 
 
 def _refused_batch(data: bytes, error: CallError) -> bytes:
-    """The answer in which every task has the error of its batch."""
+    """Return an encoded CreateTasksResponse that reports `error` for every task of the batch."""
     count = 0 if error.reason == MALFORMED else len(pb.CreateTasksRequest.FromString(data).tasks)
     return pb.CreateTasksResponse(results=[refused_result(error)] * count).SerializeToString()
 
@@ -270,9 +288,9 @@ def _gave_way() -> CallError:
 
 
 async def _within(future: asyncio.Future[T], context: Context) -> T:
-    """Wait for ``future`` until the caller's deadline, or ours when the caller has none.
+    """Wait for `future` until shortly after the deadline of the call.
 
-    And a moment longer: it knows whether anything was done.
+    The grace period lets the operation report its own timeout, which can state that nothing was written.
     """
     try:
         return await asyncio.wait_for(future, time_left(context) + _LAST_WORDS_S)

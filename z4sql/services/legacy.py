@@ -1,4 +1,9 @@
-"""The RPCs of the original Go API: GetTaskStream, Pull, Push, PushStream, Get and Delete."""
+"""The RPCs of the original Go API: GetTaskStream, Pull, Push, PushStream, Get and Delete.
+
+Their delivery streams carry bare tasks, so the server manages the credit and acks refer to task IDs. In the
+form without acks, the server acks each task after writing it, and tasks in flight are lost if the client
+disconnects. In the form with acks, a task is redelivered if its lease expires before the ack.
+"""
 
 from __future__ import annotations
 
@@ -35,10 +40,10 @@ from z4sql.tasks.lifecycle import SettleKind
 from z4sql.tasks.model import checked_namespace, id_place
 
 OPEN_TASKS_MAX: Final = 256
-"""Tasks that a client may have open at once."""
+"""The maximum number of unacknowledged tasks on one stream."""
 _PUSH_FIELDS: Final = {"namespace": "queue", "deliver_at": "schedule_time"}
 NextAck = Callable[[], Awaitable[tuple[str, str] | None]]
-"""Waits for a client's next acknowledgement: namespace and task id; None when no more will come."""
+"""Waits for the next ack and returns its namespace and task ID, or None at the end of the stream."""
 
 _log = structlog.get_logger()
 
@@ -70,7 +75,7 @@ class LegacyQueue:
         methods.unary(Rpc.DELETE, self.delete)
 
     async def get_task_stream(self, context: Context) -> None:
-        """The first message tells the form."""
+        """Stream the due tasks of a namespace. The first message determines whether the client sends acks."""
         if await self._forwarding.stream(Rpc.GET_TASK_STREAM, context):
             return
         data = await context.read()
@@ -121,7 +126,7 @@ class LegacyQueue:
         def pushed(result: bytes | CallError) -> None:
             answer(_push_error(result) if isinstance(result, CallError) else result)
 
-        # Both answers have the task in field 1 and forwarded_to in field 2.
+        # Both responses have the task in field 1 and forwarded_to in field 2.
         try:
             self._creates.create_one(request.SerializeToString(), headers, "Push", pushed)
         except CallError as error:
@@ -141,7 +146,7 @@ class LegacyQueue:
         return await self._reads.get_task(request.SerializeToString(), context)
 
     async def delete(self, data: bytes, context: Context) -> bytes:
-        """Forget a task; one that is not there is as good as deleted."""
+        """Delete a task. The call also succeeds if the task does not exist."""
         asked = parse(pb.TaskDeletion, data)
         reference = self._reference(asked.reference, context)
         change = pb.ChangeTaskRequest(
@@ -177,9 +182,11 @@ class LegacyQueue:
 
 
 def queue_of(context: CallHeaders) -> str | None:
-    """The namespace that the call's metadata name; None when they name none.
+    """Return the namespace in the metadata of a call, or None if there is none.
 
-    :raises CallError: when they name several, or one that metadata cannot carry to the leader.
+    Raises:
+        CallError: INVALID_ARGUMENT if there are several, or if the name is not printable ASCII and so cannot
+            be forwarded to the leader.
     """
     found = [value for key, value in context.invocation_metadata() or () if key in NAMESPACE_KEYS]
     if not found:
@@ -193,7 +200,7 @@ def queue_of(context: CallHeaders) -> str | None:
 
 
 def created_request(request: pb.PushTaskRequest, namespace: str | None) -> pb.CreateTaskRequest:
-    """A push as a create; ``namespace`` is that of the metadata, for requests that name none."""
+    """Convert a push to a create. `namespace` comes from the metadata and applies if ``queue`` is empty."""
     created = pb.CreateTaskRequest(
         request_id=request.request_id,
         namespace=request.queue or namespace or "",
@@ -207,13 +214,13 @@ def created_request(request: pb.PushTaskRequest, namespace: str | None) -> pb.Cr
 
 
 def _push_error(error: CallError) -> CallError:
-    """``error`` of a create, with the field as a push has it."""
+    """Rename the field in the error of a create to its counterpart in PushTaskRequest."""
     field = _PUSH_FIELDS.get(error.field)
     return error if field is None else invalid(field, error.message.removeprefix(f"{error.field}: "))
 
 
 class TaskStream:
-    """``on_sent`` is told how many tasks were sent."""
+    """One GetTaskStream or Pull call on the leader."""
 
     def __init__(
         self,
@@ -224,7 +231,15 @@ class TaskStream:
         next_ack: NextAck | None,
         on_sent: Callable[[int], None],
     ) -> None:
-        """``next_ack`` None: a task is done once it was sent."""
+        """Initialize the stream.
+
+        Args:
+            dispatcher: The dispatcher that leases tasks to the stream.
+            namespace: The namespace to consume.
+            context: The context of the call.
+            next_ack: The source of the client's acks, or None to ack each task as soon as it is sent.
+            on_sent: Called with the number of tasks that were sent.
+        """
         self._dispatcher = dispatcher
         self._namespace = namespace
         self._context = context
@@ -232,10 +247,14 @@ class TaskStream:
         self._on_sent = on_sent
         self._end = StreamEnd()
         self._open: dict[str, int] = {}
-        """Tokens of what waits for its acknowledgement, by task id."""
+        """The lease tokens of the unacknowledged tasks, by task ID."""
 
     async def run(self) -> None:
-        """Until the client or the leadership ends. :raises CallError:"""
+        """Serve the stream until the client closes it.
+
+        Raises:
+            CallError: If the namespace is invalid, or if this peer stops being the leader.
+        """
         try:
             checked_namespace(self._namespace)
         except InvalidTask as problem:
@@ -294,7 +313,7 @@ class TaskStream:
         self._end.on_closed(why)
 
     def on_lost(self, lease: TaskLease) -> None:
-        """The lease ended: the task comes again, here or to another."""
+        """Restore the credit of an expired lease. The task is redelivered to this or another consumer."""
         if self._open.get(lease.task_id) == lease.token:
             del self._open[lease.task_id]
         self._consumer.add_credit(1)

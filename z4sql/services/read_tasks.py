@@ -35,15 +35,15 @@ PAGE_SIZE: Final = 100
 PAGE_SIZE_MAX: Final = 1_000
 PAYLOADS_PER_PAGE_MAX: Final = 64
 WAIT_MS_MAX: Final = 60_000
-"""For a call that waits: proxies give up on longer ones."""
+"""The maximum duration of a long poll. Proxies tend to close calls that take longer."""
 ANSWER_S: Final = 0.25
-"""So much before a caller's deadline such a call is answered."""
+"""How long before the caller's deadline a long poll responds."""
 _WAIT_S_MIN: Final = 0.01
 _WAIT_S_MAX: Final = 1.0
 _WAIT_SHARE: Final = 0.1
-"""Of the time that was waited, until the next look."""
+"""The polling interval of WaitTask, as a fraction of the time that the call has waited so far."""
 _LOOKS_A_SECOND: Final = 2_000
-"""Of all calls that wait: each takes some 50 us."""
+"""The maximum polling rate of all WaitTask calls together. One poll takes about 50 microseconds."""
 _STATES: Final = {name: State(number) for number, name in enumerate(STATE_NAMES)}
 
 
@@ -66,7 +66,11 @@ class TaskReads:
         return task_message(await self.find(request, context)).SerializeToString()
 
     async def find(self, request: pb.GetTaskRequest, context: CallHeaders) -> Task:
-        """The task that ``request`` names. :raises CallError: as `Forwarding.find`, and `read_task`."""
+        """Return the requested task. A linearizable request first waits for this peer to catch up.
+
+        Raises:
+            CallError: If `read_task` fails, or if this peer cannot confirm that its replica is up to date.
+        """
 
         def read() -> Task:
             return read_task(opened(self._state.reader()), request, self._clock.now_us())
@@ -77,7 +81,7 @@ class TaskReads:
         return read()
 
     async def wait_task(self, data: bytes, context: Context) -> bytes:
-        """Looks at the state that is applied here, less often the longer it takes."""
+        """Poll the local replica at growing intervals until the task finishes or the wait time elapses."""
         request = parse(pb.WaitTaskRequest, data)
         if request.wait_ms > WAIT_MS_MAX:
             raise invalid("wait_ms", f"must not exceed {WAIT_MS_MAX}: call again")
@@ -129,12 +133,22 @@ class TaskReads:
 
 
 def pause_s(waited_s: float, waiting: int) -> float:
-    """How long a call that waits for a task's end sleeps until it looks again; ``waiting``: such calls."""
+    """Return the next polling interval of a WaitTask call, given that `waiting` such calls are open."""
     return max(min(max(waited_s * _WAIT_SHARE, _WAIT_S_MIN), _WAIT_S_MAX), waiting / _LOOKS_A_SECOND)
 
 
 def read_task(reader: TaskReader, request: pb.GetTaskRequest, clock_us: int) -> Task:
-    """``clock_us``: what the cluster's clock shows. :raises CallError: there is no such task, nor can be."""
+    """Read a task from the local replica. For a scheduled task, also report the limit that blocks it.
+
+    Args:
+        reader: The reader of the local replica.
+        request: The namespace and ID of the task.
+        clock_us: The wall-clock time of the cluster.
+
+    Raises:
+        CallError: INVALID_ARGUMENT if the namespace or ID is invalid, or NOT_FOUND if the task does not
+            exist.
+    """
     try:
         task = reader.get(request.namespace, request.task_id)
     except InvalidTask as error:
@@ -153,9 +167,9 @@ def read_task(reader: TaskReader, request: pb.GetTaskRequest, clock_us: int) -> 
 
 
 def _held_up_by(reader: TaskReader, task: Task, now_us: int) -> str:
-    """What keeps a task from starting once it is due, in words; empty when nothing does.
+    """Describe the limit that prevents a due task from starting, or return an empty string.
 
-    ``now_us``: the count. A rate is in the way only until the next start is allowed.
+    `now_us` is monotonic cluster time. A rate limit blocks the task only until the next permitted start.
     """
     settings = reader.settings(task.namespace) or NamespaceSettings()
     if (lane := reader.lane_of(task)) is not None:
@@ -187,7 +201,11 @@ def _held_up_by(reader: TaskReader, task: Task, now_us: int) -> str:
 
 
 def states_of(names: object) -> frozenset[State]:
-    """States by their names. :raises CallError: naming the one that is none."""
+    """Convert state names to states.
+
+    Raises:
+        CallError: INVALID_ARGUMENT if a name is unknown.
+    """
     found = set()
     for name in names:  # type: ignore[attr-defined]  # protobuf's containers carry no common type
         if name not in _STATES:
@@ -197,7 +215,11 @@ def states_of(names: object) -> frozenset[State]:
 
 
 def time_range(request: pb.ListTasksRequest | pb.ChangeTasksRequest) -> tuple[int, int]:
-    """``[from, to)`` in microseconds. Python keeps `from` for itself."""
+    """Return the half-open range of delivery times that a request selects, in microseconds.
+
+    Raises:
+        CallError: INVALID_ARGUMENT if a bound is out of range or ``to`` is before ``from``.
+    """
     from_us, to_us = DELIVER_AT_MIN_US, DELIVER_AT_MAX_US + 1
     if request.HasField("from"):
         from_us = instant_us(getattr(request, "from"))

@@ -33,18 +33,19 @@ from z4sql.tasks.model import METADATA_BYTES_MAX, METADATA_PAIRS_MAX, PAYLOAD_BY
 
 COMMAND_TASKS_MAX: Final = 1_000
 GATHERED_TASKS_MAX: Final = 256
-"""Then single tasks wait no longer: a third of what streams may have under way.
+"""The number of buffered creates at which a command is proposed immediately.
 
-One such group is on its way to the other peers, one waits for its turn, and one gathers.
+It is a third of the window of the create streams, so that one group can be replicating, one can be queued and
+one can be filling.
 """
 _TASK_BYTES_MAX = PAYLOAD_BYTES_MAX + (64 << 10)
-"""No valid task is larger; on its way to the leader it would have the tasks refused that go with it."""
+"""An upper bound on the size of a valid request. Forwarding a larger one could fail its whole batch."""
 _NOTHING_DONE = frozenset({StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED})
 
 
 @dataclass(slots=True)
 class _Single:
-    """One task that waits for its place in a command."""
+    """One create that is waiting to be added to a command."""
 
     data: bytes
     request: pb.CreateTaskRequest
@@ -70,14 +71,22 @@ class Creator:
     def create(
         self, data: bytes, request: pb.CreateTaskRequest, done: Done, *, pipelined: bool = False
     ) -> ForLeader | None:
-        """Create one task; ``data`` is the encoded ``request``. ``done`` is called once, not from here.
+        """Create one task, locally on the leader or through the forwarder on a follower.
 
-        What is returned can be withdrawn, where another peer leads.
+        A command costs far more than a task, so all creates that arrive in one loop iteration share a
+        command. A busy loop collects them for longer.
 
-        What arrives within one turn of the loop, or while a busy loop lets tasks gather, is one command: a
-        command costs far more than a task. ``pipelined``: its sender does not wait for the answer.
+        Args:
+            data: The encoded form of `request`.
+            request: The task to create.
+            done: Called once with the result.
+            pipelined: True if the client sends further requests without waiting for the response.
 
-        :raises CallError: when it is refused at once; ``done`` is not called then.
+        Returns:
+            On a follower, the queued request, which can be withdrawn. On the leader, None.
+
+        Raises:
+            CallError: If the request is rejected immediately. In that case, `done` is not called.
         """
         if len(data) > _TASK_BYTES_MAX:
             raise _too_large(request)
@@ -111,7 +120,7 @@ class Creator:
                 _tell(singles, command, result)
                 return
             if isinstance(result, PayloadTooLarge) and len(singles) > 1:
-                # Metadata may be larger in the log than on the way.
+                # Metadata can take more space in the log than in the request.
                 middle = len(singles) // 2
                 self._propose(singles[:middle])
                 self._propose(singles[middle:])
@@ -130,7 +139,7 @@ class Creator:
             ended(error)
 
     def _retry_or_fail(self, single: _Single, error: RaftError) -> None:
-        """In no log, or safe to repeat under its request id: whoever leads now carries it out."""
+        """Send a failed create to the current leader if it was never appended or has a request ID."""
         tried = isinstance(error, OutcomeUnknown)
         try:
             if isinstance(error, NotLeader) or (tried and single.request.request_id != ""):
@@ -141,9 +150,10 @@ class Creator:
             single.done(undecided() if tried else problem)
 
     async def create_batch(self, data: bytes, timeout_s: float) -> BatchAnswer:
-        """Carry out an encoded CreateTasksRequest.
+        """Execute an encoded CreateTasksRequest, forwarding it to the leader if necessary.
 
-        :raises CallError: when the batch as a whole was refused, or it is not known to be carried out.
+        Raises:
+            CallError: If the whole batch is rejected or its outcome is unknown.
         """
         tried = False
         if self._forwarding.leads:
@@ -158,7 +168,7 @@ class Creator:
         request = parse(pb.CreateTasksRequest, data)
         _check_batch(request, len(data))
         if not request.request_id:
-            # So that it can be sent to the leader twice. Equal batches are different ones all the same.
+            # The ID makes resending safe. It is random because identical batches are distinct requests.
             request.request_id = uuid.uuid4().hex
             data = request.SerializeToString()
         response, address = await self._forwarder.send(data, timeout_s, tried=tried)
@@ -168,7 +178,7 @@ class Creator:
         )
 
     async def lead_batch(self, data: bytes) -> bytes:
-        """As `create_batch`, for a call that another peer passed on: never passed on again."""
+        """Execute a batch that another peer forwarded. It is never forwarded a second time."""
         if not self._forwarding.leads:
             raise no_leader()
         return (await self._lead(data)).data
@@ -202,7 +212,7 @@ class Creator:
 
 
 def _too_large(request: pb.CreateTaskRequest) -> CallError:
-    """What is too large about a request."""
+    """Return an error that names the oversized field of a request."""
     if (
         len(request.metadata) <= METADATA_PAIRS_MAX
         and (size := _measure_metadata(request)) > METADATA_BYTES_MAX
@@ -238,7 +248,7 @@ def _check_batch(request: pb.CreateTasksRequest, size_bytes: int) -> None:
 
 
 def _after_a_try(done: Done) -> Done:
-    """Nobody may say any more that nothing was done."""
+    """Wrap `done` for a retry, so that it never reports "nothing was done" after an unknown outcome."""
 
     def ended(made: Made | CallError) -> None:
         # A quota error is final: the request ID was looked up first, so the earlier try was not applied.
@@ -249,7 +259,7 @@ def _after_a_try(done: Done) -> Done:
 
 
 def _tell(singles: list[_Single], command: CreateCommand, result: bytes | None) -> None:
-    """Give everybody the outcome of the command that held their tasks."""
+    """Report the result of a command to each create in it."""
     created = command.outcome(result)
     for position, single in enumerate(singles):
         problem = created.problems.get(position)
@@ -259,7 +269,7 @@ def _tell(singles: list[_Single], command: CreateCommand, result: bytes | None) 
 
 
 def new_task(request: pb.CreateTaskRequest) -> NewTask:
-    """The task that a request asks for; what is wrong with it is found when the command is built."""
+    """Convert a request to a `NewTask`. The command builder validates it later."""
     return NewTask(
         request.namespace,
         request.metadata,
@@ -279,7 +289,10 @@ def new_task(request: pb.CreateTaskRequest) -> NewTask:
 
 
 def cut(sizes: Sequence[int], tasks_max: int) -> Iterator[tuple[int, int]]:
-    """Ranges ``[lo, hi)`` of tasks with these encoded sizes, of at most ``tasks_max`` and `GROUP_BYTES`."""
+    """Split tasks with the given encoded sizes into half-open index ranges, one for each command.
+
+    A range ends when it has `tasks_max` tasks or has reached `GROUP_BYTES`.
+    """
     lo = size = 0
     for at, of_task in enumerate(sizes):
         if at - lo >= tasks_max or size >= GROUP_BYTES:

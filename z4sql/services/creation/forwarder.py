@@ -24,11 +24,14 @@ from z4sql.rpc.forwarding import Forwarding, LeaderAnswer
 from z4sql.rpc.messages import varint
 
 FORWARDED_TASKS_MAX: Final = 500
-"""Of a batch that this peer makes of single creates for the leader."""
+"""The maximum number of individual creates that are forwarded in one batch."""
 
 
 GROUP_BYTES: Final = 4 << 20
-"""A group ends with the task that reaches it: the log takes commands of up to 8 MiB, a peer calls of 16."""
+"""The target size of a batch. The task that reaches it is the last one in the batch.
+
+The log accepts commands of up to 8 MiB, and a peer accepts requests of up to 16 MiB.
+"""
 _BATCHES_IN_FLIGHT_MAX: Final = 2
 _QUEUED_TASKS_MAX: Final = 100_000
 _QUEUED_BYTES_MAX: Final = 64 << 20
@@ -45,12 +48,12 @@ _TASKS_TAG = bytes([pb.CreateTasksRequest.DESCRIPTOR.fields_by_name["tasks"].num
 
 @dataclass(slots=True)
 class Made:
-    """A created task's id, and the leader's address when it was made there."""
+    """A successful create. `forwarded_to` is the address of the leader if the create was forwarded."""
 
     task_id: str
     forwarded_to: str = ""
     etag: str = ""
-    """Empty when an earlier call created it."""
+    """The etag of the new task, or an empty string if an earlier call created the task."""
 
 
 Done = Callable[[Made | CallError], None]
@@ -58,29 +61,29 @@ Done = Callable[[Made | CallError], None]
 
 @dataclass(slots=True)
 class ForLeader:
-    """A task that waits for a leader, at another peer."""
+    """A create that a follower has queued for the leader."""
 
     data: bytes
-    """Its encoded CreateTaskRequest."""
+    """The encoded CreateTaskRequest."""
     done: Done
     is_sent: bool = False
     is_withdrawn: bool = False
 
     def withdraw(self) -> bool:
-        """Never send it, unless that was done; whether it was not."""
+        """Cancel the create and return True, or return False if it has already been sent."""
         self.is_withdrawn = not self.is_sent
         return self.is_withdrawn
 
 
 class _Withdrawn(Exception):
-    """Some tasks of a batch are not to be sent any more."""
+    """A create in the batch was withdrawn, so the batch must be rebuilt."""
 
 
 class Forwarder:
-    """Sends single tasks in batches, and whole batches as they are, to whoever leads."""
+    """Sends creates to the current leader. Individual creates are combined into batches."""
 
     def __init__(self, forwarding: Forwarding, lead: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """``lead`` carries an encoded CreateTasksRequest out on this peer, should it become the leader."""
+        """Initialize the forwarder. `lead` executes an encoded batch locally if this peer becomes leader."""
         self._forwarding = forwarding
         self._lead = lead
         self._queue: deque[ForLeader] = deque()
@@ -88,9 +91,10 @@ class Forwarder:
         self._in_flight: set[asyncio.Task[None]] = set()
 
     def add(self, request: bytes, done: Done) -> ForLeader:
-        """Queue one encoded CreateTaskRequest.
+        """Queue one encoded CreateTaskRequest. `done` is called once with its result.
 
-        :raises CallError: RESOURCE_EXHAUSTED when the queue is full.
+        Raises:
+            CallError: RESOURCE_EXHAUSTED if the queue is full.
         """
         if len(self._queue) >= _QUEUED_TASKS_MAX or self._queued_bytes >= _QUEUED_BYTES_MAX:
             raise CallError(
@@ -113,13 +117,20 @@ class Forwarder:
         tried: bool = False,
         on_led: Callable[[], None] = lambda: None,
     ) -> LeaderAnswer:
-        """Carry out an encoded CreateTasksRequest; no address when that was done here.
+        """Execute a batch on the leader, and retry it if the leader changes.
 
-        ``request`` must carry a request id. ``tried``: it may have been carried out already. ``on_led`` is
-        called whenever there is a leader, who gets it next.
+        Args:
+            request: An encoded CreateTasksRequest. It must have a request ID.
+            timeout_s: The time limit for all attempts together.
+            tried: True if an earlier attempt may have been applied.
+            on_led: Called before each attempt, once a leader is known.
 
-        :raises CallError: as the leader said; UNAVAILABLE when there was none in time; that the outcome is
-            unknown when a leader may have carried it out and did not say so in time.
+        Returns:
+            The response and the address of the leader. The address is empty if this peer executed the batch.
+
+        Raises:
+            CallError: The leader's error, UNAVAILABLE if no leader was found in time, or ``OUTCOME_UNKNOWN``
+                if a leader may have applied the batch without confirming it.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
@@ -159,7 +170,7 @@ class Forwarder:
             sending.add_done_callback(self._sent)
 
     def _take(self) -> list[ForLeader]:
-        """What goes next, as one batch."""
+        """Remove the next batch from the queue."""
         batch: list[ForLeader] = []
         size = 0
         while self._queue and len(batch) < FORWARDED_TASKS_MAX and size < GROUP_BYTES:
@@ -193,7 +204,7 @@ class Forwarder:
             return
         except CallError as error:
             if error.reason == TOO_LARGE and len(batch) > 1:
-                # Metadata may be larger in the log than on the way.
+                # Metadata can take more space in the log than in the request.
                 middle = len(batch) // 2
                 await asyncio.gather(self._run(batch[:middle]), self._run(batch[middle:]))
                 return
@@ -210,14 +221,14 @@ class Forwarder:
 
 
 def _outcome(result: pb.CreateTaskResult, forwarded_to: str) -> Made | CallError:
-    """A leader's answer to one task."""
+    """Convert the leader's result for one task."""
     if not result.status:
         return Made(result.task_id, forwarded_to, result.etag)
     return CallError(_CODES[result.status], result.message, reason=result.reason, field=result.field)
 
 
 def batch_request(request_id: str, requests: list[bytes]) -> bytes:
-    """An encoded CreateTasksRequest made of encoded CreateTaskRequests."""
+    """Build an encoded CreateTasksRequest from encoded CreateTaskRequests without decoding them."""
     parts = [pb.CreateTasksRequest(request_id=request_id, with_etags=True).SerializeToString()]
     for request in requests:
         parts += (_TASKS_TAG, varint(len(request)), request)

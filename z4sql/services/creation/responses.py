@@ -34,7 +34,7 @@ _ETAG_HEAD = pb.CreateTaskResult(etag="e" * 16).SerializeToString()[:-16]
 
 
 class BatchAnswer(NamedTuple):
-    """The encoded CreateTasksResponse, and how many tasks there are by their namespaces."""
+    """An encoded CreateTasksResponse, and the number of accepted tasks by namespace."""
 
     data: bytes
     counts: Mapping[str, int]
@@ -48,13 +48,19 @@ def created_task(
     *,
     clock_us: Callable[[], int] = lambda: 0,
 ) -> bytes:
-    """The encoded Task that the first generation's calls answer; ``data`` is the encoded ``request``.
+    """Encode the Task in the response to an individual create.
 
-    ``clock_us``: what the cluster's clock shows. Who comes after its expire_at is told so.
+    CreateTaskRequest and Task use the same field numbers and types for the namespace, metadata, payload and
+    delivery time. If the request has only shared fields, its bytes are reused, which saves most of the cost.
+    If an existing task holds the unique key, the result has only its ID, namespace and unique key.
 
-    Namespace, metadata, payload and deliver_at have the same numbers and types in both messages: where a
-    request holds nothing else, its bytes are the task's, and most of the cost of an answer is saved.
-    Of a task that was there before, and has the unique key, the id is told and what both have.
+    Args:
+        data: The encoded form of `request`.
+        request: The request that created the task.
+        task_id: The ID of the task.
+        etag: The etag of the task, or an empty string if an earlier call created it.
+        clock_us: Returns the wall-clock time of the cluster, which determines whether the task has already
+            expired.
     """
     if request.unique_key and not etag:
         return pb.Task(
@@ -92,12 +98,12 @@ def created_task(
 
 
 def task_field(task: bytes) -> bytes:
-    """An encoded task as field 1 of its answer, unary or streamed."""
+    """Wrap an encoded Task as field 1 of a CreateTaskResponse or TaskStreamResponse."""
     return b"".join((_TASK_FIELD, varint(len(task)), task))
 
 
 def refusal_error(problem: Refusal) -> CallError:
-    """How a call ends whose task was not created."""
+    """Convert the reason why a task was not created to the error for its client."""
     if isinstance(problem, InvalidTask):
         return CallError(
             StatusCode.INVALID_ARGUMENT, str(problem), reason="INVALID_FIELD", field=problem.field
@@ -116,7 +122,11 @@ def refusal_error(problem: Refusal) -> CallError:
 
 
 def encode_batch_response(command: CreateCommand, result: bytes | None) -> BatchAnswer:
-    """All well: every result is the same bytes around an id, and an etag if it was asked for."""
+    """Encode the CreateTasksResponse for an applied command.
+
+    If all tasks succeeded, the results differ only in their fixed-length IDs and etags, so they are
+    concatenated from constant headers.
+    """
     created = command.outcome(result)
     counts = command.counts(created)
     if not created.problems and all(created.etags) and created.etags:
@@ -139,14 +149,14 @@ def encode_batch_response(command: CreateCommand, result: bytes | None) -> Batch
 
 
 def refused_result(error: CallError) -> pb.CreateTaskResult:
-    """An error of one task of a batch."""
+    """Convert an error to the result of one task in a batch."""
     return pb.CreateTaskResult(
         status=error.code.value[0], message=error.message, reason=error.reason, field=error.field
     )
 
 
 def count_created(request: pb.CreateTasksRequest, response: bytes) -> Mapping[str, int]:
-    """How many tasks of ``request`` there are, by their namespaces, as the leader's ``response`` says."""
+    """Count by namespace the tasks of `request` that the leader's encoded `response` reports as accepted."""
     namespaces = [task.namespace for task in request.tasks]
     if len(response) != _RESULT_BYTES * len(namespaces):
         results = pb.CreateTasksResponse.FromString(response).results

@@ -38,7 +38,7 @@ from playwright.sync_api import (
 )
 
 from tests.delivery.streams import wait_for
-from tests.web.test_http import Answer, ask
+from tests.web.test_app_endpoints import Answer, ask
 from z4sql.access.users import new_token, password_hashes, password_text, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, Dead, NewTask, Task, Worker

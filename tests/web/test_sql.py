@@ -19,7 +19,7 @@ import pytest
 from tests.delivery.streams import wait_for
 from tests.system.idle_process import within
 from tests.system.peers import children_of, info_of
-from tests.web.test_http import ask
+from tests.web.test_app_endpoints import ask
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask, Outcome

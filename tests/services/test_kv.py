@@ -20,7 +20,7 @@ from raftcore.kv._pb import kv_pb2 as kv
 from tests.cli.called import called
 from tests.delivery.streams import wait_for
 from tests.services.contexts import build_context
-from tests.web.test_http import Answer, ask
+from tests.web.test_app_endpoints import Answer, ask
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, InvalidTask, PreconditionFailed
 from z4sql.cluster.kv_stores import KeyStores

@@ -1,0 +1,47 @@
+"""Access files for tests."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from z4sql.access.users import (
+    AccessBook,
+    password_hashes,
+    password_text,
+    token_hash,
+)
+
+TOKEN = "z4_" + "t" * 43
+CONTENT = f"""
+peer_token = "between peers"
+
+[users.mailer]
+roles = ["produce", "consume"]
+namespaces = ["welcome_*", "billing"]
+tokens = ["{token_hash(TOKEN).hex()}"]
+
+[users.grafana]
+roles = ["read"]
+passwords = ["{password_text(password_hashes("secret"))}"]
+connections_max = 3
+"""
+
+
+def replace_file(path: Path, content: str) -> None:
+    fresh = path.with_suffix(".new")
+    fresh.write_text(content)
+    os.replace(fresh, path)
+
+
+def create_book(directory: Path, *names: str) -> AccessBook:
+    """Create users whose token and password are equal to their name."""
+    path = directory / "access.toml"
+    path.write_text(
+        "".join(
+            f'[users.{name}]\nroles = ["read"]\ntokens = ["{token_hash(name).hex()}"]\n'
+            f'passwords = ["{password_text(password_hashes(name))}"]\n'
+            for name in names
+        )
+    )
+    return AccessBook(path)

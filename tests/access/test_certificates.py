@@ -1,0 +1,61 @@
+"""The generation of development certificates."""
+
+from __future__ import annotations
+
+import ssl
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from z4sql.access.certificates import make_set
+from z4sql.access.tls import TlsFiles, server_context
+from z4sql.cli import z4
+
+
+def test_certificates_are_made_once_and_load(tmp_path: Path) -> None:
+    written = make_set(tmp_path / "c", ["peer1"], ["localhost", "127.0.0.1"])
+    assert [path.name for path in written] == ["ca.crt", "ca.key", "peer1.crt", "peer1.key"]
+    assert (tmp_path / "c" / "peer1.key").stat().st_mode & 0o077 == 0
+    authority = (tmp_path / "c" / "ca.crt").read_bytes()
+    assert z4.main(["certs", str(tmp_path / "c")]) == 1
+    assert z4.main(["certs", str(tmp_path / "c"), "peer4", "peer1"]) == 1
+    assert not (tmp_path / "c" / "peer4.key").exists()
+    assert z4.main(["certs", str(tmp_path / "c"), "peer4"]) == 0
+    assert (tmp_path / "c" / "ca.crt").read_bytes() == authority
+    for name in ("peer1", "peer4"):
+        files = TlsFiles(*(tmp_path / "c" / one for one in (f"{name}.crt", f"{name}.key", "ca.crt")))
+        assert shown(server_context(files), files.authority) == name
+
+
+def test_only_a_whole_authority_signs_certificates(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    openssl = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=own", "-days", "9"]
+    files = ["-keyout", str(tmp_path / "ca.key"), "-out", str(tmp_path / "ca.crt")]
+    subprocess.run([*openssl, *files], check=True, capture_output=True)
+    make_set(tmp_path, ["peer"], ["localhost"])
+    peer = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
+    assert shown(server_context(peer), peer.authority) == "peer"
+    (tmp_path / "ca.key").write_bytes((tmp_path / "peer.key").read_bytes())
+    assert z4.main(["certs", str(tmp_path), "other"]) == 1
+    assert "ca.key: is no plain RSA or EC key of ca.crt" in capsys.readouterr().err
+    (tmp_path / "ca.crt").unlink()
+    assert z4.main(["certs", str(tmp_path), "other"]) == 1
+    assert not (tmp_path / "ca.crt").exists()
+
+
+def shown(context: ssl.SSLContext, authority: Path) -> str:
+    """The name in the certificate that a client of ``context`` sees."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    server = context.wrap_bio(to_server, to_client, server_side=True)
+    trusting = ssl.create_default_context(cafile=authority)
+    client = trusting.wrap_bio(to_client, to_server, server_hostname="localhost")
+    for _ in range(4):
+        for side in (client, server):
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+    certificate = client.getpeercert()
+    assert certificate
+    return next(value for part in certificate["subject"] for name, value in part if name == "commonName")

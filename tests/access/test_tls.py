@@ -1,0 +1,248 @@
+"""TLS contexts: certificate reloading, client authentication, session resumption and floods."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import ssl
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from types import SimpleNamespace
+
+import grpc
+import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA384
+from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
+from grpc import StatusCode
+
+from h2rpc.listener import ALPN
+from tests.access.access_files import CONTENT
+from z4sql.access import tls
+from z4sql.access.certificates import make_set
+from z4sql.access.tls import TlsFiles, client_contexts, server_context
+from z4sql.cluster.peer_state import PeerState
+from z4sql.rpc.forwarding import Dialer, Leadership
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    path = tmp_path / "access.toml"
+    path.write_text(CONTENT)
+    return path
+
+
+def _write_unseen(file: Path, text: str) -> None:
+    """As `chmod` does it: neither the size nor the time of the content changes."""
+    before = file.stat()
+    while file.stat().st_ctime_ns == before.st_ctime_ns:  # a file system's clock has ticks
+        file.write_text(text)
+        os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert (file.stat().st_size, file.stat().st_mtime_ns) == (before.st_size, before.st_mtime_ns)
+
+
+def test_a_new_certificate_is_shown_to_the_next_connection(tmp_path: Path) -> None:
+    make_set(tmp_path, ["first", "second", "third"], ["localhost"])
+    files = TlsFiles(tmp_path / "first.crt", tmp_path / "first.key", tmp_path / "ca.crt")
+    context, calling = server_context(files), client_contexts(files, alpn=ALPN)
+    assert shown(context, files.authority) == "first"
+    former = calling()
+    os.replace(tmp_path / "second.crt", files.certificate)
+    assert shown(context, files.authority) == "first", "a certificate without its key is not taken"
+    assert calling() is former
+    os.replace(tmp_path / "second.key", files.key)
+    assert shown(context, files.authority) == "second"
+    assert calling() is not former
+    os.replace(tmp_path / "third.crt", files.certificate)
+    key = (tmp_path / "third.key").read_text()
+    files.key.write_text("x" * len(key))
+    assert shown(context, files.authority) == "second"
+    _write_unseen(files.key, key)
+    assert shown(context, files.authority) == "third", "a key that could not be read at first"
+
+
+@pytest.mark.parametrize(
+    ("clients", "let_in"),
+    [("none", [None, "own", "strange"]), ("optional", [None, "own"]), ("required", ["own"])],
+)
+def test_clients_show_certificates_as_the_settings_say(
+    tmp_path: Path, clients: str, let_in: list[str | None]
+) -> None:
+    for name in ("own", "strange"):
+        make_set(tmp_path / name, ["peer"], ["localhost"])
+    files = TlsFiles(*(tmp_path / "own" / name for name in ("peer.crt", "peer.key", "ca.crt")))
+    server = server_context(files, clients=clients)
+
+    def is_let_in(shown_of: str | None) -> bool:
+        client = ssl.create_default_context(cafile=files.authority)
+        if shown_of is not None:
+            client.load_cert_chain(tmp_path / shown_of / "peer.crt", tmp_path / shown_of / "peer.key")
+        to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+        accepted = server.wrap_bio(to_server, to_client, server_side=True)
+        caller = client.wrap_bio(to_client, to_server, server_hostname="localhost")
+        try:
+            for end in (caller, accepted, caller, accepted):
+                with suppress(ssl.SSLWantReadError):
+                    end.do_handshake()
+        except ssl.SSLError:
+            return False
+        return accepted.version() is not None
+
+    assert [one for one in (None, "own", "strange") if is_let_in(one)] == let_in
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+def test_a_session_is_not_taken_up_again_once_its_authority_is_trusted_no_more(
+    tmp_path: Path, version: ssl.TLSVersion
+) -> None:
+    for name in ("own", "former"):
+        make_set(tmp_path / name, ["peer"], ["localhost"])
+    own, former = ((tmp_path / name / "ca.crt").read_text() for name in ("own", "former"))
+    files = TlsFiles(*(tmp_path / "own" / name for name in ("peer.crt", "peer.key", "ca.crt")))
+    files.authority.write_text(own + former)
+    server = server_context(files, clients="required")
+    client = ssl.create_default_context(cadata=own)
+    client.load_cert_chain(tmp_path / "former" / "peer.crt", tmp_path / "former" / "peer.key")
+    client.maximum_version = version
+    caller, _, _ = connected(client, server)
+    assert connected(client, server, caller.session)[0].session_reused
+    files.authority.write_text(own)
+    with pytest.raises(ssl.SSLError):
+        connected(client, server, caller.session)
+
+
+def test_who_floods_with_new_keys_is_hung_up_on(tmp_path: Path) -> None:
+    """Each takes OpenSSL as long as 30 kB of data, and it would read all that have come."""
+    make_set(tmp_path, ["peer"], ["localhost"])
+    files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
+    client = ssl.create_default_context(cafile=files.authority)
+    client.keylog_filename = str(tmp_path / "keys")
+    _, accepted, to_server = connected(client, server_context(files))
+    secret = next(
+        bytes.fromhex(line.split()[2])
+        for line in (tmp_path / "keys").read_text().splitlines()
+        if line.startswith("CLIENT_TRAFFIC_SECRET_0")
+    )
+    new_keys = key_updates(secret)
+    to_server.write(b"".join(islice(new_keys, 20)))
+    with pytest.raises(ssl.SSLWantReadError):
+        accepted.read()
+    flood = b"".join(islice(new_keys, 1_000))
+    to_server.write(flood)
+    with pytest.raises(ConnectionAbortedError):
+        accepted.read()
+    assert to_server.pending > 0.9 * len(flood), "the rest was not read"
+
+
+def test_who_floods_with_tiny_records_is_hung_up_on_and_nobody_else(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All that came is read in one turn of the loop; a record of one byte costs as much as one of 1 kB."""
+    monkeypatch.setattr(tls, "_WINDOW_S", 60.0)
+    make_set(tmp_path, ["peer"], ["localhost"])
+    files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
+    client, server = ssl.create_default_context(cafile=files.authority), server_context(files)
+    modest = connected(client, server)
+    for _ in range(3):
+        caller, accepted, to_server = connected(client, server)
+        for _ in range(20_000):
+            caller.write(b"x")
+        came_bytes = to_server.pending
+        with pytest.raises(ConnectionAbortedError):
+            while True:
+                accepted.read()
+        assert to_server.pending > came_bytes / 2, "the rest was not read"
+        for _ in range(100):
+            modest[0].write(b"x")
+            assert modest[1].read() == b"x"
+
+
+def test_a_client_that_says_goodbye_is_let_go(tmp_path: Path) -> None:
+    make_set(tmp_path, ["peer"], ["localhost"])
+    files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
+    client = ssl.create_default_context(cafile=files.authority)
+    caller, accepted, _ = connected(client, server_context(files))
+    caller.write(b"and what came before")
+    with pytest.raises(ssl.SSLWantReadError):
+        caller.unwrap()
+    assert accepted.read() == b"and what came before"
+    accepted.unwrap()
+    caller.unwrap()
+
+
+def key_updates(secret: bytes) -> Iterator[bytes]:
+    """Records of a client that changes its key again and again (RFC 8446 §4.6.3, §5.2, §7.2)."""
+
+    def derived(label: bytes, size: int) -> bytes:
+        named = b"tls13 " + label
+        info = size.to_bytes(2, "big") + bytes((len(named),)) + named + b"\0"
+        return HKDFExpand(SHA384(), size, info).derive(secret)
+
+    head = b"\x17\x03\x03\0\x16"
+    while True:
+        # Each key begins to count anew, so the nonce is what was derived.
+        yield head + AESGCM(derived(b"key", 32)).encrypt(derived(b"iv", 12), b"\x18\0\0\x01\0\x16", head)
+        secret = derived(b"traffic upd", 48)
+
+
+def connected(
+    client: ssl.SSLContext, server: ssl.SSLContext, session: ssl.SSLSession | None = None
+) -> tuple[ssl.SSLObject, ssl.SSLObject, ssl.MemoryBIO]:
+    """Both ends of a connection that carried a byte, and what the second one reads. :raises ssl.SSLError:"""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    accepted = server.wrap_bio(to_server, to_client, server_side=True)
+    caller = client.wrap_bio(to_client, to_server, server_hostname="localhost", session=session)
+    for end in (caller, accepted, caller, accepted):
+        with suppress(ssl.SSLWantReadError):
+            end.do_handshake()
+    accepted.write(b"x")
+    assert caller.read() == b"x"
+    return caller, accepted, to_server
+
+
+async def test_calls_to_other_peers_follow_a_replaced_authority(tmp_path: Path) -> None:
+    for name in ("former", "new"):
+        make_set(tmp_path / name, ["peer"], ["localhost"])
+    own = TlsFiles(*(tmp_path / name for name in ("peer.crt", "peer.key", "ca.crt")))
+    for file in (own.certificate, own.key, own.authority):
+        shutil.copy(tmp_path / "former" / file.name, file)
+    host = SimpleNamespace(cluster_id="", on_role_change=lambda _: None)
+    leadership = Leadership(host, PeerState(tmp_path), Dialer(own))
+    theirs = TlsFiles(*(tmp_path / "new" / name for name in ("peer.crt", "peer.key", "ca.crt")))
+    server = grpc.aio.server()
+    pair = (theirs.key.read_bytes(), theirs.certificate.read_bytes())
+    credentials = grpc.ssl_server_credentials([pair], theirs.authority.read_bytes(), require_client_auth=True)
+    port = server.add_secure_port("localhost:0", credentials)
+    await server.start()
+    address = f"localhost:{port}"
+
+    async def outcome() -> grpc.StatusCode:
+        with pytest.raises(grpc.aio.AioRpcError) as ended:
+            await leadership.channel(address).unary_unary("/z4.Admin/CheckHealth")(b"", timeout=60)
+        return ended.value.code()
+
+    assert await outcome() is StatusCode.UNAVAILABLE, "its certificate is not trusted"
+    for file in (own.certificate, own.key, own.authority):
+        os.replace(tmp_path / "new" / file.name, file)
+    assert await outcome() is StatusCode.UNIMPLEMENTED, "the server was reached"
+    shutil.copy(tmp_path / "former" / "ca.key", own.key)
+    assert await outcome() is StatusCode.UNIMPLEMENTED, "a key without its certificate is not taken"
+    await leadership.close()
+    await server.stop(0)
+
+
+def shown(context: ssl.SSLContext, authority: Path) -> str:
+    """The name in the certificate that a client of ``context`` sees."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    server = context.wrap_bio(to_server, to_client, server_side=True)
+    trusting = ssl.create_default_context(cafile=authority)
+    client = trusting.wrap_bio(to_client, to_server, server_hostname="localhost")
+    for _ in range(4):
+        for side in (client, server):
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+    certificate = client.getpeercert()
+    assert certificate
+    return next(value for part in certificate["subject"] for name, value in part if name == "commonName")

@@ -1,0 +1,187 @@
+"""The access file: parsing, reloading, grants, and the command that edits it."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from tests.access.access_files import CONTENT, TOKEN, replace_file
+from z4sql.access.users import (
+    PEER,
+    AccessBook,
+    AccessFileError,
+    Grant,
+    UserRole,
+    password_hashes,
+    read_directory,
+)
+from z4sql.cli import z4
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    path = tmp_path / "access.toml"
+    path.write_text(CONTENT)
+    return path
+
+
+def test_the_file_says_who_has_which_roles_where(file: Path) -> None:
+    users = read_directory(file).users
+    mailer = users["mailer"]
+    assert mailer.may(UserRole.PRODUCE, "welcome_emails")
+    assert mailer.may(UserRole.CONSUME, "billing")
+    assert not mailer.may(UserRole.PRODUCE, "billing2")
+    assert not mailer.may(UserRole.READ, "billing")
+    assert users["grafana"].may(UserRole.READ, "anything")
+    assert users["grafana"].connections_max == 3
+
+
+@pytest.mark.parametrize(
+    ("line", "named"),
+    [
+        ('roles = ["reed"]', "users.x.roles: 'reed'"),
+        ('roles = "read"', "users.x.roles: must be a list"),
+        ('namespaces = ["a*b"]', "users.x.namespaces: 'a*b'"),
+        ('passwords = ["secret"]', "users.x.passwords"),
+        ('tokens = ["00"]', "users.x.tokens"),
+        ("connections_max = -1", "users.x.connections_max"),
+        ('rolls = ["read"]', "users.x.rolls: unknown key"),
+    ],
+)
+def test_a_wrong_line_is_refused_by_its_name(tmp_path: Path, line: str, named: str) -> None:
+    path = tmp_path / "access.toml"
+    path.write_text(f"[users.x]\n{line}\n")
+    with pytest.raises(AccessFileError, match=named.replace("*", r"\*")):
+        read_directory(path)
+
+
+def test_a_new_file_is_taken_up_and_a_broken_one_leaves_the_old_rights(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("z4sql.access.users._POLL_S", 0.0)
+    book = AccessBook(file)
+    assert book.by_token(TOKEN) is not None
+    for broken in ("nonsense", ""):
+        replace_file(file, broken)
+        assert book.by_token(TOKEN) is not None
+    replace_file(file, "[users.other]\n")
+    assert book.by_token(TOKEN) is None
+    assert book.by_name("other") is not None
+
+
+def test_a_file_that_the_peer_may_read_only_later_is_taken_up(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("z4sql.access.users._POLL_S", 0.0)
+    book, text = AccessBook(file), "[users.other]\n"
+    replace_file(file, "x" * len(text))
+    assert book.by_name("other") is None
+    _write_unseen(file, text)
+    assert book.by_name("other") is not None
+
+
+def _write_unseen(file: Path, text: str) -> None:
+    """As `chmod` does it: neither the size nor the time of the content changes."""
+    before = file.stat()
+    while file.stat().st_ctime_ns == before.st_ctime_ns:  # a file system's clock has ticks
+        file.write_text(text)
+        os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert (file.stat().st_size, file.stat().st_mtime_ns) == (before.st_size, before.st_mtime_ns)
+
+
+@pytest.mark.parametrize("line", ["", 'peer_token = ""', "peer_token = []", 'peer_token = ["", "a"]'])
+def test_an_empty_peer_token_opens_nothing(tmp_path: Path, line: str) -> None:
+    path = tmp_path / "access.toml"
+    path.write_text(f'{line}\n[users.x]\nroles = ["read"]\n')
+    assert AccessBook(path).by_token("") is None
+
+
+def test_peers_know_each_other_while_their_token_changes(tmp_path: Path) -> None:
+    lines = ('"old"', '["old", "new"]', '["new", "old"]', '"new"')
+    books = []
+    for number, line in enumerate(lines):
+        path = tmp_path / f"{number}.toml"
+        path.write_text(f"peer_token = {line}\n")
+        books.append(AccessBook(path))
+    for before, after in pairwise(books):
+        assert after.by_token(before.peer_tokens[0]) is PEER
+        assert before.by_token(after.peer_tokens[0]) is PEER
+    assert books[3].by_token("old") is None
+    path.write_text("peer_token = [1]\n")
+    with pytest.raises(AccessFileError, match="peer_token"):
+        read_directory(path)
+
+
+def test_a_prefix_grants_what_begins_with_it_and_nothing_else() -> None:
+    grant = Grant(("a_*",))
+    assert [grant.allows(name) for name in ("a_", "a_b", "a", "b_a_")] == [True, True, False, False]
+    assert not PEER.restricted
+
+
+def test_z4_access_prints_a_table_that_the_file_takes(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import io
+
+    monkeypatch.setattr("sys.stdin", io.StringIO("s3cret\n"))
+    arguments = ["access", "who", "--role", "read", "--namespace", "a_*", "--password", "--token"]
+    assert z4.main(arguments) == 0
+    said = capsys.readouterr()
+    path = tmp_path / "access.toml"
+    path.write_text(said.out)
+    token = said.err.strip().rsplit(" ", 1)[1]
+    user = AccessBook(path).by_token(token)
+    assert user is not None
+    assert user.passwords == (password_hashes("s3cret"),)
+    assert "s3cret" not in said.out + said.err
+    assert token not in said.out
+
+
+@pytest.mark.long
+def test_a_user_gets_further_tokens_and_the_file_stays_whole(tmp_path: Path) -> None:
+    """Appended as the first time, a second table would keep every peer from starting."""
+    path = tmp_path / "access.toml"
+    path.write_text('peer_token = "secret"  # of all peers\n')
+
+    def access(*words: str, code: int = 0) -> str:
+        with path.open("a") as appended:
+            command = [sys.executable, "-m", "z4sql.cli.z4", "access", *words]
+            done = subprocess.run(command, stdout=appended, stderr=subprocess.PIPE, text=True, check=False)
+        assert done.returncode == code, done.stderr
+        return done.stderr.strip()
+
+    tokens = [access("mailer", "--role", "produce", "--token").rsplit(" ", 1)[1]]
+    whole = path.read_text()
+    refusal = access("mailer", "--token", code=2)
+    assert path.read_text() == whole
+    remedy = refusal.rpartition("z4 access ")[2].split()
+    tokens.append(access(*remedy).rsplit(" ", 1)[1])
+    owner = os.getuid() or 1234
+    os.chown(path, owner, -1)
+    told = access("new.one", "--token", "--file", str(path))
+    assert "new.one is a new user" in told and "may read all namespaces" in told, "a slip in a name shows"
+    tokens.append(told.rsplit(" ", 1)[1])
+    assert path.stat().st_uid == owner, "the peer may not read it any more"
+    book = AccessBook(path)
+    assert [user.name for token in tokens if (user := book.by_token(token))] == [
+        "mailer",
+        "mailer",
+        "new.one",
+    ]
+    mailer = book.by_name("mailer")
+    assert mailer is not None and mailer.roles == {UserRole.PRODUCE}
+    assert path.read_text().startswith('peer_token = "secret"  # of all peers\n')
+    path.write_text("[users.a]\n[users.a]\n")
+    assert "nothing was changed" in access("a", "--token", "--file", str(path), code=1)
+    assert path.read_text() == "[users.a]\n[users.a]\n"
+
+
+def test_a_password_is_not_empty_and_its_hashes_are_not_shown() -> None:
+    with pytest.raises(ValueError, match="empty"):
+        password_hashes("")
+    assert "sha2" not in repr(password_hashes("x"))

@@ -1,0 +1,415 @@
+"""The guard of the service port: tokens, passwords, roles and scopes."""
+
+from __future__ import annotations
+
+import time
+from base64 import b64encode
+from pathlib import Path
+from types import SimpleNamespace
+
+import grpc
+import pytest
+from grpc import StatusCode
+from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from h2rpc.grpc_app import GrpcApp
+from h2rpc.grpc_messages import Messages
+from h2rpc.listener import Listener
+from tests.access.access_files import CONTENT, TOKEN, replace_file
+from z4sql.access.users import (
+    AccessBook,
+    User,
+    UserRole,
+    password_hashes,
+    password_text,
+    token_hash,
+)
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
+from z4sql.rpc.auth import Guard
+from z4sql.rpc.errors import CallError
+from z4sql.rpc.forwarding import FORWARDED
+from z4sql.rpc.grpc_services import Services, admission, direct_calls
+from z4sql.rpc.messages import subscription_of
+from z4sql.rpc.methods import Answer, CallHeaders, Methods
+
+_CLIENT = "127.0.0.1:1"
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    path = tmp_path / "access.toml"
+    path.write_text(CONTENT)
+    return path
+
+
+@pytest.mark.parametrize("method", ["ListKeys", "WatchKeys"])
+def test_keys_are_listed_for_who_may_see_all_that_begin_so(file: Path, method: str) -> None:
+    file.write_text(CONTENT.replace('"produce", "consume"', '"read"'))
+    guard = Guard(AccessBook(file))
+    for prefix in ("welcome_", "welcome_emails"):
+        _call(guard, f"/z4.KeyValue/{method}", pb.ListKeysRequest(prefix=prefix).SerializeToString())
+    for prefix in ("", "welcome", "billing"):
+        with pytest.raises(CallError, match=f"lacks the role 'read' for keys that begin with '{prefix}'"):
+            _call(guard, f"/z4.KeyValue/{method}", pb.ListKeysRequest(prefix=prefix).SerializeToString())
+
+
+def _call(guard: Guard, path: str, data: bytes = b"", token: str = TOKEN, **metadata: str) -> None:
+    said = [*metadata.items()]
+    if token:
+        said.append(("authorization", f"Bearer {token}"))
+    admitted = guard.admit(path, said, _CLIENT)
+    if admitted is not None:
+        admitted.check(data)
+
+
+_CREATE = "/z4.Collection/CreateTask"
+
+
+@pytest.mark.parametrize(
+    ("path", "data", "token", "code"),
+    [
+        (_CREATE, pb.CreateTaskRequest(namespace="welcome_emails"), TOKEN, None),
+        (_CREATE, pb.CreateTaskRequest(namespace="other"), TOKEN, StatusCode.PERMISSION_DENIED),
+        (_CREATE, pb.CreateTaskRequest(namespace="billing"), "", StatusCode.UNAUTHENTICATED),
+        (_CREATE, pb.CreateTaskRequest(namespace="billing"), "guess", StatusCode.UNAUTHENTICATED),
+        (
+            "/z4.Collection/CreateTasks",
+            pb.CreateTasksRequest(
+                tasks=[pb.CreateTaskRequest(namespace=name) for name in ("billing", "other")]
+            ),
+            TOKEN,
+            StatusCode.PERMISSION_DENIED,
+        ),
+        (
+            "/z4.Queue/Consume",
+            pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=["billing", "other"])),
+            TOKEN,
+            StatusCode.PERMISSION_DENIED,
+        ),
+        ("/z4.Queue/Consume", pb.ConsumeRequest(credit=5), TOKEN, None),
+        *(
+            (
+                "/z4.Queue/Consume",
+                pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=[pattern])),
+                TOKEN,
+                None if is_granted else StatusCode.PERMISSION_DENIED,
+            )
+            for pattern, is_granted in (
+                ("welcome_*", True),
+                ("welcome_em*", True),
+                ("billing*", False),
+                ("*", False),
+            )
+        ),
+        *(
+            (
+                "/z4.Schedules/SetSchedule",
+                pb.SetScheduleRequest(schedule=pb.Schedule(namespace=namespace)),
+                TOKEN,
+                None if namespace == "billing" else StatusCode.PERMISSION_DENIED,
+            )
+            for namespace in ("billing", "other")
+        ),
+        ("/z4.Schedules/ListSchedules", pb.ListSchedulesRequest(), TOKEN, StatusCode.PERMISSION_DENIED),
+        (
+            "/z4.Collection/GetTask",
+            pb.GetTaskRequest(namespace="billing"),
+            TOKEN,
+            StatusCode.PERMISSION_DENIED,
+        ),
+        (
+            "/z4.Admin/RemoveClusterMember",
+            pb.RemoveClusterMemberRequest(),
+            TOKEN,
+            StatusCode.PERMISSION_DENIED,
+        ),
+        (
+            "/z4.Collection/ChangeTasks",
+            pb.ChangeTasksRequest(namespace="billing"),
+            TOKEN,
+            StatusCode.PERMISSION_DENIED,
+        ),
+        ("/z4.KeyValue/SetKey", pb.SetKeyRequest(key="welcome_a", lease="billing"), TOKEN, None),
+        ("/z4.KeyValue/SetKey", pb.SetKeyRequest(key="other"), TOKEN, StatusCode.PERMISSION_DENIED),
+        (
+            "/z4.KeyValue/SetKey",
+            pb.SetKeyRequest(key="billing", lease="other"),
+            TOKEN,
+            StatusCode.PERMISSION_DENIED,
+        ),
+        (
+            "/z4.KeyValue/WriteKeys",
+            pb.WriteKeysRequest(
+                operations=[pb.KeyOperation(set=pb.KeySet(key="billing"))],
+                conditions=[pb.KeyCondition(key="other")],
+            ),
+            TOKEN,
+            StatusCode.PERMISSION_DENIED,
+        ),
+        ("/z4.KeyValue/EndLease", pb.EndLeaseRequest(name="other"), TOKEN, StatusCode.PERMISSION_DENIED),
+        ("/z4.KeyValue/GetKey", pb.GetKeyRequest(key="billing"), TOKEN, StatusCode.PERMISSION_DENIED),
+        ("/z4.Admin/SomethingNew", pb.Status(), TOKEN, StatusCode.PERMISSION_DENIED),
+        ("/grpc.health.v1.Health/Check", pb.Status(), "", None),
+        ("/z4.Admin/RemoveClusterMember", pb.RemoveClusterMemberRequest(), "between peers", None),
+    ],
+)
+def test_calls_need_a_token_a_role_and_the_namespace(
+    file: Path, path: str, data: pb.CreateTaskRequest, token: str, code: StatusCode | None
+) -> None:
+    guard = Guard(AccessBook(file))
+    if code is None:
+        _call(guard, path, data.SerializeToString(), token)
+        return
+    with pytest.raises(CallError) as refused:
+        _call(guard, path, data.SerializeToString(), token)
+    assert refused.value.code is code
+
+
+def test_who_operates_does_all_but_members_within_the_grant(tmp_path: Path) -> None:
+    path = tmp_path / "access.toml"
+    team = f'roles = ["operate"]\nnamespaces = ["mail_*"]\ntokens = ["{token_hash(TOKEN).hex()}"]\n'
+    path.write_text("[users.team]\n" + team)
+    guard = Guard(AccessBook(path))
+    calls = {
+        "Collection/ChangeTasks": pb.ChangeTasksRequest,
+        "Collection/CreateTask": pb.CreateTaskRequest,
+        "Collection/GetTask": pb.GetTaskRequest,
+        "Admin/UpdateNamespace": pb.UpdateNamespaceRequest,
+    }
+    for method, message in calls.items():
+        _call(guard, f"/z4.{method}", message(namespace="mail_welcome").SerializeToString())
+        with pytest.raises(CallError) as refused:
+            _call(guard, f"/z4.{method}", message(namespace="billing").SerializeToString())
+        assert refused.value.code is StatusCode.PERMISSION_DENIED
+    for method in ("AddClusterMember", "RemoveClusterMember", "RegisterMember", "Backup"):
+        with pytest.raises(CallError):
+            _call(guard, f"/z4.Admin/{method}")
+
+
+def test_a_reader_of_some_namespaces_sees_who_consumes_those_only(tmp_path: Path) -> None:
+    path = tmp_path / "access.toml"
+    hashed = token_hash(TOKEN).hex()
+    path.write_text(f'[users.some]\nroles = ["read"]\nnamespaces = ["billing"]\ntokens = ["{hashed}"]\n')
+    guard = Guard(AccessBook(path))
+
+    def ask(namespace: str) -> None:
+        request = pb.GetRowsRequest(table="consumers", namespace=namespace)
+        _call(guard, "/z4.Admin/GetRows", request.SerializeToString(), TOKEN)
+
+    ask("billing")
+    for namespace in ("other", ""):
+        with pytest.raises(CallError) as refused:
+            ask(namespace)
+        assert refused.value.code is StatusCode.PERMISSION_DENIED
+
+
+_STREAM = "/z4.Collection/GetTaskStream"
+
+
+def test_no_form_of_a_subscription_gets_past_the_guard(file: Path) -> None:
+    """What the method reads of a first message is what the guard looked at, whatever else is in it."""
+    guard = Guard(AccessBook(file))
+    plain = pb.StreamTasksRequest(request_id="r", namespace="other").SerializeToString()
+    garbage = b"\x7a\x01\xff"
+    starts = [plain, plain + garbage, *(_message(1, inner) for inner in (plain, plain + garbage))]
+    for start in starts:
+        with pytest.raises(CallError) as refused:
+            _call(guard, _STREAM, start)
+        assert refused.value.code is StatusCode.PERMISSION_DENIED
+    acknowledgement = pb.PullRequest(ack=pb.AckReference(task_id="x")).SerializeToString()
+    for nothing in (b"", b"\xff", garbage, acknowledgement):
+        with pytest.raises(CallError):
+            _call(guard, _STREAM, nothing)
+
+
+def test_acknowledgements_of_a_subscription_need_no_look(file: Path) -> None:
+    guard = Guard(AccessBook(file))
+    admitted = guard.admit(_STREAM, [("authorization", f"Bearer {TOKEN}")], _CLIENT)
+    assert admitted is not None
+    admitted.check(pb.PullRequest(start_req=pb.StreamTasksRequest(namespace="billing")).SerializeToString())
+    admitted.check(
+        pb.PullRequest(ack=pb.AckReference(namespace="billing", task_id="0" * 26)).SerializeToString()
+    )
+
+
+_SCOPED = [
+    rpc for rpc in Rpc if rpc.declaration.namespaces or rpc.declaration.keys or rpc.declaration.key_prefix
+]
+
+
+@pytest.mark.parametrize("path", _SCOPED)
+def test_what_cannot_be_read_is_let_in_nowhere(tmp_path: Path, path: str) -> None:
+    """The guard refuses it: no method may see what nobody looked at."""
+    file = tmp_path / "access.toml"
+    replace_file(file, CONTENT.replace('"produce", "consume"', '"operate"'))
+    for data in (b"\xff", b"\x0a\x05\xff", b"\x12\xff"):
+        with pytest.raises(CallError) as refused:
+            _call(Guard(AccessBook(file)), path, data)
+        assert refused.value.code is StatusCode.INVALID_ARGUMENT
+
+
+def test_rights_that_are_taken_away_end_what_goes_on(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("z4sql.access.users._POLL_S", 0.0)
+    guard = Guard(AccessBook(file))
+    said = [("authorization", f"Bearer {TOKEN}")]
+    consuming = guard.admit("/z4.Queue/Consume", said, _CLIENT)
+    pulling = guard.admit("/z4.Queue/Pull", [*said, ("queue", "billing")], _CLIENT)
+    passed_on = guard.admit(
+        "/z4.Queue/Consume", [(FORWARDED, "1"), ("authorization", "Bearer between peers")], _CLIENT
+    )
+    assert consuming is not None and pulling is not None and passed_on is not None
+    start = pb.ConsumeStart(namespaces=["billing", "welcome_emails"])
+    consuming.check(pb.ConsumeRequest(start=start).SerializeToString())
+
+    def after(content: str) -> list[str]:
+        """How each of them ends when the file is this."""
+        version = guard.version
+        replace_file(file, content)
+        assert guard.version != version
+        codes = []
+        for admitted in (consuming, pulling, passed_on):
+            try:
+                admitted.check_again()
+                codes.append("OK")
+            except CallError as refusal:
+                codes.append(refusal.code.name)
+        return codes
+
+    assert after(CONTENT + "\n") == ["OK", "OK", "OK"]
+    assert after(CONTENT.replace('"produce", "consume"', "")) == ["PERMISSION_DENIED"] * 2 + ["OK"]
+    assert after(CONTENT.replace('"welcome_*", ', "")) == ["PERMISSION_DENIED", "OK", "OK"]
+    assert after(CONTENT.replace(token_hash(TOKEN).hex(), "0" * 64)) == ["UNAUTHENTICATED"] * 2 + ["OK"]
+    assert after(CONTENT.replace("between peers", "another")) == ["OK", "OK", "UNAVAILABLE"]
+
+
+@given(st.binary(max_size=40) | st.binary(max_size=30).map(lambda inner: _message(1, inner)))
+def test_what_a_subscription_names_is_what_the_guard_sees(data: bytes) -> None:
+    try:
+        namespace, _ = subscription_of(data)
+    except CallError:
+        return
+    seen: list[str] = []
+
+    class Asked(User):
+        def may(self, role: UserRole, namespace: str) -> bool:
+            seen.append(namespace)
+            return True
+
+    user = Asked("u", frozenset(UserRole))
+    _call(Guard(SimpleNamespace(by_token=lambda _token: user)), _STREAM, data)
+    assert seen == [namespace]
+
+
+def _message(number: int, inner: bytes) -> bytes:
+    return bytes((number << 3 | 2, len(inner))) + inner
+
+
+@pytest.mark.parametrize("is_direct", [False, True])
+async def test_who_has_no_token_is_refused_before_its_message_is_there(file: Path, is_direct: bool) -> None:
+    """Else it could fill the memory that all messages share."""
+    methods = Methods(Guard(AccessBook(file)))
+
+    def begin(data: bytes, _headers: CallHeaders, answer: Answer) -> None:
+        answer(data)
+
+    methods.unary_direct(_CREATE, begin)
+    application = GrpcApp(admit=admission(methods))
+    application.add_generic_rpc_handlers((methods,))
+    direct = direct_calls(methods) if is_direct else {}
+    listener = Listener(application, "127.0.0.1", 0, direct=direct)
+    await listener.start()
+    data = pb.CreateTaskRequest(namespace="billing").SerializeToString()
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}") as channel:
+        call = channel.stream_unary(_CREATE)(timeout=60)
+        if is_direct:
+            await call.write(data)  # and does not say that this was all
+        assert await call.code() is StatusCode.UNAUTHENTICATED
+        call = channel.stream_unary(_CREATE)(timeout=60, metadata=(("authorization", f"Bearer {TOKEN}"),))
+        await call.write(data)
+        await call.done_writing()
+        assert await call == data
+    await listener.stop(0)
+
+
+@pytest.mark.parametrize("is_direct", [False, True])
+async def test_who_has_no_token_has_nothing_unpacked(
+    file: Path, is_direct: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Some kilobytes would keep the loop busy with as many megabytes."""
+    methods = Methods(Guard(AccessBook(file)))
+    methods.unary_direct(_CREATE, lambda data, _headers, answer: answer(data))
+    services, application = Services(methods), GrpcApp(admit=admission(methods))
+    services.add_to(application)
+    listener = Listener(application, "127.0.0.1", 0, direct=direct_calls(methods) if is_direct else {})
+    await listener.start()
+    monkeypatch.setattr(Messages, "_inflated", lambda *_: pytest.fail("unpacked"))
+    packed = {"compression": grpc.Compression.Gzip, "timeout": 60}
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}") as channel:
+        with pytest.raises(grpc.aio.AioRpcError) as refused:
+            await channel.unary_unary(_CREATE)(bytes(1 << 20), **packed)
+        assert refused.value.code() is StatusCode.UNAUTHENTICATED
+        monkeypatch.undo()
+        for path in ("/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"):
+            call = channel.unary_stream(path)(bytes(1 << 20), timeout=60)
+            assert await call.code() is StatusCode.RESOURCE_EXHAUSTED, "these are open to all, and small"
+        asked = ServerReflectionRequest(list_services="").SerializeToString()
+        call = channel.stream_stream("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo")()
+        await call.write(asked)
+        assert b"z4.Collection" in await call.read()
+        call.cancel()
+    await listener.stop(0)
+
+
+def test_only_peers_may_say_that_a_call_was_passed_on(file: Path) -> None:
+    guard = Guard(AccessBook(file))
+    with pytest.raises(CallError) as refused:
+        guard.admit(_CREATE, [(FORWARDED, "1"), ("authorization", f"Bearer {TOKEN}")], _CLIENT)
+    assert refused.value.code is StatusCode.PERMISSION_DENIED
+    assert guard.admit(_CREATE, [(FORWARDED, "1"), ("authorization", "Bearer between peers")], _CLIENT)
+
+
+def test_a_namespace_in_the_metadata_is_looked_at_too(file: Path) -> None:
+    guard = Guard(AccessBook(file))
+    _call(guard, "/z4.Queue/Pull", queue="billing")
+    with pytest.raises(CallError):
+        _call(guard, "/z4.Queue/Pull", queue="other")
+
+
+def basic(name: str, password: str) -> list[tuple[str, str]]:
+    return [("authorization", "Basic " + b64encode(f"{name}:{password}".encode()).decode())]
+
+
+async def test_a_password_gives_a_token_that_ends_with_it(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    book = AccessBook(file)
+    guard = Guard(book)
+    user, token = await guard.sign_in(basic("grafana", "secret"), _CLIENT)
+    assert user.name == "grafana" and token is not None
+    bearer = [("authorization", f"Bearer {token}")]
+    assert guard.authenticate(bearer, _CLIENT) == user
+    assert await guard.sign_in(bearer, _CLIENT) == (user, None)
+    for said in (
+        *(basic("grafana", "Secret"), basic("grafana", ""), basic("mailer", ""), basic("nobody", "secret")),
+        *([("authorization", "Basic ?")], [("authorization", "Basic")], []),
+    ):
+        with pytest.raises(CallError) as refused:
+            await guard.sign_in(said, _CLIENT)
+        assert refused.value.code is StatusCode.UNAUTHENTICATED
+    # A password opens nothing but this: no call is made with it.
+    with pytest.raises(CallError):
+        guard.authenticate(basic("grafana", "secret"), _CLIENT)
+    replace_file(
+        file, CONTENT.replace(password_text(password_hashes("secret")), password_text(password_hashes("new")))
+    )
+    book.read_again()
+    with pytest.raises(CallError):
+        guard.authenticate(bearer, _CLIENT)
+    _, token = await guard.sign_in(basic("grafana", "new"), _CLIENT)
+    now_s = time.monotonic()
+    monkeypatch.setattr(time, "monotonic", lambda: now_s + 86_401)
+    with pytest.raises(CallError):
+        guard.authenticate([("authorization", f"Bearer {token}")], _CLIENT)

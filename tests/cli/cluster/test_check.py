@@ -85,9 +85,9 @@ def test_a_member_that_cannot_tell_its_state_is_asked_once(
 def test_a_member_that_lost_its_membership_is_not_waited_for(capsys: pytest.CaptureFixture[str]) -> None:
     """Its data was moved away, say, and nobody has added it again."""
     lost = pb.ClusterInfo(server_id="peer2", absence="it waits to be added to a cluster")
-    with answering({Rpc.GET_CLUSTER_INFO: lost.SerializeToString()}) as emptied:
+    with answering({"GetClusterInfo": lost.SerializeToString()}) as emptied:
         there = pb.ClusterInfo(server_id="peer1", cluster_id="ours")
         there.members.add(id="peer2", service_address=emptied)
-        with answering({Rpc.GET_CLUSTER_INFO: there.SerializeToString()}) as target, within(_TIMEOUT_S):
+        with answering({"GetClusterInfo": there.SerializeToString()}) as target, within(_TIMEOUT_S):
             assert check(target, 60) == NOT_COMPARED
     assert "not compared: peer2 is a member of no cluster now" in capsys.readouterr().err

@@ -205,6 +205,7 @@ class KvShard:
             async with aclosing(self._watches.watch(prefix, from_index)) as watching:
                 async for changes in watching:
                     yield changes
+                    del changes  # An idle watcher must not retain its last message.
         except raft.RaftError as error:
             raise self.told(error) from None
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate
@@ -28,6 +28,10 @@ _WAITING_BYTES_MAX = 4 << 20
 """Whoever has more changes before it, or more bytes of them, reads them again from the machine."""
 WAKEUPS_PER_ITERATION = 128
 """The number of watchers that are woken in one iteration of the event loop."""
+MAX_CONCURRENT_READS = 4
+"""The number of watchers that read and send unshared messages, which take up to 10 MiB each, concurrently."""
+_READ_SLOT_TIMEOUT_S = 0.25
+"""The time after which a watcher whose client does not read stops delaying the others."""
 _PROGRESS_S = 15.0
 """How often a watcher that is told nothing hears how far it has got."""
 
@@ -68,7 +72,8 @@ class _Inbox:
         self.portions.append(portion)
         self.count += len(portion.changes)
         self.size_bytes += portion.size_bytes
-        if self.count > _WAITING_MAX or self.size_bytes > _WAITING_BYTES_MAX:
+        # A single portion is shared, so it costs less than a separate read for each watcher.
+        if len(self.portions) > 1 and (self.count > _WAITING_MAX or self.size_bytes > _WAITING_BYTES_MAX):
             self.lose()
 
     def lose(self) -> None:
@@ -110,6 +115,7 @@ class Watches:
         self._lengths: Counter[int] = Counter()
         """The number of watchers for each prefix length."""
         self._wakeups = Pacer(WAKEUPS_PER_ITERATION)
+        self._read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
 
     def tell(self, _applied: object = None) -> None:
         """Hand out what is new. To be called after entries were applied, or the state was replaced."""
@@ -170,41 +176,63 @@ class Watches:
         told: bytes | None = None
         """The last key of the state that was told; None: all of it."""
         while True:
-            state = self._state()
-            # Whoever was told more than there is followed a store that was replaced by an older copy.
-            found = state.changes(index + 1, _CHANGES) if 0 <= index <= state.applied else None
-            if found is None:
-                index, told = state.applied, b""
-                yield pb.Changes(changes=[pb.Change(kind="begin")])
-            elif found.index > index:
-                index = found.index
-                changes = [
-                    each
-                    for each in found.changes
-                    if each.key.startswith(prefix) and (told is None or each.key <= told)
-                ]
-                if changes:
-                    yield pb.Changes(index=index if told is None else 0, changes=changes)
-                # A long way back is walked without holding up anybody.
-                await asyncio.sleep(0)
-            elif told is not None:
-                # Nothing was applied since the changes before this page were read.
-                page = state.scan(prefix, _CHANGES, told)
-                changes = [
-                    pb.Change(kind="set", key=item.key, value=item.value, version=item.version)
-                    for item in page.items
-                ]
-                told = page.items[-1].key if page.more else None
-                if told is None:
-                    changes.append(pb.Change(kind="ready", index=index))
-                yield pb.Changes(index=index if told is None else 0, changes=changes)
-            else:
-                with self._joined(prefix, index) as inbox:
-                    while not inbox.is_lost:
-                        await inbox.wait()
-                        if not inbox.is_lost:
-                            index = self._index
-                            yield inbox.take(index)
+            async with self._read_slot():
+                message, index, told = self._read_next(prefix, index, told)
+                if message is not None:
+                    if message.changes:
+                        yield message
+                    message = None  # A watcher that waits must not retain its last message.
+                    continue
+            with self._joined(prefix, index) as inbox:
+                while not inbox.is_lost:
+                    await inbox.wait()
+                    if not inbox.is_lost:
+                        index = self._index
+                        yield inbox.take(index)
+
+    def _read_next(
+        self, prefix: bytes, index: int, told: bytes | None
+    ) -> tuple[pb.Changes | None, int, bytes | None]:
+        """Read a watcher's next message, or None if it is current. Return it with the new position."""
+        state = self._state()
+        # A watcher that is ahead of the state followed a store that was replaced by an older copy.
+        found = state.changes(index + 1, _CHANGES) if 0 <= index <= state.applied else None
+        if found is None:
+            return pb.Changes(changes=[pb.Change(kind="begin")]), state.applied, b""
+        if found.index > index:
+            changes = [
+                each
+                for each in found.changes
+                if each.key.startswith(prefix) and (told is None or each.key <= told)
+            ]
+            index = found.index
+        elif told is not None:
+            # Nothing was applied since the changes before this page were read.
+            page = state.scan(prefix, _CHANGES, told)
+            changes = [
+                pb.Change(kind="set", key=item.key, value=item.value, version=item.version)
+                for item in page.items
+            ]
+            told = page.items[-1].key if page.more else None
+            if told is None:
+                changes.append(pb.Change(kind="ready", index=index))
+        else:
+            return None, index, told
+        return pb.Changes(index=index if told is None else 0, changes=changes), index, told
+
+    @asynccontextmanager
+    async def _read_slot(self) -> AsyncIterator[None]:
+        """Hold one of `MAX_CONCURRENT_READS` slots. It is freed in a later iteration of the event loop."""
+        await self._read_slots.acquire()
+        loop = asyncio.get_running_loop()
+        reading = loop.create_future()
+        reading.add_done_callback(lambda _: self._read_slots.release())
+        timer = loop.call_later(_READ_SLOT_TIMEOUT_S, reading.cancel)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            reading.cancel()
 
     @contextmanager
     def _joined(self, prefix: bytes, index: int) -> Iterator[_Inbox]:

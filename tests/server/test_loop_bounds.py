@@ -257,10 +257,30 @@ def test_settlements_yield_when_their_time_slice_is_over(
 # Watches
 
 
+async def test_watchers_that_catch_up_read_in_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watches, "_READ_SLOT_TIMEOUT_S", 600)
+    sending: list[int] = []
+
+    async def watch(number: int) -> int:
+        async with aclosing(store.watch(b"", written.index, 60)) as watching:
+            await anext(watching)
+            sending.append(number)
+            await asyncio.sleep(0.01)
+            concurrency = len(sending)
+            sending.remove(number)
+            return concurrency
+
+    async with serving(tmp_path) as store:
+        written = await store.write(command(set=kv.Set(key=b"a")), 60)
+        assert max(await asyncio.gather(*map(watch, range(30)))) <= watches.MAX_CONCURRENT_READS
+
+
+@pytest.mark.parametrize("value_bytes", [0, 1 << 20])
 async def test_watchers_share_one_message_and_wake_in_steps(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, value_bytes: int
 ) -> None:
     monkeypatch.setattr(watches, "WAKEUPS_PER_ITERATION", 10)
+    monkeypatch.setattr(watches, "_WAITING_BYTES_MAX", 1 << 20)
     counter, total, ready = IterationCounter(), 50, asyncio.Semaphore(0)
 
     async def watch(prefix: bytes) -> kv.Changes:
@@ -277,7 +297,12 @@ async def test_watchers_share_one_message_and_wake_in_steps(
         watchers = [asyncio.create_task(watch(b"a/b"[: 1 + number % 2])) for number in range(total)]
         for _ in watchers:
             await ready.acquire()
-        operations = [kv.Operation(set=kv.Set(key=key)) for key in (b"a/z", b"b", b"a/a", b"A")]
+        while sum(map(len, store._watches._inboxes.values())) < total:
+            await asyncio.sleep(0.01)
+        operations = [
+            kv.Operation(set=kv.Set(key=key, value=bytes(value_bytes)))
+            for key in (b"a/z", b"b", b"a/a", b"A")
+        ]
         await store.write(command(batch=kv.Batch(operations=operations)), 60)
         messages = await asyncio.gather(*watchers)
     counter.check(total, 10)

@@ -170,6 +170,7 @@ class KeyValue:
                 async for told in watching:
                     for response in self._watch_responses.encode(told, store):
                         await self._watch_responses.write(response, context)
+                    del told, response  # An idle watcher must not retain its last message.
         except RaftError as error:
             raise _refused(error) from None
 

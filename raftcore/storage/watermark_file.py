@@ -88,7 +88,7 @@ class WatermarkFile:
         """
         if self._descriptor is None:
             return
-        os.fdatasync(self._descriptor)
+        os.fsync(self._descriptor)
         if not self._is_directory_synced:
             sync_directory(self.path.parent)
             self._is_directory_synced = True

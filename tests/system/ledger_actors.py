@@ -9,12 +9,12 @@ import random
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from enum import Enum
 
 from tests.system.ledger import Canceled, Created, Delivered, History, Left, Outcome, Said, Word, now_us
 from z4sql.client import AsyncClient, Delivery, NotFound, PreconditionFailed, Task, UniqueKeyHeld, Z4Error
 from z4sql.client import Outcome as Told
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 
 LEASE = timedelta(seconds=1.5)
 _CLIENT_TIMEOUT_S = 3.0
@@ -228,19 +228,14 @@ class Actors:
                 )
                 try:
                     answer = await client._connection.call(
-                        "/z4.Queue/Lease", request, pb.LeaseResponse, _CLIENT_TIMEOUT_S
+                        Rpc.LEASE, request, pb.LeaseResponse, _CLIENT_TIMEOUT_S
                     )
                 except Z4Error:
                     await asyncio.sleep(0.05)
                     continue
                 for one in answer.deliveries:
-                    delivery = Delivery(
-                        _Settling(client, self.namespace, held),  # type: ignore[arg-type]  # says what that says
-                        Task.from_message(one.task),
-                        one.lease_token,
-                        LEASE.total_seconds(),
-                        loop.time(),
-                    )
+                    task = Task.from_message(one.task)
+                    delivery = _UnaryDelivery(client, held, task, one.lease_token, loop.time())
                     self._write_down(name, delivery)
                     handled = asyncio.create_task(self._handle(name, delivery, generator.random()))
                     held.add(delivery.token)
@@ -290,44 +285,40 @@ class Actors:
             said.ended_us = now_us()
 
 
-class _Settling:
-    """Says by plain calls what a `Delivery` has its consumer say."""
-
-    def __init__(self, client: AsyncClient, namespace: str, held: set[int]) -> None:
-        self._client = client
-        self._namespace = namespace
-        self._held = held
-
-    async def say(
-        self,
-        delivery: Delivery,
-        kind: Enum,
-        *,
-        nack: pb.Nack | None = None,
-        lease_ms: int = 0,
-        result: bytes = b"",
-    ) -> Told:
-        token, request = delivery.token, pb.SettleRequest(namespaces=[self._namespace])
-        if nack is not None:
-            request.nacks.append(nack)
-        elif kind.name == "ACK":
-            request.acks.add(lease_token=token, result=result)
-        else:
-            request.extensions.add(lease_token=token, lease_ms=lease_ms)
-        answer = await self._client._connection.call(
-            "/z4.Queue/Settle", request, pb.SettleResponse, _CLIENT_TIMEOUT_S
-        )
-        if kind.name != "EXTEND":
-            self._held.discard(token)
-        if answer.settled[0].status == 0:
-            return Told.DONE
-        # The client repeats a call whose answer was lost: the first may have ended the lease.
-        return Told.STALE if nack is None else Told.UNKNOWN
-
-
 def instant_us(at: datetime) -> int:
     return (at - datetime(1970, 1, 1, tzinfo=UTC)) // timedelta(microseconds=1)
 
 
 def _instant(at_us: int | None) -> datetime | None:
     return None if at_us is None else datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=at_us)
+
+
+class _UnaryDelivery(Delivery):
+    """A delivery from a `Lease` call, which is settled with `Settle` calls instead of on a stream."""
+
+    def __init__(
+        self, client: AsyncClient, held: set[int], task: Task, token: int, received_s: float
+    ) -> None:
+        self._client, self._held = client, held
+        self.task, self.token, self.received_s = task, token, received_s
+
+    async def extend(self, lease: timedelta | None = None) -> Told:
+        lease_ms = (lease or LEASE) // timedelta(milliseconds=1)
+        is_done = await self._send(extensions=[pb.Extension(lease_token=self.token, lease_ms=lease_ms)])
+        return Told.DONE if is_done else Told.STALE
+
+    async def _settle(self, message: pb.Ack | pb.Nack) -> Told:
+        is_ack = isinstance(message, pb.Ack)
+        is_done = await self._send(**{"acks" if is_ack else "nacks": [message]})
+        self._held.discard(self.token)
+        if is_done:
+            return Told.DONE
+        # The client repeats a call whose response was lost, and the first nack may have ended the lease.
+        return Told.STALE if is_ack else Told.UNKNOWN
+
+    async def _send(self, **fields: object) -> bool:
+        request = pb.SettleRequest(namespaces=[self.task.namespace], **fields)
+        response = await self._client._connection.call(
+            Rpc.SETTLE, request, pb.SettleResponse, _CLIENT_TIMEOUT_S
+        )
+        return response.settled[0].status == 0

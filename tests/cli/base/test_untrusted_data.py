@@ -49,6 +49,7 @@ def test_no_command_sends_control_characters_to_a_terminal(
     client.keys.set("hostile", HOSTILE)
     monkeypatch.setenv("Z4_ENDPOINT", cluster.address)
     monkeypatch.setenv("TERM", "dumb")
+    monkeypatch.setenv("COLUMNS", "250")
     for command in (
         *(f"task {verb} hostile {one}" for verb in ("get", "wait") for one in (done, dead)),
         f"task get hostile {dead} -o json",

@@ -74,7 +74,10 @@ def test_no_command_sends_control_characters_to_a_terminal(
 
 
 def test_csv_export_quotes_formulas(cluster: TestCluster) -> None:
-    formulas, harmless = ["=1+1", "+1", "@A1", "-1+1", "\t=1", "-1\n"], ["-1", "-.5", "a=1"]
+    formulas, harmless = (
+        ["=1+1", "+1", "@A1", "-1+1", "\t=1", "-1\n", " =1", "\n=1", " -1+1"],
+        ["-1", "-.5", "a=1"],
+    )
     for text in (*formulas, *harmless):
         cluster.client.create("cells", payload=text.encode())
     exported = called("z4t", "-t", cluster.address, "export", "cells", "--format", "csv").stdout

@@ -65,7 +65,7 @@ def test_what_is_no_time_is_none_and_never_a_time_that_is_over(page: Path) -> No
 
 
 def test_a_spreadsheet_takes_no_cell_for_a_formula(page: Path) -> None:
-    formulas = ["=1+1", "+1+1", "@SUM(A1)", "-2+3+cmd|' /C calc'!A0", "-1-1", "\t=1+1", '-"x"']
+    formulas = ["=1+1", "+1+1", "@SUM(A1)", "-2+3+cmd|' /C calc'!A0", "-1-1", "\t=1+1", " =1", '-"x"']
     harmless = ["-5", "-0.25", "-9007199254740993", "a=1", "Zürich", "", -5]
     written = told(
         page, "files.js", 'return module.csv(["cell"], given)', [[each] for each in formulas + harmless]

@@ -28,7 +28,7 @@ _CSV_COLUMNS: Final = (
     *("payload_base64", "result", "result_base64"),
 )
 """The names of `task_json`."""
-_FORMULA: Final = re.compile(r"[=+@\t\r]|-(?!\d*\.?\d+\Z)", re.ASCII)
+_FORMULA: Final = re.compile(r"[\t\r\n]|\s*[=+@]|\s*-(?!\d*\.?\d+\Z)", re.ASCII)
 """The start of a cell that a spreadsheet would evaluate. The console's CSV download uses the same rule."""
 
 

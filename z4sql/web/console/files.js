@@ -1,7 +1,7 @@
 // Files that a reader takes home.
 
 // A spreadsheet takes what begins like a formula for one, whoever wrote it. A negative number is none.
-const harmless = (text) => (/^([=+@\t\r]|-(?!\d*\.?\d+$))/.test(text) ? `'${text}` : text);
+const harmless = (text) => (/^([\t\r\n]|\s*[=+@]|\s*-(?!\d*\.?\d+$))/.test(text) ? `'${text}` : text);
 const quoted = (value) => {
   const text = value === null || value === undefined ? "" : typeof value === "string" ? harmless(value) : String(value);
   return /[",\n\r]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;

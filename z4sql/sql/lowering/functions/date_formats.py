@@ -193,12 +193,12 @@ def time_format(microseconds: int, pattern: str) -> str | None:
     The result is None if the pattern needs a calendar date, as weekday names, month names and week numbers
     do.
     """
-    if re.search("%[DMUVWXabjuvwx]", pattern):
+    if set(re.findall("%(.)", pattern)) & set("DMUVWXabjuvwx"):
         return None
     hours = abs(microseconds) // 3_600_000_000
     parts = {"H": f"{hours:02d}", "k": f"{hours}", "T": f"{hours:02d}:%i:%s"}
     parts |= {"Y": "0000", "c": "0", "e": "0", **dict.fromkeys("dmy", "00")}
-    written = re.sub("%([HTYcdekmy])", lambda found: parts[found[1]], pattern)
+    written = re.sub("%(.)", lambda found: parts.get(found[1], found[0]), pattern)
     text = date_format(EPOCH + timedelta(microseconds=abs(microseconds) % DAY_US), written)
     return None if text is None else "-" * (microseconds < 0) + text
 

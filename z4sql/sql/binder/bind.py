@@ -1,7 +1,8 @@
-"""Binds the names of a query: which table and column each of them means.
+"""Resolves each name in a query to the table, column or select list item that it refers to.
 
-As in MySQL, a *query block* is one SELECT, and a *table reference* one entry of its FROM clause. What a name
-means is kept at its node, and copies of the node have it too: `column_of`, `list_item`, `block_of`.
+As in MySQL, a *query block* is one SELECT, and a *table reference* is one entry of its FROM clause. Each
+binding is stored on its syntax tree node and is shared with copies of the node. Read bindings with
+`column_of`, `list_item` and `block_of`.
 
 MySQL manual: JOIN Clause; Lateral Derived Tables; WITH (Common Table Expressions); Identifier Qualifiers.
 """
@@ -36,11 +37,11 @@ from z4sql.sql.parser.nodes import (
 from z4sql.sql.values.types import TableDefinition
 
 _MEANING: Final = "meaning"
-"""Key in the ``meta`` of a node: the column, the item, the query block or the table that it stands for."""
+"""Key in a node's ``meta`` for its binding: a column, select list item, query block or table."""
 
 
 class _Shared:
-    """A meaning, which nodes have in common with their copies."""
+    """Base class for bindings. Copying a node shares its binding instead of duplicating it."""
 
     __slots__ = ()
 
@@ -50,39 +51,43 @@ class _Shared:
 
 @dataclass(slots=True, eq=False)
 class QueryBlock(_Shared):
-    """One SELECT. ``outer``: the block whose rows it sees."""
+    """The binding of one SELECT. ``outer`` is the enclosing block whose columns it can reference."""
 
     select: exp.Select
     outer: QueryBlock | None
     with_tables: Mapping[str, WithTable]
-    """Those that it sees, by name."""
+    """The common table expressions (CTEs) that are in scope, keyed by name."""
     derived: TableReference | None = None
-    """The table reference whose rows are its rows, so that filters commute."""
+    """The derived table that is the only consumer of this block's rows, if filters on it commute."""
     tables: tuple[TableReference, ...] = ()
     from_: FromItem | None = None
     windows: Mapping[str, exp.Expression] = field(default_factory=dict)
-    """Of the WINDOW clause, by name in lower case."""
+    """The windows defined in the WINDOW clause, keyed by lowercase name."""
     headers: list[str] = field(default_factory=list)
-    """What the columns of its result are called."""
+    """The names of the result columns."""
     items: list[exp.Expression] = field(default_factory=list)
-    """The select list without aliases, and with columns in the places of ``*``."""
+    """The select list expressions, with aliases removed and ``*`` expanded into columns."""
     named: dict[str, list[int]] = field(default_factory=dict)
-    """The places of the items that have a name, by that in lower case."""
+    """The indexes in ``items`` of aliased items and column references, keyed by lowercase name."""
 
     def item(self, name: str, clause: str) -> ListItem | None:
-        """The item of the select list that is called so. :raises SqlError: several are, and differ (1052)"""
+        """Return the select list item called ``name``, or None if there is none.
+
+        Raises:
+            SqlError: If different items have that name (1052). The message names ``clause``.
+        """
         first, *others = self.named.get(name.lower(), [-1])
         if any(not _is_same(self.items[at], self.items[first]) for at in others):
             raise mysql_error(1052, name, clause)
         return None if first < 0 else ListItem(self, first)
 
     def with_table(self, node: exp.Table) -> WithTable | None:
-        """What ``node`` names, if that is one of a WITH clause."""
+        """Return the CTE that ``node`` refers to, or None if it does not refer to one."""
         return None if node.db else _called(self.with_tables, node.name)
 
     @property
     def has_totals(self) -> bool:
-        """Whether some rows are totals of others: GROUP BY ... WITH ROLLUP."""
+        """Whether the block uses GROUP BY ... WITH ROLLUP, which adds summary rows."""
         group = self.select.args.get("group")
         return group is not None and bool(group.args.get("rollup"))
 
@@ -101,9 +106,12 @@ class QueryBlock(_Shared):
 
 @dataclass(slots=True, eq=False)
 class TableReference(_Shared):
-    """A table as a FROM clause names it: one of the catalog, of a WITH clause, or a query of its own.
+    """One entry of a FROM clause: a catalog table, a CTE, a derived table or a JSON_TABLE call.
 
-    ``shown``: all query blocks whose rows it can show; of ``arms``, filters commute with it.
+    Attributes:
+        shown: All query blocks that can produce the table's rows.
+        arms: The query blocks that produce its rows in such a way that a filter on the table can be pushed
+            down to their output.
     """
 
     alias: str
@@ -115,9 +123,9 @@ class TableReference(_Shared):
     shown: Sequence[QueryBlock] = ()
     arms: Sequence[QueryBlock] = ()
     relation: str = ""
-    """Of a table of the catalog: its name for the engine."""
+    """For a catalog table, the unique name of its relation in the engine."""
     optional: bool = False
-    """Whether it is the side of an outer join that may have no row."""
+    """Whether the table is on the nullable side of an outer join."""
     engine_alias: str = ""
 
     def __post_init__(self) -> None:
@@ -129,11 +137,11 @@ class TableReference(_Shared):
 
     @property
     def visible(self) -> list[BoundColumn]:
-        """All columns, in the order of ``*``."""
+        """All of the table's columns, in the order in which ``*`` expands them."""
         return [BoundColumn(self, name) for name in self.columns]
 
     def column(self, name: str) -> BoundColumn | None:
-        """The column of that name, which has no case."""
+        """Return the column called ``name``, ignoring case, or None if there is none."""
         if self.definition is not None:
             found = self.definition.column(name)
             return None if found is None else BoundColumn(self, found.name)
@@ -143,7 +151,7 @@ class TableReference(_Shared):
 
 @dataclass(slots=True, frozen=True)
 class BoundColumn(_Shared):
-    """A column of a table reference, by its name as it is spelled there."""
+    """A resolved column: a table reference and the column's name as that table spells it."""
 
     table: TableReference
     name: str
@@ -151,7 +159,7 @@ class BoundColumn(_Shared):
 
 @dataclass(slots=True, frozen=True)
 class ListItem(_Shared):
-    """An item of a select list, which its name or its position stands for."""
+    """A reference, by name or position, to the select list item at index ``at`` of ``block``."""
 
     block: QueryBlock
     at: int
@@ -167,10 +175,13 @@ class ListItem(_Shared):
 
 @dataclass(slots=True, eq=False)
 class Join:
-    """``visible``: the columns that names without a table mean, in the order of ``*``.
+    """A join of two FROM clause items, with its names resolved.
 
-    ``on`` also says what USING and NATURAL ask for; their columns are visible once. ``side``: left, right, or
-    empty for an inner join.
+    Attributes:
+        side: "left" or "right" for an outer join, or "" for an inner join.
+        on: The join condition. For USING and NATURAL, it holds the equivalent equalities.
+        visible: The columns that unqualified names can refer to, in the order in which ``*`` expands them.
+            Columns shared through USING or NATURAL appear once.
     """
 
     left: FromItem
@@ -185,7 +196,7 @@ class Join:
 
     @property
     def optional(self) -> tuple[TableReference, ...]:
-        """The tables that may have no row."""
+        """The tables on the nullable side of this join. An inner join has none."""
         return {"left": self.right.tables, "right": self.left.tables}.get(self.side, ())
 
 
@@ -195,7 +206,7 @@ _WithTables: TypeAlias = "Mapping[str, WithTable]"
 
 @dataclass(slots=True, eq=False)
 class WithTable(_Shared):
-    """One table of a WITH clause. ``recursive``: whether it reads itself."""
+    """A common table expression (CTE). ``recursive`` is true if it references itself."""
 
     node: exp.CTE
     engine_name: str
@@ -206,13 +217,17 @@ class WithTable(_Shared):
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """:raises SqlError: as `_column_names`; none are known before its first query block is."""
+        """The CTE's column names, which are empty until its first query block has been bound.
+
+        Raises:
+            SqlError: If its column list has the wrong length (1353) or a name is duplicated (1060).
+        """
         return _column_names(self.node, self.shown[0].headers) if self.shown else ()
 
 
 @dataclass(slots=True, frozen=True)
 class BoundQuery:
-    """``tables``: the references to tables of the catalog."""
+    """A query whose names have been resolved. ``tables`` holds its references to catalog tables."""
 
     query: exp.Expression
     blocks: Sequence[QueryBlock]
@@ -220,29 +235,37 @@ class BoundQuery:
 
 
 def bind(query: exp.Expression, catalog: Catalog, database: str | None) -> BoundQuery:
-    """Bind all names of ``query``, whose nodes keep what is found out.
+    """Resolve all names in ``query`` and store the bindings on its nodes.
 
-    :raises NoDatabase: :raises UnknownDatabase: :raises UnknownTable:
-    :raises SqlError: names of nothing (1054) or of several things (1052), ``*`` of nothing, or a window
-        function where none may stand (3593, 3595)
+    Args:
+        query: The syntax tree, which is annotated in place.
+        catalog: The catalog in which to look up tables.
+        database: The session's default database, if any.
+
+    Raises:
+        NoDatabase: If a table name is unqualified and there is no default database.
+        UnknownDatabase: If a database does not exist.
+        UnknownTable: If a table does not exist.
+        SqlError: If a column is unknown (1054) or ambiguous (1052), ``*`` has no table to expand, or a window
+            function is used where it is not allowed (3593, 3595).
     """
     binder = _Binder(catalog, database)
     binder.query(query, {}, None, [])
     for table in binder.with_tables:
         if len(table.readers) == 1 and not table.recursive:
-            # Read once, and not by itself: then it is the same as a derived table.
+            # A non-recursive CTE that is referenced once is equivalent to a derived table.
             _derive(table.readers[0], table.arms)
     return BoundQuery(query, binder.blocks, binder.tables)
 
 
 def list_item(node: exp.Expression) -> ListItem | None:
-    """The item of a select list that a name stands for, or a position in GROUP BY or ORDER BY."""
+    """Return the select list item that a name, or a GROUP BY or ORDER BY position, refers to, if any."""
     found = node.meta.get(_MEANING) if isinstance(node, (exp.Column, exp.Literal)) else None
     return found if isinstance(found, ListItem) else None
 
 
 def column_of(node: exp.Expression) -> BoundColumn | None:
-    """The column that ``node`` is, if it is one."""
+    """Return the column that ``node`` refers to, directly or through a select list item, or None."""
     found = node.meta.get(_MEANING) if isinstance(node, (exp.Column, exp.Literal)) else None
     if isinstance(found, ListItem):
         return column_of(found.node)
@@ -250,19 +273,22 @@ def column_of(node: exp.Expression) -> BoundColumn | None:
 
 
 def block_of(select: exp.Expression) -> QueryBlock:
-    """What a SELECT is."""
+    """Return the query block of a bound SELECT node."""
     found: QueryBlock = select.meta[_MEANING]
     return found
 
 
 def output_of(query: exp.Expression) -> TableReference:
-    """The result of a query expression with an ORDER BY of its own, whose columns that names."""
+    """Return the table that represents the result of a set operation or parenthesized query.
+
+    The query must have its own ORDER BY, whose names refer to this table's columns.
+    """
     found: TableReference = query.meta[_MEANING]
     return found
 
 
 def with_table_of(node: exp.CTE) -> WithTable:
-    """What an entry of a WITH clause is."""
+    """Return the binding of a CTE node."""
     found: WithTable = node.meta[_MEANING]
     return found
 
@@ -271,14 +297,17 @@ _Named = TypeVar("_Named")
 
 
 def _called(things: Mapping[str, _Named], name: str) -> _Named | None:
-    """What has that name; where nothing has, what has it but for the case."""
+    """Look up ``name`` in ``things``, falling back to a case-insensitive match, or return None."""
     if name in things:
         return things[name]
     return next((each for known, each in things.items() if known.lower() == name.lower()), None)
 
 
 def unique_names(names: Sequence[str]) -> list[str]:
-    """Names for the engine, each once."""
+    """Make column names unique for the engine, ignoring case.
+
+    An empty or repeated name gets the suffix ``#position``.
+    """
     seen: set[str] = set()
     unique = []
     for position, name in enumerate(names):
@@ -288,9 +317,10 @@ def unique_names(names: Sequence[str]) -> list[str]:
 
 
 def _column_names(node: exp.Expression, own: Sequence[str]) -> tuple[str, ...]:
-    """Those of a derived table: as its alias says, or else its query's ``own``.
+    """Return a derived table's column names: the list in its alias if present, otherwise ``own``.
 
-    :raises SqlError: there are more or fewer columns (1353), or two with one name (1060)
+    Raises:
+        SqlError: If the list and ``own`` differ in length (1353), or a name is duplicated (1060).
     """
     given = [column.name for column in node.args["alias"].args.get("columns") or ()]
     if given and len(given) != len(own):
@@ -299,13 +329,13 @@ def _column_names(node: exp.Expression, own: Sequence[str]) -> tuple[str, ...]:
 
 
 def _distinct(names: Sequence[str]) -> tuple[str, ...]:
-    """:raises SqlError: two columns have one name (1060)"""
+    """Return ``names`` as unique engine column names. Raise error 1060 if a name is duplicated."""
     _require_distinct(names, 1060, str.lower)
     return tuple(unique_names(names))
 
 
 def _require_distinct(names: Sequence[str], code: int, spelled: Callable[[str], str] = str) -> None:
-    """:raises SqlError: the error of that number, for a name that is there twice"""
+    """Raise MySQL error ``code`` if two names are equal after normalizing them with ``spelled``."""
     seen: set[str] = set()
     for name in names:
         if spelled(name) in seen:
@@ -314,12 +344,17 @@ def _require_distinct(names: Sequence[str], code: int, spelled: Callable[[str], 
 
 
 def unknown_column(name: str, table: str, clause: str = "field list") -> UnknownColumn:
+    """Return error 1054 for an unknown column in ``clause``. ``table`` is its qualifier, or ""."""
     shown = f"{table}.{name}" if table else name
     return UnknownColumn(f"Unknown column '{shown}' in '{clause}'")
 
 
 class _Items(Enum):
-    """Which names may mean items of the select list: none, those in subqueries, or all."""
+    """How select list items take part in name resolution.
+
+    They are visible nowhere, only inside subqueries, with lower priority than columns, or with higher
+    priority than columns.
+    """
 
     HIDDEN = auto()
     IN_QUERIES = auto()
@@ -329,7 +364,7 @@ class _Items(Enum):
 
 @dataclass(slots=True, frozen=True)
 class _Names:
-    """What can be named at some place of ``block``; what is not found there is looked for in ``outer``."""
+    """The names in scope at one position in ``block``. Names not found here are looked up in ``outer``."""
 
     block: QueryBlock
     tables: Sequence[TableReference]
@@ -338,11 +373,17 @@ class _Names:
     items: _Items = _Items.HIDDEN
     clause: str = "field list"
     window: str | None = None
-    """The window in whose specification this is, by name; empty in what an aggregate or a window function is
-    given."""
+    """The name of the window whose specification is being bound, or None outside of one.
+
+    It is "" inside the arguments of an aggregate or window function.
+    """
 
     def meaning(self, node: exp.Column) -> BoundColumn | ListItem:
-        """:raises SqlError: nothing is called so (1054), or several things are (1052)"""
+        """Resolve a column name to a table column or a select list item.
+
+        Raises:
+            SqlError: If the name is unknown (1054) or ambiguous (1052).
+        """
         found = self._find(node)
         if isinstance(found, ListItem):
             _require_nameable(found, node, self)
@@ -355,27 +396,33 @@ class _Names:
 
     @property
     def of_queries(self) -> _Names:
-        """What a subquery sees."""
+        """The outer scope for a subquery at this position."""
         return self if self.items is _Items.HIDDEN else replace(self, items=_Items.BEHIND_COLUMNS)
 
     @property
     def of_arguments(self) -> _Names:
-        """What an aggregate or a window function is given: columns."""
+        """The scope for arguments of aggregate and window functions, in which columns take priority."""
         items = _Items.BEHIND_COLUMNS if self.items is _Items.BEFORE_COLUMNS else self.items
         return replace(self, items=items, window="")
 
     def columns(self, name: str) -> tuple[BoundColumn, ...]:
-        """The columns of this block that are called so."""
+        """Return the visible columns of this block that are called ``name``."""
         columns = [column for each in self.tables if (column := each.column(name)) is not None]
         return tuple(column for column in columns if column in self.visible)
 
     def _is_grouped(self, column: BoundColumn) -> bool:
-        """Whether HAVING sees a column: of this block, those that the select list or GROUP BY names."""
+        """Return whether HAVING can reference ``column``.
+
+        A column of this block must appear in the select list or in GROUP BY.
+        """
         named = map(column_of, (*self.block.items, *_group_keys(self.block)))
         return column.table not in self.tables or column in named
 
     def _find(self, node: exp.Column) -> tuple[BoundColumn, ...] | ListItem:
-        """The columns of that name, as near as there are any; names of tables have a case if one needs it."""
+        """Return the columns or the item that ``node`` matches in the innermost scope with a match.
+
+        A table qualifier is matched case-sensitively first, and then ignoring case.
+        """
         if not node.table:
             found = self.columns(node.name)
             is_first = self.items is _Items.BEFORE_COLUMNS
@@ -392,23 +439,23 @@ class _Names:
         return ()
 
     def _called(self, alias: str, spelled: Callable[[str], str] = str) -> Iterator[TableReference]:
-        """The tables that are called so, the nearest first."""
+        """Yield the tables whose alias, normalized with ``spelled``, is ``alias``, innermost first."""
         yield from (each for each in self.tables if spelled(each.alias) == alias)
         if self.outer is not None:
             yield from self.outer._called(alias, spelled)
 
     def beside(self, item: FromItem) -> _Names:
-        """The same with what ``item`` has."""
+        """Return a scope that also includes the tables and columns of ``item``."""
         tables, visible = (*self.tables, *item.tables), (*self.visible, *item.visible)
         return _Names(self.block, tables, visible, self.outer)
 
 
 _APART: Final = (exp.Query, exp.AggFunc, exp.Window)
-"""Where other names are seen."""
+"""Node types whose children are resolved in a different scope."""
 
 
 class _Binder:
-    """Walks over a query once."""
+    """Resolves the names of one query in a single pass over its syntax tree."""
 
     def __init__(self, catalog: Catalog, database: str | None) -> None:
         self._catalog = catalog
@@ -417,10 +464,15 @@ class _Binder:
         self.tables: list[TableReference] = []
         self.with_tables: list[WithTable] = []
         self._spelled: dict[str, list[str]] = {}
-        """Names of tables by what they are in lower case, which is all that the engine tells apart."""
+        """The spellings seen for each lowercase table name.
+
+        The engine ignores case, so it would confuse them.
+        """
 
     def _engine_name(self, name: str) -> str:
-        """One that no other name has, whatever the case."""
+        """Return an engine name for ``name`` that differs from those of its other spellings, ignoring
+        case.
+        """
         spelled = self._spelled.setdefault(name.lower(), [])
         if name not in spelled:
             spelled.append(name)
@@ -430,9 +482,16 @@ class _Binder:
     def query(
         self, node: exp.Expression, known: _WithTables, outer: _Names | None, shown: list[QueryBlock]
     ) -> list[QueryBlock]:
-        """Bind a query of any shape. Returns the blocks whose rows are its rows, so that filters commute.
+        """Bind a SELECT, a set operation or a parenthesized query.
 
-        ``known``: the tables of WITH clauses around it. ``shown`` takes all that its rows can come from.
+        Args:
+            node: The query.
+            known: The CTEs that are in scope.
+            outer: The enclosing scope, if any.
+            shown: A list to which every query block that can produce result rows is appended.
+
+        Returns:
+            The query blocks to whose output a filter on the result can be pushed down.
         """
         with_ = node.args.get("with_")
         if with_ is not None:
@@ -448,7 +507,7 @@ class _Binder:
         if order is not None:
             if isinstance(node.parent, exp.CTE) and with_table_of(node.parent).readers:
                 raise unsupported("ORDER BY over UNION in recursive Common Table Expression", by="MySQL")
-            # It names the result, of whose rows no WHERE of a part is TRUE.
+            # ORDER BY refers to the combined result, so use a separate block that has no operand's WHERE.
             block = QueryBlock(exp.Select(), None if outer is None else outer.block, known)
             columns = tuple(unique_names(shown[first].headers))
             output = TableReference("set_", node, block, columns, shown=shown[first:])
@@ -463,7 +522,7 @@ class _Binder:
         return [] if node.args.get("limit") or node.args.get("offset") else arms
 
     def _with(self, clause: exp.Expression, known: _WithTables, outer: _Names | None) -> _WithTables:
-        """``known`` with the tables of a WITH clause; each sees those before it."""
+        """Bind a WITH clause and return ``known`` plus its CTEs. Each CTE can reference earlier ones."""
         _require_distinct([node.alias for node in clause.expressions], 1066)
         for node in clause.expressions:
             name = node.alias
@@ -514,7 +573,7 @@ class _Binder:
         return block
 
     def _group(self, group: exp.Expression, names: _Names) -> None:
-        """GROUP BY: a column wins over the name of an item."""
+        """Bind a GROUP BY clause, in which a column takes priority over a select list item's name."""
         for each in map(bare, group.expressions):
             item = _key_item(each, names)
             is_hidden = isinstance(each, exp.Column) and len(names.columns(each.name)) == 1
@@ -524,7 +583,10 @@ class _Binder:
                 each.meta[_MEANING] = item
 
     def _order(self, order: exp.Expression, names: _Names) -> None:
-        """ORDER BY: a name alone means an item first, and inside of expressions a column."""
+        """Bind an ORDER BY clause.
+
+        A bare name prefers a select list item, whereas a name inside an expression prefers a column.
+        """
         names = replace(names, items=_Items.BEHIND_COLUMNS, clause="order clause")
         for each in order.expressions:
             item = _key_item(bare(each.this), names)
@@ -534,7 +596,7 @@ class _Binder:
                 bare(each.this).meta[_MEANING] = item
 
     def _expression(self, node: exp.Expression, names: _Names) -> None:
-        """Bind the columns of an expression, and the queries in it, which see the same names."""
+        """Bind the columns and subqueries in an expression, using the scope ``names``."""
         keys = _group_keys(names.block) if names.items is _Items.BEFORE_COLUMNS else ()
         for each in node.dfs(prune=lambda each: isinstance(each, _APART) or each in keys):
             assert isinstance(each, exp.Expression)
@@ -548,13 +610,13 @@ class _Binder:
                 self._arguments(each, names)
 
     def _arguments(self, node: exp.Expression, names: _Names) -> None:
-        """Those of an aggregate or a window function; in HAVING also the parts of a key of GROUP BY."""
+        """Bind the arguments of an aggregate or window function, or of a GROUP BY key used in HAVING."""
         for each in node.iter_expressions():
             assert isinstance(each, exp.Expression)
             self._expression(each, names.of_arguments)
 
     def _window(self, node: exp.Window, names: _Names) -> None:
-        """A window function, or an entry of the WINDOW clause."""
+        """Bind a window function call or a window definition in the WINDOW clause."""
         if not isinstance(node.this, exp.Identifier):
             _require_windows(node.this, names)
             self._arguments(node.this, names)
@@ -565,7 +627,10 @@ class _Binder:
             self._expression(each, replace(within, clause="window order by"))
 
     def _from_item(self, node: exp.Expression, names: _Names) -> FromItem:
-        """A table with the joins of its own. ``names``: what stands before it, which LATERAL sees."""
+        """Bind a FROM clause item and its attached joins.
+
+        ``names`` contains the preceding tables, which a LATERAL derived table can reference.
+        """
         if isinstance(node, (exp.Subquery, exp.Lateral)):
             item = self._derived(node, names)
         elif isinstance(node.this, exp.JSONTable):
@@ -592,7 +657,7 @@ class _Binder:
         table = block.with_table(node)
         if table is not None:
             if not table.shown:
-                # It reads itself before a part of it tells what there is.
+                # The CTE references itself before a non-recursive part has defined its columns.
                 raise mysql_error(3574 if isinstance(table.node.this, exp.Union) else 3573, table.node.alias)
             reference = TableReference(alias, node, block, table.columns, with_table=table, shown=table.shown)
             table.readers.append(reference)
@@ -604,7 +669,13 @@ class _Binder:
         return self.tables[-1]
 
     def _definition(self, node: exp.Table) -> TableDefinition:
-        """:raises NoDatabase: :raises UnknownDatabase: :raises UnknownTable:"""
+        """Look up the table ``node`` in the catalog.
+
+        Raises:
+            NoDatabase: If the name is unqualified and there is no default database.
+            UnknownDatabase: If the database does not exist.
+            UnknownTable: If the table does not exist.
+        """
         database = node.db or self._database
         if not database:
             raise NoDatabase()
@@ -619,7 +690,7 @@ class _Binder:
         return definition
 
     def _joined(self, left: FromItem, owner: exp.Expression, names: _Names) -> FromItem:
-        """``left`` with the joins of ``owner``."""
+        """Bind the joins attached to ``owner`` and return them joined to ``left``."""
         for node in owner.args.get("joins") or ():
             left = self._join(node, left, self._from_item(node.this, names.beside(left)), names)
         return left
@@ -635,27 +706,27 @@ class _Binder:
             pairs = [(_common(left, name), _common(right, name)) for name in wanted]
             equal = [exp.EQ(this=_named(one), expression=_named(other)) for one, other in pairs]
             join.on = all_of(equal) if equal else exp.true()
-            # RIGHT JOIN is the LEFT JOIN of its operands the other way round, and its columns come so too.
+            # A RIGHT JOIN is a LEFT JOIN with swapped operands, so its column order is swapped too.
             first, second = (right, left) if join.side == "right" else (left, right)
             both = {column for pair in pairs for column in pair}
             others = [column for column in (*first.visible, *second.visible) if column not in both]
             join.visible = [*(column for column in first.visible if column in both), *others]
         elif join.on is not None:
-            # ON sees the operands of its own join.
+            # Within this block, ON can reference only the operands of its own join.
             seen = _Names(names.block, join.tables, join.visible, names.outer, clause="on clause")
             self._expression(join.on, seen)
         return join
 
 
 def _derive(table: TableReference, arms: Sequence[QueryBlock]) -> None:
-    """Note that the rows of ``arms`` are those of ``table``, and nobody else's."""
+    """Record that ``table`` is the only consumer of the rows of the query blocks ``arms``."""
     table.arms = arms
     for arm in arms:
         arm.derived = table
 
 
 def json_columns(node: exp.Expression) -> Iterator[exp.Expression]:
-    """The columns of JSON_TABLE, those of nested clauses in their places."""
+    """Yield the column definitions of a JSON_TABLE in order, flattening NESTED clauses."""
     for column in (node.args.get("nested_schema") or node.args["schema"]).expressions:
         if column.args.get("nested_schema"):
             yield from json_columns(column)
@@ -664,9 +735,12 @@ def json_columns(node: exp.Expression) -> Iterator[exp.Expression]:
 
 
 def _key_item(node: exp.Expression, names: _Names) -> ListItem | None:
-    """The item that a key of GROUP BY or ORDER BY may mean, which is a position or a name alone.
+    """Return the select list item that a GROUP BY or ORDER BY key may refer to, or None.
 
-    :raises UnknownColumn: there is no such position (1054)
+    Only a position or an unqualified name can refer to an item.
+
+    Raises:
+        UnknownColumn: If the position is out of range (1054).
     """
     if isinstance(node, exp.Literal) and node.is_int:
         at = int(node.name) - 1
@@ -678,7 +752,12 @@ def _key_item(node: exp.Expression, names: _Names) -> ListItem | None:
 
 
 def _require_nameable(item: ListItem, node: exp.Column, names: _Names) -> None:
-    """:raises SqlError: an aggregate inside of a query (1247), a window function there or in HAVING (3594)"""
+    """Check that the select list item ``item`` can be referenced from the scope ``names``.
+
+    Raises:
+        SqlError: If a subquery references an aggregate (1247), or if a subquery or HAVING references a window
+            function (3594).
+    """
     is_inside = item.block is not names.block
     if is_inside and has_aggregate(item.node):
         raise mysql_error(1247, node.name, "reference to group function")
@@ -687,7 +766,11 @@ def _require_nameable(item: ListItem, node: exp.Column, names: _Names) -> None:
 
 
 def _require_of_result(order: exp.Expression) -> None:
-    """ORDER BY of a UNION. :raises SqlError: a column by its table (1250), an aggregate (3028)"""
+    """Validate the ORDER BY clause of a set operation such as UNION.
+
+    Raises:
+        SqlError: If a key is a table-qualified column (1250) or contains an aggregate (3028).
+    """
     for at, each in enumerate(order.expressions, 1):
         node = bare(each.this)
         if isinstance(node, exp.Column) and node.table:
@@ -697,7 +780,11 @@ def _require_of_result(order: exp.Expression) -> None:
 
 
 def _require_windows(function: exp.Func, names: _Names) -> None:
-    """:raises SqlError: no window function may stand here (3593), or none inside of a window (3595)"""
+    """Check that a window function is allowed in the scope ``names``.
+
+    Raises:
+        SqlError: If it is inside a window specification (3595) or in another invalid position (3593).
+    """
     if names.window:
         raise mysql_error(3595, names.window)
     if names.window is not None or names.clause not in ("field list", "order clause"):
@@ -706,7 +793,7 @@ def _require_windows(function: exp.Func, names: _Names) -> None:
 
 
 def window_name(node: exp.Expression) -> str:
-    """Of a window, as errors show it."""
+    """Return a window's name as it appears in error messages."""
     if isinstance(node.this, exp.Identifier):
         return node.name
     own = any(node.args.get(part) for part in ("partition_by", "order", "spec"))
@@ -715,12 +802,12 @@ def window_name(node: exp.Expression) -> str:
 
 
 def _is_called(item: exp.Expression, node: exp.Expression) -> bool:
-    """Whether an item is the column of that name."""
+    """Return whether ``item`` is a column reference with the same name as ``node``, ignoring case."""
     return isinstance(item, exp.Column) and item.name.lower() == node.name.lower()
 
 
 def _is_same(one: exp.Expression, other: exp.Expression) -> bool:
-    """Whether two items are one expression, or one column."""
+    """Return whether two expressions are identical or refer to the same column."""
     column = column_of(one)
     return one == other or (column is not None and column == column_of(other))
 
@@ -731,7 +818,11 @@ def _shared(left: FromItem, right: FromItem) -> list[str]:
 
 
 def _common(side: FromItem, name: str) -> BoundColumn:
-    """:raises SqlError: no column of that name (1054), or several (1052)"""
+    """Return the column ``name`` from one operand of a USING or NATURAL join.
+
+    Raises:
+        SqlError: If the column is unknown (1054) or ambiguous (1052).
+    """
     found = [column for column in side.visible if column == column.table.column(name)]
     if not found:
         raise unknown_column(name, "", "from clause")
@@ -741,14 +832,14 @@ def _common(side: FromItem, name: str) -> BoundColumn:
 
 
 def _named(column: BoundColumn) -> exp.Column:
-    """A name for ``column``."""
+    """Build a column reference node that is bound to ``column``."""
     node = exp.Column(this=exp.to_identifier(column.name), table=exp.to_identifier(column.table.alias))
     node.meta[_MEANING] = column
     return node
 
 
 def _starred(star: exp.Expression, names: _Names) -> Sequence[BoundColumn]:
-    """The columns of ``*`` or ``table.*``."""
+    """Return the columns that ``*`` or ``table.*`` expands to."""
     if isinstance(star, exp.Column):
         table = _called({each.alias: each for each in names.tables}, star.table)
         if table is None:
@@ -760,11 +851,11 @@ def _starred(star: exp.Expression, names: _Names) -> Sequence[BoundColumn]:
 
 
 def _header(select: exp.Select, at: int) -> str:
-    """What the column of that number is called in the result."""
+    """Return the result column name of the select list item at index ``at``."""
     header, item = column_header(select, at), select.expressions[at]
     column = None if isinstance(item, exp.Alias) else column_of(item.unnest())
     while column is not None and column.table.definition is None:
-        # MySQL looks through a derived table that it needs not work out by itself.
+        # MySQL merges a derived table that needs no materialization, and uses the underlying column.
         shown = column.table.shown
         if len(shown) != 1 or not shown[0].is_transparent or shown[0].select.args.get("distinct"):
             return header
@@ -774,11 +865,14 @@ def _header(select: exp.Select, at: int) -> str:
     return column.name if column.table.definition.names_columns else header
 
 
-# Which columns have one value in each group. MySQL manual: Detection of Functional Dependence.
+# Functional dependencies in grouped queries. MySQL manual: Detection of Functional Dependence.
 
 
 def determined(block: QueryBlock) -> frozenset[BoundColumn]:
-    """Those that GROUP BY, keys and equalities determine; of totals there are none."""
+    """Return the columns that have a single value in each group of ``block``.
+
+    These are derived from GROUP BY, primary keys and equality conditions. With ROLLUP, the result is empty.
+    """
     if block.has_totals:
         return frozenset()
     known: set[BoundColumn | None] = {None, *map(column_of, _group_keys(block))}
@@ -795,7 +889,7 @@ def determined(block: QueryBlock) -> frozenset[BoundColumn]:
 
 
 def _group_keys(block: QueryBlock) -> list[exp.Expression]:
-    """What GROUP BY names, with the items in the places of their names."""
+    """Return the GROUP BY expressions, replacing references to select list items with the items."""
     group = block.select.args.get("group")
     keys = [] if group is None else list(map(bare, group.expressions))
     return [key if (item := list_item(key)) is None else bare(item.node) for key in keys]
@@ -804,9 +898,14 @@ def _group_keys(block: QueryBlock) -> list[exp.Expression]:
 def _equal(
     conditions: Iterable[exp.Expression], optional: Sequence[TableReference] = ()
 ) -> Iterator[tuple[BoundColumn | None, BoundColumn]]:
-    """Of columns that are equal, which one determines another; None is a constant.
+    """Yield the functional dependencies that the equalities in ``conditions`` imply.
 
-    ``optional``: the side of an outer join that may have no row; its columns are determined by the other.
+    Args:
+        conditions: The conjuncts of a WHERE or ON clause.
+        optional: For an outer join, the tables on its nullable side. Only their columns can be dependent.
+
+    Yields:
+        Pairs of a determining column (None for a constant) and the dependent column.
     """
     for node in conditions:
         if isinstance(node, exp.EQ):
@@ -826,7 +925,7 @@ def _equal_by_joins(item: FromItem | None) -> Iterator[tuple[BoundColumn | None,
 
 
 def _keys(table: TableReference) -> list[BoundColumn]:
-    """Columns that determine the others of a table reference; none where nobody knows of any."""
+    """Return columns that together determine all other columns of ``table``, or [] if none are known."""
     if table.definition is not None:
         return [BoundColumn(table, one.name) for one in table.definition.columns if one.key == "PRI"]
     if len(table.shown) != 1 or (table.with_table is not None and table.with_table.recursive):
@@ -842,14 +941,17 @@ def _keys(table: TableReference) -> list[BoundColumn]:
     return [] if -1 in places else [BoundColumn(table, table.columns[at]) for at in places]
 
 
-# Which conditions every row that is read must meet, and where the values of a column come from.
+# The conditions that scanned rows must satisfy, and the origins of column values.
 #
-# The conditions of a table reference are those that are TRUE of every combination of rows in which one of its
-# rows takes part and can still change the answer: rows that fail them need not be read.
+# A condition applies to a table reference if it is TRUE for every combination of rows that includes a row of
+# that table and can affect the result. Rows that fail such a condition do not need to be read.
 
 
 def conditions(table: TableReference) -> list[exp.Expression]:
-    """What every row of ``table`` must meet; all of it holds at once, of one combination of rows."""
+    """Return the conditions that a row of ``table`` must satisfy to affect the query's result.
+
+    All of the conditions hold simultaneously for the same combination of joined rows.
+    """
     block = table.block
     if _is_cut_off(table.node):
         return [exp.false()]
@@ -866,9 +968,14 @@ def conditions(table: TableReference) -> list[exp.Expression]:
 
 
 def table_column(node: exp.Expression, towards: TableReference) -> BoundColumn | None:
-    """The column of a table of the catalog that ``node`` shows, in the rows that come from ``towards``.
+    """Trace a column reference through derived tables to the underlying column of a catalog table.
 
-    None when it is not told here: no plain column, or unclear.
+    Args:
+        node: The expression to trace.
+        towards: The table of interest. In a UNION, the branch that reads this table is followed.
+
+    Returns:
+        The column, or None if ``node`` is not a plain column or its origin cannot be determined.
     """
     found = column_of(node)
     if found is None or found.table.definition is not None:
@@ -881,9 +988,11 @@ def table_column(node: exp.Expression, towards: TableReference) -> BoundColumn |
 
 
 def origins(node: exp.Expression, at: int = 0) -> list[BoundColumn | exp.Expression] | None:
-    """What a column, or the column ``at`` of a subquery shows: each value is that of one of them.
+    """Return the possible sources of the values of a column, or of column ``at`` of a subquery.
 
-    None when that is unclear. Of the catalog's tables there are columns, of all else expressions.
+    Returns:
+        The column itself if it belongs to a catalog table, and otherwise the select list expressions that
+        produce it. The result is None if the sources cannot be determined.
     """
     found = column_of(node)
     if found is not None and found.table.definition is not None:
@@ -898,7 +1007,10 @@ def origins(node: exp.Expression, at: int = 0) -> list[BoundColumn | exp.Express
 
 
 def standing_alone(node: exp.Expression) -> exp.Expression | None:
-    """A query for the values of a column or of a subquery, with all that it names; None if there is none."""
+    """Build a standalone query that returns the values of a column or subquery, or return None.
+
+    The query includes the definitions of the CTEs that it references.
+    """
     found = column_of(node)
     if found is None and not isinstance(node, exp.Query):
         return None
@@ -926,7 +1038,10 @@ def standing_alone(node: exp.Expression) -> exp.Expression | None:
 
 
 def _is_after_grouping(block: QueryBlock, outer: exp.Select) -> bool:
-    """Whether ``block`` sees a row that aggregates make though WHERE leave none: a total over all rows."""
+    """Return whether the subquery ``block`` can be evaluated for a grand total row of ``outer``.
+
+    Aggregation produces such a row even if WHERE matches no rows, so WHERE cannot be assumed to hold for it.
+    """
     group = outer.args.get("group")
     if not aggregates(outer) or (group is not None and not group.args.get("rollup")):
         return False
@@ -935,7 +1050,7 @@ def _is_after_grouping(block: QueryBlock, outer: exp.Select) -> bool:
 
 
 def _is_cut_off(node: exp.Expression | None) -> bool:
-    """Whether it is part of a query with LIMIT 0: clients ask so for the columns alone."""
+    """Return whether ``node`` is inside a query with LIMIT 0, which clients use to fetch column metadata."""
     while node is not None:
         limit = node.args.get("limit") if isinstance(node, exp.Query) else None
         if isinstance(limit, exp.Limit) and limit.expression == exp.Literal.number(0):
@@ -950,7 +1065,7 @@ def _where(block: QueryBlock) -> list[exp.Expression]:
 
 
 def _joining(item: FromItem | None, table: TableReference) -> Iterator[exp.Expression]:
-    """Conditions of joins without which no row of ``table`` takes part."""
+    """Yield the join conditions that a row of ``table`` must satisfy to appear in the join's output."""
     if not isinstance(item, Join):
         return
     for operand, optional_by in ((item.left, "right"), (item.right, "left")):
@@ -961,7 +1076,11 @@ def _joining(item: FromItem | None, table: TableReference) -> Iterator[exp.Expre
 
 
 def _joined(item: FromItem | None) -> Iterator[exp.Expression]:
-    """Conditions of joins that are TRUE of every row of FROM: nothing is NULL there for want of a partner."""
+    """Yield the join conditions that are TRUE for every output row of ``item``.
+
+    Conditions of outer joins, and of joins on their nullable side, are excluded because unmatched rows are
+    padded with NULL.
+    """
     if not isinstance(item, Join):
         return
     if item.side != "right":
@@ -973,7 +1092,10 @@ def _joined(item: FromItem | None) -> Iterator[exp.Expression]:
 
 
 def _arm_towards(table: TableReference, towards: TableReference) -> QueryBlock | None:
-    """The query block among ``table``'s whose rows lead to ``towards``; the only one, if it is elsewhere."""
+    """Return the query block of the derived table ``table`` that reads ``towards``.
+
+    If no block reads it, return the table's only block, or None if it does not have exactly one.
+    """
     block: QueryBlock | None = towards.block
     while block is not None:
         if block in table.arms:
@@ -983,7 +1105,7 @@ def _arm_towards(table: TableReference, towards: TableReference) -> QueryBlock |
 
 
 def selects(query: exp.Expression) -> list[exp.Expression]:
-    """The SELECTs whose rows a query gives."""
+    """Return the SELECT nodes of a query, flattening set operations and parentheses."""
     if isinstance(query, exp.SetOperation):
         return selects(query.this) + selects(query.expression)
     return selects(query.this) if isinstance(query, exp.Subquery) else [query]

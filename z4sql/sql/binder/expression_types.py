@@ -1,7 +1,8 @@
-"""Types of expressions, each worked out once: for lowering, and for the headers of results.
+"""Infers and caches the types of expressions, for lowering and for result column metadata.
 
-What an operator or a function gives stands in its row (`lowers`, `function`), apart from how it is written
-for the engine. It is a type, or a rule that finds one by the types of the operands.
+Each operator and function registers its result type (see `lowers` and `function`) separately from its
+translation for the engine. The registered value is either a fixed type or a rule that computes one from the
+operand types.
 
 MySQL manual: Type Conversion in Expression Evaluation; Precision Math; Collation Coercibility in Expressions.
 """
@@ -43,27 +44,33 @@ NUMBERS: Final = frozenset({Kind.BOOL, Kind.INT, Kind.UINT, Kind.DECIMAL, Kind.D
 INSTANTS: Final = frozenset({Kind.DATETIME, Kind.TIMESTAMP})
 
 EXPLICIT: Final = 0
-"""Of COLLATE."""
+"""The collation coercibility of an explicit COLLATE clause."""
 IMPLICIT: Final = 2
-"""Of columns, user variables and conversions."""
+"""The collation coercibility of columns, user variables and casts."""
 LITERAL: Final = 4
-"""Of constants, and of texts that functions make of other things."""
+"""The collation coercibility of literals, and of strings that functions produce from other types."""
 
 
 def decimal(scale: int, digits: int = 0) -> SqlType:
-    """``digits``: before and behind the point, where that is known."""
+    """Return a DECIMAL type with ``scale`` fractional digits, clamped to the range 0 to `SCALE_MAX`.
+
+    ``digits`` is the total number of digits, or 0 if it is unknown.
+    """
     return SqlType(Kind.DECIMAL, digits, min(max(scale, 0), SCALE_MAX))
 
 
 def datetime(fsp: int) -> SqlType:
+    """Return a DATETIME type with ``fsp`` fractional second digits."""
     return SqlType(Kind.DATETIME, scale=fsp)
 
 
 def time(fsp: int) -> SqlType:
+    """Return a TIME type with ``fsp`` fractional second digits."""
     return SqlType(Kind.TIME, scale=fsp)
 
 
 def text(collation: Collation, coercibility: int = IMPLICIT) -> SqlType:
+    """Return a string type with the given collation and coercibility."""
     return SqlType(Kind.STRING, scale=FSP_MAX, collation=collation, coercibility=coercibility)
 
 
@@ -79,14 +86,14 @@ TEXT: Final = text(Collation.AI_CI, LITERAL)
 TEXT_BIN: Final = text(Collation.BIN, LITERAL)
 TEXT_BIN_0900: Final = text(Collation.BIN_0900, LITERAL)
 PRINTED: Final = text(Collation.AI_CI, 5)
-"""Of numbers and instants where a text is wanted."""
+"""The type of a numeric or temporal value that is converted implicitly to a string."""
 
 
-# What becomes of types.
+# Type conversions.
 
 
 def numeric(type_: SqlType) -> SqlType:
-    """As a number."""
+    """Return the type that a value of ``type_`` has in a numeric context."""
     match type_.kind:
         case Kind.INT | Kind.UINT | Kind.DECIMAL | Kind.DOUBLE:
             return type_
@@ -99,7 +106,7 @@ def numeric(type_: SqlType) -> SqlType:
 
 
 def printed(type_: SqlType) -> SqlType:
-    """As a text."""
+    """Return the type that a value of ``type_`` has in a string context."""
     match type_.kind:
         case Kind.STRING:
             return type_
@@ -112,12 +119,12 @@ def printed(type_: SqlType) -> SqlType:
 
 
 def collated(type_: SqlType, collation: Collation, coercibility: int) -> SqlType:
-    """As a text of that collation."""
+    """Return the type of a value of ``type_`` after conversion to a string with this collation."""
     return replace(text(collation, coercibility), scale=printed(type_).scale)
 
 
 def fsp(type_: SqlType) -> int:
-    """Digits of a second that a datetime or a time made of it has."""
+    """Return the fractional seconds precision of a value of ``type_`` converted to DATETIME or TIME."""
     match type_.kind:
         case Kind.DATETIME | Kind.TIMESTAMP | Kind.TIME | Kind.STRING | Kind.DECIMAL:
             return min(type_.scale, FSP_MAX)
@@ -128,7 +135,9 @@ def fsp(type_: SqlType) -> int:
 
 
 def common_type(types: Iterable[SqlType]) -> SqlType:
-    """The text type that decides when values meet: that of the lowest coercibility, of equals the binary one.
+    """Return the string type whose collation applies when values of ``types`` are compared or combined.
+
+    The lowest coercibility wins. In a tie, a binary collation wins.
 
     MySQL manual: Collation Coercibility in Expressions.
     """
@@ -141,7 +150,7 @@ def common_type(types: Iterable[SqlType]) -> SqlType:
 
 
 def unify(types: Iterable[SqlType]) -> SqlType:
-    """The type of CASE, COALESCE, UNION and the like over values of these types."""
+    """Return the result type of CASE, COALESCE, UNION or a similar construct over these operand types."""
     known = [type_ for type_ in types if type_.kind is not Kind.NULL]
     kinds = {type_.kind for type_ in known}
     scale = max([type_.scale for type_ in known], default=0)
@@ -167,7 +176,7 @@ def unify(types: Iterable[SqlType]) -> SqlType:
 
 
 def type_of_value(value: object) -> SqlType:
-    """Of a constant, as Python has it."""
+    """Return the SQL type of a constant, given as a Python value."""
     match value:
         case None:
             return NULL
@@ -185,7 +194,7 @@ def type_of_value(value: object) -> SqlType:
             return replace(TEXT, scale=0 if fraction is None else min(len(fraction[1]), FSP_MAX))
 
 
-# Types of a statement.
+# Type inference for a statement.
 
 Rule: TypeAlias = "SqlType | Callable[[Types, exp.Expression], SqlType]"
 
@@ -196,7 +205,10 @@ _rules: dict[type[exp.Expression], Rule] = {
     exp.Subquery: lambda types, node: types.columns(node)[0],
     exp.Select: lambda types, node: types.columns(node)[0],
 }
-"""Those of names and queries stand here, all others in the rows of operators and functions."""
+"""The type rule for each node class.
+
+The rules for names and queries are listed here. Operators and functions add theirs with `define`.
+"""
 
 
 def _meant(node: exp.Expression) -> BoundColumn:
@@ -206,27 +218,28 @@ def _meant(node: exp.Expression) -> BoundColumn:
 
 
 def define(kind: type[exp.Expression], rule: Rule) -> None:
-    """Say which type nodes of that kind have."""
+    """Register the result type, or the rule that computes it, for nodes of class ``kind``."""
     _rules[kind] = rule
 
 
 class Types:
-    """The types of the expressions of one statement, whose names are bound.
-
-    Each is found when it is asked for.
-    """
+    """Infers the types of the expressions in one bound statement, on demand and with caching."""
 
     def __init__(self, context: StatementContext) -> None:
         self.context = context
         self.variables: dict[str, SqlType] = {}
-        """Of the user variables that the select list has set so far."""
+        """The types of the user variables that the select list has assigned so far."""
         self._known: dict[int, tuple[exp.Expression, SqlType]] = {}
         self._results: dict[int, tuple[exp.Expression, Sequence[SqlType]]] = {}
-        """By the ids of nodes, which are kept beside it."""
+        """Result column types, keyed by node ID. Each entry holds its node so that the ID is not reused."""
         self._tables: dict[TableReference | WithTable, Sequence[SqlType]] = {}
 
     def of(self, node: exp.Expression) -> SqlType:
-        """:raises Unsupported: (1235) nobody registered what it is"""
+        """Return the type of the expression ``node``.
+
+        Raises:
+            Unsupported: If no type rule is registered for the node's class (1235).
+        """
         known = self._known.get(id(node))
         if known is None:
             known = self._known[id(node)] = node, self._found(node)
@@ -245,7 +258,10 @@ class Types:
         return [self.of(node) for node in nodes]
 
     def number(self, node: exp.Expression) -> SqlType:
-        """As a number; bits, and up to eight bytes in hexadecimal, are written for one."""
+        """Return the type of ``node`` in a numeric context.
+
+        Bit and hexadecimal literals that fit in 64 bits are unsigned integers.
+        """
         inner = bare(node)
         base = {exp.HexString: 16, exp.BitString: 2}.get(type(inner))
         if base is not None and int(inner.name or "0", base) <= UINT_MAX:
@@ -253,7 +269,7 @@ class Types:
         return numeric(self.of(node))
 
     def columns(self, query: exp.Expression) -> Sequence[SqlType]:
-        """Of the result of a query, in order. Truth values are numbers there."""
+        """Return the types of a query's result columns, in order. Booleans become integers."""
         known = self._results.get(id(query))
         if known is None:
             known = self._results[id(query)] = query, self._result(query)
@@ -274,7 +290,7 @@ class Types:
         return self.of_table(column.table)[column.table.columns.index(column.name)]
 
     def of_table(self, table: TableReference | WithTable) -> Sequence[SqlType]:
-        """Of its columns, in order."""
+        """Return the types of a table's columns, in order."""
         found = self._tables.get(table)
         if found is None:
             found = self._tables[table] = self._columns_of(table)
@@ -293,9 +309,13 @@ class Types:
         return self.columns(table.node.this if isinstance(table.node, exp.Lateral) else table.node)
 
     def _recursive(self, table: WithTable) -> Sequence[SqlType]:
-        """The first part tells the types; where that has NULL only, the steps do.
+        """Return the column types of a recursive CTE.
 
-        :raises SqlError: they have other numbers of columns (1222)
+        The non-recursive part determines the types. A column that is NULL in that part takes its type from
+        the recursive parts.
+
+        Raises:
+            SqlError: If the parts have different numbers of columns (1222).
         """
         query = base = table.node.this
         while isinstance(base, exp.SetOperation) and any(
@@ -305,16 +325,16 @@ class Types:
         found = self.columns(base)
         if all(type_.kind is not Kind.NULL for type_ in found):
             return found
-        # Apart: what follows from NULL is found out again by the types that the columns have in the end.
+        # Use a separate instance so that types inferred from the provisional NULL types are not cached.
         steps = Types(self.context)
         steps._tables[table] = found
         pairs = zip(found, steps.columns(query), strict=True)
         return [whole if type_.kind is Kind.NULL else type_ for type_, whole in pairs]
 
-    # What results show of their columns.
+    # Result column metadata.
 
     def headers(self, query: exp.Expression) -> tuple[ResultColumn, ...]:
-        """Of the result of a query."""
+        """Return the metadata of a query's result columns."""
         blocks = [block_of(select) for select in selects(query)]
         headers = []
         for at, (name, type_) in enumerate(zip(blocks[0].headers, self.columns(query), strict=True)):
@@ -324,7 +344,7 @@ class Types:
         return tuple(headers)
 
     def header(self, column: BoundColumn) -> ResultColumn:
-        """What is known of a column where a query uses it, also through derived tables."""
+        """Return the result metadata for a column reference, tracing it through derived tables."""
         table, name, type_ = column.table, column.name, self.of_column(column)
         declared = None if table.definition is None else table.definition.column(name)
         if table.definition is not None and declared is not None:
@@ -342,12 +362,15 @@ class Types:
         )
 
     def named(self, column: BoundColumn) -> str:
-        """The column as errors name it."""
+        """Return the column's qualified name as it appears in error messages."""
         known = self.header(column)
         return ".".join(filter(None, (known.database, known.table, known.original_name)))
 
     def _shown(self, blocks: Sequence[QueryBlock], at: int) -> ResultColumn:
-        """What is known of a column that has one item of each of these, where these are all."""
+        """Return the metadata of column ``at`` of a result whose rows all come from ``blocks``.
+
+        The caller must set the name and type.
+        """
         has_totals = any(block.has_totals for block in blocks)
         found = column_of(blocks[0].items[at]) if len(blocks) == 1 and not has_totals else None
         if found is not None and found.table in blocks[0].tables:
@@ -356,7 +379,7 @@ class Types:
         return ResultColumn("", NULL, nullable=is_nullable)
 
     def _may_be_null(self, node: exp.Expression) -> bool:
-        """As headers tell it: all may be that is not known here."""
+        """Return whether result metadata reports ``node`` as nullable. Unrecognized expressions are."""
         item, name = list_item(node), called(node)
         if item is not None:
             return self._may_be_null(item.node)
@@ -391,11 +414,17 @@ _STRICT_OPERATORS: Final = (
     *(exp.Add, exp.Sub, exp.Mul, exp.Neg, exp.Paren, exp.And, exp.Or, exp.Not, exp.Between, exp.In, exp.Like),
     *(exp.EQ, exp.NEQ, exp.LT, exp.LTE, exp.GT, exp.GTE),
 )
-"""What is NULL only where an operand is. Of date arithmetic, INTERVAL is an operand that is not known."""
+"""Operators that return NULL only if an operand is NULL.
+
+Date arithmetic is still reported as nullable, because an INTERVAL operand is treated as nullable.
+"""
 
 
 @lru_cache(maxsize=1024)
 def _of_column(declared: SqlType, *, flat: bool) -> SqlType:
-    """As an operand. ``flat``: JSON has members that are strings alone."""
+    """Return the type that a column of type ``declared`` has when it is used as an operand.
+
+    ``flat`` indicates that a JSON column holds only objects whose values are all strings.
+    """
     scale = FSP_MAX if declared.kind is Kind.STRING else declared.scale
     return replace(declared, scale=scale, coercibility=IMPLICIT, flat=flat and declared.kind is Kind.JSON)

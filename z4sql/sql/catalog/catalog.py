@@ -1,4 +1,4 @@
-"""Which databases and tables there are."""
+"""The catalog, which looks up databases and tables by name."""
 
 from __future__ import annotations
 
@@ -24,7 +24,11 @@ INNODB_METRICS INNODB_SESSION_TEMP_TABLESPACES INNODB_TABLES INNODB_TABLESPACES 
 INNODB_TEMP_TABLE_INFO INNODB_TRX INNODB_VIRTUAL
 """
 _NAMED_AS_TYPED: Final = frozenset(_WITHOUT_VIEWS.split())
-"""Tables of information_schema whose columns are named as in any other table. Seen of MySQL 9.7."""
+"""Tables of information_schema whose result columns are named as typed in the query.
+
+Ordinary tables behave the same way. The other information_schema tables use the column's declared spelling.
+This was observed in MySQL 9.7.
+"""
 
 
 def _system_tables() -> Iterator[TableDefinition]:
@@ -36,11 +40,14 @@ def _system_tables() -> Iterator[TableDefinition]:
 SYSTEM_TABLES: dict[str, tuple[TableDefinition, ...]] = {
     database: tuple(tables) for database, tables in groupby(_system_tables(), attrgetter("database"))
 }
-"""By database, lower case."""
+"""Definitions of MySQL's system tables, keyed by lowercase database name."""
 
 
 class Z4Catalog:
-    """Database `z4` and MySQL's own; fixed. Names of databases and tables compare without case."""
+    """The fixed catalog of the `z4` database and MySQL's system databases.
+
+    Database and table names are case-insensitive.
+    """
 
     def __init__(self) -> None:
         self._tables = {**SYSTEM_TABLES, DATABASE: TABLES}
@@ -53,13 +60,13 @@ class Z4Catalog:
             self._by_name[DATABASE, alias] = self._by_name[DATABASE, name]
 
     def databases(self) -> list[str]:
-        """Sorted, as SHOW DATABASES shows them."""
+        """Return the database names, sorted as in SHOW DATABASES."""
         return sorted(self._tables)
 
     def table(self, database: str, name: str) -> TableDefinition | None:
-        """The table of that name or alias (``task`` for ``tasks``), without regard to case."""
+        """Return the table with this name or alias (``task`` for ``tasks``), or None. Case is ignored."""
         return self._by_name.get((database.lower(), name.lower()))
 
     def tables(self, database: str) -> list[TableDefinition]:
-        """Sorted by name; none of a database that does not exist."""
+        """Return the tables of ``database`` sorted by name, or an empty list if it does not exist."""
         return sorted(self._tables.get(database.lower(), ()), key=lambda table: table.name)

@@ -1,4 +1,4 @@
-"""Character sets and collations that clients may name.
+"""The character sets and collations that clients can use.
 
 MySQL manual: Supported Character Sets and Collations.
 """
@@ -12,7 +12,7 @@ CHARACTER_SETS: tuple[tuple[str, str, str, int], ...] = (
     ("utf8mb3", "utf8mb3_general_ci", "UTF-8 Unicode", 3),
     ("utf8mb4", "utf8mb4_0900_ai_ci", "UTF-8 Unicode", 4),
 )
-"""Name, default collation, description, bytes of the longest character."""
+"""Supported character sets, as (name, default collation, description, maximum bytes per character)."""
 
 COLLATIONS: tuple[tuple[str, str, int, str, str, int, str], ...] = (
     ("ascii_bin", "ascii", 65, "", "Yes", 1, "PAD SPACE"),
@@ -33,24 +33,24 @@ COLLATIONS: tuple[tuple[str, str, int, str, str, int, str], ...] = (
     ("utf8mb4_unicode_520_ci", "utf8mb4", 246, "", "Yes", 8, "PAD SPACE"),
     ("utf8mb4_unicode_ci", "utf8mb4", 224, "", "Yes", 8, "PAD SPACE"),
 )
-"""Name, character set, id, whether its default, whether compiled in, sort length, padding."""
+"""Supported collations, as (name, character set, ID, is default, is compiled, sort length, padding)."""
 
 _SPELLINGS = {"utf8": "utf8mb3"}
 
 
 def character_set(name: str) -> str | None:
-    """The character set called ``name``, None when unknown."""
+    """Return the canonical name of the character set ``name``, or None if it is unknown."""
     wanted = _SPELLINGS.get(name.lower(), name.lower())
     return wanted if any(wanted == known for known, *_ in CHARACTER_SETS) else None
 
 
 def default_collation(name: str) -> str:
-    """Of a known character set."""
+    """Return the default collation of a supported character set, given its canonical name."""
     return next(collation for known, collation, *_ in CHARACTER_SETS if known == name)
 
 
 def collation(name: str) -> tuple[str, str] | None:
-    """A collation and its character set, None when unknown."""
+    """Return the canonical name and the character set of a collation, or None if it is unknown."""
     wanted = name.lower()
     if wanted.startswith("utf8_"):
         wanted = "utf8mb3_" + wanted.removeprefix("utf8_")

@@ -1,4 +1,8 @@
-"""Tables as they are written in text files: a paragraph a table, a line a column, as MySQL defines it."""
+"""Loads table definitions from text files.
+
+A file has one paragraph per table. The first line names the table, and each further line defines a column in
+MySQL's syntax.
+"""
 
 from __future__ import annotations
 
@@ -38,14 +42,18 @@ _LENGTHS = {
     "mediumblob": 16_777_215,
     "longblob": 4_294_967_295,
 }
-"""Of the types that are written without one. MySQL manual: Data Type Storage Requirements."""
+"""Default lengths of types that are declared without one. MySQL manual: Data Type Storage Requirements."""
 _DIGITS_MAX = 38
-"""Of the decimals that results carry."""
+"""Maximum precision of a DECIMAL value in a result, in digits."""
 
 
 @cache
 def _type(column_type: str) -> SqlType:
-    """:raises KeyError: a type that no system table has."""
+    """Parse a MySQL column type such as ``varchar(64)``.
+
+    Raises:
+        KeyError: If the type is not one of the types that the system tables use.
+    """
     found = _WRITTEN.fullmatch(column_type)
     if found is None:
         raise KeyError(column_type)
@@ -85,7 +93,7 @@ def _column(line: str) -> ColumnDefinition:
 
 
 def tables_in(file: str) -> Iterator[TableDefinition]:
-    """Those of a file beside this one."""
+    """Yield the tables defined in ``file``, which is a file name in this package's directory."""
     for paragraph in Path(__file__).with_name(file).read_text().strip().split("\n\n"):
         title, *lines = paragraph.split("\n")
         named, _, comment = title.partition(" COMMENT ")

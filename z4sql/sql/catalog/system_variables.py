@@ -16,7 +16,7 @@ Value = str | int | float | None
 SELECT_LIMIT_NONE = 2**64 - 1
 _FILE: Final = Path(__file__).with_name("system_variables.toml")
 _WITHOUT_VALUE: Final = frozenset({"proxy_user", "secure_file_priv"})
-"""They are NULL, which the file cannot say."""
+"""Variables whose default is NULL, which TOML cannot represent."""
 _SIGNED: Final = frozenset(
     {
         "innodb_buffer_pool_size",
@@ -27,12 +27,15 @@ _SIGNED: Final = frozenset(
         "ssl_session_cache_timeout",
     }
 )
-"""All other numbers have no sign."""
+"""Integer variables that are signed. All other non-boolean integer variables are unsigned."""
 _TEXT_CHARACTERS_MAX: Final = 1024
 
 
 class VariableScope(Enum):
-    """Who has a value of a variable, and who may set it: the first sections of the file."""
+    """The scope of a system variable (session, global or both) and whether a session can set it.
+
+    Each value is the name of a section in system_variables.toml.
+    """
 
     BOTH = "both"
     BOTH_SET_GLOBALLY = "both_set_globally"
@@ -43,16 +46,21 @@ class VariableScope(Enum):
 
     @property
     def of_session(self) -> bool:
+        """Whether the variable has a session value."""
         return self not in (VariableScope.GLOBAL, VariableScope.GLOBAL_FIXED)
 
     @property
     def of_server(self) -> bool:
+        """Whether the variable has a global value."""
         return self not in (VariableScope.SESSION, VariableScope.SESSION_FIXED)
 
 
 @dataclass(slots=True, frozen=True)
 class Variable:
-    """``boolean``: 0 and 1, shown as OFF and ON."""
+    """The definition of a system variable.
+
+    If ``boolean`` is true, its values are 0 and 1, which are displayed as OFF and ON.
+    """
 
     name: str
     default: Value
@@ -61,7 +69,7 @@ class Variable:
 
     @property
     def type(self) -> SqlType:
-        """Of the column that ``SELECT @@name`` gives."""
+        """The type of the column that ``SELECT @@name`` returns."""
         match self.default:
             case int():
                 unsigned = not self.boolean and self.name not in _SIGNED
@@ -72,7 +80,7 @@ class Variable:
                 return SqlType(Kind.STRING, _TEXT_CHARACTERS_MAX)
 
     def shown(self, value: Value) -> str:
-        """As SHOW VARIABLES shows it."""
+        """Format ``value`` as SHOW VARIABLES displays it."""
         if value is None:
             return ""
         if self.boolean:
@@ -80,7 +88,12 @@ class Variable:
         return f"{value:.6f}" if isinstance(value, float) else str(value)
 
     def require_settable(self) -> None:
-        """:raises SqlError: a session cannot set it (1229, 1238, 1621)."""
+        """Check that a session can set this variable.
+
+        Raises:
+            SqlError: If the variable is global (1229), is read-only (1238), or has a read-only session value
+                (1621).
+        """
         match self.scope:
             case VariableScope.GLOBAL:
                 raise mysql_error(1229, self.name)
@@ -113,9 +126,9 @@ VARIABLES: dict[str, Variable] = _variables()
 RANGES: dict[str, tuple[int, int]] = {
     name: (least, greatest) for name, (least, greatest) in _SECTIONS["ranges"].items()
 }
-"""Least and greatest value of numbers."""
+"""The minimum and maximum value of numeric variables, keyed by variable name."""
 WORDS: dict[str, list[str]] = _SECTIONS["words"]
-"""What variables take that are one of some words, in the order of the numbers that mean them."""
+"""The allowed values of enumerated variables, keyed by variable name and listed in numeric order."""
 
 SYNONYMS = {
     "tx_isolation": "transaction_isolation",
@@ -123,13 +136,14 @@ SYNONYMS = {
     "storage_engine": "default_storage_engine",
     "identity": "last_insert_id",
 }
-"""Older names of the same variable."""
+"""Maps legacy variable names to their current names."""
 
 
 def system_variable(name: str) -> Variable:
-    """The variable of that name, synonyms resolved.
+    """Return the system variable ``name``, ignoring case and resolving synonyms.
 
-    :raises SqlError: unknown (1193).
+    Raises:
+        SqlError: If the variable is unknown (1193).
     """
     wanted = name.lower()
     variable = VARIABLES.get(SYNONYMS.get(wanted, wanted))
@@ -139,14 +153,22 @@ def system_variable(name: str) -> Variable:
 
 
 def unknown_variable(name: str) -> SqlError:
-    """Error 1193; ``name`` as it was written, with its scope if that is what is unknown."""
+    """Return error 1193 for an unknown system variable.
+
+    Pass ``name`` as the client wrote it, including the scope prefix if the scope is the unknown part.
+    """
     return mysql_error(1193, name)
 
 
 def variable_in(scope: str, name: str) -> Variable:
-    """The variable that ``@@scope.name`` means; ``scope`` in lower case, or empty.
+    """Return the system variable that ``@@scope.name`` refers to.
 
-    :raises SqlError: unknown (1193), or of the other scope only (1238).
+    Args:
+        scope: The scope in lowercase, or "" if none was given.
+        name: The variable's name.
+
+    Raises:
+        SqlError: If the variable is unknown (1193) or exists only in the other scope (1238).
     """
     variable = system_variable(name)
     if scope in ("session", "local") and not variable.scope.of_session:

@@ -1,4 +1,4 @@
-"""The tables of database `z4`, and what of them clients see as keys."""
+"""Defines the tables and views of the `z4` database, and the indexes reported to clients."""
 
 from __future__ import annotations
 
@@ -24,11 +24,15 @@ KEYS: dict[str, tuple[tuple[str, bool, tuple[str, ...]], ...]] = {
     "members": (("PRIMARY", True, ("id",)),),
     "leases": (("task", False, ("namespace", "task_id")),),
 }
-"""Keys by table: name, whether unique, columns."""
+"""The indexes reported for each table, as (index name, is unique, column names)."""
 
 
 def key_of(table: str, column: str) -> str:
-    """PRI for columns of the primary key, MUL for the first one of another key, else nothing."""
+    """Return a column's key type as SHOW COLUMNS reports it.
+
+    The result is "PRI" for a primary key column, "MUL" for the first column of a non-unique index, and ""
+    otherwise.
+    """
     for name, unique, columns in KEYS.get(table, ()):
         if name == "PRIMARY" and column in columns:
             return "PRI"
@@ -38,7 +42,11 @@ def key_of(table: str, column: str) -> str:
 
 
 def _column(table: str, column: ColumnDefinition) -> ColumnDefinition:
-    """Instants are kept in UTC and shown in the session's time zone, although they are called datetime."""
+    """Return ``column`` with its key type set and DATETIME converted to TIMESTAMP.
+
+    Time columns are declared as datetime, but they are stored in UTC and displayed in the session's time
+    zone.
+    """
     is_instant = column.type.kind is Kind.DATETIME
     type_ = replace(column.type, kind=Kind.TIMESTAMP) if is_instant else column.type
     return replace(column, type=type_, key=key_of(table, column.name))
@@ -60,9 +68,16 @@ LIVE = tuple(replace(_WRITTEN[name], live=True) for name in ("members", "consume
 
 
 class View(NamedTuple):
-    """Tasks of all namespaces, without bounds: the nearest to now by the column ``time``, 2000 at most.
+    """A view of tasks from all namespaces that can be queried without bounds.
 
-    ``failed``: only those with an attempt behind them.
+    It contains at most `VIEW_ROWS_MAX` tasks, choosing the tasks whose ``time`` column is closest to the
+    current time.
+
+    Attributes:
+        states: The task states that the view includes.
+        time: The name of the timestamp column by which tasks are chosen.
+        comment: The table comment shown to clients.
+        failed: Whether to include only tasks that have had at least one attempt.
     """
 
     states: tuple[State, ...]
@@ -72,12 +87,12 @@ class View(NamedTuple):
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Of the states."""
+        """The names of the task states that the view includes."""
         return tuple(STATE_NAMES[state] for state in self.states)
 
     @property
     def select(self) -> str:
-        """The view's query, as MySQL writes it."""
+        """The view's defining query, in the format in which MySQL displays view definitions."""
         table = f"`{DATABASE}`.`{TASKS.name}`"
         columns = ",".join(f"{table}.`{one.name}` AS `{one.name}`" for one in TASKS.columns)
         names = ",".join(map(repr, self.names))

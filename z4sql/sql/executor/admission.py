@@ -1,4 +1,4 @@
-"""Who may run a query now: so many at once, and no user takes all turns from the others."""
+"""Admission control, which limits concurrent queries and stops one user from taking every query slot."""
 
 from __future__ import annotations
 
@@ -10,7 +10,13 @@ from z4sql.sql.errors import TimedOut, mysql_error
 
 @dataclass(slots=True)
 class _User:
-    """``present``: queries that run or wait; ``turns``: those that a user may have at once."""
+    """The admission state of one user.
+
+    Attributes:
+        turns: The semaphore that limits the user's concurrent queries.
+        present: The number of the user's queries that are running or waiting.
+        waiting: The number of the user's queries that are waiting.
+    """
 
     turns: asyncio.Semaphore
     present: int = 0
@@ -18,9 +24,10 @@ class _User:
 
 
 class Admission:
-    """``running_max`` queries run at once, ``waiting_max`` more wait. Lives on one event loop.
+    """Allows ``running_max`` queries to run concurrently and ``waiting_max`` more to wait.
 
-    A quarter of both is out of the reach of any one user: results that nobody reads keep their turn.
+    A single user can take only about three quarters of each limit, because a query keeps its slot while its
+    client is not reading the results. An instance must be used from a single event loop.
     """
 
     def __init__(self, running_max: int, waiting_max: int) -> None:
@@ -31,9 +38,15 @@ class Admission:
         self._users: dict[str, _User] = {}
 
     async def take(self, user: str, remaining_s: float | None) -> None:
-        """Wait for a turn, which is to be given back by `release`.
+        """Wait for a query slot. The caller must free the slot with `release`.
 
-        :raises SqlError: too many wait (1040); :raises TimedOut: none came in time
+        Args:
+            user: The name of the query's user.
+            remaining_s: The timeout in seconds, or None to wait indefinitely.
+
+        Raises:
+            SqlError: If too many queries are already waiting (1040).
+            TimedOut: If no slot becomes free in time.
         """
         share = self._users.setdefault(user, _User(asyncio.Semaphore(_share(self._running_max))))
         share.present += 1
@@ -49,7 +62,7 @@ class Admission:
             raise
 
     def release(self, user: str) -> None:
-        """Give a turn back."""
+        """Free a query slot that ``user`` acquired with `take`."""
         share = self._users[user]
         self._turns.release()
         share.turns.release()

@@ -27,13 +27,13 @@ _PERIODS: Final = TableDefinition(
     tuple(ColumnDefinition(name, _CLOCK, "datetime(6)", nullable=False) for name in (FIRST, LAST)),
 )
 _OF_ROWS: Final = (NoDatabase, UnknownColumn, UnknownDatabase, UnknownTable, Unsupported)
-"""Errors that say that an expression by itself is no constant; the query may be good."""
+"""Errors that show that an expression is not a standalone constant. The full query may still be valid."""
 _WITHOUT_VALUE: Final = frozenset({Kind.TIME, Kind.JSON})
-"""Kinds that compare with a column by rules of their own."""
+"""Result types that are not folded, because they have special rules for comparison with a column."""
 
 
 class _OnlyPeriods:
-    """A catalog without any table of the server."""
+    """A catalog that contains only the planner's period relation and none of the server's tables."""
 
     def databases(self) -> list[str]:
         return [_PERIODS.database]
@@ -46,9 +46,9 @@ class _OnlyPeriods:
 
 
 class Evaluation:
-    """Evaluates the constants of one query, in one thread; ``limits`` are the query's.
+    """Evaluates the constant expressions of one query in the engine, subject to the query's ``limits``.
 
-    `stop` may be called from any thread.
+    Use an instance from one thread. Only `stop` may be called from other threads.
     """
 
     def __init__(self, engine: Engine, limits: QueryLimits) -> None:
@@ -57,9 +57,12 @@ class Evaluation:
         self._running: RunningQuery | None = None
 
     def values(self, query: exp.Expression, context: StatementContext) -> list[Constant | None] | None:
-        """The first column of a query that reads no table; None where it does, or is another each time.
+        """Run a query that reads no table and return the values of its first column.
 
-        :raises SqlError: what the query itself would end with
+        Return None if the query reads a table, is nondeterministic, or returns TIME or JSON values.
+
+        Raises:
+            SqlError: If evaluation fails. The full query would fail with the same error.
         """
         try:
             lowered = lower(bind(query.copy(), _OnlyPeriods(), context.database), context)
@@ -73,9 +76,10 @@ class Evaluation:
     def during(
         self, condition: exp.Expression, context: StatementContext
     ) -> Callable[[Sequence[Period]], list[bool]] | None:
-        """Tells of periods whether ``condition``, which is about their ends, is not FALSE.
+        """Return a function that reports, for each given period, whether ``condition`` is not FALSE.
 
-        None where the engine has no answer.
+        ``condition`` is an expression over a period's endpoints. Return None if the engine cannot evaluate it
+        or it is nondeterministic.
         """
         not_false = exp.Not(this=exp.Is(this=exp.Paren(this=condition), expression=exp.false()))
         select = exp.select(not_false).from_(exp.to_table(PERIOD))
@@ -86,7 +90,7 @@ class Evaluation:
         return (lambda periods: self._told(lowered, periods)) if lowered.steady else None
 
     def stop(self, reason: SqlError) -> None:
-        """End what is being worked out."""
+        """Cancel the evaluation in progress, making it fail with ``reason``."""
         self._limits.stop(reason)
         if self._running is not None:
             self._running.cancel()

@@ -1,4 +1,4 @@
-"""Runs a query: plan, lower, then scan and execute in a thread (`QueryRun`)."""
+"""Plans and lowers queries, admits them, and starts their execution in a `QueryRun`."""
 
 from __future__ import annotations
 
@@ -52,20 +52,20 @@ _STALE_TIMEOUT_S: Final = 10.0
 _ASK_TIMEOUT_S: Final = 5.0
 _DEPENDENCIES_MAX: Final = 16
 _BRIEF_BYTES: Final = 64 << 20
-"""More than `BRIEF_ROWS` rows can have."""
+"""An upper bound on the size of a result of `BRIEF_ROWS` rows, in bytes."""
 _SHORT: Final = 2 << 10
-"""Characters of a statement that is planned and lowered in a few milliseconds."""
+"""The maximum length, in characters, of a statement that is planned and lowered in a few milliseconds."""
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 
 SystemRows = Callable[[TableDefinition], pa.Table]
-"""Rows of a table that is not in the store (information_schema and its like)."""
+"""A callback that returns the rows of a system table, such as a table in information_schema."""
 
 
 class Copy(CopySource, Protocol):
-    """Where queries read: a `FollowerCopy`, or a stand-in that reads a store directly."""
+    """The data that queries read: a `FollowerCopy`, or a substitute that reads a store directly."""
 
     async def wait_for(self, index: int, timeout_s: float) -> None: ...
 
@@ -76,7 +76,12 @@ class Copy(CopySource, Protocol):
 
 @dataclass(slots=True, frozen=True)
 class QuerySettings:
-    """``running_max`` queries run at once, each in a thread; ``waiting_max`` more wait for their turn."""
+    """Query concurrency limits.
+
+    Attributes:
+        running_max: The maximum number of concurrent queries, each of which uses one thread.
+        waiting_max: The maximum number of queries that can wait for a slot.
+    """
 
     running_max: int = 8
     waiting_max: int = 64
@@ -84,7 +89,7 @@ class QuerySettings:
 
 @dataclass(slots=True, frozen=True)
 class _Request:
-    """One query on its way: what was compiled, what it reads this time, and what it may use."""
+    """The state of one in-flight query: its compiled form, its plan for this run, and its limits."""
 
     compiled: CompiledQuery
     planned: PlannedRun
@@ -92,11 +97,11 @@ class _Request:
     limits: QueryLimits
     system_rows: SystemRows | None = None
     live_rows: Mapping[str, list[dict[str, object]]] = field(default_factory=dict)
-    """Rows of the tables that live outside the store, by table."""
+    """The rows fetched from the peer for tables that are not in the store, keyed by table name."""
 
 
 class QueryService:
-    """Answers parsed SELECTs. Lives on one event loop."""
+    """Executes parsed SELECT statements. An instance must be used from a single event loop."""
 
     def __init__(
         self, copy: Copy, engine: Engine, catalog: Catalog, settings: QuerySettings | None = None
@@ -111,9 +116,10 @@ class QueryService:
         self._builder = SegmentBuilder(copy, engine)
 
     def start_building(self) -> None:
-        """From now on read ahead while no query runs, until `close`.
+        """Start the query threads and the background builder that fills the column cache while idle.
 
-        All threads are there from the beginning: later there may be no memory for them.
+        The builder runs until `close`. All threads are started up front, because there may not be enough
+        memory to start them later.
         """
         together = threading.Barrier(self._settings.running_max + 1)
         for _ in range(self._settings.running_max):
@@ -130,11 +136,18 @@ class QueryService:
         *,
         keep: bool = False,
     ) -> ResultSet:
-        """Start the query, which was parsed from ``text``; returns with its first batch.
+        """Start a query and return its result set once the first batch is ready.
 
-        ``keep``: ``text`` says all that ``query`` is, so that `run_again` may answer it from now on.
+        Args:
+            query: The parsed query.
+            text: The SQL text from which ``query`` was parsed.
+            context: The session's settings, permissions and limits.
+            system_rows: Provides the rows of any system tables that the query reads.
+            keep: Whether to cache the compiled query for `run_again`. Set this only if ``text`` fully
+                determines ``query``.
 
-        :raises SqlError: anything that is known before the first row.
+        Raises:
+            SqlError: If the query fails before producing its first batch.
         """
         run, compiled = await self._begun(query, text, context, system_rows)
         if keep and all(table.database == DATABASE for table in compiled.tables):
@@ -142,14 +155,20 @@ class QueryService:
         return _result_of(run)
 
     def known(self, text: str, modes: Set[str]) -> KnownText | None:
-        """Whether a query was run whose text differs in the values of literals only."""
+        """Look up ``text`` in the statement cache, ignoring the values of its literals.
+
+        Return the match to pass to `run_again` or `run_at_once`, or None if there is none.
+        """
         return self._statements.find(text, modes)
 
     def run_at_once(self, known: KnownText, context: StatementContext) -> BriefResult | None:
-        """As `run_again`, of a query that picks columns of few rows, and only if nothing is to be waited for.
+        """Run a cached query synchronously, if it only selects columns of a few rows and need not wait.
 
-        None where it takes more than that, if only to tell of an error. What ``context`` says beside the
-        user's rights, the session's limits, and `z4sql.sql.executor.statement_cache` is not asked for.
+        This reads only the following from ``context``: the user's permissions, the session's limits and
+        consistency level, and the settings that `z4sql.sql.executor.statement_cache` uses.
+
+        Returns:
+            The result, or None if the query needs the normal path, which includes reporting any error.
         """
         limits = context.limits
         if limits.select_limit is not None or context.consistency is not Consistency.LOCAL:
@@ -176,9 +195,13 @@ class QueryService:
         return None if cells is None else BriefResult(query.lowered.columns, cells)
 
     async def run_again(self, known: KnownText, context: StatementContext) -> ResultSet | None:
-        """As `run`, of a text that is `known`; None where it has to be parsed and compiled by itself.
+        """Run a query from the statement cache, like `run`, given a match returned by `known`.
 
-        :raises SqlError: as `run`
+        Returns:
+            The result set, or None if the statement must be parsed and compiled from scratch.
+
+        Raises:
+            SqlError: If the query fails before producing its first batch.
         """
         if context.limits.select_limit is not None:
             return None
@@ -193,9 +216,10 @@ class QueryService:
         return None if run is None else _result_of(run)
 
     async def is_current(self, dependencies: Dependencies, context: StatementContext) -> bool:
-        """Whether an answer with these dependencies is what the query would give that user now.
+        """Return whether a cached result with these dependencies is still valid for the session's user.
 
-        :raises SqlError: the user may not see it, or nobody knows how fresh it is.
+        Raises:
+            SqlError: If the user lacks permission to read it, or its freshness cannot be determined.
         """
         require_granted(dependencies.ranges, context)
         await self._catch_up(context, QueryLimits(context.limits))
@@ -222,7 +246,7 @@ class QueryService:
         return run, compiled
 
     async def _admitted(self, request: _Request) -> QueryRun | None:
-        """The query started when its turn has come; None where it has to be compiled anew."""
+        """Wait for a query slot and start the query. Return None if it must be recompiled."""
         context, limits = request.context, request.limits
         with ExitStack() as held:
             held.enter_context(self._builder.turn.query())
@@ -250,7 +274,7 @@ class QueryService:
     async def describe(
         self, query: exp.Expression, text: str, context: StatementContext
     ) -> tuple[ResultColumn, ...]:
-        """The columns that a query would give; its parameters need not be bound."""
+        """Return a query's result columns without running it. Its parameters need not have values."""
         limits = QueryLimits(context.limits)
         bound = bind(await unhurried(text, limits, query.copy), self._catalog, context.database)
         return (await unhurried(text, limits, lower, bound, context)).columns
@@ -258,7 +282,10 @@ class QueryService:
     async def explain(
         self, query: exp.Expression, text: str, context: StatementContext, analyze: bool
     ) -> list[tuple[str, str]]:
-        """How a query would be read, one line for each range; with ``analyze`` it is run, and counted."""
+        """Return the EXPLAIN output for a query, as (step, detail) rows that include each scanned range.
+
+        If ``analyze`` is true, also run the query and report its row counts and duration.
+        """
         limits = QueryLimits(context.limits)
         copied = await unhurried(text, limits, query.copy)
         planned = (await self._compiled(copied, text, context, limits)).first.plan
@@ -277,14 +304,18 @@ class QueryService:
         return steps
 
     def close(self) -> None:
-        """Let go of the threads; queries that run end by themselves."""
+        """Stop the background builder and shut down the thread pool without waiting for running queries."""
         self._builder.stop()
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def _compiled(
         self, query: exp.Expression, text: str, context: StatementContext, limits: QueryLimits
     ) -> CompiledQuery:
-        """The query planned; what takes long beside the event loop, which has others to serve."""
+        """Bind and plan a query.
+
+        If the text is long or planning needs the engine, this takes a query slot and runs in a thread so that
+        the event loop is not blocked.
+        """
         if len(text) <= _SHORT:
             with suppress(EngineNeeded):
                 return CompiledQuery(query, text, self._catalog, context, NO_ENGINE)
@@ -302,11 +333,11 @@ class QueryService:
             self._turns.release(context.user)
 
     async def _ask(self, planned: Plan) -> dict[str, list[dict[str, object]]]:
-        """What only the peer knows, for the tables that the query names."""
+        """Fetch from the peer process the rows of the live tables that the query reads."""
         return {table: await self._copy.ask(table, _ASK_TIMEOUT_S) for table in sorted(planned.live)}
 
     async def _catch_up(self, context: StatementContext, limits: QueryLimits) -> None:
-        """Make the copy as fresh as the session asks."""
+        """Wait for the local copy to catch up with the leader if the session requires linearizable reads."""
         if context.consistency is not Consistency.LINEARIZABLE:
             return
         remaining_s = limits.remaining_s
@@ -314,9 +345,10 @@ class QueryService:
         await self._copy.wait_for(await self._copy.read_index(timeout_s), timeout_s)
 
     def _prepared(self, request: _Request, view: CopyView | None, held: ExitStack) -> QueryRun | None:
-        """No await between the relations: all of them see the store at one applied index.
+        """Create the `QueryRun` for a request, or return None if the query must be recompiled.
 
-        ``view`` is None where no table is in the store: such queries are answered while there is none.
+        This method is synchronous so that all relations see the store at the same applied index. ``view`` is
+        None if the query reads no stored table. Such queries work even while the store is unavailable.
         """
         context, limits, planned = request.context, request.limits, request.planned.plan
         if view is None:
@@ -337,7 +369,7 @@ class QueryService:
         if query is None:
             return None
         lowered = query.lowered
-        # Where a zone changes, the least wall clock reading is not that of the first instant.
+        # If the zone's offset changes, the earliest timestamp may not have the earliest local time.
         if planned.shortcut is not None and fixed_offset_us(context.time_zone) is not None:
             cached = self._cached(view, limits)
             batch = _from_keys(planned, planned.shortcut, cached, lowered, context)
@@ -346,7 +378,7 @@ class QueryService:
             picked = query.picked.over(*planned.references.values())
             if picked is None:
                 return None
-            # Without needles what is picked is read as fast from the store.
+            # Without substring filters, a projection reads from the store as fast as from the cache.
             through_cache = picked.needles and CachedSource.serves(picked.request)
             read = self._cached(view, limits) if through_cache else source
             run = QueryRun(
@@ -398,7 +430,10 @@ class QueryService:
 
 
 def _dependencies(planned: Plan, lowered: Lowered, view: CopyView) -> Dependencies | None:
-    """Of a query whose text and settings tell all that it depends on, besides its tasks."""
+    """Return the data that a query's result depends on, or None if the result cannot be cached.
+
+    The caller must ensure that, apart from the tasks, the result depends only on the statement cache key.
+    """
     tables = [use.table for use in lowered.sources.values()]
     if not lowered.steady or not all(table.bounded for table in tables):
         return None
@@ -415,9 +450,12 @@ def _result_of(run: QueryRun) -> ResultSet:
 
 
 async def _beside(timed: Timed, work: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs) -> _T:
-    """``work`` in a thread. It cannot be stopped there: whoever waits is let go, and its outcome lost.
+    """Run ``work`` in a thread and return its result.
 
-    :raises TimedOut: at the deadline.
+    The thread cannot be interrupted. After a timeout, it keeps running and its result is discarded.
+
+    Raises:
+        TimedOut: If the deadline of ``timed`` passes first.
     """
     try:
         return await asyncio.wait_for(asyncio.to_thread(work, *arguments, **named), timed.remaining_s)
@@ -426,6 +464,8 @@ async def _beside(timed: Timed, work: Callable[_P, _T], *arguments: _P.args, **n
 
 
 class Timed(Protocol):
+    """An object with a deadline. ``remaining_s`` is the seconds left, or None if there is no deadline."""
+
     @property
     def remaining_s(self) -> float | None: ...
 
@@ -433,9 +473,10 @@ class Timed(Protocol):
 async def unhurried(
     text: str, timed: Timed, work: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs
 ) -> _T:
-    """``work`` on a statement: of a long one beside the event loop, which has others to serve.
+    """Call ``work``, using a thread if the statement ``text`` is long enough to block the event loop.
 
-    :raises TimedOut: at the end of the statement's time
+    Raises:
+        TimedOut: If the deadline of ``timed`` passes while waiting for the thread.
     """
     if len(text) <= _SHORT:
         return work(*arguments, **named)
@@ -443,7 +484,7 @@ async def unhurried(
 
 
 def _limited(query: exp.Expression, select_limit: int | None) -> exp.Expression:
-    """``query`` with sql_select_limit. MySQL manual: it applies to SELECTs without a LIMIT of their own."""
+    """Apply sql_select_limit to ``query``. As in MySQL, it applies only if the query has no LIMIT."""
     if select_limit is not None and isinstance(query, exp.Query) and query.args.get("limit") is None:
         return query.limit(select_limit, copy=False)
     return query

@@ -21,12 +21,16 @@ _NAMESPACES: Final = {
     "consumers": "namespace",
     "leases": "namespace",
 }
-"""By table, the column that holds the namespace of a row."""
+"""The column that holds a row's namespace, keyed by table name."""
 _EVERYBODYS: Final = frozenset({"members"})
 
 
 def require_granted(ranges: Iterable[TimeRange], context: StatementContext) -> None:
-    """:raises SqlError: (1142) a range lies in a namespace that is not granted to the user."""
+    """Check that the user may read the namespace of every range.
+
+    Raises:
+        SqlError: If the user lacks permission for one of the namespaces (1142).
+    """
     if context.grant.everything:
         return
     for one in ranges:
@@ -35,12 +39,14 @@ def require_granted(ranges: Iterable[TimeRange], context: StatementContext) -> N
 
 
 def granted_rows(table: TableDefinition, rows: pa.Table, context: StatementContext) -> pa.Table:
-    """The rows of a small table that are about granted namespaces.
+    """Filter the rows of a small table to the namespaces that the user may read.
 
-    Of a table of which that is not known nothing is shown: `_NAMESPACES` or `_EVERYBODYS` has to name it.
+    For a user with restricted access, a `z4` table returns no rows unless it is listed in `_NAMESPACES` or
+    `_EVERYBODYS`.
 
     Raises:
-        SqlError: 1142 for `metrics`, which follows the same rule as the ``/metrics`` endpoint.
+        SqlError: If a restricted user reads `metrics` (1142), which follows the same rule as the ``/metrics``
+            endpoint.
     """
     if context.grant.everything or table.database != DATABASE or table.name in _EVERYBODYS:
         return rows

@@ -1,6 +1,6 @@
-"""Answers queries that only select columns of a key range directly from the scan.
+"""Serves queries that only select columns of a key range directly from the scan.
 
-Looking up a single task has this form, and starting the engine would take half of such a query's time.
+Single-task lookups have this form, and starting the engine would account for half of their execution time.
 """
 
 from __future__ import annotations
@@ -28,16 +28,22 @@ from z4sql.tasks.reader import task_bounds
 
 _CLOSED = re.compile(r'"\w(?:[^"\\]|\\.)*": "(?:[^"\\]|\\.)*"')
 BRIEF_ROWS: Final = 128
-"""So many rows are read in less than half a millisecond."""
+"""The number of rows that can be read in less than half a millisecond, and thus on the event loop."""
 _BRIEF_RANGES: Final = 4
 _CLAUSES = frozenset({"expressions", "from_", "where", "limit", "offset", "kind", "hint"})
 
 
 @dataclass(slots=True, frozen=True)
 class Projection:
-    """``columns`` of the scan, in the order of the result; rows ``[skip, stop)`` of it (stop None: all).
+    """A query whose result is read directly from a scan, without the engine.
 
-    Of the rows, those whose metadata have all ``needles``; each of them closes its value's quotes.
+    Attributes:
+        request: The scan to run.
+        columns: The scan's columns to return, in result order.
+        skip: The number of matching rows to skip.
+        stop: The index of the matching row at which to stop (exclusive), or None for no limit.
+        needles: Substrings that a row's metadata must all contain. Each is a complete ``"key": "value"``
+            pair, including the closing quote.
     """
 
     request: ScanRequest
@@ -47,7 +53,10 @@ class Projection:
     needles: tuple[str, ...] = ()
 
     def over(self, table: TablePlan) -> Projection | None:
-        """The same of the rows of another plan of the query; None where it asks more of them."""
+        """Return this projection with the ranges and needles of another plan for the same query.
+
+        Return None if that plan requires different filtering.
+        """
         needles = _closed(table)
         if needles is None or bool(needles) != bool(self.needles):
             return None
@@ -57,19 +66,21 @@ class Projection:
 
     @property
     def is_brief(self) -> bool:
-        """Whether its first batches take little time, however many rows follow."""
+        """Whether the first batches are quick to produce, regardless of the total number of rows."""
         return not self.needles and len(self.request.ranges) <= _BRIEF_RANGES
 
     @property
     def reads_few(self) -> bool:
-        """Whether `cells` can read its rows, as long as they are few."""
+        """Whether `cells` can be used, provided that the ranges turn out to contain few rows."""
         few = self.stop is None or self.stop <= BRIEF_ROWS
         return few and not self.needles and self.request.ids is None
 
     def cells(self, store: Store, ranges: Sequence[TimeRange]) -> list[list[object]] | None:
-        """Those of each column, as `FewRows.values` gives them: without Arrow and without a thread.
+        """Read a small result synchronously, without using Arrow or a thread.
 
-        None where there are more rows than `BRIEF_ROWS`, or large payloads.
+        Returns:
+            One list of values per column, in the format of `FewRows.values`. The result is None if there are
+            more than `BRIEF_ROWS` rows or if the query selects large payloads.
         """
         found: list[list[object]] = [[] for _ in self.columns]
         left, clock = BRIEF_ROWS if self.stop is None else self.stop, read_clock(store)
@@ -97,7 +108,7 @@ class Projection:
         return [cells[self.skip :] for cells in found] if self.skip else found
 
     def batches(self, source: TaskSource) -> Iterator[pa.RecordBatch]:
-        """The result, as the scan gives it."""
+        """Scan ``source`` and yield the result batches, applying the filters, offset and limit."""
         at = 0
         for read in source.scan(self.request):
             batch = self._filtered(read) if self.needles else read
@@ -118,7 +129,7 @@ class Projection:
         ]
         if len(found) == batch.num_rows:
             return batch
-        # Runs of rows are slices: views, in which most text stands, cannot be taken by position.
+        # Use slices, because Arrow cannot take rows by index from string views, which hold most strings.
         runs = [batch.slice(at, 1) for at in found]
         return pa.concat_batches(runs) if runs else batch.slice(0, 0)
 
@@ -132,9 +143,10 @@ class Projection:
 def projection(
     query: exp.Expression, planned: Plan, lowered: Lowered, context: StatementContext
 ) -> Projection | None:
-    """How to answer ``query`` from the scan alone; None when it takes more than that.
+    """Return a projection that serves ``query`` from the scan alone, or None if the engine is needed.
 
-    Its predicate must be TRUE of exactly the planned ranges, and its order, if any, that of the scan.
+    The predicate must be fully covered by the planned ranges and metadata needles, and any ORDER BY must
+    match the scan's order.
     """
     if not isinstance(query, exp.Select) or len(planned.references) != 1 or len(lowered.sources) != 1:
         return None
@@ -161,7 +173,7 @@ def projection(
     stop = None if count is None else (skip or 0) + count
     request = table.request(columns)
     if not needles:
-        # All that is read is shown: nothing is read in vain.
+        # Without a filter, no row is discarded, so the first batch need not exceed the limit.
         request = replace(request, batch_rows=max(1, min(BRIEF_ROWS, BRIEF_ROWS if stop is None else stop)))
     return Projection(
         request,
@@ -173,10 +185,13 @@ def projection(
 
 
 def _closed(table: TablePlan) -> tuple[str, ...] | None:
-    """The needles whose presence in the metadata is all that the predicate asks; None when it asks more.
+    """Return the needles if finding them in the metadata is equivalent to the rest of the predicate.
 
-    A needle ``"k": "v"`` is found in a flat document just where ``k`` is ``v``, as ``k`` begins with a letter
-    or digit: what stands behind a quote that closes is a colon, a comma or a brace.
+    Return an empty tuple if the ranges alone are exact, and None if the predicate requires more.
+
+    A needle ``"k": "v"`` occurs in a flat JSON object exactly when key ``k`` has the value ``v``. This holds
+    because ``k`` starts with a letter or digit, whereas a closing quote is always followed by a colon, a
+    comma or a brace.
     """
     if table.exact:
         return ()
@@ -191,5 +206,5 @@ def _plain(column: pa.Array) -> pa.Array:
 
 
 def _constant(node: exp.Expression | None) -> int | None:
-    """The number of a LIMIT or OFFSET; the lowering has refused any that is no constant."""
+    """Return the value of a LIMIT or OFFSET clause, if present. Lowering has rejected non-constants."""
     return None if node is None else int(str(node.expression.this))

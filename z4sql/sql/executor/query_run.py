@@ -34,7 +34,10 @@ from z4sql.sql.values.warnings import Warnings, collecting
 
 _HANDED_OVER_MAX: Final = 2
 _STOP_TIMEOUT_S: Final = 0.2
-"""For a thread to end once it was told; the engine answers between batches, and not while it binds."""
+"""How long to wait for a canceled query's thread to stop, in seconds.
+
+The engine responds to cancellation between batches, but not while it is binding the query.
+"""
 _POLL_S: Final = 0.1
 _ENCODED_BYTES_MAX: Final = 4 << 20
 _ENCODING_COPIES: Final = 4
@@ -43,7 +46,7 @@ _log = structlog.get_logger()
 
 
 class QueryRun:
-    """The batches of one query, as an asynchronous iterator; ``aclose`` cancels it."""
+    """A running query, exposed as an asynchronous iterator of result batches. ``aclose`` cancels it."""
 
     def __init__(
         self,
@@ -56,14 +59,17 @@ class QueryRun:
         failures: list[SqlError] | None = None,
         brief: bool = False,
     ) -> None:
-        """``brief``: its first batches are short work, which may hold up others on the event loop."""
+        """Prepare the query without starting it.
+
+        Set ``brief`` if the first batches are quick enough to produce on the event loop.
+        """
         self.columns = columns
         self._doubles = [at for at, column in enumerate(columns) if column.type.kind is Kind.DOUBLE]
         self.warnings = _warnings(context)
         self.held = ExitStack()
-        """Let go of when the thread has ended: the turn, and the store that it reads."""
+        """The resources to release when the query's thread finishes: the query slot and the store view."""
         self.dependencies: Dependencies | None = None
-        """What the rows are made of; None where they may depend on more than that."""
+        """The data that the result depends on, for result caching, or None if it is not fully known."""
         self._limits = limits
         self._result_bytes_max = context.limits.result_bytes_max
         self._batches = batches
@@ -81,9 +87,13 @@ class QueryRun:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, threads: ThreadPoolExecutor) -> None:
-        """Work in a thread; ``brief`` ones begin here, and often end before a thread would wake.
+        """Start producing batches in one of ``threads``.
 
-        :raises SqlError: there is no thread (1135)
+        A ``brief`` query starts on the event loop, and often finishes in less time than a thread takes to
+        wake.
+
+        Raises:
+            SqlError: If no thread can be started (1135).
         """
         if self._brief:
             ended, outcome = self._worked(at_once=True)
@@ -93,7 +103,7 @@ class QueryRun:
         try:
             self._loop.run_in_executor(threads, self._work)
         except RuntimeError as error:
-            # There is no thread to be had: what is held for the query is let go of here.
+            # No thread is available, so release the query's resources here.
             self._cancel(Interrupted())
             self._finish(None)
             raise mysql_error(1135) from error
@@ -101,11 +111,15 @@ class QueryRun:
 
     @property
     def scanned_rows(self) -> int:
-        """Rows that all scans together have read up to now."""
+        """The total number of rows that the query's scans have read so far."""
         return self._limits.scanned_rows
 
     async def first(self) -> None:
-        """Wait for the first batch, or the end. :raises SqlError:"""
+        """Wait until the first batch is ready or the query has finished, without consuming the batch.
+
+        Raises:
+            SqlError: If the query fails before producing a batch.
+        """
         self._peeked.append(await self._next())
 
     def __aiter__(self) -> QueryRun:
@@ -119,7 +133,7 @@ class QueryRun:
         return batch
 
     async def aclose(self) -> None:
-        """Cancel what still runs and wait, for a bounded time, until it has ended."""
+        """Cancel the query if it is running, and wait up to `_STOP_TIMEOUT_S` seconds for it to stop."""
         if self._ended.is_set():
             return
         self._cancel(Interrupted())
@@ -168,20 +182,25 @@ class QueryRun:
         self._queue.put_nowait(outcome)
 
     def _work(self) -> None:
-        """In a thread of its own: pull batches out of the engine, which pulls them out of the scan."""
+        """Produce the remaining batches in a worker thread, and then notify the event loop."""
         if self._ended.is_set():
             return
         _, outcome = self._worked(at_once=False)
         try:
             self._loop.call_soon_threadsafe(self._finish, outcome)
         except RuntimeError:
-            # The loop is closed: nobody waits any more.
+            # The event loop is closed, so no reader is waiting for the result.
             return
 
     def _worked(self, *, at_once: bool) -> tuple[bool, SqlError | None]:
-        """Hand over the batches that are left; whether that was all, and the error that ended it.
+        """Produce the remaining batches and queue them for the reader.
 
-        ``at_once``: on the event loop, and only as many as the reader may be behind.
+        Args:
+            at_once: True when called on the event loop. The method then stops after `_HANDED_OVER_MAX`
+                batches instead of blocking.
+
+        Returns:
+            Whether the query has finished, and its error if it failed.
         """
         begun = 0
         try:
@@ -206,7 +225,11 @@ class QueryRun:
         return True, None
 
     def _require_sendable(self, batch: pa.RecordBatch) -> None:
-        """:raises SqlError: the result grows too large, or has numbers that MySQL does not have."""
+        """Reserve memory for encoding ``batch``, and check that it can be sent to the client.
+
+        Raises:
+            SqlError: If the result exceeds its size limit or contains an infinite DOUBLE.
+        """
         batch_bytes = size_bytes(batch)
         reserve(_ENCODING_COPIES * batch_bytes)
         self._sent_bytes += batch_bytes
@@ -218,17 +241,20 @@ class QueryRun:
             )
 
     def _require_finite(self, batch: pa.RecordBatch) -> None:
-        """:raises SqlError: (1690) a DOUBLE that MySQL does not have."""
+        """Raise error 1690 if a DOUBLE column contains infinity, which MySQL cannot represent."""
         for at in self._doubles:
             if pa.types.is_floating(batch.schema.types[at]) and pc.any(pc.is_inf(batch.column(at))).as_py():
                 message = f"DOUBLE value is out of range in '{self.columns[at].name}'"
                 raise SqlError(message, code=1690, state="22003")
 
     def _hand_over(self, batch: pa.RecordBatch) -> None:
-        """Wait until the reader has room. That time is the client's, not the query's."""
+        """Queue ``batch`` for the reader, blocking while the queue is full.
+
+        Time spent waiting for the client does not count toward the query's timeout.
+        """
         has_room = self._room.acquire(blocking=False)
         while not has_room:
-            # Put off ahead, so that the deadline does not come while this waits.
+            # Extend the deadline in advance so that it cannot expire during the wait.
             self._limits.extend(_POLL_S)
             began_s = time.monotonic()
             has_room = self._room.acquire(timeout=_POLL_S)
@@ -254,10 +280,10 @@ def _warnings(context: StatementContext) -> Warnings:
 
 
 class ScannedRelation:
-    """One reference to a table, read anew whenever the engine asks for its stream.
+    """An Arrow stream source for one table reference, which is rescanned each time the engine reads it.
 
-    The first reading begins when this object is made: relations made together see one state of the store.
-    An error that ends a scan is added to ``failures``, because the engine reports only its text.
+    The first scan starts in the constructor, so relations that are created together see the same state of the
+    store. A scan error is appended to ``failures``, because the engine reports only the error's message.
     """
 
     def __init__(self, source: TableSource, request: ScanRequest, failures: list[SqlError]) -> None:
@@ -268,7 +294,7 @@ class ScannedRelation:
         self._first: Iterator[pa.RecordBatch] | None = source.scan(request)
 
     def close(self) -> None:
-        """Let go of a first reading that the engine did not want."""
+        """Release the first scan if the engine never consumed it."""
         self._first = None
 
     def __arrow_c_schema__(self) -> object:
@@ -279,11 +305,12 @@ class ScannedRelation:
         return reader.__arrow_c_stream__(requested_schema)
 
     def _batches(self) -> Iterator[pa.RecordBatch]:
-        # Here and not above: a stream that is asked for its schema only does not use up the first reading.
+        # Take the first scan inside the generator, so that a schema-only request does not consume it.
         first, self._first = self._first, None
         try:
             for batch in first if first is not None else self._source.scan(self._request):
-                # The engine reads the memory of a batch as the schema says, whatever lies there.
+                # The engine interprets a batch's memory according to the declared schema, without checking
+                # it.
                 require(batch.schema.equals(self._schema), "a batch has the columns of its relation")
                 yield batch
         except SqlError as error:

@@ -15,17 +15,20 @@ from z4sql.sql.values.warnings import Warnings
 _SMALL_BYTES: Final = 64 << 10
 
 Packets = dict[Hashable, tuple[bytes, int]]
-"""A whole reply as bytes and the number of its packets, by the manner in which it was written."""
+"""Encoded responses, each stored as its bytes and its packet count, and keyed by encoding options."""
 
 
 def size_bytes(batch: pa.RecordBatch) -> int:
-    """About how large the rows of a batch are; to add up every column is worth it only where that is much."""
+    """Return the approximate size of a batch's rows, in bytes.
+
+    The slower per-column calculation is used only if the batch's buffers are large.
+    """
     most = int(batch.get_total_buffer_size())
     return most if most <= _SMALL_BYTES else int(batch.nbytes)
 
 
 def batch_of(columns: Sequence[ResultColumn], rows: Sequence[Sequence[object]]) -> pa.RecordBatch:
-    """Rows of Python values that fit their columns."""
+    """Build an Arrow batch from rows of Python values, which must match the types of ``columns``."""
     arrays = [
         pa.array([row[at] for row in rows], arrow_type(column.type)) for at, column in enumerate(columns)
     ]
@@ -34,29 +37,29 @@ def batch_of(columns: Sequence[ResultColumn], rows: Sequence[Sequence[object]]) 
 
 @dataclass(slots=True)
 class Ok:
-    """A statement without rows."""
+    """The result of a successful statement that returns no rows."""
 
     warnings: int = 0
 
 
 @dataclass(slots=True)
 class ResultSet:
-    """Rows: ``columns`` are known at once, ``batches`` come as they are produced.
+    """A streaming query result. ``columns`` is available immediately, and ``batches`` as produced.
 
-    Iterating may raise `SqlError` after the first batches. Whoever stops early calls ``aclose`` on the
-    iterator: that cancels the query.
+    Iteration can raise `SqlError` even after it has returned some batches. A caller that stops early must
+    call ``aclose`` on the iterator, which cancels the query.
     """
 
     columns: tuple[ResultColumn, ...]
     batches: AsyncIterator[pa.RecordBatch]
     warnings: Warnings = field(default_factory=Warnings)
-    """Complete when ``batches`` has ended."""
+    """The statement's warnings, which are complete once ``batches`` is exhausted."""
     scanned_rows: Callable[[], int] = lambda: 0
-    """How many rows were read up to now to answer."""
+    """A function that returns the number of rows scanned so far."""
     dependencies: Dependencies | None = None
-    """Where it is known what the rows were made of, and that nothing else counts."""
+    """The data that the result depends on, for result caching, or None if it is not fully known."""
     packets: Packets | None = None
-    """For the wire to keep its reply in, of rows that are given more than once."""
+    """For a result that is sent repeatedly, a cache in which the wire layer stores the encoded response."""
 
 
 Result = Ok | ResultSet
@@ -64,10 +67,10 @@ Result = Ok | ResultSet
 
 @dataclass(slots=True, frozen=True)
 class BriefResult:
-    """Few rows that took no waiting, without warnings. ``cells``: those of each column.
+    """A small result that was produced synchronously and has no warnings.
 
-    They are whole numbers, texts (as ``str``, or as the bytes that clients get), instants in microseconds of
-    the session's time zone, or None; no other kinds.
+    ``cells`` holds one sequence of values per column. Each value is an integer, a string (as ``str`` or as
+    the bytes to send to the client), a timestamp in microseconds in the session's time zone, or None.
     """
 
     columns: tuple[ResultColumn, ...]
@@ -79,10 +82,15 @@ class BriefResult:
 
 
 class Passing:
-    """Batches that somebody follows. ``passed`` gets each, and gives what is handed on.
+    """An asynchronous iterator that wraps a stream of batches to observe or transform them.
 
-    ``ended`` is told once why there are no more: None at the end, else the error, or that nobody reads them.
-    Closing it closes what it reads.
+    Closing it also closes the wrapped iterator.
+
+    Args:
+        batches: The stream to wrap.
+        passed: Called with each batch, and returns the batch to yield.
+        ended: Called once when the stream stops. It receives None at the normal end, the exception after a
+            failure, or `GeneratorExit` if the iterator is closed early.
     """
 
     def __init__(
@@ -123,12 +131,15 @@ class Passing:
 
 
 ENCODINGS = {"latin1": "cp1252", "ascii": "ascii"}
-"""MySQL manual: the latin1 character set is cp1252. All others are UTF-8, or leave bytes as they are."""
+"""The Python codec for each character set that needs transcoding.
+
+According to the MySQL manual, latin1 is cp1252. All other character sets are UTF-8 or leave bytes unchanged.
+"""
 _TEXTS = frozenset({Kind.STRING, Kind.JSON})
 
 
 def encode_for_client(result: Result, character_set: object) -> None:
-    """Give the texts of ``result`` in that character set, which only the client sees."""
+    """Modify ``result`` so that its string and JSON columns are encoded in the client's character set."""
     encoding = ENCODINGS.get(str(character_set))
     if encoding is not None and isinstance(result, ResultSet):
         texts = {at for at, column in enumerate(result.columns) if column.type.kind in _TEXTS}
@@ -141,7 +152,7 @@ def encode_for_client(result: Result, character_set: object) -> None:
 
 
 def _encode(column: pa.Array, encoding: str) -> pa.Array:
-    """A character that the set lacks becomes a question mark, as MySQL does."""
+    """Encode a string column, replacing unrepresentable characters with "?" as MySQL does."""
     values = column.cast(pa.string()).to_pylist()
     return pa.array(
         [None if value is None else value.encode(encoding, "replace") for value in values], pa.binary()

@@ -1,9 +1,9 @@
-"""Statement cache: a SELECT is parsed, planned and lowered once for all texts that differ in values only.
+"""Caches compiled SELECTs, so that statements that differ only in literal values are compiled once.
 
-The *shape* of a text is what is left of it without its plain literals. Of these, the ones that do nothing but
-say which rows are read are *parameters*: where these rows lie is worked out anew for each run. The values of
-all other literals belong to the key, as does what the compilers read of the session. That is found out, not
-guessed: they read it through `TrackedContext`. Nothing of the data or of anybody's rights is kept.
+The *shape* of a statement is its text with the simple literals removed. Literals that only determine which
+rows are scanned are *parameters*, and the scan ranges are recomputed from them for each run. The values of
+all other literals are part of the cache key, as are the session settings that compilation depends on.
+`TrackedContext` records which settings were actually read. The cache holds no table data and no permissions.
 """
 
 from __future__ import annotations
@@ -20,18 +20,26 @@ from z4sql.sql.parser.tokens import MODES
 
 _COMPILED_MAX: Final = 512
 _TEXT_MAX: Final = 8 << 10
-"""Characters of a text that is kept: one that is longer hardly comes again."""
+"""The maximum length of a cached statement, in characters. Longer statements are rarely repeated."""
 _LITERAL: Final = re.compile(r"""('[^'\\\x00-\x1f]*'|(?<![\w.@$`'"\\-])[0-9]{1,18}(?![\w.'"`]))""")
-"""What can change without a change of the words around it: no quote ends it, no escape stands in it."""
+"""Matches literals that can be replaced without affecting how the surrounding text is tokenized.
+
+These are integers, and strings that contain no quotes or escapes.
+"""
 
 _Key = tuple[object, ...]
 _Shape = tuple[str, Set[str]]
-"""Words, and the modes by which they were read."""
+"""A statement's text without its literals, and the `sql_mode` values used to tokenize it."""
 
 
 @dataclass(slots=True, frozen=True)
 class KnownText:
-    """A text whose shape is known: ``fixed`` literals belong to the key, ``values`` are its parameters'."""
+    """A statement whose shape (its text without literals) is in the cache.
+
+    Attributes:
+        fixed: The literals that are part of the cache key.
+        values: The literals that are parameters.
+    """
 
     shape: _Shape
     fixed: tuple[str, ...]
@@ -39,18 +47,21 @@ class KnownText:
 
 
 class StatementCache:
-    """The queries that were compiled last. Lives on one event loop."""
+    """A cache of the most recently used compiled queries. It must be used from a single event loop."""
 
     def __init__(self) -> None:
         self._parameters: OrderedDict[_Shape, tuple[int, ...]] = OrderedDict()
-        """Which literals are parameters, by shape."""
+        """The indexes of the literals that are parameters, keyed by statement shape."""
         self._compiled: OrderedDict[_Key, CompiledQuery] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._compiled)
 
     def find(self, text: str, modes: Set[str]) -> KnownText | None:
-        """What ``text`` is, if there was one of its shape, read by the same ``modes`` of `sql_mode`."""
+        """Split ``text`` into its shape and literals, or return None if the shape is not cached.
+
+        The shape must have been cached under the same `sql_mode` values, ``modes``.
+        """
         if len(text) > _TEXT_MAX:
             return None
         words, literals = _cut(text)
@@ -62,7 +73,7 @@ class StatementCache:
         return KnownText(shape, fixed, tuple([literals[at] for at in parameters]))
 
     def compiled(self, known: KnownText, context: StatementContext) -> CompiledQuery | None:
-        """The query of that text, as a session reads it."""
+        """Return the compiled query for this statement and these session settings, or None on a miss."""
         key = _key(known, context)
         found = self._compiled.get(key)
         if found is not None:
@@ -70,7 +81,7 @@ class StatementCache:
         return found
 
     def keep(self, text: str, compiled: CompiledQuery, context: StatementContext) -> None:
-        """Keep what was compiled from ``text``, if it can be run again."""
+        """Cache the query that was compiled from ``text``, if it can be reused."""
         if (
             len(text) > _TEXT_MAX
             or "\0" in text
@@ -92,7 +103,7 @@ class StatementCache:
 
 
 def _cut(text: str) -> tuple[str, list[str]]:
-    """``text`` without its plain literals, and these as they are written."""
+    """Return ``text`` with its simple literals replaced by NUL, and the literals as they were written."""
     parts = _LITERAL.split(text)
     return "\0".join(parts[::2]), parts[1::2]
 

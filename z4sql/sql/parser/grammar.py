@@ -1,7 +1,9 @@
-"""MySQL's grammar of queries, as a dialect of sqlglot: what MySQL cannot read, no rule here accepts.
+"""MySQL's query grammar, implemented as a sqlglot dialect that rejects any syntax that MySQL rejects.
 
-Rules follow MySQL's own (sql_yacc.yy), and a syntax error stands at the first token that cannot follow. From
-sqlglot come the nodes; a function is a call by its name, whatever it is.
+The rules follow MySQL's own grammar (sql_yacc.yy), and a syntax error is reported at the first token that
+cannot continue the statement. The node classes come from sqlglot. Function calls become generic call nodes
+that hold the function's name, instead of sqlglot's function-specific nodes.
+
 MySQL manual: SELECT Statement; Expressions; Operator Precedence; Functions and Operators.
 """
 
@@ -26,18 +28,24 @@ from z4sql.sql.values.signatures import SIGNATURES, Signature
 from z4sql.sql.values.temporal import try_temporal
 
 NESTING_MAX: Final = 100
-"""Of parentheses, functions, CASE and subqueries in each other, and of prefix operators in a row."""
+"""Maximum nesting depth of parentheses, function calls, CASE, subqueries and prefix operators."""
 DEPTH_MAX: Final = 1500
-"""Of a syntax tree: others walk it by recursion."""
+"""Maximum depth of a syntax tree. The limit is needed because later stages walk the tree recursively."""
 COLUMNS_MAX: Final = 4096
 TABLES_MAX: Final = 61
-"""MySQL manual: Limits on Table Column Count and Row Size; JOIN Clause."""
+"""Maximum number of tables in a join. Like `COLUMNS_MAX`, this is MySQL's own limit.
+
+MySQL manual: Limits on Table Column Count and Row Size; JOIN Clause.
+"""
 LISTED_MAX: Final = 4096
-"""Of arguments, branches, rows; lists behind IN are bounded by the length of the statement alone."""
+"""Maximum number of items in a list, such as function arguments, CASE branches or row values.
+
+IN lists are limited only by the size of the statement.
+"""
 _COUNT_MAX: Final = 2**64 - 1
 
 INTO: Final = "into"
-"""Key in the ``meta`` of a query: names of the variables that ``INTO @a, @b`` assigns, in lower case."""
+"""Key in a query's ``meta`` for the lowercase names of the variables that ``INTO @a, @b`` assigns."""
 
 
 def _words(listed: str) -> frozenset[str]:
@@ -48,7 +56,7 @@ _Node = exp.Expression
 _Rule = Callable[[Any], _Node]
 _Read = TypeVar("_Read")
 
-# --- operators, from those that bind loosest on
+# --- operators, from lowest to highest precedence
 
 _OR, _XOR, _AND, _NOT, _COMPARISON, _PREDICATE, _BIT_OR, _BIT_AND, _SHIFT, _SUM, _PRODUCT, _POWER, _CONCAT = (
     range(1, 14)
@@ -91,7 +99,7 @@ _MODIFIERS: Final = _words(
     SQL_BUFFER_RESULT
     """
 )
-"""What may stand between SELECT and its list, beside ALL and DISTINCT, and changes no row."""
+"""SELECT modifiers, other than ALL and DISTINCT, that are accepted and do not affect the returned rows."""
 _WRITES: Final = _words("ALTER CREATE DELETE DROP INSERT MERGE REPLACE TRUNCATE UPDATE")
 _SETS: Final = {T.UNION: exp.Union, T.EXCEPT: exp.Except, T.INTERSECT: exp.Intersect}
 _ORDERING: Final = ("order", "limit", "offset")
@@ -117,7 +125,7 @@ _COLUMN: Final = _CAST | {
         """
     )
 }
-"""Types that CAST knows, and those of the columns of JSON_TABLE."""
+"""Type names allowed for JSON_TABLE columns, which include all types allowed in CAST."""
 
 _DISTINCT: Final = _words("AVG COUNT MAX MIN SUM")
 _PRECISE: Final = _words(
@@ -125,19 +133,19 @@ _PRECISE: Final = _words(
     CURRENT_TIME CURRENT_TIMESTAMP CURTIME LOCALTIME LOCALTIMESTAMP NOW SYSDATE UTC_TIME UTC_TIMESTAMP
     """
 )
-"""Functions whose argument is a number of digits, and no expression."""
+"""Functions whose argument is a fractional seconds precision, which cannot be an arbitrary expression."""
 _COMMENTED: Final = re.compile(r"/\*!(?:\d{5,6})?|\*/")
 
 
 def _call_of(name: str, arguments: list[_Node]) -> _Node:
-    """The call of a function, whatever it is; `SIGNATURES` tells whether it is an aggregate."""
+    """Build a generic function call node, which is an aggregate node if `SIGNATURES` lists it as one."""
     function = SIGNATURES.get(name.upper())
     node = exp.AnonymousAggFunc if function is not None and function.kind == "aggregate" else exp.Anonymous
     return node(this=name, expressions=arguments)
 
 
 class MySQL(mysql.MySQL):
-    """Takes the place of sqlglot's own ``mysql``, also for those who name it."""
+    """The strict MySQL dialect. It replaces sqlglot's built-in ``mysql`` dialect, even in lookups by name."""
 
     def tokenize(self, sql: str, dialect: Any = None) -> list[Token]:
         return read_statement(sql).tokens
@@ -152,12 +160,12 @@ class MySQL(mysql.MySQL):
         # --- tokens
 
         def _fail(self, token: Token | None = None) -> NoReturn:
-            """:raises SyntaxProblem: at that token, or at the one that comes next (1064)"""
+            """Raise a syntax error (1064) at ``token``, or at the current token by default."""
             token = token or self._curr
             raise syntax_problem(self.sql, token.start if token else len(self.sql))
 
         def _refuse(self, error: SqlError) -> None:
-            """Raise ``error`` when the text is read to its end: syntax errors behind it go first."""
+            """Defer ``error`` until the whole statement is parsed, so that syntax errors take precedence."""
             self._later = self._later or error
 
         def _expect(self, kind: T) -> None:
@@ -166,7 +174,10 @@ class MySQL(mysql.MySQL):
             self._advance()
 
         def _expect_word(self, *words: str) -> str:
-            """One of ``words``, or of all words a name of which there are no types."""
+            """Consume one of ``words`` and return it in uppercase, or raise a syntax error.
+
+            Matching is by text, so it also works for keywords that have no token type.
+            """
             if not self._at_word(*words):
                 self._fail()
             self._advance()
@@ -177,7 +188,10 @@ class MySQL(mysql.MySQL):
             return kind is not T.STRING and kind is not T.IDENTIFIER and self._curr.text.upper() in words
 
         def _accept_word(self, *words: str) -> bool:
-            """Step over all of ``words``, if they come next."""
+            """Consume the sequence ``words`` if it comes next, and return whether it did.
+
+            If the first two words match but a later one does not, raise a syntax error.
+            """
             if not self._at_word(words[0]) or (len(words) > 1 and self._next.text.upper() != words[1]):
                 return False
             self._advance()
@@ -186,7 +200,11 @@ class MySQL(mysql.MySQL):
             return True
 
         def _listed(self, rule: Callable[[], _Node], most: int = LISTED_MAX) -> list[_Node]:
-            """One item or more, with commas between them. :raises SqlError: more than ``most`` (3170)"""
+            """Parse a comma-separated list of one or more items, using ``rule`` for each item.
+
+            Raises:
+                SqlError: If the list has more than ``most`` items (3170).
+            """
             items = [rule()]
             while self._match(T.COMMA):
                 items.append(rule())
@@ -198,7 +216,7 @@ class MySQL(mysql.MySQL):
             return self._listed(self._operation)
 
         def _enclosed(self, rule: Callable[[], _Read]) -> _Read:
-            """What stands in the parentheses that come next."""
+            """Parse ``rule`` enclosed in parentheses and return its result."""
             self._deeper()
             self._expect(T.L_PAREN)
             found = rule()
@@ -210,11 +228,11 @@ class MySQL(mysql.MySQL):
             return self._enclosed(partial(self._listed, rule))
 
         def _names(self) -> list[_Node]:
-            """Of columns, in parentheses, if they come next."""
+            """Parse an optional parenthesized list of column names."""
             return self._list_in_parentheses(self._identifier) if self._curr.token_type is T.L_PAREN else []
 
         def _place(self, start: int) -> tuple[int, int]:
-            """Where in the text all stands that was read from the token ``start`` on."""
+            """Return the start and end offsets of the text parsed from token index ``start`` up to now."""
             return self._tokens[start].start, self._prev.end + 1
 
         def _identifier(self) -> exp.Identifier:
@@ -225,7 +243,7 @@ class MySQL(mysql.MySQL):
             return exp.Identifier(this=token.text, quoted=token.token_type is T.IDENTIFIER)
 
         def _deeper(self) -> None:
-            """:raises SqlError: too many things in each other (1436)"""
+            """Increase the nesting depth by one, and raise error 1436 if it exceeds `NESTING_MAX`."""
             self._depth += 1
             if self._depth > NESTING_MAX:
                 raise too_deep()
@@ -255,7 +273,10 @@ class MySQL(mysql.MySQL):
             return kind is T.SELECT or kind is T.WITH or kind is T.TABLE
 
         def _query(self, first: _Node | None = None) -> _Node:
-            """A whole query; ``first``: its first part, where that was read already."""
+            """Parse a complete query, including WITH, set operations, ORDER BY and LIMIT.
+
+            ``first`` is the query's first operand, if the caller has already parsed it.
+            """
             self._deeper()
             with_ = self._with() if first is None and self._curr.token_type is T.WITH else None
             if with_ is not None and self._at_word("DELETE", "UPDATE"):
@@ -263,7 +284,7 @@ class MySQL(mysql.MySQL):
             query = self._united(first or self._single(), T.UNION, T.EXCEPT)
             if self._curr.token_type in (T.ORDER_BY, T.LIMIT):
                 while isinstance(query, exp.Subquery) and not any(map(query.this.args.get, _ORDERING)):
-                    # What follows the parentheses is as if it stood in them.
+                    # Treat a clause after the parentheses as if it were inside them.
                     query = query.this
             if self._curr.token_type is T.ORDER_BY:
                 query.set("order", self._order())
@@ -279,7 +300,10 @@ class MySQL(mysql.MySQL):
             return query
 
         def _united(self, this: _Node, *kinds: T) -> _Node:
-            """UNION and EXCEPT; INTERSECT binds closer."""
+            """Parse the set operations of the given ``kinds`` that follow the operand ``this``.
+
+            INTERSECT has higher precedence than UNION and EXCEPT.
+            """
             if T.INTERSECT not in kinds:
                 this = self._united(this, T.INTERSECT)
             while self._curr.token_type in kinds:
@@ -297,7 +321,7 @@ class MySQL(mysql.MySQL):
             return this
 
         def _single(self) -> _Node:
-            """SELECT, TABLE, VALUES, or a query in parentheses."""
+            """Parse one operand of a set operation: SELECT, TABLE, VALUES or a parenthesized query."""
             match self._curr.token_type:
                 case T.SELECT:
                     return self._select()
@@ -353,7 +377,10 @@ class MySQL(mysql.MySQL):
             return query
 
         def _column_of_list(self, headers: list[str]) -> _Node:
-            """A column of a select list. ``headers`` gets its name where neither alias nor column has one."""
+            """Parse one item of a select list and append its generated column name to ``headers``.
+
+            The appended name is empty if the item has an alias or is a column reference.
+            """
             stars = self._stars_of_table()
             if stars is not None:
                 headers.append("")
@@ -366,7 +393,11 @@ class MySQL(mysql.MySQL):
             return column
 
         def _header(self, start: int, end: int) -> str:
-            """The text of the tokens ``start:end``. A text is called by its value: the first of several."""
+            """Return the result column name for an unnamed expression made of tokens ``start:end``.
+
+            The name is the expression's source text. A string literal is named by its value, and adjacent
+            string literals by the value of the first one.
+            """
             tokens = self._tokens[start:end]
             while (
                 tokens[0].token_type is T.L_PAREN
@@ -384,7 +415,7 @@ class MySQL(mysql.MySQL):
             return _COMMENTED.sub("", text).rstrip() if "/*!" in text else text
 
         def _named(self) -> bool:
-            """Whether an alias follows, with AS or without."""
+            """Consume an optional AS and return whether an alias follows."""
             return self._match(T.ALIAS) or self._curr.token_type in _ALIASES
 
         def _alias(self) -> exp.Identifier:
@@ -393,7 +424,7 @@ class MySQL(mysql.MySQL):
             return self._identifier()
 
         def _stars_of_table(self) -> _Node | None:
-            """``table.*`` and ``database.table.*``, if one of them comes next."""
+            """Parse ``table.*`` or ``database.table.*``, or return None if neither comes next."""
             tokens = self._tokens[self._index + 1 : self._index + 5]
             dots = [token.token_type for token in tokens]
             if dots[:2] != [T.DOT, T.STAR] and dots[::2] + dots[3:] != [T.DOT, T.DOT, T.STAR]:
@@ -407,7 +438,10 @@ class MySQL(mysql.MySQL):
             return exp.Column(this=exp.Star(), table=names[0], db=names[1] if len(names) > 1 else None)
 
         def _rows(self) -> _Node:
-            """``VALUES ROW(1, 2), ROW(3, 4)`` as a union of SELECTs. MySQL manual: VALUES Statement."""
+            """Parse ``VALUES ROW(1, 2), ROW(3, 4)`` into a UNION ALL of SELECTs.
+
+            MySQL manual: VALUES Statement.
+            """
             self._advance()
             first, *others = [row.expressions for row in self._listed(self._row, DEPTH_MAX)]
             named = [exp.alias_(one, f"column_{at}", quoted=True) for at, one in enumerate(first)]
@@ -467,7 +501,7 @@ class MySQL(mysql.MySQL):
             query.set("limit", exp.Limit(expression=first))
 
         def _count(self) -> _Node:
-            """A number of rows: constants and placeholders only."""
+            """Parse a LIMIT or OFFSET value, which must be an integer literal or a placeholder."""
             token = self._curr
             if self._match(T.PLACEHOLDER):
                 return exp.Placeholder()
@@ -478,7 +512,10 @@ class MySQL(mysql.MySQL):
             return exp.Literal.number(digits)
 
         def _into(self) -> None:
-            """MySQL manual: SELECT ... INTO Statement."""
+            """Parse an INTO clause and record its user variables.
+
+            MySQL manual: SELECT ... INTO Statement.
+            """
             self._advance()
             if self._at_word("OUTFILE", "DUMPFILE"):
                 raise ReadOnly()
@@ -492,7 +529,7 @@ class MySQL(mysql.MySQL):
             self._variables = tuple(one.name.lower() for one in self._listed(self._user_variable))
 
         def _lock(self) -> None:
-            """Locks are of no use to readers of a moment."""
+            """Parse and discard a locking clause. Queries read a snapshot, so they need no locks."""
             if self._match(T.LOCK):
                 self._expect(T.IN)
                 self._expect_word("SHARE")
@@ -510,7 +547,7 @@ class MySQL(mysql.MySQL):
         # --- tables
 
         def _joins(self) -> list[exp.Join]:
-            """All joins that follow. A condition belongs to the last join that has none yet."""
+            """Parse all following joins. ON or USING belongs to the latest join that has no condition yet."""
             joins: list[exp.Join] = []
             waiting: list[int] = []
             while True:
@@ -559,7 +596,7 @@ class MySQL(mysql.MySQL):
                 join.set("using", self._list_in_parentheses(self._identifier))
 
         def _table(self) -> _Node:
-            """One of the tables behind FROM, with its alias."""
+            """Parse one table reference of a FROM clause, including its alias."""
             if self._curr.token_type is T.L_PAREN:
                 return self._with_alias(self._inside_parentheses())
             if self._match(T.LATERAL):
@@ -598,7 +635,7 @@ class MySQL(mysql.MySQL):
             return exp.TableAlias(this=self._identifier(), columns=self._names())
 
         def _with_alias(self, table: _Node) -> _Node:
-            """Of what stands in parentheses, a query needs an alias behind them."""
+            """Parse the required alias after a derived table. Return any other table unchanged."""
             if _is_nameless(table):
                 table.set("alias", self._table_alias())
                 if _is_nameless(table):
@@ -606,7 +643,7 @@ class MySQL(mysql.MySQL):
             return table
 
         def _inside_parentheses(self) -> _Node:
-            """Joined tables, or a query; both may have more parentheses around them."""
+            """Parse parenthesized joined tables or a parenthesized query, allowing nested parentheses."""
             self._deeper()
             self._advance()
             if self._at_query():
@@ -645,7 +682,10 @@ class MySQL(mysql.MySQL):
         # --- expressions
 
         def _operation(self, least: int = _OR, this: _Node | None = None) -> _Node:
-            """An operand (``this``, if it was read) with all operators that bind as ``least`` or closer."""
+            """Parse an expression whose operators have a precedence of at least ``least``.
+
+            ``this`` is the first operand, if the caller has already parsed it.
+            """
             most = _CONCAT
             if this is not None:
                 pass
@@ -675,7 +715,11 @@ class MySQL(mysql.MySQL):
                     this, most = self._is(this) if kind is T.IS else (self._predicate(this), _COMPARISON)
 
         def _is(self, this: _Node) -> tuple[_Node, int]:
-            """IS NULL, TRUE, FALSE or UNKNOWN, and how close operators behind it may bind."""
+            """Parse ``IS [NOT]`` followed by NULL, TRUE, FALSE or UNKNOWN.
+
+            Returns:
+                The node, and the highest precedence allowed for the next operator.
+            """
             self._advance()
             negated, most = self._match(T.NOT), _AND
             if self._match(T.NULL):
@@ -689,7 +733,7 @@ class MySQL(mysql.MySQL):
             return exp.Not(this=found) if negated else found, most
 
         def _predicate(self, this: _Node) -> _Node:
-            """IN, BETWEEN, LIKE, REGEXP, MEMBER OF and SOUNDS LIKE."""
+            """Parse an IN, BETWEEN, LIKE, REGEXP, MEMBER OF or SOUNDS LIKE predicate on ``this``."""
             negated = self._match(T.NOT)
             kind = self._curr.token_type
             if _POSTFIX.get(kind) != _PREDICATE or (negated and kind in (T.NOT, T.MEMBER_OF, T.SOUNDS_LIKE)):
@@ -751,7 +795,7 @@ class MySQL(mysql.MySQL):
                     return this
 
         def _string(self) -> _Node:
-            """Texts side by side are one."""
+            """Parse a string literal, concatenating any adjacent string literals."""
             text = self._curr.text
             self._advance()
             while self._match(T.STRING):
@@ -776,10 +820,16 @@ class MySQL(mysql.MySQL):
                     return exp.Boolean(this=kind is T.TRUE)
 
         def _introduced(self) -> _Node:
-            """``_utf8mb4'..'``. MySQL manual: Character Set Introducers.
+            """Parse a literal that has a character set introducer, such as ``_utf8mb4'..'``.
 
-            :raises SqlError: bytes that are no text of that character set (1300).
-            :raises Unsupported: other character sets, and latin1 beyond ASCII: here all text is UTF-8.
+            The errors below are deferred until the whole statement is parsed.
+
+            MySQL manual: Character Set Introducers.
+
+            Raises:
+                SqlError: If the bytes are not valid in the character set (1300).
+                Unsupported: If the character set is not UTF-8, ASCII, latin1 or binary, or if a latin1
+                    literal is not ASCII. All text in z4 is UTF-8.
             """
             self._advance()
             name = self._prev.text.lower()
@@ -804,7 +854,7 @@ class MySQL(mysql.MySQL):
             return exp.Null()
 
         def _parentheses(self, most: int = LISTED_MAX) -> _Node:
-            """An expression, a row, or a query."""
+            """Parse a parenthesized expression, row constructor or subquery."""
             self._deeper()
             self._expect(T.L_PAREN)
             if self._at_query():
@@ -823,7 +873,7 @@ class MySQL(mysql.MySQL):
             return this
 
         def _user_variable(self) -> _Node:
-            """``@name``, which may have dots, or quotes of all kinds."""
+            """Parse a user variable, ``@name``. The name may contain dots or use any kind of quotes."""
             self._expect(T.PARAMETER)
             if self._match(T.STRING):
                 return exp.Parameter(this=exp.Literal.string(self._prev.text))
@@ -848,7 +898,7 @@ class MySQL(mysql.MySQL):
             return exp.SessionParameter(this=name, kind=scope)
 
         def _name(self) -> _Node:
-            """A column, a function, or DATE'..'."""
+            """Parse an operand that starts with a name: a column, a function call or ``DATE'..'``."""
             token, behind = self._curr, self._next.token_type
             if behind is T.L_PAREN:
                 return self._call()
@@ -873,7 +923,7 @@ class MySQL(mysql.MySQL):
             return _call_of("JSON_UNQUOTE", [member]) if is_text else member
 
         def _text(self) -> _Node:
-            """One literal: grammar and not expression."""
+            """Parse a single string literal at a position where the grammar allows no other expression."""
             self._expect(T.STRING)
             return exp.Literal.string(self._prev.text)
 
@@ -882,7 +932,7 @@ class MySQL(mysql.MySQL):
             return exp.Literal.number(self._prev.text)
 
         def _temporal_literal(self) -> _Node:
-            """:raises BadTemporal: it is none (1525)"""
+            """Parse a DATE, TIME or TIMESTAMP literal. An invalid value defers `BadTemporal` (1525)."""
             word, text = self._curr.text.upper(), self._next.text
             self._advance(2)
             moment = None if word == "TIME" else try_temporal(text)
@@ -896,7 +946,7 @@ class MySQL(mysql.MySQL):
             return exp.Cast(this=exp.Literal.string(text), to=to)
 
         def _interval(self) -> _Node:
-            """``INTERVAL 1 DAY``, or the function INTERVAL, which has a list."""
+            """Parse an interval such as ``INTERVAL 1 DAY``, or a call of the ``INTERVAL(a, b)`` function."""
             self._advance()
             amount = None
             if self._curr.token_type is T.L_PAREN:
@@ -938,7 +988,7 @@ class MySQL(mysql.MySQL):
             return exp.Case(this=this, ifs=branches, default=otherwise)
 
         def _subquery_of(self) -> _Node:
-            """EXISTS, ANY, SOME and ALL with their query."""
+            """Parse EXISTS, ANY, SOME or ALL and the subquery that follows it."""
             node: Any = self.SUBQUERY_PREDICATES[self._curr.token_type]
             self._advance()
             query = self._enclosed(self._query)
@@ -966,9 +1016,13 @@ class MySQL(mysql.MySQL):
             return self._call()
 
         def _arguments(self, token: Token, function: Signature | None) -> list[_Node]:
-            """As many as ``function`` takes, which no one knows where it is None.
+            """Parse the arguments of a call and check their number against the signature ``function``.
 
-            :raises SqlError: too few or too many of them (1582, and 1064 where MySQL's grammar counts them)
+            The number is not checked if ``function`` is None, which means that the function is unknown.
+
+            Raises:
+                SqlError: If there are too few or too many arguments. The code is 1064 for functions whose
+                    argument count is part of MySQL's grammar, and 1582 for the others.
             """
             found: list[_Node] = []
             most = LISTED_MAX if function is None or function.is_counted else function.most
@@ -984,7 +1038,7 @@ class MySQL(mysql.MySQL):
                     self._fail(self._prev if found else None)
                 found.append(self._operation())
                 if (function is None or function.is_counted) and self._named():
-                    # User-defined functions could take it.
+                    # MySQL's grammar allows an alias here because user-defined functions accept one.
                     self._alias()
                     self._refuse(mysql_error(1583, token.text))
                 if not self._match(T.COMMA):
@@ -996,7 +1050,7 @@ class MySQL(mysql.MySQL):
             return found
 
         def _counted(self) -> _Node:
-            """The arguments of COUNT."""
+            """Parse the arguments of COUNT."""
             if self._match(T.STAR):
                 return _call_of("COUNT", [exp.Star()])
             if self._match(T.DISTINCT):
@@ -1005,7 +1059,10 @@ class MySQL(mysql.MySQL):
             return _call_of("COUNT", [self._operation()])
 
         def _shifted(self) -> _Node:
-            """Of DATE_ADD, DATE_SUB, and of ADDDATE and SUBDATE, which take days too."""
+            """Parse the arguments of DATE_ADD, DATE_SUB, ADDDATE or SUBDATE.
+
+            ADDDATE and SUBDATE also accept a number of days instead of an interval.
+            """
             name, this = self._tokens[self._index - 2].text, self._operation()
             self._expect(T.COMMA)
             has_unit = self._curr.token_type is T.INTERVAL
@@ -1014,7 +1071,7 @@ class MySQL(mysql.MySQL):
             return _call_of(name, [this, self._interval() if has_unit else self._operation()])
 
         def _with_unit(self) -> _Node:
-            """Of TIMESTAMPADD and TIMESTAMPDIFF."""
+            """Parse the arguments of TIMESTAMPADD or TIMESTAMPDIFF, the first of which is a unit."""
             token, unit = self._tokens[self._index - 2], self._unit()
             self._expect(T.COMMA)
             first = self._operation()
@@ -1047,7 +1104,11 @@ class MySQL(mysql.MySQL):
             return _call_of(name, arguments)
 
         def _trim(self) -> _Node:
-            """Of one end only, it is LTRIM or RTRIM, which then know what to take away."""
+            """Parse the arguments of TRIM.
+
+            LEADING and TRAILING become calls of LTRIM and RTRIM, with the string to remove as an optional
+            second argument.
+            """
             sides = {"BOTH": "TRIM", "LEADING": "LTRIM", "TRAILING": "RTRIM"}
             name = sides[self._expect_word(*sides)] if self._at_word(*sides) else ""
             removed = [] if name and self._curr.token_type is T.FROM else [self._operation()]
@@ -1090,7 +1151,7 @@ class MySQL(mysql.MySQL):
             return self._prev.text
 
         def _characters(self) -> _Node:
-            """Of CHAR."""
+            """Parse the arguments of CHAR, including an optional ``USING charset``."""
             this = _call_of("CHAR", self._operations())
             return self._in_character_set(this) if self._match(T.USING) else this
 
@@ -1145,7 +1206,10 @@ class MySQL(mysql.MySQL):
             return exp.JSONSchema(expressions=self._list_in_parentheses(self._json_column))
 
         def _json_column(self) -> _Node:
-            """One column, or NESTED ones; ``exists``, ``empty`` and ``error`` are arguments of our own."""
+            """Parse one JSON_TABLE column or NESTED PATH clause.
+
+            The node arguments ``exists``, ``empty`` and ``error`` are z4's additions to sqlglot's node.
+            """
             if self._accept_word("NESTED"):
                 self._expect_word("PATH")
                 path = self._text()
@@ -1163,7 +1227,10 @@ class MySQL(mysql.MySQL):
             return column
 
         def _handle(self, node: _Node, default: Callable[[], _Node]) -> None:
-            """``NULL ON EMPTY``, ``ERROR ON ERROR``, ``DEFAULT '..' ON EMPTY`` as ``empty`` and ``error``."""
+            """Parse ON EMPTY and ON ERROR clauses into the ``empty`` and ``error`` arguments of ``node``.
+
+            Each action is NULL, ERROR, or DEFAULT followed by a value that ``default`` parses.
+            """
             while self._at_word("NULL", "ERROR", "DEFAULT"):
                 action = self._expect_word("NULL", "ERROR", "DEFAULT")
                 handling = default() if action == "DEFAULT" else exp.var(action)
@@ -1183,7 +1250,7 @@ class MySQL(mysql.MySQL):
         # --- windows
 
         def _windowed(self, this: _Node, name: str) -> _Node:
-            """``this`` with the window that must follow."""
+            """Parse the required OVER clause after the call ``this`` and return the window node."""
             if name == "NTH_VALUE" and self._match(T.FROM):
                 self._expect_word("FIRST")
             if self._accept_word("RESPECT"):
@@ -1233,7 +1300,7 @@ class MySQL(mysql.MySQL):
             return frame
 
         def _no_parentheses(self) -> _Node:
-            """CURRENT_TIMESTAMP and its like, which may do without."""
+            """Parse a call of a function whose parentheses are optional, such as CURRENT_TIMESTAMP."""
             if self._next.token_type is T.L_PAREN:
                 return self._call()
             self._advance()
@@ -1266,7 +1333,7 @@ class MySQL(mysql.MySQL):
             T.INTERVAL: _interval_of_sum,
             T.CASE: _case,
         }  # fmt: skip
-        """What an operand begins with."""
+        """The parsing rule for each token type that can start an operand."""
 
         _CALLS: ClassVar[dict[str, _Rule]] = {
             "ADDDATE": _shifted,
@@ -1290,22 +1357,36 @@ class MySQL(mysql.MySQL):
             "TIMESTAMPDIFF": _with_unit,
             "TRIM": _trim,
         }
-        """Functions with a syntax of their own, read up to the closing parenthesis."""
+        """Parsing rules for functions with special argument syntax. Each stops before the final ``)``."""
 
 
 _DIALECT: Final = MySQL()
 
 
 def parse(text: str, modes: Set[str] = NO_MODES) -> exp.Expression:
-    """The query in ``text``, read under these values of `sql_mode`. :raises SqlError: as `parse_query`"""
+    """Tokenize and parse the query in ``text`` and return its syntax tree.
+
+    Args:
+        text: The SQL text of one query.
+        modes: The active `sql_mode` values.
+
+    Raises:
+        SqlError: If `read_statement` or `parse_query` rejects the query.
+    """
     return parse_query(read_statement(text, modes))
 
 
 def parse_query(statement: Statement) -> exp.Expression:
-    """The syntax tree of a query; hints, locks and other modifiers that change no row are left out.
+    """Parse a tokenized query and return its syntax tree.
 
-    :raises SyntaxProblem: (1064); :raises ReadOnly: it writes (1290); :raises Unsupported: (1235);
-    :raises SqlError: too many columns (1117), tables (1116) or other items (3170), too deep (1436)
+    Hints, locking clauses and other modifiers that do not affect the rows are omitted from the tree.
+
+    Raises:
+        SyntaxProblem: If the query has a syntax error (1064).
+        ReadOnly: If the statement writes data (1290).
+        Unsupported: If the query uses a feature that is not supported (1235).
+        SqlError: If the query has too many columns (1117), tables (1116) or list items (3170), or is nested
+            too deeply (1436).
     """
     try:
         (query,) = _DIALECT.parser().parse(statement.tokens, statement.text)
@@ -1327,7 +1408,7 @@ def _check_depth(query: exp.Expression) -> None:
 
 
 def constant_bytes(node: exp.Expression) -> bytes:
-    """What a hexadecimal or bit constant stands for."""
+    """Return the bytes of a hexadecimal or bit literal."""
     digits = str(node.this)
     if isinstance(node, exp.BitString):
         return int(digits or "0", 2).to_bytes((len(digits) + 7) // 8)
@@ -1335,6 +1416,7 @@ def constant_bytes(node: exp.Expression) -> bytes:
 
 
 def too_deep() -> SqlError:
+    """Return error 1436, for a statement that is nested too deeply."""
     return SqlError("Thread stack overrun: the statement is nested too deeply", code=1436)
 
 

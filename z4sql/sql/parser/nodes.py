@@ -1,4 +1,4 @@
-"""Questions about the nodes of a syntax tree, and what is noted at them."""
+"""Helpers for inspecting and building syntax tree nodes, and the keys used in their ``meta``."""
 
 from __future__ import annotations
 
@@ -9,14 +9,16 @@ from typing import Final
 from sqlglot import exp
 
 HEADERS: Final = "headers"
-"""Key in the ``meta`` of a SELECT: what its columns are called that have no names: as they were typed."""
+"""Key in a SELECT's ``meta`` for the result column names of unnamed expressions, as typed in the query."""
 PLACE: Final = "place"
-"""Key in the ``meta`` of a SELECT, a join and a table: where in the text its condition, or its name, stands.
+"""Key in a node's ``meta`` for a (start, end) range of character offsets in the statement text.
 
-What has no condition ends where one would begin; the place of ``TABLE name`` is all of it.
+The range covers the WHERE condition of a SELECT, the ON condition of a join, or the name of a table. For a
+SELECT without WHERE, it is the empty range at which the clause would be inserted. For ``TABLE name``, it
+covers both words.
 """
 IMPLIED: Final = "implied"
-"""Key in the ``meta`` of a part of WHERE that is TRUE of all rows that are read."""
+"""Key in a node's ``meta`` that marks a WHERE conjunct as TRUE for every row that is scanned."""
 
 
 COMPARISONS: Final[dict[type[exp.Expression], str]] = {
@@ -31,7 +33,7 @@ COMPARISONS: Final[dict[type[exp.Expression], str]] = {
 
 
 def column_header(query: exp.Select, at: int) -> str:
-    """What the column of that number is called in the result. Leading blanks are no part of it."""
+    """Return the result column name of the select list item at index ``at``, without leading spaces."""
     column = query.expressions[at]
     if isinstance(column, exp.Alias):
         return column.alias.lstrip(" ")
@@ -46,14 +48,14 @@ def column_header(query: exp.Select, at: int) -> str:
 
 
 def bare(node: exp.Expression) -> exp.Expression:
-    """``node`` without the parentheses around it."""
+    """Return ``node`` without any enclosing parentheses."""
     while isinstance(node, exp.Paren):
         node = node.this
     return node
 
 
 def conjuncts(node: exp.Expression, kind: type[exp.Connector] = exp.And) -> list[exp.Expression]:
-    """The parts of an AND, or of an OR."""
+    """Flatten nested AND nodes, or OR nodes if ``kind`` is ``exp.Or``, into a list of operands."""
     node = bare(node)
     if isinstance(node, kind):
         return conjuncts(node.this, kind) + conjuncts(node.expression, kind)
@@ -61,7 +63,7 @@ def conjuncts(node: exp.Expression, kind: type[exp.Connector] = exp.And) -> list
 
 
 def to_ask(node: exp.Expression) -> exp.Expression | None:
-    """A condition without its `IMPLIED` parts; None where nothing is left of it."""
+    """Return the condition ``node`` without the conjuncts marked `IMPLIED`, or None if none remain."""
     parts = conjuncts(node)
     left = [part for part in parts if not part.meta.get(IMPLIED)]
     if len(left) == len(parts):
@@ -70,31 +72,33 @@ def to_ask(node: exp.Expression) -> exp.Expression | None:
 
 
 def all_of(conditions: Sequence[exp.Expression]) -> exp.Expression:
-    """The AND of conditions, of which there is at least one."""
+    """Combine one or more conditions with AND."""
     return reduce(lambda left, right: exp.And(this=left, expression=exp.Paren(this=right)), conditions)
 
 
 def called(node: object) -> str:
-    """The name of the function that ``node`` calls, in upper case; empty for all else."""
+    """Return the uppercase name of the function that ``node`` calls, or "" if it is not a generic call."""
     return node.name.upper() if isinstance(node, (exp.Anonymous, exp.AnonymousAggFunc)) else ""
 
 
 def call_of(name: str, *arguments: exp.Expression) -> exp.Expression:
-    """A call with copies of these arguments."""
+    """Build a call of the function ``name`` from copies of ``arguments``."""
     return exp.Anonymous(this=name, expressions=[each.copy() for each in arguments])
 
 
 def row(node: exp.Expression) -> list[exp.Expression] | None:
-    """The parts of ``(a, b)`` or ``ROW(a, b)``."""
+    """Return the elements of a row constructor, ``(a, b)`` or ``ROW(a, b)``, or None for other nodes."""
     if isinstance(node, exp.Tuple) or called(node) == "ROW":
         return list(node.expressions)
     return None
 
 
 def aggregates(query: exp.Select, *, ordered: bool = True) -> bool:
-    """Whether the rows of ``query`` are groups: GROUP BY, or an aggregate of its own anywhere.
+    """Return whether ``query`` has GROUP BY or calls an aggregate function outside its subqueries.
 
-    ``ordered``: whether one in ORDER BY counts.
+    Args:
+        query: The SELECT to inspect.
+        ordered: Whether an aggregate in ORDER BY counts.
     """
     if query.args.get("group") is not None:
         return True
@@ -103,10 +107,11 @@ def aggregates(query: exp.Select, *, ordered: bool = True) -> bool:
 
 
 def has_aggregate(node: exp.Expression) -> bool:
+    """Return whether ``node`` contains an aggregate call, excluding subqueries and window functions."""
     if isinstance(node, exp.Query):
         return False
     if isinstance(node, exp.Window):
-        # The function itself is windowed; what it is given may still be an aggregate.
+        # A window function is not an aggregate, but its arguments and window may contain one.
         return any(
             has_aggregate(child)
             for part in node.iter_expressions()
@@ -118,14 +123,17 @@ def has_aggregate(node: exp.Expression) -> bool:
 
 
 def is_within(node: exp.Expression | None, top: exp.Expression) -> bool:
-    """Whether ``node`` is ``top``, or stands below it."""
+    """Return whether ``node`` is ``top`` or one of its descendants."""
     while node is not None and node is not top:
         node = node.parent if isinstance(node.parent, exp.Expression) else None
     return node is top
 
 
 def is_closed(node: exp.Expression) -> bool:
-    """Whether it depends on no row, and changes nothing: no column, table, aggregate or assignment."""
+    """Return whether an expression is independent of any row and has no side effects.
+
+    Such an expression contains no column, subquery, aggregate, window function, assignment or placeholder.
+    """
     return node.find(*_OPEN) is None
 
 

@@ -1,4 +1,4 @@
-"""Lexer of MySQL's statements, and what kinds of them there are.
+"""Splits MySQL statements into tokens and classifies them by kind.
 
 MySQL manual: Language Structure (Literal Values, Schema Object Names, Comments); Server SQL Modes.
 """
@@ -23,29 +23,32 @@ from z4sql.sql.errors import ReadOnly, SqlError, SyntaxProblem, access_denied, m
 TEXT_BYTES_MAX: Final = 1 << 20
 TOKENS_MAX: Final = 50_000
 NUMBER_MAX: Final = 4000
-"""Digits of a number: whoever reads it as one takes longer than in proportion, and Python refuses."""
+"""Maximum length of a numeric literal, in characters.
+
+Converting digits to a number takes superlinear time, and Python rejects very long integers.
+"""
 
 _VERSION: Final = 90704
-"""Code in ``/*!NNNNN .. */`` is run up to this version."""
+"""The emulated MySQL version. ``/*!NNNNN .. */`` is executed if NNNNN is at most this number."""
 _NEAR_MAX: Final = 80
 
 MODES: Final = frozenset({"ANSI_QUOTES", "NO_BACKSLASH_ESCAPES", "PIPES_AS_CONCAT", "REAL_AS_FLOAT"})
-"""Values of `sql_mode` that decide how a text is read."""
+"""The `sql_mode` values that affect tokenization."""
 NO_MODES: Final[frozenset[str]] = frozenset()
 
 UNUSED: Final = T.COMMAND
-"""A reserved word that stands in no query: no rule of the grammar accepts it."""
+"""Token type for reserved words that the query grammar never accepts."""
 CALLED: Final = T.FUNCTION
-"""A reserved word that is the name of a function only."""
+"""Token type for reserved words that are valid only as function names."""
 CONCAT: Final = T.DSTAR
-"""``||`` under PIPES_AS_CONCAT."""
+"""Token type for ``||`` when PIPES_AS_CONCAT is enabled."""
 
 _RESERVED, _OTHERS = (
     paragraph.split()[2:] for paragraph in Path(__file__).with_name("keywords.txt").read_text().split("\n\n")
 )
 RESERVED_KEYWORDS: Final = frozenset(_RESERVED)
 ALL_KEYWORDS: Final = sorted((*_RESERVED, *_OTHERS))
-"""MySQL 9.7 manual: Keywords and Reserved Words."""
+"""All keywords, reserved or not, sorted. MySQL 9.7 manual: Keywords and Reserved Words."""
 _GRAMMAR: Final = """
     ALL ANY ASC BETWEEN BINARY CASE COLLATE CROSS CURRENT_DATE CURRENT_TIME CURRENT_TIMESTAMP
     CURRENT_USER DEFAULT DESC DISTINCT DIV ELSE END ESCAPE EXCEPT EXISTS FALSE FOR FORCE FROM HAVING
@@ -71,7 +74,10 @@ KEYWORDS: Final[dict[str, T]] = {
     "REGEXP": T.RLIKE,
     "SOUNDS": T.SOUNDS_LIKE,
 }
-"""Types of words; any other word is a `T.VAR`. GROUP and ORDER stand for themselves, without their BY."""
+"""The token type of each keyword. Any other word is a `T.VAR`.
+
+The tokens for GROUP and ORDER do not include the BY that follows them.
+"""
 
 _SYMBOLS: Final = {
     "(": T.L_PAREN, ")": T.R_PAREN, ",": T.COMMA, ".": T.DOT, ";": T.SEMICOLON, "?": T.PLACEHOLDER,
@@ -83,20 +89,23 @@ _SYMBOLS: Final = {
 }  # fmt: skip
 _TEXTS: Final = frozenset({T.STRING, T.NATIONAL_STRING, T.HEX_STRING, T.BIT_STRING, T.NUMBER, T.IDENTIFIER})
 _BEFORE_NAMES: Final = frozenset({T.DOT, T.PARAMETER, T.SESSION_PARAMETER})
-"""Right behind them every word is a name."""
+"""Token types that make an immediately following word an identifier, even if it is a keyword."""
 _BEFORE_DOTS: Final = frozenset({T.VAR, T.IDENTIFIER})
 
-# --- texts
+# --- lexical patterns
 
 WORD: Final = r"0-9A-Za-z_$\x80-\uffff"
-"""Characters of a name without quotes, which may begin with a digit."""
+"""Regex character ranges allowed in an unquoted identifier, which may start with a digit."""
 _BLANK: Final = r"[\ \t-\r\x00]++|--(?=[\x00-\x20]|\Z)[^\n]*+|\#[^\n]*+|/\*(?![+!])(?s:.*?)\*/"
 
 
 @lru_cache(maxsize=4)
 def _pattern(ansi_quotes: bool, backslashes: bool) -> re.Pattern[str]:
-    """One token and the blanks before it. No part of a text is tried twice: all texts take linear time."""
-    # Groups are atomic, not possessive: Python 3.11.2, as Debian 12 has it, goes wrong with possessive ones.
+    """Return the regex that matches one token and any whitespace or comments before it.
+
+    The regex avoids backtracking, so tokenizing takes linear time for any input.
+    """
+    # Use atomic groups, because Python 3.11.2 (shipped with Debian 12) mishandles possessive groups.
     body = r"[^{0}\\]++|\\(?s:.)|{0}{0}" if backslashes else "[^{0}]++|{0}{0}"
     single, double = body.format("'"), '[^"]++|""' if ansi_quotes else body.format('"')
     return re.compile(
@@ -119,14 +128,25 @@ def _pattern(ansi_quotes: bool, backslashes: bool) -> re.Pattern[str]:
 
 _BLANKS: Final = re.compile(f"(?>(?:{_BLANK})*)", re.VERBOSE)
 _CLAUSES: Final = {"d": "DATE", "t": "TIME", "ts": "TIMESTAMP"}
-"""MySQL manual: Date and Time Literals (ODBC syntax). The braces of all other clauses mean nothing."""
+"""The literal keyword for each ODBC escape, such as ``{d '..'}``. Braces of other escapes are ignored.
+
+MySQL manual: Date and Time Literals (ODBC syntax).
+"""
 
 _ESCAPES: Final = {"0": "\0", "b": "\b", "n": "\n", "r": "\r", "t": "\t", "Z": "\x1a", "%": "\\%", "_": "\\_"}
 _ESCAPE: Final = re.compile(r"\\(.)", re.DOTALL)
 
 
 def unescape(text: str, quote: str, *, backslashes: bool = True) -> str:
-    """What a text means that stands between two ``quote``. ``\\%`` keeps its backslash, for LIKE."""
+    r"""Decode the doubled quotes and backslash escapes in the body of a string literal.
+
+    ``\%`` and ``\_`` keep their backslash so that LIKE can interpret it.
+
+    Args:
+        text: The literal without its enclosing quotes.
+        quote: The quote character that enclosed it.
+        backslashes: Whether a backslash starts an escape sequence.
+    """
     if not backslashes or "\\" not in text:
         return text.replace(quote * 2, quote)
     parts = _ESCAPE.split(text)
@@ -140,9 +160,13 @@ def unescape(text: str, quote: str, *, backslashes: bool = True) -> str:
 
 @dataclass(slots=True, frozen=True)
 class Statement:
-    """One statement as it was sent. ``hints``: bodies of the optimizer hints behind SELECT.
+    """A tokenized SQL statement.
 
-    ``modes``: the values of `sql_mode` that it was read by.
+    Attributes:
+        text: The statement as the client sent it.
+        tokens: The tokens, without trailing semicolons.
+        hints: The bodies of the optimizer hint comments that follow SELECT.
+        modes: The `sql_mode` values that were active when it was tokenized.
     """
 
     text: str
@@ -151,32 +175,38 @@ class Statement:
     modes: Set[str] = NO_MODES
 
     def word(self, at: int) -> str:
-        """The word at ``at`` in upper case; empty when something else stands there, or nothing."""
+        """Return the token at index ``at`` in uppercase if it is an unquoted word, otherwise ""."""
         token = self.tokens[at] if 0 <= at < len(self.tokens) else None
         return token.text.upper() if token is not None and is_word(token) else ""
 
     def value(self, at: int) -> str:
-        """A word in upper case, a symbol, or what a literal or quoted name means; empty beyond the end."""
+        """Return the value of the token at index ``at``, or "" if the index is out of range.
+
+        Unquoted words are uppercased. Literals and quoted identifiers are returned without their quotes.
+        """
         return self.word(at) or (self.tokens[at].text if 0 <= at < len(self.tokens) else "")
 
     def name(self, at: int) -> str:
-        """A name, in quotes or not, as it was written; empty when something else stands there, or nothing."""
+        """Return the word or quoted identifier at index ``at`` in its original case, otherwise ""."""
         token = self.tokens[at] if 0 <= at < len(self.tokens) else None
         is_name = token is not None and (token.token_type is T.IDENTIFIER or is_word(token))
         return token.text if token is not None and is_name else ""
 
     def written(self, first: int, end: int | None = None) -> str:
-        """The text of the tokens from ``first`` to before ``end``."""
+        """Return the source text of the tokens from index ``first`` up to, but not including, ``end``."""
         tokens = self.tokens[first:end]
         return self.text[tokens[0].start : tokens[-1].end + 1] if tokens else ""
 
     def problem(self, at: int) -> SyntaxProblem:
-        """A syntax error at that token, or at the end."""
+        """Return a syntax error located at token ``at``, or at the end if there is no such token."""
         return syntax_problem(self.text, self.tokens[at].start if at < len(self.tokens) else len(self.text))
 
 
 class Cursor:
-    """A place in a statement that is no query, read from left to right. All errors are 1064, there."""
+    """A position in a statement's tokens, used to parse non-query statements from left to right.
+
+    When a method finds an unexpected token, it raises a syntax error (1064) at the current position.
+    """
 
     def __init__(self, statement: Statement, at: int) -> None:
         self.statement = statement
@@ -184,7 +214,7 @@ class Cursor:
 
     @property
     def word(self) -> str:
-        """The word here in upper case, empty when there is none."""
+        """The current token in uppercase if it is an unquoted word, otherwise ""."""
         return self.statement.word(self.at)
 
     @property
@@ -196,14 +226,14 @@ class Cursor:
         return not self.finished and self.statement.tokens[self.at].token_type is T.STRING
 
     def accept(self, *words: str) -> bool:
-        """Step over all of ``words`` if they stand here in that order."""
+        """Consume ``words`` if they all come next in that order, and return whether they did."""
         if all(self.statement.word(at) == word for at, word in enumerate(words, self.at)):
             self.at += len(words)
             return True
         return False
 
     def accept_any(self, *words: str) -> str:
-        """Step over one of ``words``; which one, empty when none stands here."""
+        """Consume and return the current word if it is one of ``words``. Otherwise return ""."""
         found = self.word
         if found and found in words:
             self.at += 1
@@ -211,13 +241,17 @@ class Cursor:
         return ""
 
     def symbol(self, value: str) -> bool:
+        """Consume the symbol ``value`` if it comes next, and return whether it did."""
         if not self.finished and self.statement.tokens[self.at].token_type is _SYMBOLS[value]:
             self.at += 1
             return True
         return False
 
     def name(self) -> str:
-        """A name, as written, which no reserved word is without quotes."""
+        """Consume an identifier and return it in its original case.
+
+        A reserved word is accepted only if it is quoted or follows a dot.
+        """
         found = self.statement.name(self.at)
         if not found or (self.word in RESERVED_KEYWORDS and self.statement.value(self.at - 1) != "."):
             raise self.problem()
@@ -225,12 +259,14 @@ class Cursor:
         return found
 
     def string(self) -> str:
+        """Consume a string literal and return its value."""
         if not self.is_string:
             raise self.problem()
         self.at += 1
         return self.statement.tokens[self.at - 1].text
 
     def number(self) -> int:
+        """Consume an unsigned integer literal and return its value."""
         token = None if self.finished else self.statement.tokens[self.at]
         if token is None or token.token_type is not T.NUMBER or not token.text.isdigit():
             raise self.problem()
@@ -238,7 +274,13 @@ class Cursor:
         return int(token.text)
 
     def limit(self) -> tuple[int, int | None]:
-        """``LIMIT [offset,] count``, ``LIMIT count OFFSET offset`` or nothing, and the end: offset, count."""
+        """Parse an optional LIMIT clause, which must be followed by the end of the statement.
+
+        Both ``LIMIT [offset,] count`` and ``LIMIT count OFFSET offset`` are accepted.
+
+        Returns:
+            The offset and the count, or ``(0, None)`` if there is no LIMIT clause.
+        """
         offset, count = 0, None
         if self.accept("LIMIT"):
             count = self.number()
@@ -250,18 +292,18 @@ class Cursor:
         return offset, count
 
     def table_name(self) -> tuple[str | None, str]:
-        """``table`` or ``database.table``."""
+        """Parse ``table`` or ``database.table`` and return the database (or None) and the table."""
         first = self.name()
         return (first, self.name()) if self.symbol(".") else (None, first)
 
     def listed(self, item: Callable[[], object]) -> None:
-        """Step over one item or more, with commas between them."""
+        """Parse a comma-separated list of one or more items by calling ``item`` for each."""
         item()
         while self.symbol(","):
             item()
 
     def rest(self) -> str:
-        """The text from here on; steps to the end."""
+        """Consume the remaining tokens, of which there must be at least one, and return their source text."""
         if self.finished:
             raise self.problem()
         text = self.statement.written(self.at)
@@ -269,20 +311,25 @@ class Cursor:
         return text
 
     def end(self) -> None:
+        """Raise a syntax error if any tokens remain."""
         if not self.finished:
             raise self.problem()
 
     def problem(self) -> SyntaxProblem:
+        """Return a syntax error located at the current token."""
         return self.statement.problem(self.at)
 
 
 def is_word(token: Token) -> bool:
-    """Whether it is a word, and neither symbol, literal nor quoted name."""
+    """Return whether ``token`` is an unquoted word, as opposed to a symbol, literal or quoted name."""
     return token.token_type not in _TEXTS and token.text not in _SYMBOLS
 
 
 def syntax_problem(text: str, at: int) -> SyntaxProblem:
-    """Error 1064 in MySQL's wording; clients parse "near '...' at line N" to place their cursor."""
+    """Return a syntax error (1064) located at character offset ``at`` of ``text``.
+
+    The message uses MySQL's wording, because clients parse "near '...' at line N" to position their cursor.
+    """
     near = text[at:].rstrip(" \t\r\n\0;")[:_NEAR_MAX]
     return SyntaxProblem(
         "You have an error in your SQL syntax; check the manual that corresponds to your MySQL server "
@@ -291,11 +338,16 @@ def syntax_problem(text: str, at: int) -> SyntaxProblem:
 
 
 def read_statement(text: str, modes: Set[str] = NO_MODES) -> Statement:
-    """The one statement in ``text``; without tokens when there are only comments. ``modes``: of `sql_mode`.
+    """Tokenize the single statement in ``text``.
 
-    :raises SyntaxProblem: broken quotes or comments, or several statements (1064).
-    :raises SqlError: nothing at all (1065), longer than `TEXT_BYTES_MAX` (1153), more than `TOKENS_MAX`
-        (3170), a number beyond `NUMBER_MAX` (1367), or half characters (1300).
+    Args:
+        text: The SQL text. If it contains only comments, the returned statement has no tokens.
+        modes: The active `sql_mode` values.
+
+    Raises:
+        SyntaxProblem: If a quote or comment is not closed, or there are several statements (1064).
+        SqlError: If the text is empty (1065), exceeds `TEXT_BYTES_MAX` (1153) or `TOKENS_MAX` (3170), has a
+            number that is longer than `NUMBER_MAX` or overflows (1367), or is not valid Unicode (1300).
     """
     try:
         too_long = len(text) > TEXT_BYTES_MAX or len(text.encode()) > TEXT_BYTES_MAX
@@ -330,7 +382,11 @@ class _Markup:
         """The position of an opening brace that belongs to the next token, or -1."""
 
     def read(self, value: str, start: int, tokens: list[Token]) -> tuple[T | None, str, int]:
-        """Return the type and value of the token that ``value`` stands for, if any, and where to continue."""
+        """Process the markup ``value`` found at offset ``start``.
+
+        Returns:
+            The type of the resulting token (None if there is none), its value, and the offset to resume at.
+        """
         at = start + len(value)
         if value.startswith("/*+"):
             if tokens and tokens[-1].token_type is T.SELECT:
@@ -384,7 +440,7 @@ def _lex(text: str, modes: Set[str]) -> tuple[list[Token], list[str]]:
             case "number" if before in _BEFORE_NAMES and behind == start:
                 type_ = T.VAR
             case "number" if value[0] == "." and before in _BEFORE_DOTS and behind == start:
-                # t.1 is a column.
+                # In t.1, the dot is a qualifier and 1 is a column name.
                 type_, value, at = T.DOT, ".", start + 1
             case "number":
                 type_ = T.NUMBER
@@ -419,7 +475,10 @@ def _prefixed_literal(value: str, *, backslashes: bool) -> tuple[T, str]:
 
 
 def _end_of_code(text: str, at: int) -> int:
-    """Behind the end of code for later versions, which may have comments in it; -1 when there is no end."""
+    """Return the offset after the end of a skipped version comment, or -1 if it is not closed.
+
+    The search starts at offset ``at`` and skips nested comments.
+    """
     while True:
         end = text.find("*/", at)
         comment = text.find("/*", at, end)
@@ -431,7 +490,7 @@ def _end_of_code(text: str, at: int) -> int:
         at = end + 2
 
 
-# What statements of each first word are, from the point of view of a server that only reads.
+# Statements classified by their first word, for a read-only server.
 
 QUERY_WORDS = frozenset({"SELECT", "WITH", "VALUES", "TABLE"})
 _EXPLAIN_WORDS = frozenset({"EXPLAIN", "DESCRIBE", "DESC"})
@@ -446,6 +505,8 @@ _NOT_BUILT = frozenset({"SIGNAL", "RESIGNAL", "GET"})
 
 
 class Verb(Enum):
+    """The kind of a statement, which determines how the server handles it."""
+
     NOTHING = auto()  # only comments
     QUERY = auto()
     EXPLAIN = auto()
@@ -469,10 +530,13 @@ _BY_WORD = {
 
 
 def verb_of(source: Statement) -> Verb:
-    """What to do with a statement.
+    """Classify a statement by its leading keywords.
 
-    :raises ReadOnly: writes (1290); :raises SqlError: administration (1227);
-    :raises SyntaxProblem: no statement of MySQL (1064); :raises Unsupported: (1235).
+    Raises:
+        ReadOnly: If the statement writes data (1290).
+        SqlError: If it is an administrative statement (1227).
+        SyntaxProblem: If it is not a MySQL statement (1064).
+        Unsupported: If it is a MySQL statement that z4 does not implement (1235).
     """
     if not source.tokens:
         return Verb.NOTHING
@@ -490,7 +554,13 @@ def verb_of(source: Statement) -> Verb:
 
 
 def refuse(source: Statement, at: int) -> None:
-    """Raise for writes and administration whose word is at ``at``."""
+    """Raise an error if the word at index ``at`` starts a statement that z4 does not run.
+
+    Raises:
+        ReadOnly: If the statement writes data (1290).
+        SqlError: If it is an administrative statement (1227).
+        Unsupported: If it is SIGNAL, RESIGNAL or GET (1235).
+    """
     word = source.word(at)
     if word in _WRITES:
         raise ReadOnly()
@@ -501,7 +571,7 @@ def refuse(source: Statement, at: int) -> None:
 
 
 def _transactional(source: Statement) -> Verb:
-    """Words of transactions and locks: nothing to do, as nothing is ever written."""
+    """Validate a transaction or locking statement, which is a no-op because SQL access is read-only."""
     cursor = Cursor(source, 1)
     match source.word(0):
         case "BEGIN":
@@ -538,7 +608,7 @@ _CHARACTERISTICS: Final = ("WITH CONSISTENT SNAPSHOT", "READ ONLY", "READ WRITE"
 
 
 def _lock(cursor: Cursor) -> None:
-    """:raises ReadOnly: LOCK ... WRITE (1290)"""
+    """Parse one table of a LOCK TABLES statement. Raise `ReadOnly` (1290) for a write lock."""
     cursor.table_name()
     if cursor.accept("AS") or cursor.word not in ("READ", "WRITE", "LOW_PRIORITY"):
         cursor.name()

@@ -1,10 +1,12 @@
-"""Interval arithmetic over SQL: the least and the greatest value of an expression during a period.
+"""Interval arithmetic that bounds the value of a SQL expression while deliver_at lies in a given period.
 
-Both are SQL themselves, over the ends of the period in which deliver_at lies: the engine works them out, and
-compares them as it does the values of rows. They may enclose too much, never too little. NULL is "anything".
+An *enclosure* is a lower and an upper bound. Both are SQL expressions over the period's endpoints, so the
+engine evaluates and compares them exactly as it does row values. An enclosure may be too wide but never too
+narrow, and a NULL bound means that the bound is unknown.
 
-A function is admitted by one row of a table that says how it follows its arguments. All of them give NULL for
-NULL, so that no condition is TRUE of the missing side of an outer join.
+A function is supported by adding a table entry that describes how its result varies with its arguments. Every
+supported function returns NULL for a NULL argument, so no condition is TRUE for the NULL-padded rows of an
+outer join.
 """
 
 from __future__ import annotations
@@ -28,29 +30,36 @@ from z4sql.sql.planner.requests import TimeRange
 from z4sql.sql.values.temporal import fixed_offset_us, from_utc_us, transitions, zone_of
 
 PERIOD: Final = "period"
-"""The relation whose rows are periods: their first and last instant, as the session's clock shows them."""
+"""The name of the relation that has one row per period.
+
+Its columns are the period's first and last timestamps in the session's local time.
+"""
 FIRST: Final = "first_at"
 LAST: Final = "last_at"
 
 
 class Order(Enum):
-    """In which sense a value follows the time, from the strongest to the weakest."""
+    """The kind of ordering under which a value is monotonic in time, from strongest to weakest."""
 
     TIME = auto()
-    """A date or datetime; written as a text it has all digits at fixed places, so that sorts too."""
+    """A date or datetime. Its string form has fixed-width fields, so it also sorts correctly as a string."""
     DATED = auto()
-    """A text that begins with a whole date, YYYY-MM-DD."""
+    """A string that starts with a complete date, YYYY-MM-DD."""
     DIGITS = auto()
-    """Begins with the year, and sorts as a text and as the number that it begins with."""
+    """A value that starts with the year, and sorts correctly both as a string and by its numeric prefix."""
     NUMBER = auto()
-    """Sorts as a number only: 9 is before 10."""
+    """A value that sorts correctly only as a number, so that 9 comes before 10."""
 
 
 @dataclass(slots=True, frozen=True)
 class Enclosure:
-    """``order`` None: a constant, or a text that is either known or NULL.
+    """A lower and an upper bound on the value of an expression, both given as SQL expressions.
 
-    ``bounds``: it follows the time all along, so that comparing it can bound the time.
+    Attributes:
+        order: The ordering under which the bounds hold. It is None for a constant, and for a string that is
+            either known exactly or NULL.
+        bounds: Whether the value follows deliver_at over all time, unlike a cyclic value such as the month.
+            Only then can a comparison with it bound deliver_at.
     """
 
     least: exp.Expression
@@ -65,20 +74,25 @@ class Enclosure:
 
 @dataclass(slots=True, frozen=True)
 class Held:
-    """``condition``, about the ends of a period, is not FALSE if a wanted row can lie there."""
+    """A necessary condition for a time period to contain a matching row.
+
+    Attributes:
+        condition: An expression over the period's endpoints. If it is FALSE, no row in the period matches.
+        bounds: Whether the condition can bound deliver_at. See `Enclosure`.
+    """
 
     condition: exp.Expression
     bounds: bool
 
 
 OF_PERIOD: Final = Enclosure(exp.column(FIRST, PERIOD), exp.column(LAST, PERIOD), Order.TIME, bounds=True)
-"""Of deliver_at itself."""
+"""The enclosure of deliver_at itself, which is the period's endpoints."""
 
 CHOOSING: Final = frozenset({"MIN", "MAX", "ANY_VALUE"})
-"""Aggregates that give one of the values that they see, or NULL."""
+"""Aggregate functions that return one of their input values, or NULL."""
 
 Known = Callable[[exp.Expression], Enclosure | None]
-"""What is known of a column, or of a subquery that reads tables."""
+"""A callback that returns the enclosure of a column or of a subquery that reads tables, if known."""
 
 _TIMES: Final = frozenset({Order.TIME, Order.DATED})
 _TEXTS: Final = frozenset({Order.TIME, Order.DATED, Order.DIGITS})
@@ -88,9 +102,13 @@ _ALL: Final = frozenset(Order)
 
 @dataclass(slots=True, frozen=True)
 class _Monotone:
-    """Never falls while arguments at ``rising`` rise or those at ``falling`` fall; the others are constants.
+    """A description of how a monotonic function depends on its arguments.
 
-    ``takes``: orders of those that are none. ``gives`` None: the order that it took.
+    Attributes:
+        rising: The positions of the arguments in which the function is non-decreasing.
+        falling: The positions in which it is non-increasing. All other arguments must be constants.
+        takes: The orderings allowed for non-constant arguments.
+        gives: The ordering of the result, or None if it is the same as the argument's.
     """
 
     rising: tuple[int, ...] = (0,)
@@ -132,7 +150,10 @@ _MONOTONE: Final[Mapping[str, _Monotone]] = {
     "-": _Monotone((0,), (1,), takes=_ALL, gives=Order.NUMBER),
     **dict.fromkeys(("LOWER", "LCASE", "UPPER", "UCASE", "TRIM", "LTRIM", "RTRIM", "COLLATE"), _SAME_TEXT),
 }
-"""By MySQL's names. MySQL manual: Date and Time Functions; Mathematical Functions; String Functions."""
+"""Monotonic functions, keyed by MySQL name.
+
+MySQL manual: Date and Time Functions; Mathematical Functions; String Functions.
+"""
 
 _PARTS: Final[Mapping[str, tuple[int, int] | None]] = {
     "MONTH": (1, 12),
@@ -147,7 +168,10 @@ _PARTS: Final[Mapping[str, tuple[int, int] | None]] = {
     "DAYNAME": None,
     "MONTHNAME": None,
 }
-"""Known within a day; over more than one they are between these numbers."""
+"""The minimum and maximum of each date part function, or None if it returns a string.
+
+These limits apply to periods that span several days. Within one day, the exact value is known.
+"""
 _CLOCK_PARTS: Final[Mapping[str, int]] = {"HOUR": 23, "MINUTE": 59, "SECOND": 59}
 
 _OPERATORS: Final[Mapping[type[exp.Expression], str]] = {
@@ -161,7 +185,7 @@ _OPERATORS: Final[Mapping[type[exp.Expression], str]] = {
     exp.Collate: "COLLATE",
     exp.Interval: "INTERVAL",
 }
-"""Syntax that counts as a call."""
+"""Node types that are treated as function calls, and the function name used for each."""
 
 _MONTHS: Final = frozenset({"MONTH", "QUARTER", "YEAR", "YEAR_MONTH"})
 _TIME_OF_DAY: Final = r"(?:%T|(?:%H|\d\d)(?:X%i(?:X%[sS])?)?)(?:X%f)?"
@@ -170,21 +194,24 @@ _SORTED: Final = re.compile(
         "X", "[^%A-Za-z]*"
     )
 )
-"""Formats whose parts come from the greatest to the least, each with a fixed number of digits."""
+"""Matches date formats that sort chronologically: fixed-width fields from most to least significant."""
 _PARTS_OF_DATE: Final = ("%Y", "%[de]", "%[mcbM]")
 _JOINED: Final = re.compile(r"%\w(?:%|\d)|%[yhIl]")
-"""Parts without a mark between them, and those of which more than one may be meant."""
+"""Matches date formats that cannot be parsed back reliably: unseparated or ambiguous fields."""
 _WHOLE_DATE: Final = re.compile(r"%Y-(?:%m|[01]\d)-(?:%d|[0-3]\d)")
 _DATE_LENGTH: Final = len("2026-03-02")
 _UNIX_START: Final = "1970-01-03"
 _UNIX_END: Final = "3001-01-17"
-"""Well inside of the range of UNIX_TIMESTAMP(), in all zones."""
+"""A date safely below the upper limit of UNIX_TIMESTAMP() in every time zone."""
 _LATEST_S: Final = 253_402_387_200
 
 
 @dataclass(slots=True, frozen=True)
 class _Call:
-    """A node as a call, whose arguments are all its parts. Units and types are constants among them."""
+    """A node viewed as a function call whose arguments are its children.
+
+    Units and data types count as constant arguments.
+    """
 
     name: str
     node: exp.Expression
@@ -194,7 +221,7 @@ class _Call:
         return [each for each in self.node.iter_expressions() if isinstance(each, exp.Expression)]
 
     def of(self, *arguments: exp.Expression) -> exp.Expression:
-        """The same call with other arguments."""
+        """Return a copy of the call node with its arguments replaced by ``arguments``."""
         made = _Call(self.name, self.node.copy())
         for part, argument in zip(made.arguments, arguments, strict=True):
             part.replace(argument.copy())
@@ -208,7 +235,10 @@ def _call(node: exp.Expression) -> _Call | None:
 
 
 class Enclosures:
-    """Encloses expressions, of which ``known`` tells the parts."""
+    """Computes lower and upper bounds (enclosures) for expressions.
+
+    The ``known`` callback supplies the enclosures of columns and subqueries.
+    """
 
     def __init__(self, folder: Folder, known: Known) -> None:
         self._folder = folder
@@ -216,7 +246,7 @@ class Enclosures:
         self.set_back_us = set_back_us(folder.zone)
 
     def of(self, node: exp.Expression) -> Enclosure | None:
-        """None where nothing is known."""
+        """Return lower and upper bounds for the value of ``node``, or None if none can be derived."""
         if isinstance(node, exp.Query) and self._folder.fold(node) is not None:
             return Enclosure(node, node)
         if isinstance(node, (exp.Column, exp.Query)):
@@ -246,7 +276,10 @@ class Enclosures:
         return None if monotone is None else _enclosed(call, arguments, monotone)
 
     def can_hold(self, operator: str, left: exp.Expression, right: exp.Expression | Enclosure) -> Held | None:
-        """When ``left operator right`` can be TRUE; None where nothing is known. ``operator``: not ``<>``."""
+        """Return a condition that a period must meet for ``left operator right`` to be TRUE in it.
+
+        Return None if no condition can be derived. ``operator`` must not be ``<>``.
+        """
         if operator == "=" and isinstance(right, exp.Expression):
             left, right = self._by_date(left, right)
         one = self.of(left)
@@ -263,7 +296,11 @@ class Enclosures:
         return Held(all_of(condition), one.bounds or other.bounds)
 
     def _by_date(self, left: exp.Expression, right: exp.Expression) -> tuple[exp.Expression, exp.Expression]:
-        """``DATE_FORMAT(x, '%d.%m.%Y') = '02.03.2026'`` as the day that is meant."""
+        """Rewrite the operands of an equality on a formatted date so that it compares dates.
+
+        An example is ``DATE_FORMAT(x, '%d.%m.%Y') = '02.03.2026'``. Other operands are returned unchanged,
+        but possibly swapped.
+        """
         if called(left) != "DATE_FORMAT":
             left, right = right, left
         form = self._folder.fold(left.expressions[1]) if called(left) == "DATE_FORMAT" else None
@@ -277,7 +314,7 @@ class Enclosures:
         return call_of("DATE", moment), call_of("DATE", call_of("STR_TO_DATE", right, written))
 
     def _comparable(self, one: Enclosure, other: Enclosure) -> bool:
-        """Whether they compare in the order that both follow."""
+        """Return whether SQL compares the two values under an ordering for which their bounds are valid."""
         if one.is_constant:
             one, other = other, one
         if one.is_constant:
@@ -289,7 +326,7 @@ class Enclosures:
         return orders <= _TIMES or orders <= _COUNTED
 
     def constant(self, enclosure: Enclosure) -> object:
-        """The text or the number that a constant is worth; None of anything else."""
+        """Return the value of a constant string or number enclosure, or None for any other enclosure."""
         found = self._folder.fold(enclosure.least) if enclosure.is_constant else None
         return found.value if isinstance(found, (Text, Number)) else None
 
@@ -307,7 +344,11 @@ def _enclosed(call: _Call, arguments: Sequence[Enclosure], monotone: _Monotone) 
 
 
 def _part(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """Of a date: known within a day. Of the time of day: somewhere between two numbers."""
+    """Compute the enclosure of a date or time part, such as MONTH() or HOUR().
+
+    A date part is exact if the period lies within one day. In all other cases, the bounds are the part's full
+    range.
+    """
     name, changing = call.name.removeprefix("EXTRACT "), [each for each in arguments if not each.is_constant]
     if [each.order for each in changing] != [Order.TIME]:
         return None
@@ -325,7 +366,7 @@ def _part(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosu
 
 
 def _sum(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """``+`` and ``-``: of numbers, or of a time and an interval."""
+    """Compute the enclosure of ``+`` or ``-``, applied to numbers or to a time and an interval."""
     first, second = call.arguments
     if isinstance(second, exp.Interval):
         return _moved(enclosures, call, arguments)
@@ -336,7 +377,7 @@ def _sum(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) ->
 
 
 def _moved(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """A time and an interval, or so many days."""
+    """Compute the enclosure of a time shifted by an interval or by a number of days."""
     base, amount = arguments
     if not base.is_constant and base.order not in _TIMES:
         return None
@@ -350,16 +391,21 @@ def _moved(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclos
     unit = call.arguments[1].args.get("unit")
     if isinstance(unit, exp.Expression) and unit.name not in _MONTHS:
         return moved
-    # A month later is a day before, at times: the months have different ends.
+    # Adding months is not monotonic: clamping to the end of a month can move a time back by up to a day.
     after, before = _days_after(base.least, 1), _days_after(base.greatest, -1)
     return _drifting(moved, call.of(after, less), call.of(before, more))
 
 
 def _drifting(enclosure: Enclosure, after: exp.Expression, before: exp.Expression) -> Enclosure:
-    """Of a function that follows the time but for jumps back by less than a day.
+    """Widen the enclosure of a function that is monotonic except for backward jumps of less than a day.
 
-    ``after``: its value a day after the period begins, ``before``: a day before it ends. Where it does not
-    jump, they are what is known already; where it does, they tell how far.
+    Without a jump, ``after`` and ``before`` leave the bounds unchanged. With a jump, they widen the bounds
+    enough to cover it.
+
+    Args:
+        enclosure: The bounds computed as if the function were monotonic.
+        after: The function's value one day after the period starts.
+        before: The function's value one day before the period ends.
     """
     least = call_of("LEAST", enclosure.least, _days_after(after, -1))
     return replace(
@@ -368,13 +414,13 @@ def _drifting(enclosure: Enclosure, after: exp.Expression, before: exp.Expressio
 
 
 def _converted(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """CONVERT_TZ() moves a clock by the difference of two offsets, each of which changes now and then."""
+    """Compute the enclosure of CONVERT_TZ(), allowing for every UTC offset that either zone has had."""
     moment = arguments[0]
     zones = [zone_of(str(enclosures.constant(zone))) for zone in arguments[1:]]
     if moment.order not in _TIMES or None in zones:
         return None
     source, target = (_offsets(zone) for zone in zones if zone is not None)
-    # What is out of the range of UNIX_TIMESTAMP() is not converted.
+    # CONVERT_TZ() leaves values outside the range of UNIX_TIMESTAMP() unchanged.
     begun = exp.GT(this=moment.least.copy(), expression=exp.Literal.string(_UNIX_START))
     inside = all_of([begun, exp.LT(this=moment.greatest.copy(), expression=exp.Literal.string(_UNIX_END))])
     least = _if(inside, _number((min(target) - max(source)) // 1_000_000), _number(-86_400))
@@ -384,20 +430,23 @@ def _converted(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosur
 
 
 def _offsets(zone: tzinfo) -> list[int]:
-    """All that a zone ever had, one after the other, in microseconds."""
+    """Return every UTC offset that ``zone`` has had, in chronological order and in microseconds."""
     fixed = fixed_offset_us(zone)
     return [offset for _, offset in transitions(zone)] if fixed is None else [fixed]
 
 
 def set_back_us(zone: tzinfo) -> int:
-    """The most by which the clocks of a zone were ever put back at once: some hours they show twice."""
+    """Return the largest backward clock change in the history of ``zone``, in microseconds.
+
+    Local times within such a change occur twice.
+    """
     return max([0, *(before - after for before, after in pairwise(_offsets(zone)))])
 
 
 def _from_unix_time(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
     seconds = arguments[0]
     if len(arguments) > 1:
-        # With a format it is the DATE_FORMAT() of what it is without.
+        # FROM_UNIXTIME(x, format) is equivalent to DATE_FORMAT(FROM_UNIXTIME(x), format).
         amount, form = call.arguments
         return enclosures.of(call_of("DATE_FORMAT", call_of("FROM_UNIXTIME", amount), form))
     moved = _enclosed(call, arguments, _Monotone(takes=_COUNTED))
@@ -411,18 +460,21 @@ def _unix_time(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosur
     found = _enclosed(call, arguments, _Monotone(gives=Order.NUMBER))
     if found is None:
         return None
-    # Of what the clock shows twice, either may be meant.
+    # A local time that occurs twice can mean either timestamp, so widen both bounds.
     set_s = enclosures.set_back_us // 1_000_000
     least, greatest = _plus(found.least, -set_s), _plus(found.greatest, set_s)
     if not isinstance(call.arguments[0], exp.Column):
-        # Of all that is no column the seconds are 0 where that range has ended.
+        # For an argument that is not a column, UNIX_TIMESTAMP() returns 0 past the end of its range.
         in_range = exp.LT(this=arguments[0].greatest.copy(), expression=exp.Literal.string(_UNIX_END))
         least, greatest = _if(in_range, least, _number(0)), _if(in_range, greatest, _number(_LATEST_S))
     return replace(found, least=least, greatest=greatest)
 
 
 def _product(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """``*``, ``/`` and DIV: which end is the greatest depends on signs, so all are looked at."""
+    """Compute the enclosure of ``*``, ``/`` or DIV.
+
+    A negative operand swaps the bounds, so both endpoints are evaluated and compared.
+    """
     one, other = arguments
     if any(not each.is_constant and each.order not in _ALL for each in arguments):
         return None
@@ -434,7 +486,7 @@ def _product(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Encl
 
 
 def _absolute(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """ABS()"""
+    """Compute the enclosure of ABS()."""
     found = _enclosed(call, arguments, _NUMERIC)
     if found is None:
         return None
@@ -445,7 +497,10 @@ def _absolute(_: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enc
 
 
 def _extreme(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """GREATEST() and LEAST(). Of texts among times the collation would decide."""
+    """Compute the enclosure of GREATEST() or LEAST().
+
+    Return None if an argument is a string constant, because the collation would then determine the order.
+    """
     orders = {each.order for each in arguments if not each.is_constant}
     if len(orders) != 1 or any(isinstance(enclosures.constant(each), str) for each in arguments):
         return None
@@ -463,7 +518,7 @@ def _cast(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -
         case exp.DType.BIGINT | exp.DType.DECIMAL | exp.DType.DOUBLE:
             return _enclosed(call, arguments, _NUMERIC)
         case exp.DType.UBIGINT:
-            # What is negative becomes very large.
+            # A negative value wraps around to a very large unsigned value.
             found = _enclosed(call, arguments, _NUMERIC)
             if found is None:
                 return None
@@ -475,14 +530,14 @@ def _cast(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -
 
 
 def _beginning(call: _Call, arguments: Sequence[Enclosure], length: int) -> Enclosure | None:
-    """The first ``length`` characters, or all."""
+    """Compute the enclosure of a call that preserves the first ``length`` characters of a string."""
     whole_date = arguments[0].order in _TIMES and length >= _DATE_LENGTH
     gives = Order.DATED if whole_date else Order.DIGITS
     return _enclosed(call, arguments, _Monotone(takes=_TEXTS, gives=gives))
 
 
 def _left(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """LEFT(text, length); SUBSTRING(text, 1, length)"""
+    """Compute the enclosure of ``LEFT(text, length)`` or ``SUBSTRING(text, 1, length)``."""
     *starts, length = [enclosures.constant(each) for each in arguments[1:]]
     if call.name != "LEFT" and len(arguments) == 2:
         starts, length = [length], Decimal(_DATE_LENGTH)
@@ -492,7 +547,7 @@ def _left(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -
 
 
 def _before_mark(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """SUBSTRING_INDEX(text, mark, count)"""
+    """Compute the enclosure of ``SUBSTRING_INDEX(text, delimiter, count)`` for a positive count."""
     count = enclosures.constant(arguments[2])
     if not isinstance(count, Decimal) or count <= 0:
         return None
@@ -501,13 +556,13 @@ def _before_mark(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclos
 
 
 def _joined(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """CONCAT() of a text that follows the time, and constants behind it."""
+    """Compute the enclosure of CONCAT() of a chronologically sorted string followed by constants."""
     behind = "".join(str(enclosures.constant(each)) for each in arguments[1:])
     return _beginning(call, arguments, 0 if behind[:1].isdecimal() else _DATE_LENGTH)
 
 
 def _replaced(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """REPLACE() of marks by other ones, or none."""
+    """Compute the enclosure of a REPLACE() that only replaces or removes separator characters."""
     old, new = (enclosures.constant(each) for each in arguments[1:])
     if not isinstance(old, str) or not isinstance(new, str) or re.search(r"\w", old + new):
         return None
@@ -515,7 +570,7 @@ def _replaced(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure
 
 
 def _formatted(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """DATE_FORMAT()"""
+    """Compute the enclosure of DATE_FORMAT() for a format that sorts chronologically."""
     form = enclosures.constant(arguments[1])
     if not isinstance(form, str) or not _SORTED.fullmatch(form):
         return None
@@ -524,7 +579,7 @@ def _formatted(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosur
 
 
 def _parsed(enclosures: Enclosures, call: _Call, arguments: Sequence[Enclosure]) -> Enclosure | None:
-    """STR_TO_DATE() of a text whose parts come in the order of the format's."""
+    """Compute the enclosure of STR_TO_DATE() for a format that sorts chronologically."""
     form = enclosures.constant(arguments[1])
     if not isinstance(form, str) or not _SORTED.fullmatch(form):
         return None
@@ -570,30 +625,39 @@ _SPECIAL: Final[Mapping[str, _Special]] = {
 }
 
 
-# What the columns of other tables, of derived tables and of subqueries can hold, as far as that is known.
+# The possible values of columns of other tables, derived tables and subqueries.
 
 _LISTED_MAX: Final = 10_000
 
 
 _T = TypeVar("_T")
 _Within = tuple[TableReference | None, ...]
-"""The table references whose columns are being looked at: a recursive one shows its own."""
+"""The table references currently being analyzed, tracked to stop infinite recursion in recursive CTEs."""
 
 
 @dataclass(slots=True, frozen=True)
 class Values:
-    """Looks at columns and subqueries of one query; ``read``: the ranges of the tables that are planned."""
+    """Determines the possible values of the columns and subqueries of one query.
+
+    ``read`` maps each table that has already been planned to the ranges that it will scan.
+    """
 
     folder: Folder
     read: Mapping[TableReference, Sequence[TimeRange]]
 
     def times(self, node: exp.Expression, within: _Within = (), *, at: int = 0) -> Enclosure | None:
-        """Between which times a column, or the column ``at`` of a subquery is, unless it is NULL."""
+        """Return time bounds for the non-NULL values of a column, or of column ``at`` of a subquery.
+
+        Return None if the bounds are unknown.
+        """
         found = self._shown(node, within, at, self._read_times, self._spread, self._moment)
         return _between(found) if found else None
 
     def names(self, node: exp.Expression, within: _Within = (), *, at: int = 0) -> frozenset[str] | None:
-        """Which texts a column, or the column ``at`` of a subquery can be, unless it is NULL."""
+        """Return the possible non-NULL strings of a column, or of column ``at`` of a subquery.
+
+        Return None if they are unknown.
+        """
         found = self._shown(node, within, at, self._read_names, self._texts, _text)
         return frozenset(found) if found else None
 
@@ -606,7 +670,7 @@ class Values:
         of_expression: Callable[[exp.Expression, _Within], Iterable[_T] | None],
         of_constant: Callable[[Constant | None], _T | None],
     ) -> list[_T] | None:
-        """What is known of all that is shown there; None where anything is unknown."""
+        """Collect the known values from every source of a column or subquery, or None if any is unknown."""
         column = column_of(node)
         table = None if column is None else column.table
         if table is not None and table in within:
@@ -640,7 +704,7 @@ class Values:
         return frozenset({one.namespace for one in ranges}) if ranges and column.name == "namespace" else None
 
     def _spread(self, node: exp.Expression, within: _Within) -> list[int] | None:
-        """The least and the greatest time that an expression can be."""
+        """Return the earliest and latest local time of an expression in microseconds, or None if unknown."""
         enclosures = Enclosures(self.folder, lambda inner: self.times(inner, within))
         enclosure = enclosures.of(node)
         if enclosure is None:
@@ -663,7 +727,10 @@ class Values:
         return None if moment is None else moment.naive_us
 
     def _listed(self, node: exp.Expression, at: int) -> list[Constant | None]:
-        """All values, where no table is read; none where one is, or where they are many."""
+        """Evaluate a column or subquery that reads no table and return all of its values.
+
+        Return an empty list if it reads a table or has more than `_LISTED_MAX` values.
+        """
         query = None if at else standing_alone(node)
         if query is None:
             return []

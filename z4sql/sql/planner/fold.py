@@ -1,8 +1,8 @@
-"""Constant folding: the values of expressions that depend on no row while their statement runs.
+"""Constant folding: evaluates expressions that do not depend on any row of their statement.
 
-First what constants are and how they add up, then the search for the periods in which a condition can hold.
-Literals, NOW() and what is added to them are worked out here, for they stand in most queries; all else by the
-engine, so that bounds and rows cannot disagree.
+The module defines constants and their arithmetic, followed by the search for the periods in which a condition
+can hold. Literals, NOW() and interval arithmetic appear in most queries, so they are evaluated in Python. The
+engine evaluates everything else, which keeps the scan bounds consistent with how it evaluates rows.
 """
 
 from __future__ import annotations
@@ -48,7 +48,10 @@ class Null:
 
 @dataclass(slots=True, frozen=True)
 class Text:
-    """``literal``: written as such; MySQL refuses a bad instant then, and takes a computed one for zero."""
+    """A string constant. ``literal`` is true if it was written as a literal rather than computed.
+
+    MySQL rejects an invalid timestamp literal, but treats an invalid computed timestamp as zero.
+    """
 
     value: str
     literal: bool = True
@@ -56,14 +59,17 @@ class Text:
 
 @dataclass(slots=True, frozen=True)
 class Bytes:
-    """A binary string: a text to a text, a number to a number, so only what compares it can tell."""
+    """A binary string constant. It acts as a string or a number, depending on what it is compared with."""
 
     value: bytes
 
 
 @dataclass(slots=True, frozen=True)
 class Number:
-    """``literal``: written as such; beside a time it is YYYYMMDD, and a computed one just a number."""
+    """A numeric constant. ``literal`` is true if it was written as a literal rather than computed.
+
+    In a comparison with a time, a literal is read as YYYYMMDD, whereas a computed value remains a number.
+    """
 
     value: Decimal
     literal: bool = True
@@ -71,7 +77,11 @@ class Number:
 
 @dataclass(slots=True, frozen=True)
 class Moment:
-    """A DATE or DATETIME: ``naive_us`` is what a clock of the session shows, reckoned as if it were UTC."""
+    """A DATE or DATETIME constant.
+
+    ``naive_us`` is the session's local time in microseconds since the epoch, counted as if that time were
+    UTC.
+    """
 
     naive_us: int
     is_date: bool = False
@@ -81,7 +91,7 @@ Constant = Null | Text | Bytes | Number | Moment
 
 
 def constant_of(value: object) -> Constant | None:
-    """A Python value, as a user variable or a parameter holds it."""
+    """Convert the Python value of a user variable or parameter to a constant, or None if unsupported."""
     match value:
         case None:
             return Null()
@@ -108,7 +118,7 @@ def _shown(value: datetime, *, is_date: bool = False) -> Moment:
 
 
 def written(constant: Constant) -> exp.Expression:
-    """An expression with that value, which is no literal of the query."""
+    """Build an expression node that evaluates to ``constant`` and is not one of the query's literals."""
     match constant:
         case Null():
             return exp.Null()
@@ -125,12 +135,15 @@ def written(constant: Constant) -> exp.Expression:
 
 
 def computed(constant: Constant | None) -> Constant | None:
-    """The same as it is when no literal says it."""
+    """Return ``constant`` marked as a computed value instead of a literal."""
     return replace(constant, literal=False) if isinstance(constant, (Text, Number)) else constant
 
 
 def number_of(constant: Constant | None) -> Decimal | None:
-    """A number, as such or as a text; MySQL's reading of a numeric prefix is left to the engine."""
+    """Return the value of a number or a fully numeric string, or None for any other constant.
+
+    Strings that only have a numeric prefix, which MySQL also accepts, are left to the engine.
+    """
     if isinstance(constant, Number):
         return constant.value
     try:
@@ -141,11 +154,13 @@ def number_of(constant: Constant | None) -> Decimal | None:
 
 
 def instants(naive_us: int, zone: tzinfo) -> tuple[int, int]:
-    """(least, greatest) instant that a wall clock reading can mean: two where the clock is put back.
+    """Return the earliest and latest UTC timestamps, in microseconds, that a local time can represent.
 
-    Where it is put forward they enclose the readings that never are.
+    The two differ if the local time occurs twice because the clock was set back. For a local time that was
+    skipped when the clock was set forward, they enclose the transition.
     """
-    # Where datetime ends, a zone's offset is that of the day before: the reading itself stays what it is.
+    # Near the limits of datetime, look up the offset a day inside the range and apply it to the original
+    # time.
     near_us = min(max(naive_us, _FIRST_US + DAY_US), _LAST_US - DAY_US)
     moment = EPOCH + timedelta(microseconds=near_us)
     found = [to_utc_us(near_us, zone) + naive_us - near_us]
@@ -153,13 +168,16 @@ def instants(naive_us: int, zone: tzinfo) -> tuple[int, int]:
         offset = moment.replace(tzinfo=zone, fold=fold).utcoffset()
         found.append(naive_us - (offset or timedelta()) // MICROSECOND)
     if naive_us >= _RULES_END_US and fixed_offset_us(zone) is None:
-        # The engine knows a zone's changes up to 2037; after them it keeps the last offset.
+        # The engine has time zone transitions only up to 2037, and uses the last offset after that.
         found.append(naive_us - transitions(zone)[-1][1])
     return min(found), max(found)
 
 
 def add_months(naive_us: int, months: int) -> int | None:
-    """The same day of another month, or its last day. None outside the calendar (MySQL: NULL)."""
+    """Add ``months`` to a local time in microseconds, clamping the day to the end of the month.
+
+    Return None if the year falls outside 1 to 9999, in which case MySQL returns NULL.
+    """
     moment = EPOCH + timedelta(microseconds=naive_us)
     year, month0 = divmod(moment.year * 12 + moment.month - 1 + months, 12)
     if not 1 <= year <= 9999:
@@ -170,7 +188,10 @@ def add_months(naive_us: int, months: int) -> int | None:
 
 @dataclass(slots=True, frozen=True)
 class Span:
-    """An INTERVAL: calendar months and a fixed time; ``keeps_date``: added to a DATE it gives a DATE."""
+    """An INTERVAL value, made of calendar months and a fixed number of microseconds.
+
+    ``keeps_date`` is true if adding the interval to a DATE produces a DATE.
+    """
 
     months: int
     us: int
@@ -180,7 +201,7 @@ class Span:
         return Span(-self.months, -self.us, self.keeps_date)
 
     def after(self, moment: Moment) -> Constant:
-        """``moment`` + this. MySQL manual: DATE_ADD."""
+        """Return ``moment`` plus this interval, or NULL if out of range. MySQL manual: DATE_ADD."""
         naive_us: int | None = moment.naive_us
         if self.months:
             naive_us = add_months(moment.naive_us, self.months)
@@ -190,7 +211,7 @@ class Span:
 
 
 def span(quantity: Constant, unit: str) -> Span | None:
-    """``INTERVAL quantity unit``; None where the engine has to say what it means."""
+    """Return the value of ``INTERVAL quantity unit``, or None if the engine must evaluate it."""
     if "_" in unit and isinstance(quantity, Text):
         amount = amount_of(unit, quantity.value)
         if amount is None:
@@ -204,34 +225,42 @@ def span(quantity: Constant, unit: str) -> Span | None:
     if unit not in UNIT_US:
         return None
     if unit != "SECOND":
-        # MySQL manual: only SECOND keeps a fraction; other units round it.
+        # According to the MySQL manual, only SECOND keeps a fraction. Other units round it.
         value = value.quantize(Decimal(1), "ROUND_HALF_UP")
     return Span(0, int(value * UNIT_US[unit]), unit in ("DAY", "WEEK"))
 
 
 Period = tuple[int, int]
-"""``[from, to)``, in microseconds, as clocks of the session show them."""
+"""A half-open range ``[from, to)`` of the session's local time, in microseconds."""
 Tells = Callable[[Sequence[Period]], list[bool]]
-"""Whether a condition about the ends of periods is not FALSE of each of these."""
+"""A function that evaluates a condition for each given period and returns True where it is not FALSE."""
 
 _YEARS: Final = (*range(1970, 2101), *range(2200, 9901, 100))
-"""Whoever asks for a time most likely asks for one of these years; tasks lie in 1970 to 9999."""
+"""The years at which the initial search periods start.
+
+Task times range from 1970 to 9999. The years up to 2100 are searched individually because queries most often
+refer to them.
+"""
 _STARTS: Final = [
     (datetime(1969, 12, 31) - EPOCH) // MICROSECOND,
     *((datetime(year, 1, 1) - EPOCH) // MICROSECOND for year in _YEARS[1:]),
 ]
 _END: Final = _LAST_US + 1
 _LENGTHS_US: Final = (366 * DAY_US, DAY_US, DAY_US // 288)
-"""Of what longer periods are cut into. Five minutes more cost less to read than to avoid."""
+"""The successively finer period lengths used to narrow a range, in microseconds.
+
+The finest is five minutes, because scanning five extra minutes is cheaper than narrowing further.
+"""
 _RUNS_MAX: Final = 4
 
 EVER_SHOWN: Final[Period] = _STARTS[0], _END
 
 
 def periods_of(can_hold: Tells) -> list[Period]:
-    """Few periods, in order, outside of which the condition is never TRUE.
+    """Return a few periods, in order, that cover every time at which a condition can be TRUE.
 
-    ``can_hold``: whether it can be TRUE at any time in each of some periods.
+    Args:
+        can_hold: A function that reports, for each given period, whether the condition can be TRUE in it.
     """
     whole = list(zip(_STARTS, [*_STARTS[1:], _END], strict=True))
     runs = _runs([each for each, can in zip(whole, can_hold(whole), strict=True) if can])
@@ -241,7 +270,10 @@ def periods_of(can_hold: Tells) -> list[Period]:
 
 
 def _runs(cells: Iterable[Period]) -> list[list[Period]]:
-    """Cells in order, together where nothing lies between them; the last run takes what are too many."""
+    """Group ordered periods into at most `_RUNS_MAX` runs of adjacent periods.
+
+    Once the limit is reached, all remaining periods are added to the last run.
+    """
     runs: list[list[Period]] = []
     for cell in cells:
         if runs and (runs[-1][-1][1] == cell[0] or len(runs) == _RUNS_MAX):
@@ -252,7 +284,7 @@ def _runs(cells: Iterable[Period]) -> list[list[Period]]:
 
 
 def _narrowed(runs: list[list[Period]], length_us: int, can_hold: Tells) -> list[list[Period]]:
-    """The same with the first and the last cell of each run cut into shorter ones."""
+    """Split the first and last period of each run into ``length_us`` parts and drop non-matching parts."""
     ends = {cell for run in runs for cell in (run[0], run[-1]) if cell[1] - cell[0] > length_us}
     if not ends:
         return runs
@@ -268,34 +300,40 @@ def _narrowed(runs: list[list[Period]], length_us: int, can_hold: Tells) -> list
 
 
 _EXACT_COLLATION: Final = "utf8mb4_0900_bin"
-"""That of the columns which bound a scan. Others take more texts for equal."""
+"""The collation of the columns that bound a scan. Other collations treat more strings as equal."""
 
 
 class Evaluator(Protocol):
-    """The engine, for what no row is needed for."""
+    """The interface through which the planner has the engine evaluate expressions that read no rows."""
 
     def values(self, query: exp.Expression, context: StatementContext) -> list[Constant | None] | None:
-        """The first column of a query that reads no table; None where it does, or is another each time."""
+        """Run a query that reads no table and return the values of its first column.
+
+        Return None if the query reads a table or is nondeterministic.
+        """
         ...
 
     def during(self, condition: exp.Expression, context: StatementContext) -> Tells | None:
-        """None where there is no answer."""
+        """Return a function that tests ``condition`` on periods, or None if it cannot be evaluated."""
         ...
 
 
 class EngineNeeded(Exception):
-    """A query cannot be planned without asking the engine, which takes its time."""
+    """Raised when planning a query requires the engine, which is slow, but no engine was provided."""
 
 
 class NoEngine:
-    """Refuses to evaluate anything, for callers that must not wait. Most plans need no engine."""
+    """An `Evaluator` that always raises `EngineNeeded`, for callers that must not block.
+
+    Most queries can be planned without the engine.
+    """
 
     def values(self, query: exp.Expression, context: StatementContext) -> list[Constant | None] | None:
-        """:raises EngineNeeded:"""
+        """Raise `EngineNeeded` instead of evaluating the query."""
         raise EngineNeeded
 
     def during(self, condition: exp.Expression, context: StatementContext) -> Tells | None:
-        """:raises EngineNeeded:"""
+        """Raise `EngineNeeded` instead of evaluating the condition."""
         raise EngineNeeded
 
 
@@ -303,7 +341,10 @@ NO_ENGINE: Final = NoEngine()
 
 
 class Folder:
-    """Folds the expressions of one statement; without ``engine`` only those that are understood here."""
+    """Evaluates the constant expressions of one statement.
+
+    Without ``engine``, it evaluates only the expressions that this module implements in Python.
+    """
 
     def __init__(self, context: StatementContext, engine: Evaluator | None = None) -> None:
         self._context = context
@@ -313,9 +354,10 @@ class Folder:
         self.zone = context.time_zone
 
     def fold(self, node: exp.Expression) -> Constant | None:
-        """The value, or None when ``node`` is no constant.
+        """Return the value of ``node``, using the engine if needed, or None if it is not a constant.
 
-        :raises SqlError: what the engine refuses
+        Raises:
+            SqlError: If the engine fails to evaluate the expression.
         """
         found = self.brief(node)
         if found is not None or self._engine is None or not _may_be_constant(node):
@@ -326,32 +368,39 @@ class Folder:
         return self._worked_out[node]
 
     def brief(self, node: exp.Expression) -> Constant | None:
-        """As `fold`, without the engine."""
+        """Return the value of ``node`` if it is a constant that needs no engine, otherwise None."""
         handler = _HANDLERS.get(type(node))
         return handler(self, node) if handler is not None else None
 
     def listed(self, query: exp.Expression) -> list[Constant | None] | None:
-        """The values that a query gives which reads no table; None of another one."""
+        """Return the first column of a query's result, or None if the query is not constant."""
         if self._engine is None or not _may_be_constant(query):
             return None
         values = self._engine.values(query, self._context)
         return None if values is None else list(map(computed, values))
 
     def during(self, condition: exp.Expression) -> Tells | None:
-        """See `Evaluator`."""
+        """Return a function that tests ``condition`` on periods, or None if it cannot be evaluated."""
         return None if self._engine is None else self._engine.during(condition, self._context)
 
     def periods(self, condition: exp.Expression) -> list[Period] | None:
-        """Outside of which a condition about the ends of periods is FALSE; None where there is no answer."""
+        """Return the periods outside of which ``condition`` is FALSE, or None if it cannot be evaluated.
+
+        ``condition`` is an expression over a period's endpoints. Results are cached.
+        """
         if condition not in self._periods:
             can_hold = self.during(condition)
             self._periods[condition] = None if can_hold is None else periods_of(can_hold)
         return self._periods[condition]
 
     def naive(self, constant: Constant) -> Moment | None:
-        """``constant`` as what a TIMESTAMP column is compared with; None when it is NULL or unclear.
+        """Convert ``constant`` to the local time that is used when comparing it with a TIMESTAMP column.
 
-        :raises BadTemporal: a literal that is no instant: 1525, as MySQL, never an empty answer.
+        Return None if the constant is NULL or the conversion is uncertain.
+
+        Raises:
+            BadTemporal: If a literal is not a valid timestamp. As in MySQL, this is error 1525 rather than an
+                empty result.
         """
         match constant:
             case Moment():
@@ -375,16 +424,19 @@ class Folder:
                 assert_never(constant)
 
     def now(self, digits: int = 0, zone: tzinfo | None = None) -> Moment:
-        """NOW(digits): the statement's instant, truncated. MySQL manual: fractional seconds are cut off."""
+        """Return ``NOW(digits)``, the statement's start time, in ``zone`` or the session's time zone.
+
+        As the MySQL manual specifies, fractional seconds are truncated rather than rounded.
+        """
         unit: int = 10 ** (6 - digits)
         return Moment(from_utc_us(self._context.now_us // unit * unit, zone or self.zone))
 
     def user_variable(self, node: exp.Expression) -> Constant | None:
-        """The value of ``@name``."""
+        """Return the value of the user variable ``@name`` that ``node`` refers to."""
         return constant_of(self._context.user_variables.get(node.name.lower()))
 
     def moment_of(self, node: exp.Expression) -> Moment | Null | None:
-        """An argument of a date function."""
+        """Evaluate the date argument of a function without the engine, or return None if that fails."""
         constant = self.brief(node)
         if constant is None or isinstance(constant, Null):
             return constant
@@ -399,11 +451,12 @@ class Folder:
 
 
 def _numbered(value: Decimal) -> Moment | None:
-    """A constant number, as YYYYMMDD[HHMMSS]; None for 0, which is before every instant.
+    """Interpret a numeric literal as YYYYMMDD[HHMMSS]. Return None for 0, which precedes every time.
 
-    MySQL manual: Type Conversion in Expression Evaluation (a constant becomes what the column is).
+    MySQL manual: Type Conversion in Expression Evaluation (a constant is converted to the column's type).
 
-    :raises BadTemporal: it is no instant
+    Raises:
+        BadTemporal: If the number is not a valid timestamp.
     """
     moment = datetime_of_number(f"{value:f}")
     if moment is None and value:
@@ -412,13 +465,17 @@ def _numbered(value: Decimal) -> Moment | None:
 
 
 def _computed(text: str) -> Moment | None:
-    """A text that is no literal, as the engine reads it; None where it would ignore a part."""
+    """Parse a computed string as a time, as the engine does, or return None if it is not fully valid."""
     found = try_temporal(text)
     return None if found is None else _shown(found.moment, is_date=found.is_date)
 
 
 def _may_be_constant(node: exp.Expression) -> bool:
-    """Whether asking the engine makes sense; a collation of its own may take other texts for equal."""
+    """Return whether ``node`` may be a constant that is worth evaluating in the engine.
+
+    Expressions with a COLLATE other than `_EXACT_COLLATION` are excluded, because they may treat different
+    strings as equal.
+    """
     if any(each.expression.name.lower() != _EXACT_COLLATION for each in node.find_all(exp.Collate)):
         return False
     return is_closed(node) or (isinstance(node, exp.Query) and node.find(exp.PropertyEQ) is None)
@@ -439,7 +496,7 @@ def _neg(folder: Folder, node: exp.Expression) -> Constant | None:
 def _now(
     folder: Folder, precision: exp.Expression | None = None, *, zone: tzinfo | None = None
 ) -> Constant | None:
-    """NOW(6) and its kin."""
+    """Evaluate NOW() or a similar function, with an optional fractional seconds precision."""
     digits = "0" if precision is None else precision.name
     return folder.now(int(digits), zone) if digits in _DIGITS else None
 
@@ -448,6 +505,7 @@ _DIGITS: Final = frozenset("0123456")
 
 
 def midnight(moment: Moment) -> Moment:
+    """Return the DATE on which ``moment`` falls."""
     return Moment(moment.naive_us // DAY_US * DAY_US, is_date=True)
 
 
@@ -467,7 +525,7 @@ def _add(folder: Folder, node: exp.Expression) -> Constant | None:
 def _moved(
     folder: Folder, base: exp.Expression, amount: exp.Expression, unit: str = "DAY", sign: int = 1
 ) -> Constant | None:
-    """DATE_ADD() by an interval or, as ADDDATE() takes them, by days."""
+    """Evaluate DATE_ADD() or a similar function. ``amount`` is an INTERVAL or a number of ``unit``."""
     if isinstance(amount, exp.Interval):
         amount, unit = amount.this, amount.text("unit")
     quantity, moment = folder.brief(amount), folder.moment_of(base)
@@ -478,7 +536,7 @@ def _moved(
 
 
 def _cast(folder: Folder, node: exp.Expression) -> Constant | None:
-    """``TIMESTAMP'...'``, ``DATE'...'`` and ``_binary'...'``, which the parser writes so."""
+    """Evaluate ``TIMESTAMP'...'``, ``DATE'...'`` and ``_binary'...'``, which are parsed as casts."""
     kind = node.args["to"].this
     if not isinstance(node.this, exp.Literal) or not node.this.is_string:
         return None
@@ -495,7 +553,7 @@ def _cast(folder: Folder, node: exp.Expression) -> Constant | None:
 
 
 def _compared(folder: Folder, node: exp.Expression) -> Constant | None:
-    """``1 = 1``, ``1 <> 1``: what clients write to say "all" or "none"."""
+    """Evaluate ``=`` or ``<>`` on numbers. Clients use ``1 = 1`` and ``1 <> 1`` to match all rows or none."""
     first, second = folder.brief(node.this), folder.brief(node.expression)
     if not isinstance(first, Number) or not isinstance(second, Number):
         return None
@@ -503,7 +561,7 @@ def _compared(folder: Folder, node: exp.Expression) -> Constant | None:
 
 
 def _from_unixtime(folder: Folder, amount: exp.Expression, *form: exp.Expression) -> Constant | None:
-    """FROM_UNIXTIME() of a number: dashboards write all their ranges so."""
+    """Evaluate FROM_UNIXTIME() of a number, which is how dashboards write their time ranges."""
     seconds = folder.brief(amount)
     if form or not isinstance(seconds, Number):
         return None
@@ -536,7 +594,7 @@ PLACES: Final = {
     "DATETIME": _STAMPS,
     "TIMESTAMP": _STAMPS,
 }
-"""Formats of dates by kind and place. MySQL manual: GET_FORMAT()."""
+"""The format strings of GET_FORMAT(), keyed by type and then by standard. MySQL manual: GET_FORMAT()."""
 
 
 def _get_format(folder: Folder, kind: exp.Expression, place: exp.Expression) -> Constant | None:
@@ -556,7 +614,7 @@ _CALLS: Final[dict[str, Callable[..., Constant | None]]] = {
     "FROM_UNIXTIME": _from_unixtime,
     "GET_FORMAT": _get_format,
 }
-"""By the names of functions; they get the arguments."""
+"""Evaluators keyed by function name. Each receives the `Folder` and the argument nodes."""
 
 
 def _call(folder: Folder, node: exp.Expression) -> Constant | None:

@@ -1,6 +1,7 @@
-"""Plans a query: which key ranges each of its table references reads. Refuses it where they are open.
+"""Determines the key ranges that each table reference in a query reads, and rejects unbounded queries.
 
-Ranges may be wider than the predicate, never narrower: the engine evaluates the whole predicate again.
+A range may be wider than the predicate but never narrower, because the engine applies the predicate to the
+scanned rows.
 """
 
 from __future__ import annotations
@@ -50,14 +51,21 @@ _BRANCH_SHOWN_MAX: Final = 80
 _PASSES_MAX: Final = 4
 
 _Roles: TypeAlias = dict[BoundColumn, str]
-"""The columns whose bounds bound a table: its own, and those that must be equal to them."""
+"""Maps each column that can bound a table to its role: namespace, deliver_at or id.
+
+It includes the table's own columns and the columns that the query requires to equal them.
+"""
 
 
 @dataclass(slots=True, frozen=True)
 class TablePlan:
-    """How one reference to a bounded table is read. ``exact``: the predicate is TRUE of all of its ranges.
+    """The scan plan for one reference to a table that requires bounds.
 
-    ``exact_with_needles``: it is TRUE of those rows of them of which the conditions with needles are.
+    Attributes:
+        needles: Byte strings that must occur in the stored metadata of a matching row.
+        exact: Whether the predicate is TRUE for every row in the ranges.
+        exact_with_needles: Whether the predicate is TRUE for every row in the ranges that satisfies the
+            conditions from which the needles were derived.
     """
 
     source: str
@@ -71,17 +79,17 @@ class TablePlan:
     exact: bool = False
     exact_with_needles: bool = False
     implied: tuple[int, ...] = ()
-    """Which of its conditions are TRUE of all rows of the ranges, so that nobody need ask them again."""
+    """The indexes of the conditions that are TRUE for every row in the ranges and need not be evaluated."""
     first: OrderedBy | None = None
-    """The query wants no other rows than these."""
+    """If set, the query needs only these first rows in the given order."""
 
     @property
     def has_both_ends(self) -> bool:
-        """Whether all ranges have a beginning and an end of their own."""
+        """Whether every range has both a lower and an upper time bound."""
         return all(one.from_us > INSTANT_MIN and one.to_us < INSTANT_MAX for one in self.ranges)
 
     def request(self, columns: tuple[str, ...]) -> ScanRequest:
-        """The scan that gives these columns."""
+        """Return the scan request that reads ``columns`` according to this plan."""
         return ScanRequest(
             self.ranges, columns, self.needles, self.ids, self.descending, self.batch_rows, first=self.first
         )
@@ -89,9 +97,14 @@ class TablePlan:
 
 @dataclass(slots=True, frozen=True)
 class Plan:
-    """``references`` by source name. ``sorted_by_id``: the order below holds only while no task was moved.
+    """The scan plan for a whole query.
 
-    ``sorted``: the scan gives the rows in the query's order, so ORDER BY may be dropped.
+    Attributes:
+        references: The plan for each reference to a bounded table, keyed by source name.
+        shortcut: If set, the result can be computed from keys alone.
+        sorted: Whether the scan returns rows in the query's order, so that ORDER BY can be dropped.
+        sorted_by_id: Whether that order includes the ID, in which case it holds only if no task has been
+            moved.
     """
 
     references: dict[str, TablePlan]
@@ -99,42 +112,43 @@ class Plan:
     sorted: bool = False
     sorted_by_id: bool = False
     views: Mapping[str, frozenset[str]] = field(default_factory=dict)
-    """Of the views that need no bounds, by source name, the namespaces that the query names."""
+    """The namespaces to which the query restricts each view that needs no bounds, keyed by source name."""
     live: frozenset[str] = frozenset()
-    """Tables whose rows the peer tells when the query runs."""
+    """The names of the tables whose rows are fetched from the peer process when the query runs."""
     stored: bool = True
-    """Whether any table is read that is in the store."""
+    """Whether the query reads a table of the `z4` database and therefore needs the store."""
 
     @property
     def ranges(self) -> tuple[TimeRange, ...]:
-        """What is read of bounded tables, by all references."""
+        """All ranges that the query scans, across all references to bounded tables."""
         return tuple(one for table in self.references.values() for one in table.ranges)
 
 
 class Planner:
-    """Plans one query; `again` when the literals that its conditions compare with are others."""
+    """Plans one query. Call `again` to replan it after the literals in its comparisons have changed."""
 
     def __init__(
         self, bound: BoundQuery, text: str, context: StatementContext, engine: Evaluator = NO_ENGINE
     ) -> None:
-        """``text`` is what the query was parsed from."""
+        """Create a planner. ``text`` is the query's source text, which is used in error messages."""
         self._bound = bound
         self._text = text
         self._folder = Folder(context, engine)
         self._types = Types(context)
         self._conditions: dict[str, tuple[TableReference, list[exp.Expression], _Roles]] = {}
-        """Of each bounded table, what does not depend on the values of literals."""
+        """For each bounded table, the planning inputs that do not depend on literal values."""
         self._views: dict[str, tuple[TableReference, list[exp.Expression], _Roles]] = {}
-        """The same of views that need no bounds, as far as it tells their namespaces."""
+        """The same inputs for views that need no bounds, limited to conditions on the namespace."""
         self._read: dict[TableReference, tuple[TimeRange, ...]] = {}
-        """Of the tables that are planned so far."""
+        """The ranges of the tables that have been planned so far."""
 
     def plan(self) -> Plan:
-        """Find the ranges.
+        """Compute the ranges that the query must scan and return the plan.
 
-        :raises Unbounded: (1104) a reference to a bounded table lacks a bound.
-        :raises BadTemporal: (1525) deliver_at is compared with a literal that is no instant.
-        :raises EngineNeeded: it takes the engine, and none was given.
+        Raises:
+            Unbounded: If a reference to a bounded table lacks a required bound (1104).
+            BadTemporal: If deliver_at is compared with a literal that is not a valid timestamp (1525).
+            EngineNeeded: If planning requires the engine and none was provided.
         """
         for table in self._bound.tables:
             definition = table.definition
@@ -148,19 +162,22 @@ class Planner:
         return self._planned()
 
     def again(self, context: StatementContext) -> Plan:
-        """As `plan`, which ended well; since then, only literals in comparisons have got other texts."""
+        """Replan the query without the engine, after a successful call of `plan`.
+
+        Only the values of literals in comparisons may have changed since that call.
+        """
         self._folder = Folder(context, NO_ENGINE)
         return self._planned()
 
     def conditions(self, name: str) -> list[exp.Expression]:
-        """What every row of a bounded table must meet, as `TablePlan.implied` counts it."""
+        """Return the conditions on the bounded table ``name``, as indexed by `TablePlan.implied`."""
         return self._conditions[name][1]
 
     def _planned(self) -> Plan:
         self._read.clear()
         found = {name: self._table_plan(name, *known) for name, known in self._conditions.items()}
         for _ in range(_PASSES_MAX if len(found) > 1 else 0):
-            # What is read of one table can bound another one.
+            # The ranges of one table can bound another table, so repeat until nothing changes.
             before = dict(found)
             for name, one in before.items():
                 if one is None or not one.has_both_ends:
@@ -186,7 +203,7 @@ class Planner:
     def _table_plan(
         self, name: str, table: TableReference, held: list[exp.Expression], roles: _Roles
     ) -> TablePlan | None:
-        """None where bounds are missing."""
+        """Return the scan plan for one table reference, or None if it lacks a required bound."""
         assert table.definition is not None
         found = [self._bounds(condition, table, roles) for condition in held]
         bounds = settled(reduce(and_, found, TRUE), self._folder)
@@ -212,7 +229,7 @@ class Planner:
     def _namespaces(
         self, table: TableReference, held: list[exp.Expression], roles: _Roles
     ) -> frozenset[str] | None:
-        """Those that rows of a view can have; None: any."""
+        """Return the namespaces to which the conditions restrict a view, or None if there is no limit."""
         bounds = reduce(and_, [self._bounds(condition, table, roles) for condition in held], TRUE)
         if not bounds.has_namespace:
             return None
@@ -253,7 +270,7 @@ class Planner:
         return UnboundedReference(table, [*missing, DELIVER_AT], branches, meant)
 
     def _streamed(self, plans: dict[str, TablePlan]) -> Plan:
-        """Add what can be spared when the whole query is one SELECT of one bounded table."""
+        """Build the plan, adding the optimizations that apply to a single SELECT of one bounded table."""
         only = self._only
         if only is None:
             return Plan(plans)
@@ -275,7 +292,7 @@ class Planner:
 
     @cached_property
     def _only(self) -> _OneTable | None:
-        """The query, where it is one SELECT of one bounded table that has a row for each key."""
+        """The query's analysis if it is a single SELECT of one bounded table with one row per key."""
         block = self._bound.blocks[0]
         is_alone = len(self._bound.blocks) == len(block.tables) == 1
         if not is_alone or block.select is not self._bound.query:
@@ -286,7 +303,7 @@ class Planner:
 
 
 def _roles_of(table: TableReference, held: list[exp.Expression], types: Types) -> _Roles:
-    # Of events, `id` is called `task_id`.
+    # In task_events, `id` is an alias for `task_id`.
     own = [(table.column(role), role) for role in (NAMESPACE, DELIVER_AT, ID)]
     roles = {column: role for column, role in own if column is not None}
     links: list[tuple[BoundColumn, BoundColumn]] = []
@@ -308,7 +325,7 @@ def _roles_of(table: TableReference, held: list[exp.Expression], types: Types) -
 
 
 def _naming(table: TableReference, types: Types) -> tuple[TableReference, list[exp.Expression], _Roles]:
-    """The conditions on a table that may name its namespaces, and the columns by which they do."""
+    """Return ``table``, the conditions that may restrict its namespace, and the namespace columns."""
     held = conditions(table)
     roles = {column: role for column, role in _roles_of(table, held, types).items() if role == NAMESPACE}
     naming = [
@@ -320,7 +337,10 @@ def _naming(table: TableReference, types: Types) -> tuple[TableReference, list[e
 
 
 def _compares_as(type_: SqlType, role: str) -> bool:
-    """Whether another column of that type compares as ours does, so that equality carries bounds over."""
+    """Return whether a column of ``type_`` compares in the same way as the key column ``role``.
+
+    Only then can bounds be propagated through an equality between the two columns.
+    """
     if role in (NAMESPACE, ID):
         return type_.kind is Kind.STRING and type_.collation is Collation.BIN_0900
     return type_.kind is Kind.TIMESTAMP
@@ -331,15 +351,15 @@ def _shown(node: exp.Expression) -> str:
     return text if len(text) <= _BRANCH_SHOWN_MAX else text[:_BRANCH_SHOWN_MAX] + "..."
 
 
-# A plan in words: which ranges are read, what the scan filters, and how fresh the answer is.
+# EXPLAIN output: the ranges that are read, the scan's filters, and the consistency level.
 
 _FIRST_US: Final = max(INSTANT_MIN, -62_135_596_800_000_000)  # 0001-01-01
 _LAST_US: Final = min(INSTANT_MAX, 253_402_300_800_000_000)  # 10000-01-01
-"""What is before the first, or not before the last, is no bound that a clock could show."""
+"""The end of the displayable time range. Bounds outside `_FIRST_US` to this value are shown as open."""
 
 
 def explained(planned: Plan, context: StatementContext) -> list[tuple[str, str]]:
-    """(step, detail) lines, in the order in which things happen."""
+    """Describe a plan for EXPLAIN, as (step, detail) rows in execution order."""
     steps = [("consistency", context.consistency.value)]
     for table in planned.references.values():
         steps += _table(table, context)
@@ -359,7 +379,7 @@ def _table(table: TablePlan, context: StatementContext) -> list[tuple[str, str]]
 
 
 def _when(each: TimeRange, table: TablePlan, context: StatementContext) -> str:
-    """Which deliver_at a range has, or which ids are looked up in it."""
+    """Describe the deliver_at bounds of a range, and any IDs that are looked up in it, for EXPLAIN."""
     parts = []
     if table.ids is not None:
         column = table.table.column(ID)
@@ -381,7 +401,7 @@ def _instant(instant_us: int, context: StatementContext) -> str:
     return naive_text(from_utc_us(min(max(instant_us, _FIRST_US), _LAST_US - 1), context.time_zone))
 
 
-# What else a scan can be spared: rows by a byte needle, the sort, whole queries that keys answer.
+# Further scan optimizations: substring filters (needles), skipping the sort, and key-only queries.
 
 METADATA: Final = "metadata"
 _FIRST_ROWS_MIN: Final = 128
@@ -389,7 +409,7 @@ _PLAIN_KEY: Final = re.compile(r'[^"\\\x00-\x1f]+')
 
 
 class Fact(Enum):
-    """A number that keys alone tell."""
+    """An aggregate that can be computed from keys alone: the row count, or the first or last deliver_at."""
 
     COUNT = auto()
     FIRST = auto()
@@ -398,20 +418,24 @@ class Fact(Enum):
 
 @dataclass(slots=True, frozen=True)
 class Shortcut:
-    """The answer is one row: these facts of the ranges of ``source``."""
+    """A plan for a one-row result that consists of ``facts``, computed from the keys of ``source``."""
 
     source: str
     facts: tuple[Fact, ...]
 
 
 _ORDERED_MAX: Final = 1_000
-"""Rows of a LIMIT that are looked for one by one."""
+"""The maximum LIMIT plus OFFSET for which the scan itself finds the top rows by a non-key column."""
 _TIMES: Final = ("created_at", "next_attempt_at", "last_attempt_at", "finished_at", "expire_at")
 _ORDERED_COLUMNS: Final = frozenset({"attempts", "lateness_ms", *_TIMES})
 
 
 def needle(condition: exp.Expression, table: TableReference) -> bytes | None:
-    """Bytes that the stored metadata of every row has of which ``condition`` is TRUE."""
+    """Return bytes that occur in the stored metadata of every row that satisfies ``condition``.
+
+    The scan uses this "needle" as a substring prefilter. Return None unless the condition tests a metadata
+    member for equality with a string literal.
+    """
     node = bare(condition)
     if isinstance(node, exp.In) and len(node.expressions) == 1 and not node.args.get("query"):
         left, right = node.this, node.expressions[0]
@@ -426,13 +450,16 @@ def needle(condition: exp.Expression, table: TableReference) -> bytes | None:
     key, unquoted = _member_of(left, table)
     if key is None:
         return None
-    # Text that JSON_UNQUOTE gives compares without regard to trailing spaces (utf8mb4_bin is PAD SPACE).
+    # Omit the closing quote, because JSON_UNQUOTE results ignore trailing spaces (utf8mb4_bin is PAD SPACE).
     value = _quote(right.name.rstrip(" "))[:-1] if unquoted else _quote(right.name)
     return f"{_quote(key)}: {value}".encode()
 
 
 def _member_of(node: exp.Expression, table: TableReference) -> tuple[str | None, bool]:
-    """The key of the metadata of ``table`` whose value ``node`` is, if it is one, and whether unquoted."""
+    """Return the metadata key of ``table`` that ``node`` extracts, and whether it is unquoted.
+
+    Return ``(None, False)`` if ``node`` does not extract a plain top-level key.
+    """
     unquoted = called(node) == "JSON_UNQUOTE"
     node = node.expressions[0] if unquoted else node
     if called(node) != "JSON_EXTRACT" or len(node.expressions) != 2:
@@ -447,7 +474,7 @@ def _member_of(node: exp.Expression, table: TableReference) -> tuple[str | None,
 
 
 class _OneTable:
-    """One SELECT of one table: what its scan can be spared, whatever the literals of its conditions are."""
+    """Finds scan optimizations for a single-table SELECT that do not depend on its conditions' literals."""
 
     def __init__(self, block: QueryBlock) -> None:
         self._block = block
@@ -460,10 +487,10 @@ class _OneTable:
 
     @cached_property
     def streams(self) -> bool:
-        """Whether the answer's rows are single rows of the table: what comes first can be given first."""
+        """Whether each result row comes from one table row, so that rows can be returned as they are read."""
         if any(map(self._arguments.get, ("group", "having", "distinct", "windows", "with_"))):
             return False
-        # A subquery or an aggregate anywhere: not worth telling the harmless ones apart.
+        # Any subquery or aggregate disables streaming. Detecting the harmless cases is not worthwhile.
         return not any(
             isinstance(node, (exp.AggFunc, exp.Window, exp.Query)) and node is not self._block.select
             for node in self._block.select.walk()
@@ -471,15 +498,16 @@ class _OneTable:
 
     @cached_property
     def first_rows(self) -> int:
-        """Rows worth reading at first for a LIMIT; the usual size without one."""
+        """The size of the first batch in rows: enough for LIMIT and OFFSET, or the default without LIMIT."""
         wanted = _BATCH_ROWS if self._limit is None else self._limit + (self._offset or 0)
         return min(max(wanted, _FIRST_ROWS_MIN), _BATCH_ROWS)
 
     @cached_property
     def key_order(self) -> tuple[bool, bool] | None:
-        """Whether ``ORDER BY deliver_at [, id] ... LIMIT n`` is the keys' order backwards, and is by id too.
+        """For ``ORDER BY deliver_at [, id] ... LIMIT n``, the pair (is descending, includes id).
 
-        None where it is not that order; by id it is only as long as no task was moved.
+        The value is None if the query's order is not the key order. Keys are ordered by ID only as long as no
+        task has been moved.
         """
         columns = [table_column(key.this, self._table) for key in self._keys]
         names = [None if column is None else column.name for column in columns]
@@ -490,14 +518,17 @@ class _OneTable:
 
     @cached_property
     def first_by_time(self) -> OrderedBy | None:
-        """The rows that ``ORDER BY deliver_at [, id] ... LIMIT n`` wants."""
+        """The top rows that ``ORDER BY deliver_at [, id] ... LIMIT n`` needs, or None for other queries."""
         if self.key_order is None:
             return None
         return OrderedBy(DELIVER_AT, self.key_order[0], (self._limit or 0) + (self._offset or 0))
 
     @cached_property
     def first(self) -> OrderedBy | None:
-        """The rows that ``ORDER BY x [, deliver_at] LIMIT n`` wants, if ``x`` is a column or a member."""
+        """The top rows that ``ORDER BY x [, deliver_at] LIMIT n`` needs, or None for other queries.
+
+        ``x`` must be one of `_ORDERED_COLUMNS` or an unquoted metadata member.
+        """
         count = (self._limit or 0) + (self._offset or 0)
         first, *others = self._keys
         if not self._limit or count > _ORDERED_MAX or len(others) > 1:
@@ -517,7 +548,10 @@ class _OneTable:
 
     @cached_property
     def facts(self) -> tuple[Fact, ...]:
-        """COUNT(*), MIN(deliver_at) and MAX(deliver_at), where the answer is nothing else; else empty."""
+        """The selected aggregates, if they are all COUNT(*), MIN(deliver_at) or MAX(deliver_at).
+
+        The tuple is empty if the query selects anything else or has a clause other than FROM and WHERE.
+        """
         allowed = {"expressions", "from_", "where"}
         if any(value and name not in allowed for name, value in self._arguments.items()):
             return ()
@@ -539,6 +573,6 @@ class _OneTable:
 
 
 def _whole(clause: exp.Expression | None) -> int | None:
-    """The number of a LIMIT or an OFFSET."""
+    """Return the value of a LIMIT or OFFSET clause, or None if it is absent or not a literal."""
     count = None if clause is None else clause.expression
     return int(count.name) if isinstance(count, exp.Literal) else None

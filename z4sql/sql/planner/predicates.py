@@ -1,8 +1,8 @@
-"""Derives from a predicate where its rows can lie: for each namespace, intervals of deliver_at.
+"""Derives from a predicate the deliver_at intervals, per namespace, that can contain matching rows.
 
-For each node: if it is TRUE (not FALSE, not NULL) of a row, where does that row lie? The answer may be too
-wide, never too narrow. De Morgan's laws hold for the rows of which an expression is TRUE, in three-valued
-logic too, so NOT is carried downwards.
+For each node, the analysis computes where a row can be if the node is TRUE (neither FALSE nor NULL) for that
+row. The result may be too wide but never too narrow. De Morgan's laws also hold in three-valued logic, so NOT
+is pushed down to the operands.
 """
 
 from __future__ import annotations
@@ -41,19 +41,20 @@ from z4sql.tasks.model import NAMESPACE_BYTES_MAX
 
 Interval = tuple[int, int]
 Intervals = tuple[Interval, ...]
-"""Half-open, ordered, not touching."""
+"""A sorted sequence of half-open time intervals that neither overlap nor touch."""
 
 EVER: Final[Intervals] = ((INSTANT_MIN, INSTANT_MAX),)
 NEVER: Final[Intervals] = ()
 
 
 def interval(from_us: int, to_us: int) -> Intervals:
-    """``[from_us, to_us)``, cut to what can be stored."""
+    """Return the interval ``[from_us, to_us)`` clamped to the storable range, or `NEVER` if it is empty."""
     lo, hi = max(from_us, INSTANT_MIN), min(to_us, INSTANT_MAX)
     return ((lo, hi),) if lo < hi else NEVER
 
 
 def unite(left: Intervals, right: Intervals) -> Intervals:
+    """Return the union of two interval sets."""
     if not left or left == right:
         return right
     if not right:
@@ -68,6 +69,7 @@ def unite(left: Intervals, right: Intervals) -> Intervals:
 
 
 def cut(left: Intervals, right: Intervals) -> Intervals:
+    """Return the intersection of two interval sets."""
     if left == EVER:
         return right
     if right == EVER:
@@ -87,12 +89,18 @@ def cut(left: Intervals, right: Intervals) -> Intervals:
 
 @dataclass(slots=True, frozen=True)
 class Region:
-    """``named``: intervals of single namespaces; ``others``: of all the namespaces that are not named."""
+    """A set of deliver_at intervals for each namespace.
+
+    Attributes:
+        named: The intervals of specific namespaces, keyed by name.
+        others: The intervals of every namespace that is not in ``named``.
+    """
 
     named: dict[str, Intervals] = field(default_factory=dict)
     others: Intervals = EVER
 
     def of(self, namespace: str) -> Intervals:
+        """Return the intervals that apply to ``namespace``."""
         return self.named.get(namespace, self.others)
 
     def __or__(self, other: Region) -> Region:
@@ -108,7 +116,7 @@ class Region:
 
     @property
     def bounds_both_ends(self) -> bool:
-        """Whether every interval has a beginning and an end of its own."""
+        """Whether every interval has both a lower and an upper bound."""
         return all(
             lo > INSTANT_MIN and hi < INSTANT_MAX
             for intervals in (self.others, *self.named.values())
@@ -116,8 +124,9 @@ class Region:
         )
 
     def ranges(self) -> tuple[TimeRange, ...]:
-        """Its ranges, in the order of keys. Only for a region that bounds the namespace."""
-        # Keys begin with the length of the namespace, and have no room for a longer one.
+        """Return the region's scan ranges in key order. The region must be limited to named namespaces."""
+        # Keys start with the namespace's length, so sort by length first. Longer names than the limit cannot
+        # exist.
         names = sorted((len(name.encode()), name.encode(), name) for name in self.named)
         return tuple(
             TimeRange(name, lo, hi)
@@ -136,15 +145,21 @@ DELIVER_AT: Final = "deliver_at"
 ID: Final = "id"
 
 Role = Callable[[exp.Column], tuple[str, bool] | None]
-"""Which of the three columns above a column is, and whether it is the scanned table's own."""
+"""A callback that identifies a column as namespace, deliver_at or id, or returns None.
+
+It also reports whether the column belongs to the scanned table itself.
+"""
 
 
 @dataclass(slots=True, frozen=True)
 class Bounds:
-    """Rows of which a predicate is TRUE lie in ``region`` and, unless None, have one of ``ids``.
+    """The constraints that a predicate places on the rows for which it is TRUE.
 
-    ``exact``: it is TRUE of all of the region.
-    ``held``: what more is known of when it can be TRUE, but not yet part of the region (`settled`).
+    Attributes:
+        region: The namespaces and time intervals that contain all matching rows.
+        ids: The IDs that a matching row can have, or None for any ID.
+        exact: Whether the predicate is TRUE for every row in the region.
+        held: Further conditions on the time that `settled` has not yet merged into the region.
     """
 
     region: Region = EVERYWHERE
@@ -157,24 +172,30 @@ class Bounds:
         return Bounds(self.region & other.region, ids, self.exact and other.exact, self.held + other.held)
 
     def __or__(self, other: Bounds) -> Bounds:
-        """Of what is settled on both sides."""
+        """Return the union of two bounds. Both must be `settled`, because ``held`` is dropped."""
         ids = None if self.ids is None or other.ids is None else self.ids | other.ids
         return Bounds(self.region | other.region, ids, self.exact and other.exact)
 
     @property
     def has_namespace(self) -> bool:
-        """Whether some are named, or nothing is TRUE. Times that exclude each other name none."""
+        """Whether the rows are limited to named namespaces, or the predicate is never TRUE.
+
+        Contradictory time conditions alone do not count as a namespace bound.
+        """
         return not self.region.others and (bool(self.region.named) or self.ids is not None)
 
     @property
     def has_deliver_at(self) -> bool:
-        """Whether no namespace is open at both ends."""
+        """Whether the rows are limited by ID, or deliver_at has at least one bound in every namespace."""
         intervals = self.region.others, *self.region.named.values()
         return self.ids is not None or EVER not in intervals
 
 
 def _joined(parts: list[Bounds], join: Callable[[Bounds, Bounds], Bounds]) -> Bounds:
-    """All of them, by halves: one after the other, each would copy the ids of all before it."""
+    """Combine ``parts`` pairwise with ``join``, as a balanced tree.
+
+    Combining them from left to right would copy all accumulated IDs at every step.
+    """
     while len(parts) > 1:
         odd = parts[len(parts) - len(parts) % 2 :]
         parts = [join(parts[at], parts[at + 1]) for at in range(0, len(parts) - 1, 2)] + odd
@@ -186,33 +207,51 @@ TRUE: Final = Bounds(exact=True)
 NEVER_TRUE: Final = Bounds(NOWHERE, frozenset(), exact=True)
 
 Choice = tuple[exp.Expression | None, exp.Expression | None]
-"""A value, or None for any, and before it a condition that is TRUE where it is taken, or None for none."""
+"""A (condition, value) pair for one branch of a conditional expression.
+
+The condition is TRUE whenever the branch is taken, or is None if there is no such condition. A value of None
+stands for any value.
+"""
 
 _FLIPPED: Final = {"=": "=", "<": ">", "<=": ">=", ">": "<", ">=": "<=", "<>": "<>"}
 _NEGATED: Final = {"=": "<>", "<": ">=", "<=": ">", ">": "<=", ">=": "<", "<>": "="}
 _NODES: Final = {operator: node for node, operator in COMPARISONS.items()}
 
 _LISTED_MAX: Final = 1_000
-"""Values of a list that a function is compared with one by one."""
+"""The maximum length of an IN list whose values are compared individually with a function result."""
 _WILD: Final = re.compile(r"[%_\\]")
 _WILD_BEFORE_YEAR: Final = re.compile(r"^%+(?=\d{4}-)")
-"""Nothing can stand there: in the text of a time only its beginning has four digits and a hyphen."""
+"""Matches leading ``%`` wildcards before a year in a LIKE pattern.
+
+They can match only the empty string, because four digits followed by a hyphen occur only at the start of a
+formatted time.
+"""
 _BEGINNING: Final = re.compile(r"\^([\d: -]+)(?![\d: -]|[*?{+])[^|]*", re.DOTALL)
-"""Of a regular expression: the characters with which each text begins that matches."""
+"""Captures the literal prefix of a regular expression, with which every matching string starts."""
 
 
 class Predicates:
-    """Reads predicates for one table reference; ``role`` says which columns are its own."""
+    """Derives scan bounds from predicates for one table reference."""
 
     def __init__(self, folder: Folder, role: Role, values: Values) -> None:
-        """``values`` of all that is no column of the table."""
+        """Create an analyzer.
+
+        Args:
+            folder: Evaluates constant expressions.
+            role: Identifies the columns that can bound the table.
+            values: Provides the possible values of other columns and of subqueries.
+        """
         self._folder = folder
         self._role = role
         self._values = values
         self._enclosures = Enclosures(folder, self._known)
 
     def bounds(self, node: exp.Expression, *, negated: bool = False) -> Bounds:
-        """:raises BadTemporal: deliver_at is compared with a literal that is no instant."""
+        """Return the bounds of the rows for which ``node``, or ``NOT node`` if ``negated``, is TRUE.
+
+        Raises:
+            BadTemporal: If deliver_at is compared with a literal that is not a valid timestamp.
+        """
         if is_closed(node):
             return self._constant(node, negated)
         match node:
@@ -231,7 +270,8 @@ class Predicates:
             case exp.In():
                 return self._in(node, negated)
             case exp.NullSafeEQ():
-                # The missing side of an outer join is NULL, as a constant may be, or another table's column.
+                # NULL <=> NULL is TRUE for an outer join's unmatched rows, so one side must be a non-NULL
+                # constant.
                 sides = [self._folder.fold(side) for side in (node.this, node.expression)]
                 if negated or all(side is None or isinstance(side, Null) for side in sides):
                     return UNKNOWN
@@ -273,7 +313,7 @@ class Predicates:
         return _joined([self._compare("=", node.this, value) for value in values], self._either)
 
     def _between_ends(self, node: exp.Expression, values: Sequence[exp.Expression]) -> Bounds:
-        """``node`` is one of many values: of numbers, between the least and the greatest."""
+        """Bound ``node IN (values)`` by the minimum and maximum of a long list, if it has only numbers."""
         constants = [self._folder.brief(value) for value in values]
         numbers = [constant.value for constant in constants if isinstance(constant, Number)]
         if len(numbers) < len(values):
@@ -287,11 +327,14 @@ class Predicates:
         return replace(_joined([TRUE, *found], and_), exact=False)
 
     def _in_column(self, node: exp.Expression, query: exp.Expression, at: int, count: int) -> Bounds:
-        """``node`` is among the values of the column ``at`` of a query that has ``count``."""
+        """Return the bounds for ``node`` being among the values of column ``at`` of a subquery.
+
+        ``count`` is the subquery's number of columns.
+        """
         subject = self._subject(node)
         if subject is None and self._enclosures.of(node) is None:
             return UNKNOWN
-        # Of a query that reads no table the values are known.
+        # A subquery that reads no table can be evaluated during planning.
         values = self._folder.listed(query) if count == 1 else None
         if values is not None:
             known = [written(value) for value in values if value is not None]
@@ -303,7 +346,7 @@ class Predicates:
         return self._can_hold("=", node, self._values.times(query, at=at))
 
     def _like(self, node: exp.Expression, negated: bool) -> Bounds:
-        """A pattern names what it begins with."""
+        """Return the bounds that follow from the literal prefix of a LIKE pattern."""
         pattern = self._folder.fold(node.expression)
         if negated or node.args.get("negate") or node.args.get("escape") or not isinstance(pattern, Text):
             return UNKNOWN
@@ -315,25 +358,31 @@ class Predicates:
         return self._begins(node.this, _WILD.split(text)[0])
 
     def _matches(self, arguments: Sequence[exp.Expression]) -> Bounds:
-        """A regular expression names what it begins with, if it has one alternative and no flags."""
+        """Return the bounds that follow from the literal prefix of a REGEXP_LIKE pattern.
+
+        The pattern must have no alternatives, and the call must have no flags.
+        """
         pattern = self._folder.fold(arguments[1]) if len(arguments) == 2 else None
         beginning = _BEGINNING.fullmatch(pattern.value) if isinstance(pattern, Text) else None
         return UNKNOWN if beginning is None else self._begins(arguments[0], beginning[1])
 
     def _find_in_set(self, arguments: Sequence[exp.Expression]) -> Bounds:
-        """A namespace that is found in a list of texts is one of them."""
+        """Return the bounds for ``FIND_IN_SET(namespace, 'a,b')``, which are the listed namespaces."""
         subject = self._subject(bare(arguments[0])) if len(arguments) == 2 else None
         listed = self._folder.fold(arguments[1]) if subject is not None and subject[0] == NAMESPACE else None
         return self._named(frozenset(listed.value.split(","))) if isinstance(listed, Text) else UNKNOWN
 
     def _chosen(self, choices: Sequence[Choice], of_value: Callable[[exp.Expression], Bounds]) -> Bounds:
-        """Of an expression that is one of some values; ``of_value`` speaks of each of them."""
+        """Return the union of the bounds of a conditional expression's branches.
+
+        ``of_value`` returns the bounds for one branch's value.
+        """
         found = NEVER_TRUE if choices else UNKNOWN
         for condition, value in choices:
             where = TRUE if condition is None else self.bounds(condition)
             found = self._either(found, where if value is None else where & of_value(value))
             if condition is not None and where is TRUE:
-                break  # Whatever the row is, none of the others is taken.
+                break  # Later branches are unreachable.
         return replace(found, exact=False)
 
     def _begins(self, node: exp.Expression, beginning: str) -> Bounds:
@@ -391,7 +440,11 @@ class Predicates:
         return self._values.times(node)
 
     def _either(self, left: Bounds, right: Bounds) -> Bounds:
-        """``|``; what is known of the time alone is asked about at once."""
+        """Return the bounds for the OR of two predicates.
+
+        If both sides have only pending time conditions, these are combined so that the engine evaluates them
+        together.
+        """
         if left is NEVER_TRUE or right is NEVER_TRUE:
             return right if left is NEVER_TRUE else left
         if left.held and right.held and replace(left, held=()) == replace(right, held=()) == UNKNOWN:
@@ -408,14 +461,19 @@ class Predicates:
         pairs = list(zip(left, right, strict=True))
         if operator == "=":
             return _joined([TRUE, *(self._compare("=", *pair) for pair in pairs)], and_)
-        # (a, b) > (c, d): the first columns that differ decide.
+        # In (a, b) > (c, d), the first pair of columns that differ determines the result.
         result = self._compare(operator, *pairs[-1])
         for pair in reversed(pairs[:-1]):
             result = self._either(self._compare(operator[0], *pair), self._compare("=", *pair) & result)
         return result
 
     def _subject(self, node: exp.Expression) -> tuple[str, bool] | None:
-        """What is compared: one of the columns, or a function of deliver_at that keeps its order."""
+        """Identify a comparison operand as a key column or an order-preserving function of deliver_at.
+
+        Returns:
+            The column's role or the function's name, and whether the column belongs to the scanned table. The
+            result is None for any other operand.
+        """
         kind, inside = "", node
         if isinstance(node, exp.Cast) and not node.args["to"].expressions:
             kind, inside = node.args["to"].this.name, node.this
@@ -426,11 +484,11 @@ class Predicates:
             return role
         if role[0] == DELIVER_AT:
             return (kind, role[1]) if kind in ("DATE", "UNIX_TIMESTAMP") else None
-        # Bytes are equal where the texts of a binary collation are.
+        # Under a binary collation, strings are equal exactly when their bytes are equal.
         return role if kind == "BINARY" else None
 
     def _constrained(self, what: str, operator: str, constant: Constant) -> Bounds:
-        """Of what `_subject` names, compared with a constant that is not NULL."""
+        """Return the bounds for comparing ``what``, a name from `_subject`, with a non-NULL constant."""
         if what in (NAMESPACE, ID):
             text = _as_text(constant)
             if operator != "=" or not isinstance(text, Text):
@@ -452,7 +510,7 @@ class Predicates:
         return _at(_reach(operator, first, last), exact=first == last)
 
     def _day(self, operator: str, moment: Moment) -> Bounds:
-        """Of the date of deliver_at."""
+        """Return the bounds for comparing ``DATE(deliver_at)`` with ``moment``."""
         day = midnight(moment)
         following, is_whole, found = Moment(day.naive_us + DAY_US), day.naive_us == moment.naive_us, TRUE
         if operator in ("=", ">", ">="):
@@ -462,16 +520,16 @@ class Predicates:
         return found if is_whole else replace(found, exact=False)
 
     def _seconds(self, operator: str, seconds: Decimal | None) -> Bounds:
-        """Of UNIX_TIMESTAMP(deliver_at)."""
+        """Return the bounds for comparing ``UNIX_TIMESTAMP(deliver_at)`` with ``seconds``."""
         if seconds is None or operator == "<>" or abs(seconds) > 10**13:
             return UNKNOWN
-        # Of a derived table's column the engine knows the wall clock only, not the instant.
+        # For a derived table's column, the engine has only the local time, which may be ambiguous.
         us, set_us = seconds * 1_000_000, set_back_us(self._folder.zone)
         return _at(_reach(operator, floor(us) - set_us, ceil(us) + set_us), exact=False)
 
 
 def _choices(node: exp.Expression) -> list[Choice]:
-    """What IF(), CASE, IFNULL() and COALESCE() choose from; nothing for all else."""
+    """Return the branches of IF(), CASE, IFNULL() or COALESCE(), or [] for any other expression."""
     match called(node), node.expressions:
         case "IF", [condition, then, otherwise]:
             return [(condition, then), (None, otherwise)]
@@ -500,14 +558,21 @@ def _is_never_null(node: exp.Expression) -> bool:
 
 
 def _truths(node: exp.Expression) -> list[Choice]:
-    """A condition that is compared is TRUE, or 0, or NULL, which compares with nothing."""
+    """Return the branches of a condition that is used as a comparison operand, or [] for other nodes.
+
+    The condition is either TRUE or 0. NULL is omitted because no comparison with it is TRUE.
+    """
     if isinstance(node, (exp.Predicate, exp.Connector, exp.Not)) or called(node) == "FIND_IN_SET":
         return [(node, None), (None, exp.Literal.number(0))]
     return []
 
 
 def settled(found: Bounds, folder: Folder) -> Bounds:
-    """The same with all that is known of the time in its region."""
+    """Return ``found`` with its pending time conditions (``held``) merged into its region.
+
+    The conditions are dropped if they cannot bound the time, or if the region is already bounded at both
+    ends.
+    """
     if not found.held:
         return found
     rest = replace(found, held=())
@@ -525,7 +590,7 @@ def settled(found: Bounds, folder: Folder) -> Bounds:
 
 
 def _as_text(constant: Constant) -> Constant:
-    """Bytes count as the text that they are, to a column of texts."""
+    """Convert a binary constant to a string if it is valid UTF-8, for comparison with a string column."""
     if not isinstance(constant, Bytes):
         return constant
     try:
@@ -539,7 +604,10 @@ def _at(reach: Intervals, *, exact: bool) -> Bounds:
 
 
 def _reach(operator: str, first: int, last: int) -> Intervals:
-    """Instants that compare so with a clock reading that means an instant from ``first`` to ``last``."""
+    """Return the timestamps that satisfy a comparison with a possibly ambiguous local time.
+
+    ``first`` and ``last`` are the earliest and latest UTC timestamps that the local time can represent.
+    """
     least = {"=": first, ">=": first, ">": first + 1}.get(operator, INSTANT_MIN)
     end = {"=": last + 1, "<=": last + 1, "<": last}.get(operator, INSTANT_MAX)
     return interval(least, end)

@@ -1,4 +1,4 @@
-"""The error for a query without bounds: what is missing, where, and the user's own query corrected."""
+"""Builds the error for an unbounded query, which lists the missing bounds and suggests a corrected query."""
 
 from __future__ import annotations
 
@@ -27,14 +27,21 @@ _DAYS_AFTER: Final = 5 * 366
 _SHOWN_MAX: Final = 400
 _AROUND: Final = 120
 _TOLD_MAX: Final = 4
-"""So many references are told what they lack, and the statement is corrected for all of them."""
+"""The maximum number of unbounded references that an error describes.
+
+If there are more, the error includes no corrected statement.
+"""
 
 
 @dataclass(slots=True, frozen=True)
 class UnboundedReference:
-    """A reference that lacks bounds. ``branches``: the arms of an OR that lack them, as text.
+    """A table reference that lacks required bounds.
 
-    ``time``: the bounds on deliver_at that the query means, if it means any; with places for a prefix.
+    Attributes:
+        missing: The names of the columns that lack a bound.
+        branches: The SQL text of the OR branches that lack bounds.
+        time: A deliver_at condition inferred from the query, if any, with ``{0}`` placeholders for a table
+            prefix.
     """
 
     table: TableReference
@@ -44,13 +51,16 @@ class UnboundedReference:
 
     @property
     def shown(self) -> str:
-        """The table as the query names it."""
+        """The table's quoted name and alias, for use in the error message."""
         assert self.table.definition is not None
         name, alias = self.table.definition.name, self.table.alias
         return f"'{name}'" if alias.lower() == name.lower() else f"'{name}' (as '{alias}')"
 
     def addition(self, *, inside: bool = False) -> str:
-        """The conditions that would do; ``inside``: a query that reads nothing else."""
+        """Return example SQL conditions that would supply the missing bounds.
+
+        Set ``inside`` if they go in a subquery that reads only this table, so that columns need no prefix.
+        """
         alone = inside or len(self.table.block.tables) == 1
         prefix = "" if alone else f"{self.table.alias}."
         examples = _EXAMPLES if self.time is None else {**_EXAMPLES, DELIVER_AT: self.time}
@@ -58,7 +68,7 @@ class UnboundedReference:
 
     @property
     def hint(self) -> str:
-        """What to write, with the word that leads to it."""
+        """The suggested addition for the error message, including the leading WHERE or AND."""
         if self.table.optional:
             return f'"AND {self.addition()}" to its ON'
         has_where = self.table.block.select.args.get("where") is not None
@@ -68,10 +78,14 @@ class UnboundedReference:
 def days_meant(
     folder: Folder, conditions: Sequence[exp.Expression], is_time: Callable[[exp.Column], bool]
 ) -> str | None:
-    """Bounds on deliver_at: the days that conditions mean which do not bound it, by asking them of each day.
+    """Suggest deliver_at bounds for conditions that restrict the time in a way the planner cannot use.
 
-    Of OR and the like any part that tells decides. Of several spans it is that nearest to today; None where
-    all days are meant, or none.
+    The conditions are evaluated for each day from about 15 years ago to 5 years ahead. A day satisfies a
+    compound condition, such as OR, if it satisfies any part that restricts the time. If several separate date
+    ranges match, the one closest to today is used.
+
+    Returns:
+        A SQL condition with ``{0}`` placeholders for a table prefix, or None if all days or no days match.
     """
     today_us = folder.now(0).naive_us // DAY_US * DAY_US
     days = [today_us + day * DAY_US for day in range(-_DAYS_BEFORE, _DAYS_AFTER)]
@@ -94,7 +108,10 @@ def days_meant(
 
 
 def _asked(folder: Folder, node: exp.Expression, days: Sequence[int]) -> list[bool] | None:
-    """Whether a condition about deliver_at alone can be TRUE in the afternoon of each day."""
+    """Return whether a condition on deliver_at can be TRUE at noon on each of ``days``.
+
+    Return None if the engine cannot evaluate the condition.
+    """
     moment = exp.column(FIRST, table=PERIOD)
     try:
         can_hold = folder.during(
@@ -108,7 +125,7 @@ def _asked(folder: Folder, node: exp.Expression, days: Sequence[int]) -> list[bo
 def _about_time(
     node: exp.Expression, is_time: Callable[[exp.Column], bool], *, negated: bool = False
 ) -> list[exp.Expression]:
-    """The largest parts of a condition that depend on deliver_at and on nothing else."""
+    """Return the largest subexpressions of a condition that depend only on deliver_at."""
     columns = list(node.find_all(exp.Column))
     if columns and node.find(exp.Query) is None and all(map(is_time, columns)):
         return [exp.Not(this=exp.Paren(this=node.copy())) if negated else node]
@@ -121,7 +138,7 @@ def _about_time(
 
 
 def unbounded(refused: Sequence[UnboundedReference], text: str) -> Unbounded:
-    """1104 for all of ``refused``, of which there is at least one, in the statement ``text``."""
+    """Return error 1104 for the one or more unbounded table references in the statement ``text``."""
     first = refused[0]
     message = f"Query on {first.shown} must bound {' and '.join(first.missing)}"
     if first.branches:
@@ -141,7 +158,10 @@ def unbounded(refused: Sequence[UnboundedReference], text: str) -> Unbounded:
 
 
 def _corrected(refused: Sequence[UnboundedReference], text: str) -> tuple[str, str | None]:
-    """The statement with all that it lacks, and as much of it as a message shows."""
+    """Return the statement with the missing bounds added, and the excerpt to show in the error.
+
+    The excerpt is None if the statement is long and several references needed correcting.
+    """
     text = text.rstrip(" \t\r\n;")
     parts: list[str] = []
     at = 0
@@ -160,13 +180,13 @@ def _corrected(refused: Sequence[UnboundedReference], text: str) -> tuple[str, s
 
 
 def _edits(refused: Sequence[UnboundedReference]) -> list[tuple[int, int, str]]:
-    """What to write in the places of parts of the text, from its beginning on."""
+    """Return the text edits that add the missing bounds, as (start, end, replacement) in text order."""
     edits: list[tuple[int, int, str]] = []
     lacking: dict[tuple[int, int], tuple[exp.Expression | None, list[str]]] = {}
     for one in reversed(refused):
         table, owner = one.table.node, _owner(one.table)
         if owner is None:
-            # A WHERE would make an inner join of its join: it becomes a query of its own.
+            # A WHERE condition would turn the outer join into an inner join, so wrap the table in a subquery.
             start, end = table.meta[PLACE]
             alias = "" if table.alias else f" {table.this.sql('mysql')}"
             behind = f" WHERE {one.addition(inside=True)}){alias}"
@@ -178,7 +198,7 @@ def _edits(refused: Sequence[UnboundedReference]) -> list[tuple[int, int, str]]:
         added = " AND ".join(additions)
         if condition is None:
             if start < end:
-                # TABLE takes no WHERE.
+                # A TABLE statement cannot have a WHERE clause, so rewrite it as a SELECT.
                 edits.append((start, start + len("TABLE"), "SELECT * FROM"))
             edits.append((end, end, f" WHERE {added}"))
         elif isinstance(condition.this if isinstance(condition, exp.Where) else condition, (exp.Or, exp.Xor)):
@@ -189,9 +209,10 @@ def _edits(refused: Sequence[UnboundedReference]) -> list[tuple[int, int, str]]:
 
 
 def _owner(table: TableReference) -> exp.Expression | None:
-    """Whose condition bounds a table: its SELECT, or its join where that may leave it without a row.
+    """Return the node whose condition should receive the bounds for ``table``.
 
-    None where such a join has no ON.
+    This is the table's SELECT, or its join if the table is on the nullable side of an outer join. Return None
+    if that join has no ON clause.
     """
     item = table.block.from_
     if not table.optional:

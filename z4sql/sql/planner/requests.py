@@ -1,4 +1,4 @@
-"""Requests of the planner to the scan, and the interface of whatever can be scanned."""
+"""The scan requests that the planner produces, and the interface of the sources that serve them."""
 
 from __future__ import annotations
 
@@ -12,18 +12,23 @@ INSTANT_MIN = -(1 << 63) + 1
 INSTANT_MAX = (1 << 63) - 1
 
 ROWS: Final = "rows alike"
-"""A column that tells for how many rows one stands: those that are alike in the other columns. Their order
-then means nothing."""
+"""The name of a virtual column that counts the rows that are equal in all other requested columns.
+
+When it is requested, one returned row can represent many rows, and the row order is undefined.
+"""
 MINUTE: Final = "deliver_at by minute"
 QUARTER_HOUR: Final = "deliver_at by quarter of an hour"
-"""Columns that hold any instant of the same minute, or quarter of an hour, as deliver_at."""
+"""The name of a virtual column that holds any timestamp in the same quarter hour as deliver_at.
+
+`MINUTE` is the equivalent column for the same minute.
+"""
 UNITS_US: Final = {QUARTER_HOUR: 900_000_000, MINUTE: 60_000_000}
-"""The largest first."""
+"""The granularity of each coarse deliver_at column in microseconds, largest first."""
 
 
 @dataclass(slots=True, frozen=True, order=True)
 class TimeRange:
-    """deliver_at of one namespace in ``[from_us, to_us)``, UTC microseconds."""
+    """The rows of one namespace whose deliver_at is in ``[from_us, to_us)``, in UTC microseconds."""
 
     namespace: str
     from_us: int
@@ -32,7 +37,7 @@ class TimeRange:
 
 @dataclass(slots=True, frozen=True)
 class OrderedBy:
-    """The first ``count`` rows by a column. Of rows that have the same value the first in key order count."""
+    """A request for the first ``count`` rows when ordered by ``column``. Ties are broken by key order."""
 
     column: str
     descending: bool
@@ -40,19 +45,24 @@ class OrderedBy:
 
     @property
     def is_by_time(self) -> bool:
-        """Whether the rows lie in that order in each range."""
+        """Whether the order is by deliver_at, which is the order in which each range is stored."""
         return self.column == "deliver_at"
 
 
 @dataclass(slots=True, frozen=True)
 class ScanRequest:
-    """Rows of a bounded table. ``ranges`` are disjoint and ordered.
+    """A request to read rows from a bounded table.
 
-    ``columns``: names that the query reads, in the order wanted; the scan builds no others.
-    ``needles``: each must occur in the stored metadata bytes: a superset filter, one evaluator decides later.
-    ``ids``: only these ids, when given. ``descending``: newest first.
-    ``batch_rows``: size of the first batch; it grows up to the scan's usual size (early stop for LIMIT).
-    ``first``: whoever asks wants these rows only, and may be given more.
+    Attributes:
+        ranges: The ranges to read, which are disjoint and sorted.
+        columns: The columns to return, in order. The scan builds no other columns.
+        needles: Byte strings that must all occur in a row's stored metadata. This prefilter can let
+            non-matching rows through, so the predicate is evaluated afterward.
+        ids: If set, only rows with these IDs are read.
+        descending: Whether to return the newest rows first.
+        batch_rows: The size of the first batch. Later batches grow to the scan's normal size, which lets a
+            query with LIMIT stop early.
+        first: If set, the caller needs only these top rows, although the scan may return more.
     """
 
     ranges: tuple[TimeRange, ...]
@@ -64,7 +74,7 @@ class ScanRequest:
     first: OrderedBy | None = None
 
     def of(self, columns: tuple[str, ...]) -> ScanRequest:
-        """The same rows with other columns."""
+        """Return a copy of this request that reads ``columns`` instead."""
         return replace(self, columns=columns)
 
 
@@ -74,19 +84,27 @@ class TableSource(Protocol):
     def schema(self, columns: tuple[str, ...]) -> pa.Schema: ...
 
     def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
-        """Batches in bounded memory; a storage error raises, never ends the iteration short."""
+        """Return the requested rows as a stream of batches, using bounded memory.
+
+        A storage error raises an exception. It never silently truncates the stream.
+        """
         ...
 
 
 MEMBER_PREFIX: Final = "metadata/"
-"""A column of this name and a JSON pointer's leg is that member, NULL where there is none."""
+"""The prefix of virtual columns that hold one metadata member, or NULL if the member is absent.
+
+The prefix is followed by the member's key, escaped as a JSON Pointer segment.
+"""
 TRIMMED_PREFIX: Final = "trimmed metadata/"
-"""The same without the spaces at its end, as text is compared."""
+"""Like `MEMBER_PREFIX`, but with trailing spaces removed from the value, as string comparison requires."""
 
 
 def member_column(leg: str) -> str:
+    """Return the name of the virtual column for a metadata key, given as a JSON Pointer segment."""
     return MEMBER_PREFIX + leg
 
 
 def is_member(column: str) -> bool:
+    """Return whether ``column`` is a virtual column that holds a metadata member."""
     return column.startswith((MEMBER_PREFIX, TRIMMED_PREFIX))

@@ -1,8 +1,9 @@
-"""Fills the column cache while no query runs, so that the first query finds its columns in memory.
+"""Fills the column cache in the background, so that a first query finds its columns in memory.
 
-What was asked for lately comes first, then the largest namespaces. It gives way to every query at once, rests
-while the store changes a lot, never drops what queries left, and stops where memory ends. Segments that have
-stood for a while are saved for the next process.
+The builder reads recently queried namespaces first, then the largest ones. It pauses as soon as a query
+starts and slows down while the store is being written to. It never evicts segments that queries cached, and
+it stops when its share of the cache is full. Segments that have been unchanged for a while are saved to disk
+for the next SQL process.
 """
 
 from __future__ import annotations
@@ -31,28 +32,35 @@ _STATE: Final = "state"
 _STOP_TIMEOUT_S: Final = 1.0
 _FAILED_PAUSE_S: Final = 10.0
 _LOOK_S: Final = 0.01
-"""How often it looks whether queries run still."""
+"""The interval, in seconds, at which a paused builder checks whether queries are still running."""
 _RANGES_MAX: Final = 16
 _NAMESPACES_MAX: Final = 1_000
 _FREE_SHARE: Final = 10
-"""Columns are saved while one part of so many of the disk is free."""
+"""Segments are saved only while at least 1/N of the disk is free."""
 _PARTS_MAX: Final = 16
-"""Of all tasks, to know them by their states: so many parts are read at once."""
+"""The maximum number of chunks of tasks that one `SegmentBuilder.visit` loads into the state index."""
 _GROWN: Final = 2
-"""A namespace that nobody asks about is read again when it has so many times as many tasks."""
+"""The factor by which a namespace without recent queries must grow before it is read again."""
 
 _log = structlog.get_logger()
 
 
 @dataclass(slots=True, frozen=True)
 class BuilderSettings:
-    """``settled_s``: for how long a bucket was not written to. ``quiet_s``: how long after the last query.
+    """Tuning parameters of `SegmentBuilder`. All durations are in seconds.
 
-    ``rows_max``: of one visit, which pins files of the store. ``busy_changes_s``: written tasks a second from
-    which on only what was asked for is read. ``rest``: the share of time for others while the store changes.
-    ``patience_s``: how long it gives way to queries that do not end, before it reads one segment.
-    ``standing_s``: how long a segment stays as it is before it is saved. ``flush_s``: how often a store that
-    changes is flushed, so that the log reaches back to where the next process finds it.
+    Attributes:
+        settled_s: How long a time bucket must go without writes before it is read.
+        quiet_s: How long to wait after the last query before resuming work.
+        rows_max: The number of rows after which a visit stops. A visit pins files of the store.
+        busy_changes_s: The write rate, in tasks per second, above which only recently queried namespaces are
+            read.
+        rest: The fraction of time that the builder sleeps while the store is being written to.
+        patience_s: How long to wait for running queries before reading one segment anyway.
+        pause_s: How long to sleep after a visit that found no work.
+        standing_s: How long a segment must be unchanged before it is saved to disk.
+        flush_s: The interval between flushes of a store that is being written to. Flushing keeps the copy on
+            disk recent enough for the next process to catch up from the Raft log.
     """
 
     settled_s: float = 2.0
@@ -68,9 +76,13 @@ class BuilderSettings:
 
 @dataclass(slots=True, frozen=True)
 class _Pass:
-    """The last time that a namespace was read to the end: so many ``rows``.
+    """A record of the last time that the builder finished reading a namespace.
 
-    ``left_out``: some of it was being written.
+    Attributes:
+        began_s: When the pass started, in `time.monotonic` seconds.
+        columns: The columns that were read.
+        rows: The number of tasks in the namespace at that time.
+        left_out: Whether some time ranges were skipped because they were being written to.
     """
 
     began_s: float
@@ -80,20 +92,23 @@ class _Pass:
 
 
 class CopySource(Protocol):
-    """Keeps the current copy of the tasks open while it is read."""
+    """A provider of the current copy of the tasks, which it keeps open while a caller reads it."""
 
     def acquire(self) -> AbstractContextManager[CopyView]: ...
 
 
 class _GivingWay(QueryLimits):
-    """Holds the scan while queries run; ends it when its segments are of no use any more."""
+    """Limits for a background scan that pause it while queries run.
+
+    The scan is aborted if the cache is retired or the builder is stopped.
+    """
 
     def __init__(self, builder: SegmentBuilder, cache: SegmentCache) -> None:
         super().__init__()
         self._builder = builder
         self._cache = cache
         self.patience_s = builder.settings.patience_s
-        """For how long it goes on to give way. What a scan pins must not be pinned for ever."""
+        """The remaining time, in seconds, that the scan may pause. This bounds how long it pins files."""
 
     def check(self, rows: int) -> None:
         self.scanned_rows += rows
@@ -104,7 +119,11 @@ class _GivingWay(QueryLimits):
 
 
 class SegmentBuilder:
-    """Runs in a thread of its own, from `start` to `stop`; `visit` is one slice of its work."""
+    """A background worker that fills the column cache and the state index.
+
+    It runs in a dedicated thread between `start` and `stop`. Each call of `visit` does one bounded unit of
+    work.
+    """
 
     def __init__(
         self, copy: CopySource, extractors: ExtractorSource, settings: BuilderSettings | None = None
@@ -118,7 +137,7 @@ class SegmentBuilder:
         self._cache: SegmentCache | None = None
         self._passes: dict[str, _Pass] = {}
         self._sizes: dict[str, int] = {}
-        """Tasks of the largest namespaces, the largest first, after so many changes."""
+        """The task counts of the largest namespaces, largest first, as of change number `_sized_at`."""
         self._sized_at = -1
         self._changes = (0.0, 0)
         self._flushed = (time.monotonic(), 0)
@@ -133,19 +152,30 @@ class SegmentBuilder:
         self._thread.start()
 
     def stop(self) -> None:
-        """End within one slice, and wait for that a while."""
+        """Signal the background thread to stop, and wait up to one second for it to exit."""
         self._stopped.set()
         if self._thread is not None:
             self._thread.join(_STOP_TIMEOUT_S)
 
     def give_way(self, patience_s: float) -> float:
-        """Wait until no query has run for a while, or patience is over; what is left of it."""
+        """Wait until no query has run for `BuilderSettings.quiet_s`, or until the builder is stopped.
+
+        Args:
+            patience_s: The maximum time to wait, in seconds.
+
+        Returns:
+            The unused part of `patience_s`.
+        """
         while patience_s > 0 and self.turn.idle_s < self.settings.quiet_s and not self._stopped.wait(_LOOK_S):
             patience_s -= _LOOK_S
         return patience_s
 
     def visit(self) -> bool:
-        """Save some of what has stood, or read some of what is missing; whether there was any."""
+        """Do one unit of background work: load the state index, save segments or prefetch columns.
+
+        Returns:
+            True if there was work to do, so that the caller should call again soon.
+        """
         try:
             with self._copy.acquire() as view:
                 cache = view.segments
@@ -169,7 +199,7 @@ class SegmentBuilder:
             try:
                 worked = self.visit()
             except Exception as error:
-                # Only reading ahead has failed: queries read the store themselves.
+                # Only prefetching failed. Queries still work because they can read the store directly.
                 _log.warning("segments_not_read", reason=f"{type(error).__name__}: {error}")
                 worked = False
                 self._stopped.wait(_FAILED_PAUSE_S)
@@ -180,7 +210,7 @@ class SegmentBuilder:
                 self._stopped.wait(took_s * self.settings.rest / (1 - self.settings.rest))
 
     def _save(self, store: Store, cache: SegmentCache) -> bool:
-        """Whether there was anything to save."""
+        """Save unchanged segments to disk and flush the store if needed. Return True if any were saved."""
         disk = shutil.disk_usage(store.path)
         if disk.free < disk.total // _FREE_SHARE:
             return False
@@ -192,7 +222,10 @@ class SegmentBuilder:
         return rows > 0
 
     def _read_ahead(self, store: Store, cache: SegmentCache) -> bool:
-        """Read some of one namespace, if it lacks any: of those asked about lately, then of the largest."""
+        """Prefetch part of one namespace, and return True if there was anything to read.
+
+        Recently queried namespaces are tried first, then the largest ones.
+        """
         self._measure(cache)
         busy = self._rate > self.settings.busy_changes_s
         if self._sized_at != cache.changes and not busy:
@@ -209,7 +242,10 @@ class SegmentBuilder:
         return False
 
     def _read(self, store: Store, cache: SegmentCache, name: str, *, asked: bool) -> bool:
-        """Whether there was anything to read."""
+        """Prefetch uncached columns of the namespace `name`, and return True if a scan was needed.
+
+        `asked` is True if the namespace was queried recently.
+        """
         began_s, rows, space = time.monotonic(), self._sizes.get(name, 0), namespace_part(name.encode())
         settled_s = began_s - self.settings.settled_s
         columns = tuple(dict.fromkeys((_STATE, *filter(is_narrow, cache.accesses.columns(space)))))
@@ -237,7 +273,7 @@ class SegmentBuilder:
         return True
 
     def _measure(self, cache: SegmentCache) -> None:
-        """How much the store changes, by the second."""
+        """Update the estimated write rate of the store, in tasks per second, at most once per second."""
         now_s = time.monotonic()
         since_s, changes = self._changes
         if now_s - since_s >= 1:
@@ -246,7 +282,10 @@ class SegmentBuilder:
 
 
 def _settled(namespace: str, unsettled: list[tuple[int, int]]) -> tuple[TimeRange, ...]:
-    """All times but the unsettled ones, which are ordered; of very many ranges the latest."""
+    """Return the time ranges of `namespace` that are outside the sorted `unsettled` intervals.
+
+    Only the latest `_RANGES_MAX` ranges are returned.
+    """
     ranges = []
     at_us = INSTANT_MIN
     for from_us, to_us in (*unsettled, (INSTANT_MAX, INSTANT_MAX)):
@@ -257,7 +296,7 @@ def _settled(namespace: str, unsettled: list[tuple[int, int]]) -> tuple[TimeRang
 
 
 class QueryActivity:
-    """Tells for how long no query has run."""
+    """A tracker of running queries that reports how long the process has been idle."""
 
     def __init__(self) -> None:
         self._running: set[object] = set()
@@ -265,7 +304,7 @@ class QueryActivity:
 
     @contextmanager
     def query(self) -> Iterator[None]:
-        """A query runs inside."""
+        """Mark a query as running for the duration of the `with` block."""
         one = object()
         self._running.add(one)
         try:
@@ -276,4 +315,5 @@ class QueryActivity:
 
     @property
     def idle_s(self) -> float:
+        """The time since the last query finished, in seconds, or 0 while a query is running."""
         return 0.0 if self._running else time.monotonic() - self._ended_s

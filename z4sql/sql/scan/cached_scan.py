@@ -1,6 +1,10 @@
 """Scans tasks through the column cache, and adds the segments that it reads to the cache.
 
 A range is divided into pieces that cached segments cover and pieces that must be read from the store.
+
+A *key suffix* is the last 16 bytes of a task's key: its `deliver_at` and its sequence number. A *member* is
+one key of a task's JSON metadata, exposed as a column. A *needle* is a byte string that must occur in the
+stored metadata, and acts as a pre-filter on one member.
 """
 
 from __future__ import annotations
@@ -66,10 +70,10 @@ from z4sql.tasks.table import decoded_counts
 
 _GROWTH: Final = 4
 _PICKED_SHARE: Final = 32
-"""Rows are picked one by one when they are fewer than all divided by this."""
+"""Matching rows are fetched individually if they are at most 1/N of the rows in the range."""
 _READ_AT_ONCE: Final = 512
 _KEYS_AT_ONCE: Final = 2_048
-"""Rows between two looks at whether the scan shall go on."""
+"""The number of keys that a keys-only scan reads between two checks of the query limits."""
 _NO_LENGTHS: Final = np.empty(0, np.int64)
 _STATE: Final = "state"
 _UNITS: Final = frozenset({MINUTE, QUARTER_HOUR})
@@ -82,7 +86,11 @@ Items = Iterator[bytes] | Iterator[Item]
 
 
 def picks(request: ScanRequest) -> bool:
-    """Whether rows are wanted whole, and few of them: such a scan gives no members as columns."""
+    """Return True if the scan should select a few rows by a cached column and fetch their records.
+
+    This applies to ORDER BY ... LIMIT requests, and to metadata filters that need wide columns or start with
+    a small batch. Such a scan cannot return metadata members as columns.
+    """
     narrow = all(map(is_narrow, request.columns))
     few = not narrow or request.batch_rows < BATCH_ROWS_MAX
     return request.first is not None or (bool(request.needles) and few)
@@ -90,7 +98,10 @@ def picks(request: ScanRequest) -> bool:
 
 @dataclass(slots=True)
 class Known:
-    """A part of a range that a segment answers: rows ``[first, last)``, of which ``picked`` are wanted."""
+    """A piece of a range that a cached segment covers: rows ``[first, last)`` of `segment`.
+
+    If `picked` is set, only the segment rows with these indexes are needed.
+    """
 
     segment: Segment
     first: int
@@ -100,9 +111,13 @@ class Known:
 
 @dataclass(slots=True)
 class Unknown:
-    """A part of a range to be read from the store: ``segments`` that lack columns, or else a gap.
+    """A piece of a range, ``[lo, hi)``, that must be read from the store.
 
-    What is not ``kept`` is sifted by the needles before it is decoded.
+    Attributes:
+        segments: Cached segments that cover the piece but lack needed columns. Empty if nothing is cached.
+        kept: Whether to cache the rows. If not, records are filtered by the needles before they are decoded.
+        walk: The store iterator over the piece, once it is opened.
+        filling: The handle for adding the rows to the cache, if they are to be cached.
     """
 
     lo: bytes
@@ -115,9 +130,11 @@ class Unknown:
 
 @dataclass(slots=True)
 class ReadPart:
-    """Rows that were read together: all of ``[lo, hi)``, to be kept if there is a ``filling``.
+    """The key range ``[lo, hi)`` of rows that were read together, and how to cache them.
 
-    ``columns``: what is to be kept of them beside what was asked for.
+    Attributes:
+        filling: The handle for adding the rows to the cache, or None if they are not to be cached.
+        columns: Columns to cache in addition to those that the scan requested.
     """
 
     lo: bytes
@@ -131,7 +148,7 @@ Piece = Known | Unknown
 
 @dataclass(slots=True)
 class OpenedRange:
-    """One range, with all that is needed to read it as of one moment."""
+    """One range of a scan, with the segments, iterators and snapshot for a consistent read."""
 
     namespace: str
     pieces: list[Piece]
@@ -139,9 +156,12 @@ class OpenedRange:
 
 
 class Reading:
-    """One scan: its request, and what follows from it. ``ahead``: nobody waits for it.
+    """The state of one scan: its request, the columns that it needs and its current batch size.
 
-    ``clock``: as it was when the scan was opened. All instants are shown by it, whatever is set meanwhile.
+    Args:
+        clock: The cluster's clock adjustments at the start of the scan. All timestamps are converted with it,
+            even if the clock is adjusted during the scan.
+        ahead: True for a background prefetch, which no query is waiting for.
     """
 
     def __init__(
@@ -152,39 +172,45 @@ class Reading:
         self.clock = clock
         self.ahead = ahead
         self.size = max(1, min(request.batch_rows, settings.rows_max))
-        """Rows to be read next, at once."""
+        """The number of rows to read in the next batch."""
         self.first = FirstRows(request.first) if request.first is not None and not ahead else None
         self.picks = not ahead and picks(request)
-        """Of the segments, only what the needles or the order tell of is needed and kept."""
+        """Whether rows are selected by filter or sort columns, so that only these columns are cached."""
         self.needles = [NeedleMember.of(needle) for needle in request.needles]
         self.filters = list(dict.fromkeys(needle.column for needle in self.needles)) if self.picks else []
         if request.first is not None and self.first is not None:
             self.filters = [request.first.column]
         stored = dict.fromkeys(map(stored_column, request.columns))
         self.kept = [name for name in stored if name not in KEY_COLUMNS]
-        """Columns that a segment must have, when rows are not picked; those of keys follow from places."""
+        """The columns that a segment must have if `picks` is False. Key columns come from key suffixes."""
         units = [name for name in request.columns if name in _UNITS]
         counts = ROWS in request.columns and "deliver_at" not in request.columns and len(units) < 2
         self.counting = Counting(tuple(self.kept), *units) if counts and not self.picks else None
-        """How rows are told apart, where they need not come one by one."""
+        """The grouping by which rows are counted, or None if the query needs individual rows."""
         self.tally: Tally = {}
-        """Of the rows of the present range, as far as they are counted."""
+        """The row counts per group that have been collected for the current range."""
         self.keys_only = not self.picks and not self.kept
         self.needed = self.filters if self.picks else self.kept
         self.read = self.needed if self.keys_only or _STATE in self.needed else [*self.needed, _STATE]
-        """Columns that are made of what is read: the state comes with every record, and takes one byte."""
+        """The columns to decode from records. The state is always included, as it takes only one byte."""
 
     def grow(self, found: Found) -> None:
-        """Read more at once next time, as far as it fits."""
+        """Adjust the size of the next batch after reading `found`, within the row and byte limits."""
         self.size = min(max(found.rows, self.size) * _GROWTH, self.settings.rows_max)
         if found.read_bytes > BATCH_BYTES // _GROWTH:
             self.size = max(1, min(self.size, BATCH_BYTES * found.rows // found.read_bytes))
 
     def answered_by(self, segment: Segment) -> bool:
+        """Return True if `segment` has every column that this scan needs from the cache."""
         return all(name in segment.columns for name in self.needed)
 
     def picked_of(self, ranged: Sequence[tuple[Segment, int, int]]) -> dict[Segment, NDArray[np.int64]]:
-        """As `picked`, of parts ``(segment, first, last)`` of the segments that have what it takes."""
+        """Return the indexes of the candidate rows in each segment, as `picked` does for one segment.
+
+        Args:
+            ranged: Tuples ``(segment, first, last)`` of row ranges. Segments that lack a needed column are
+                omitted from the result.
+        """
         known = [one for one in ranged if self.answered_by(one[0])]
         if self.first is None:
             return {one: self.picked(one.columns, first, last) for one, first, last in known}
@@ -199,7 +225,11 @@ class Reading:
         }
 
     def picked(self, columns: Mapping[str, pa.Array], first: int, last: int) -> NDArray[np.int64]:
-        """Rows of ``[first, last)`` in which every needle may be, or that may be among the first."""
+        """Return the indexes of the rows in ``[first, last)`` that may be part of the result.
+
+        For ORDER BY ... LIMIT, these are the rows that sort first. Otherwise they are the rows that match
+        every metadata filter.
+        """
         if self.first is not None:
             (name,) = self.filters
             return self.first.pick_alone(columns[name].slice(first, last - first)) + first
@@ -224,10 +254,14 @@ class Reading:
 
 
 class Found:
-    """Rows that were read at once, in the order of keys. ``limits`` may stop or pause the scan.
+    """A batch of up to `count` rows read from a store iterator, held in ascending key order.
 
-    ``places``: the last 16 bytes of keys, joined; ``records``: unless keys suffice. ``ended``: there were no
-    more to be read.
+    The constructor reads the rows and checks `limits`, which may abort or pause the scan.
+
+    Attributes:
+        places: The concatenated 16-byte key suffixes of the rows.
+        records: The concatenated records, or None if the batch is empty or only keys were read.
+        ended: Whether the iterator is exhausted.
     """
 
     __slots__ = ("ended", "places", "read_bytes", "records", "rows")
@@ -235,7 +269,7 @@ class Found:
     def __init__(self, reading: Reading, items: Items, count: int, limits: QueryLimits) -> None:
         self.rows = self.read_bytes = 0
         self.records: JoinedRecords | None = None
-        # Small parts are joined while they lie in the processor's cache.
+        # Concatenate small chunks while they are still in the CPU cache.
         at_once = _KEYS_AT_ONCE if reading.keys_only else _READ_AT_ONCE
         parts: list[tuple[bytes, bytes, NDArray[np.int64]]] = []
         self.ended = False
@@ -257,7 +291,10 @@ class Found:
             self.read_bytes = len(self.records.data)
 
     def picked(self, prefix: bytes, rows: Sequence[int]) -> list[Item]:
-        """Keys, which begin with ``prefix``, and records of some rows."""
+        """Return the key and record of each row whose index is in `rows`.
+
+        Each key is `prefix` followed by the row's key suffix.
+        """
         if self.records is None:
             return []
         data, ends = self.records.data, np.cumsum(self.records.lengths)
@@ -272,7 +309,10 @@ class Found:
 
 
 def _part(found: list[Item], *, keys_only: bool) -> tuple[bytes, bytes, NDArray[np.int64]]:
-    """Places and records, each joined, and the records' lengths; of keys only their places."""
+    """Return the concatenated key suffixes, the concatenated records and the record lengths.
+
+    With `keys_only`, `found` holds only keys, and the last two results are empty.
+    """
     if keys_only:
         return joined_places(cast("list[bytes]", found)), b"", _NO_LENGTHS
     records = list(map(_RECORD, found))
@@ -281,13 +321,17 @@ def _part(found: list[Item], *, keys_only: bool) -> tuple[bytes, bytes, NDArray[
 
 
 def pieces(reading: Reading, segments: list[Segment], lo: bytes, hi: bytes) -> list[Piece]:
-    """``[lo, hi)`` as what is known and what is not."""
+    """Split the key range ``[lo, hi)`` into cached (`Known`) and uncached (`Unknown`) pieces.
+
+    Args:
+        segments: The cached segments that overlap the range, in key order.
+    """
     ranged = [(segment, segment.position(lo), segment.position(hi)) for segment in segments]
     picked = reading.picked_of(ranged) if reading.picks else {}
     rows = sum(last - first for segment, first, last in ranged if segment in picked)
     hits = sum(map(len, picked.values()))
     if hits > max(rows // _PICKED_SHARE, reading.settings.picked_rows_max):
-        # So many are read faster in a row, and what is known already need not be kept again.
+        # With this many matches a sequential read is faster, and the columns are already cached.
         return [Unknown(lo, hi, [], kept=False)]
     found: list[Piece] = []
     at = lo
@@ -308,7 +352,11 @@ def pieces(reading: Reading, segments: list[Segment], lo: bytes, hi: bytes) -> l
 
 
 def unknown_whole(reading: Reading, segments: list[Segment], lo: bytes, hi: bytes) -> list[Piece]:
-    """What of ``[lo, hi)`` is not known, without segments that reach beyond: these cannot be made whole."""
+    """Return the pieces of ``[lo, hi)`` that a prefetch must read from the store.
+
+    Segments that extend beyond the range are skipped, because a partial read cannot add columns to them. They
+    are also removed from `segments`.
+    """
     if segments and segments[0].lo < lo:
         lo = segments.pop(0).hi
     if segments and segments[-1].hi > hi:
@@ -320,26 +368,27 @@ def unknown_whole(reading: Reading, segments: list[Segment], lo: bytes, hi: byte
 
 # Scans through the cache.
 #
-# Where the segments have all columns that are asked for, nothing is read from the store. Queries that pick
-# few whole rows by a member of the metadata find them in that member's column, and read only those. Who asks
-# for rows by a member for the first time gets them from the records, of which only those are decoded that
-# have it: to keep columns pays when they are asked for again (or `read_ahead`).
+# If the segments have all requested columns, nothing is read from the store. A query that selects a few whole
+# rows by a metadata member finds them in that member's column and fetches only those records. The first query
+# that filters by a member reads the store and decodes only the matching records, because caching the column
+# pays off only if it is queried again (or is prefetched by `read_ahead`).
 #
-# Who only tells states apart, in nearly all of a namespace, needs no rows: the store counts them (`_tally`).
+# A query that only counts tasks by state over nearly a whole namespace uses the store's counters instead of
+# reading the rows (see `_tally`).
 
 _WALKS_MAX: Final = 48
-"""Iterators open at once; ranges with more gaps than that are read as if nothing was cached."""
+"""The maximum number of open iterators per range. A query that needs more reads the whole range."""
 _RANGES_MAX: Final = 16
-"""Segments of so many ranges are used and kept."""
+"""The maximum number of ranges per scan that use the cache. Further ranges are read from the store."""
 _PICKED_AT_ONCE: Final = 1_024
 _OUTSIDE_MAX: Final = 1_024
 _OUTSIDE_FEW: Final = 32
 
 _UNCACHED: Final = frozenset({"payload", "events"})
 _BESIDE_MAX: Final = 4
-"""So many members are kept that nobody asked for yet,"""
+"""The maximum number of metadata members to cache speculatively, before any query requests them."""
 _REPEATED: Final = 2
-"""if each of their values stands in so many rows, on average."""
+"""A member is cached speculatively only if its values occur in at least N rows each, on average."""
 _PLAIN_KEY: Final = re.compile(r"\w+")
 _NAME_TYPE: Final = pa.dictionary(pa.int8(), pa.string())
 _BY_STATE: Final = Counting((_STATE,))
@@ -347,7 +396,7 @@ _ZEROS: Final = pa.array(np.zeros(BATCH_ROWS_MAX, np.int8))
 
 
 class CachedSource(TaskSource):
-    """A `TableSource` that also gives members of the metadata as columns."""
+    """A `TableSource` for tasks that uses the column cache and can return metadata members as columns."""
 
     def __init__(
         self, store: Store, limits: QueryLimits | None, cache: SegmentCache, extractors: ExtractorSource
@@ -361,14 +410,21 @@ class CachedSource(TaskSource):
 
     @staticmethod
     def serves(request: ScanRequest) -> bool:
-        """Whether segments can be of use."""
+        """Return True if the column cache can speed up `request`."""
         if request.ids is not None or (request.first is not None and request.first.is_by_time):
-            return False  # the store finds these rows at once
+            return False  # The store finds these rows directly by key.
         picks = bool(request.needles) or request.first is not None
         return picks or _UNCACHED.isdisjoint(request.columns)
 
     def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
-        """As `TaskSource`. Where narrow columns suffice, rows may come unfiltered."""
+        """Return the requested rows as Arrow batches, using and filling the column cache.
+
+        If the request needs only narrow columns, the batches may include rows that do not match its metadata
+        filters.
+
+        Raises:
+            SqlError: If a query limit is reached or the store cannot be read.
+        """
         ranges = request.ranges[::-1] if request.descending else request.ranges
         first, others = ranges[:_RANGES_MAX], ranges[_RANGES_MAX:]
         with self.errors_told(), self._cache.reading():
@@ -382,7 +438,11 @@ class CachedSource(TaskSource):
         return self.told(self._batches_of(reading, chain(opened, later), counted))
 
     def count(self, request: ScanRequest) -> int:
-        """As `TaskSource.count`. :raises SqlError: as `scan`."""
+        """Return the number of tasks in the request's ranges, using counters and the cache if possible.
+
+        Raises:
+            SqlError: If a query limit is reached or the store cannot be read.
+        """
         if len(request.ranges) > _RANGES_MAX:
             return super().count(request)
         total: int = 0
@@ -400,8 +460,10 @@ class CachedSource(TaskSource):
         return total
 
     def _tally(self, one: TimeRange) -> Tally | None:
-        """How many tasks of a range are in each state, if it has nearly all of its namespace: the store
-        counts these. Else None."""
+        """Return the number of tasks per state in a range, computed from the namespace's counters.
+
+        The tasks outside the range are read and subtracted. Return None if there are too many of them.
+        """
         lo, hi = task_bounds(one.namespace, one.from_us, one.to_us)
         first, last = task_bounds(one.namespace, INSTANT_MIN, INSTANT_MAX + 1)
         space = namespace_part(one.namespace.encode())
@@ -413,7 +475,7 @@ class CachedSource(TaskSource):
                 few += [record[STATE_AT] for _, record in islice(outside, _OUTSIDE_MAX)]
             states += bytes(few)
             if len(few) == _OUTSIDE_FEW or len(states) > _OUTSIDE_MAX:
-                # There is more outside than was looked at.
+                # Some tasks outside the range were not read, so the counters cannot be corrected.
                 return None
         self._limits.check(len(states))
         self._cache.accesses.note(space, ())
@@ -422,12 +484,15 @@ class CachedSource(TaskSource):
         return {state: count for state, count in found.items() if count}
 
     def _has_many(self, lo: bytes, hi: bytes) -> bool:
-        """Whether to count what lies outside may be less work than to read what lies inside."""
+        """Return True if the key range ``[lo, hi)`` holds at least `_OUTSIDE_MAX` tasks.
+
+        In that case, counting the tasks outside the range may be cheaper than reading those inside.
+        """
         keys = self._store.keys(lo, hi)
         return len(list(islice(keys, _OUTSIDE_MAX))) == _OUTSIDE_MAX
 
     def _counted(self, reading: Reading, namespace: str, tally: Tally) -> pa.RecordBatch:
-        """One row for each kind of ``tally``."""
+        """Return a batch with one row per group in `tally`, with the group's size in the `ROWS` column."""
         assert reading.counting is not None
         names = (*filter(None, (reading.counting.unit,)), *reading.counting.columns)
         cells = dict(zip(names, zip(*tally, strict=True), strict=True))
@@ -445,9 +510,12 @@ class CachedSource(TaskSource):
     def read_ahead(
         self, ranges: tuple[TimeRange, ...], columns: tuple[str, ...]
     ) -> Generator[int, None, None]:
-        """Keep these columns of what is not kept yet, the latest tasks first; rows read, by and by.
+        """Load `columns` into the cache for the uncached parts of `ranges`, latest tasks first.
 
-        With members of metadata beside them that may be asked for.
+        Metadata members that later queries are likely to request are cached as well.
+
+        Yields:
+            The number of rows in each batch that was read.
         """
         request = ScanRequest(ranges, columns, descending=True)
         with self.errors_told(), self._cache.reading():
@@ -477,7 +545,7 @@ class CachedSource(TaskSource):
         return OpenedRange(one.namespace, found, self._store.snapshot() if picks else None)
 
     def _pieces(self, reading: Reading, space: bytes, lo: bytes, hi: bytes) -> list[Piece]:
-        """Parts of a range in the order of the scan."""
+        """Return the cached and uncached pieces of the key range ``[lo, hi)``, in scan order."""
         segments = self._cache.find(space, lo, hi, used=not reading.ahead)
         if reading.ahead:
             return unknown_whole(reading, segments, lo, hi)[: -_WALKS_MAX - 1 : -1]
@@ -494,7 +562,10 @@ class CachedSource(TaskSource):
     def _batches_of(
         self, reading: Reading, opened: Iterable[OpenedRange], counted: Sequence[tuple[str, Tally]] = ()
     ) -> Generator[pa.RecordBatch, None, None]:
-        """``counted``: what is known of other ranges, by namespace."""
+        """Yield the batches of a scan, first for the precomputed counts and then for the opened ranges.
+
+        `counted` holds a namespace and its row counts for each range that does not need to be read.
+        """
         for namespace, tally in counted:
             yield self._counted(reading, namespace, tally)
         for one in opened:
@@ -539,7 +610,7 @@ class CachedSource(TaskSource):
     def _picked(
         self, reading: Reading, opened: OpenedRange, piece: Known, rows: NDArray[np.int64]
     ) -> Iterator[Item]:
-        """Whole rows, as they were when the scan was opened."""
+        """Yield the key and record of the given segment rows, from the snapshot taken at scan start."""
         self._limits.check(piece.last - piece.first)
         self._cache.rows_found += piece.last - piece.first
         prefix = TASK + namespace_part(opened.namespace.encode())
@@ -557,7 +628,7 @@ class CachedSource(TaskSource):
         assert piece.walk is not None
         try:
             if reading.needles and piece.filling is None:
-                # What is not to be kept need not even be decoded.
+                # These rows will not be cached, so only the matching records need to be decoded.
                 for found in self.parts(reading.request, piece.walk):
                     yield from self._sifted(reading, namespace, found)
                 return
@@ -579,13 +650,13 @@ class CachedSource(TaskSource):
         items: Items,
         segment: Segment,
     ) -> Generator[pa.RecordBatch, None, None]:
-        """The rows of a segment that lacks columns."""
+        """Read the rows of a segment that lacks needed columns from the store, and yield them as batches."""
         lo, hi = max(segment.lo, piece.lo), min(segment.hi, piece.hi)
         left = segment.position(hi) - segment.position(lo)
         while left:
             found = Found(reading, items, min(left, reading.size), self._limits)
             require(found.rows > 0, "a segment that was not changed holds what is stored")
-            # What is known of the segment outside of the range may change unnoticed by this scan.
+            # Cache only a complete segment. This scan does not track writes to rows outside its range.
             whole = found.rows == segment.rows and (lo, hi) == (segment.lo, segment.hi)
             left -= found.rows
             part = ReadPart(segment.lo, segment.hi, piece.filling if whole else None)
@@ -623,7 +694,7 @@ class CachedSource(TaskSource):
     def _taken(
         self, reading: Reading, namespace: str, found: Found, part: ReadPart
     ) -> Generator[pa.RecordBatch, None, None]:
-        """What was read of a part: kept, and given on."""
+        """Decode the rows in `found`, cache them if `part` allows it, and yield the requested batches."""
         self._limits.check(found.rows)
         reading.grow(found)
         if found.records is None and not reading.keys_only:
@@ -645,7 +716,7 @@ class CachedSource(TaskSource):
     def _sifted(
         self, reading: Reading, namespace: str, items: list[Item]
     ) -> Generator[pa.RecordBatch, None, None]:
-        """Rows that have all needles."""
+        """Yield batches for records that have passed the metadata pre-filter, without caching them."""
         if reading.picks:
             yield from self._batches(reading.request, namespace, items, reading.clock)
             return
@@ -660,7 +731,10 @@ class CachedSource(TaskSource):
     def _given(
         self, reading: Reading, namespace: str, places: bytes, columns: Mapping[str, pa.Array]
     ) -> Generator[pa.RecordBatch, None, None]:
-        """Rows with the columns that the scan asks for, in its order; those that can be counted, are."""
+        """Yield the rows as a batch with the requested columns, in scan order.
+
+        If the scan only counts rows and these can be grouped, add them to `reading.tally` and yield nothing.
+        """
         if reading.counting is not None:
             tally = reading.counting.of(instants(places), columns)
             if tally is not None:
@@ -688,7 +762,11 @@ class CachedSource(TaskSource):
     def _columns(
         self, reading: Reading, rows: Rows, also: Sequence[str] = (), *, kept: bool
     ) -> dict[str, pa.Array]:
-        """The columns that are wanted; if they are to be kept, also what comes cheaply with them."""
+        """Decode the columns that the scan needs, and those in `also`, from `rows`.
+
+        If the rows will be cached (`kept`), other metadata members with few distinct values may be included,
+        since they cost little to extract at the same time.
+        """
         wanted = dict.fromkeys((*reading.read, *also))
         columns = {
             name: rows.states if name == "state" else rows.column(name)
@@ -716,8 +794,11 @@ class CachedSource(TaskSource):
             return extractor.members(metadata, legs)
 
     def _beside(self, metadata: pa.Array, members: Sequence[str]) -> list[str]:
-        """Other members of the same documents: a dashboard's next panel asks for them, and reading is most
-        of the work."""
+        """Return the column names of other metadata members that are worth caching along with `members`.
+
+        The names come from a sample of the documents. A dashboard's next panel is likely to query them, and
+        most of the cost is in reading the records, which is already done.
+        """
         if len(metadata) < self._cache.settings.kept_rows_min or not self._cache.has_room:
             return []
         sample = (metadata[at].as_py() for at in (0, len(metadata) // 2, len(metadata) - 1))
@@ -756,7 +837,7 @@ def _name_column(namespace: str, count: int) -> pa.Array:
 
 
 def _reversed(batch: pa.RecordBatch) -> pa.RecordBatch:
-    """The rows from last to first."""
+    """Return `batch` with its rows in reverse order."""
     order = pa.array(np.arange(batch.num_rows - 1, -1, -1))
     arrays = []
     for column in batch.columns:

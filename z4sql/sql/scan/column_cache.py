@@ -1,9 +1,14 @@
-"""Column cache: decoded columns of tasks in memory, for as long as the tasks do not change.
+"""The column cache, which holds decoded task columns in memory until the tasks change.
 
-A *segment* is a stretch of one namespace in key order that was read by one scan, as of one moment, with the
-columns that queries asked for. Whatever is written to a place inside it drops it, so that what is here is
-always what the store holds (`SegmentCache.changing`). The segments used last stay, others make room. Those
-that stand for a while are saved in the store as well, for the next process (`SegmentCache.save`).
+A *segment* is a contiguous key range of one namespace, read at a single point in time, with the columns that
+queries requested. Any write inside the range invalidates the segment, so the cache always matches the store
+(see `SegmentCache.changing`). When the cache is full, the least recently used segments are evicted. Segments
+that stay unchanged for a while are also saved in the store for the next SQL process (see
+`SegmentCache.save`).
+
+In this module, `space` is a namespace name as it is encoded in keys. A *key suffix* is the last 16 bytes of a
+task's key: its `deliver_at` and its sequence number. A *bucket* is a 71-minute interval of `deliver_at` in
+one namespace, and is the unit in which recent writes are tracked.
 
 `AccessStatistics` records which columns are worth caching, and `Dependencies` reports whether a cached result
 is still valid. `z4sql.sql.scan.cached_scan` reads and fills the cache.
@@ -36,14 +41,17 @@ from z4sql.tasks.keys import BIAS, SUFFIX_BYTES, TIME_BYTES, namespace_part
 _REMEMBERED_MAX: Final = 512
 _COLUMNS_MAX: Final = 8
 OWNING_TYPES: Final = {pa.string_view(): pa.string(), pa.binary_view(): pa.binary()}
-"""Types of columns that point into records, and of those that hold their values."""
+"""A mapping from Arrow view types, which point into records, to the types that own their values."""
 _NOTHING: Final = ""
-"""Stands for a query that needs no column but those of keys."""
+"""The placeholder column name recorded for a query that needs only key columns."""
 _LATELY_S: Final = 900.0
 
 
 class AccessStatistics:
-    """Columns of namespaces (as they stand in keys), the latest last. Used from any thread."""
+    """A thread-safe record of the columns that recent queries requested from each namespace.
+
+    Namespaces are identified by their key encoding.
+    """
 
     def __init__(self, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._clock_s = clock_s
@@ -51,7 +59,7 @@ class AccessStatistics:
         self._times_s: OrderedDict[tuple[bytes, str], float] = OrderedDict()
 
     def note(self, space: bytes, columns: Collection[str]) -> bool:
-        """Somebody asks for these columns; whether all of them were asked for before."""
+        """Record a request for `columns` of a namespace, and return True if all were requested before."""
         now_s = self._clock_s()
         with self._lock:
             known = all((space, name) in self._times_s for name in columns)
@@ -63,11 +71,11 @@ class AccessStatistics:
         return known
 
     def spaces(self) -> list[bytes]:
-        """Namespaces that somebody asked about lately, the latest first."""
+        """Return the key-encoded namespaces queried in the last 15 minutes, most recent first."""
         return list(dict.fromkeys(space for space, _ in self._lately()))
 
     def columns(self, space: bytes) -> list[str]:
-        """What was asked of one lately, the latest first; not more than a few."""
+        """Return up to `_COLUMNS_MAX` recently requested columns of a namespace, most recent first."""
         lately = (name for known, name in self._lately() if known == space and name != _NOTHING)
         return list(islice(lately, _COLUMNS_MAX))
 
@@ -78,30 +86,38 @@ class AccessStatistics:
 
 
 _SCAN_SHARE: Final = 2
-"""One scan may fill the budget only divided by this, so that it does not drop what it kept itself."""
+"""One scan may fill about 1/N of the cache, so that it does not evict its own segments."""
 _SPARE_SHARE: Final = 4
-"""Of the budget, what may be spent on guesses: one part of so many."""
+"""Columns are cached speculatively only while less than 1/N of the cache is in use."""
 _AHEAD_SHARE: Final = 2
-"""Of the budget, what may be read ahead of queries: one part of so many."""
+"""Rows are prefetched only while less than 1/N of the cache is in use."""
 _SEGMENT_BYTES: Final = 1_000
-"""About what a segment costs besides its rows."""
+"""The approximate memory overhead of a segment, in bytes, excluding its rows."""
 _BUCKET_BYTES: Final = 4
-"""Of a place's time: those of one bucket, of 2**32 us (71 minutes), are alike in them."""
+"""The number of leading timestamp bytes that identify a bucket, which spans 2**32 us (71 minutes)."""
 _TALLIES_MAX: Final = 4
-"""Kept with a segment; each takes less memory than a column."""
+"""The maximum number of grouped row counts cached per segment. Each is smaller than a column."""
 _CHANGED_MAX: Final = 4_096
 _PAUSE_S: Final = 0.0001
 _LOOKED_AT_MAX: Final = 64
-"""Of the buckets that were written to last: answers are worth no longer search than their rows are."""
+"""The maximum number of recently written buckets to examine when validating a cached result.
+
+A longer search would cost more than the cached result saves.
+"""
 
 
 @dataclass(slots=True, frozen=True)
 class SegmentSettings:
-    """``bytes_max``: for all segments of one copy. ``rows_max``: of one segment.
+    """Size limits of the column cache.
 
-    ``small_rows``: a segment of fewer is joined with what is read next to it, so that there are never many.
-    ``kept_rows_min``: a range of fewer rows is read as fast as it is looked up.
-    ``picked_rows_max``: so many rows are picked one by one, or a 32nd of all; more are read in a row.
+    Attributes:
+        bytes_max: The memory budget, in bytes, for all segments of one copy of the tasks.
+        rows_max: The maximum number of rows in a segment.
+        small_rows: A segment with fewer rows is merged with adjacent rows, to keep the number of segments
+            low.
+        kept_rows_min: A range with fewer rows is not cached, because reading it is as fast as a cache lookup.
+        picked_rows_max: The maximum number of matching rows to fetch individually, or 1/32 of all rows if
+            that is more. With more matches, the range is read sequentially.
     """
 
     bytes_max: int = 256 << 20
@@ -113,10 +129,15 @@ class SegmentSettings:
 
 @dataclass(slots=True, eq=False)
 class Segment:
-    """Tasks of ``space`` (a namespace as in keys) whose places lie in ``[lo, hi)``: all of them.
+    """The cached columns of all tasks of one namespace whose key suffixes are in ``[lo, hi)``.
 
-    Bounds are compared with the last 16 bytes of keys, and may be shorter or longer. ``places``: those
-    16 bytes of every task, joined. ``columns``: by name; rows in the order of keys.
+    Attributes:
+        space: The namespace, as it is encoded in keys.
+        lo: The inclusive lower bound. Bounds are compared with 16-byte key suffixes but may have any length.
+        hi: The exclusive upper bound.
+        places: The concatenated 16-byte key suffixes of the tasks.
+        columns: The columns by name, with rows in key order.
+        held_bytes: The approximate memory usage, in bytes.
     """
 
     space: bytes
@@ -126,14 +147,17 @@ class Segment:
     columns: dict[str, pa.Array]
     held_bytes: int = 0
     saved: bytes | None = None
-    """The key of its row in the store."""
+    """The store key under which the segment is saved, or None if it is not saved."""
     unsaved_since_s: float | None = field(default_factory=time.monotonic)
-    """None: there is nothing to be saved."""
+    """When the segment was cached, in `time.monotonic` seconds, or None if it needs no saving."""
     _extremes: dict[str, Extremes] = field(default_factory=dict)
     _tallies: dict[Counting, Tally | None] = field(default_factory=dict)
 
     def tally(self, counting: Counting) -> Tally | None:
-        """Of all its rows; counted once."""
+        """Return the segment's row counts per group, or None if they cannot be grouped compactly.
+
+        The result is cached.
+        """
         if counting not in self._tallies:
             if len(self._tallies) == _TALLIES_MAX:
                 del self._tallies[next(iter(self._tallies))]
@@ -141,7 +165,7 @@ class Segment:
         return self._tallies[counting]
 
     def extremes(self, column: str) -> Extremes:
-        """Of one of its columns; found out once."""
+        """Return the minimum and maximum of `column` in this segment. The result is cached."""
         found = self._extremes.get(column)
         if found is None:
             found = self._extremes[column] = Extremes.of(self.columns[column])
@@ -152,11 +176,11 @@ class Segment:
         return len(self.places) // SUFFIX_BYTES
 
     def place(self, row: int) -> bytes:
-        """The last 16 bytes of the key of a row."""
+        """Return the 16-byte key suffix of the row with the given index."""
         return self.places[row * SUFFIX_BYTES : (row + 1) * SUFFIX_BYTES]
 
     def position(self, bound: bytes) -> int:
-        """How many rows lie before ``bound``."""
+        """Return the number of rows whose key suffix is less than `bound`."""
         if bound <= self.lo:
             return 0
         if bound >= self.hi:
@@ -166,7 +190,12 @@ class Segment:
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
 class Filling:
-    """A scan that may keep what it reads of ``[lo, hi)``; ``touched``: what changed there meanwhile."""
+    """A handle that lets a running scan cache rows of ``[lo, hi)`` and tracks concurrent writes.
+
+    Attributes:
+        touched: The key suffixes in the range that were written since the scan started.
+        kept_bytes: The number of bytes that the scan has added to the cache through this handle.
+    """
 
     space: bytes
     lo: bytes
@@ -174,18 +203,21 @@ class Filling:
     touched: list[bytes] = field(default_factory=list)
     kept_bytes: int = 0
     is_outdated: bool = False
-    """Instants are shown otherwise since."""
+    """Whether the cluster clock was adjusted during the scan, which invalidates its timestamps."""
 
 
 class _Change(NamedTuple):
-    """When it was made, and how many `SegmentCache.changes` there were with it."""
+    """The time of a write (`time.monotonic`) and the value of `SegmentCache.changes` after it."""
 
     at_s: float
     number: int
 
 
 class SegmentCache:
-    """Segments of one store. Used from any thread; `reading` and `changing` exclude each other."""
+    """A thread-safe LRU cache of decoded column segments for one store.
+
+    The `reading` and `changing` context managers are mutually exclusive.
+    """
 
     def __init__(
         self, settings: SegmentSettings | None = None, accesses: AccessStatistics | None = None
@@ -199,51 +231,60 @@ class SegmentCache:
         self._fillings: weakref.WeakSet[Filling] = weakref.WeakSet()
         self.held_bytes = 0
         self.rows_found = 0
-        """Rows that segments gave instead of the store, or were spared by them."""
+        """The total number of rows that scans served or filtered from the cache instead of the store."""
         self.changes = 0
-        """Tasks that were written since this was made."""
+        """The number of task writes and clock adjustments since this cache was created."""
         self.retired = False
         self.states = StateIndex()
-        """Used inside `reading`."""
+        """The index of tasks by state. Access it only inside `reading`."""
         self._saved: SavedColumns | None = None
         self._changed: dict[bytes, _Change] = {}
-        """When the tasks of a bucket were written last, by namespace and bucket; the latest comes last."""
+        """The latest write to each bucket, keyed by namespace and bucket, with the most recent last."""
         self._forgotten = 0
-        """What was written before this many ``changes`` is not in ``_changed`` any more."""
+        """The value of `changes` up to which writes may be missing from `_changed`."""
 
     def __len__(self) -> int:
         return len(self._used)
 
     @property
     def has_room(self) -> bool:
-        """Whether there is place for columns that may never be asked for."""
+        """Whether the cache has enough free memory for columns that no query has requested."""
         return self.held_bytes < self._bytes_max // _SPARE_SHARE
 
     @property
     def has_room_ahead(self) -> bool:
-        """Whether there is place for what no query has read yet, without dropping anything."""
+        """Whether the cache has enough free memory to prefetch rows without evicting anything."""
         return self.held_bytes < self._bytes_max // _AHEAD_SHARE
 
     @property
     def saves(self) -> bool:
-        """Whether segments outlive this process."""
+        """Whether segments are saved to disk for the next SQL process."""
         return self._saved is not None
 
     @property
     def segments(self) -> list[Segment]:
-        """All of them, the least recently used first."""
+        """A list of all cached segments, least recently used first."""
         with self._lock:
             return list(self._used)
 
     @contextmanager
     def reading(self) -> Iterator[None]:
-        """Nothing is written inside: what is found here and iterators opened here are of one moment."""
+        """Block writes to the store for the duration of the `with` block.
+
+        Segments found and store iterators opened inside the block all reflect the same point in time.
+        """
         with self._lock:
             yield
 
     @contextmanager
     def changing(self, places: Collection[bytes]) -> Iterator[None]:
-        """Write these tasks inside (a `ChangeObserver` of the machine)."""
+        """Invalidate cached data for the tasks that the caller writes inside the `with` block.
+
+        This is part of the `ChangeObserver` interface that the task state machine calls.
+
+        Args:
+            places: The keys of the tasks, without their first byte.
+        """
         with self._lock:
             if self._spaces or self._fillings:
                 self._touch(places)
@@ -262,20 +303,27 @@ class SegmentCache:
             yield
 
     def read_states(self, store: Store) -> bool:
-        """Let `states` read some more of this cache's store; whether there was any left."""
+        """Load the next chunk of `store` into the state index. Return False if it was already complete."""
         with self.reading():
             is_left = self.states.read(store)
         if is_left:
-            # The lock is given to whoever asks first: without a pause nothing is applied until the end.
+            # The lock is not fair. Without this pause, no entry would be applied until loading finishes.
             time.sleep(_PAUSE_S)
         return is_left
 
     def changed(self, records: Mapping[bytes, bytes | None]) -> None:
-        """What is written to these tasks (a `ChangeObserver` of the machine)."""
+        """Update the state index with newly written task records (part of `ChangeObserver`).
+
+        Args:
+            records: The new records by task key without its first byte. None marks a deleted task.
+        """
         self.states.changed(records)
 
     def clock_set(self) -> None:
-        """Every task may show other times (a `ChangeObserver` of the machine)."""
+        """Clear the cache after a cluster clock adjustment, which may change any task's timestamps.
+
+        This is part of the `ChangeObserver` interface that the task state machine calls.
+        """
         with self._lock:
             self.changes += 1
             self._forgotten = self.changes
@@ -284,7 +332,12 @@ class SegmentCache:
             self.clear()
 
     def changed_since(self, space: bytes, since_s: float) -> dict[tuple[int, int], float]:
-        """Buckets of time ``[from, to)`` (us) that were written to since, and when (`time.monotonic`)."""
+        """Return the buckets of a namespace that were written to at or after `since_s`.
+
+        Returns:
+            A mapping from each bucket's `deliver_at` range ``[from, to)``, in microseconds, to the
+            `time.monotonic` time of its latest write. It is sorted by range.
+        """
         with self._lock:
             found = [
                 (bucket, change.at_s)
@@ -294,9 +347,13 @@ class SegmentCache:
         return {_bucket_times(bucket): changed_s for bucket, changed_s in sorted(found)}
 
     def unchanged(self, ranges: Collection[tuple[bytes, int, int]], since: int) -> bool:
-        """Whether nothing was written to these spaces' times (us) since there were ``since`` `changes`.
+        """Return True if no task in `ranges` was written after `changes` had the value `since`.
 
-        False also where that would take long to find out.
+        The check is conservative. It also returns False if the write history is incomplete or too long to
+        search.
+
+        Args:
+            ranges: Tuples of a key-encoded namespace and a `deliver_at` range ``[from, to)`` in microseconds.
         """
         with self._lock:
             if self.retired or since < self._forgotten:
@@ -313,7 +370,14 @@ class SegmentCache:
             return True
 
     def keep_gaps(self, found: Mapping[bytes, Gap], since: int, farthest_us: int) -> None:
-        """Of namespaces, as they were when there were ``since`` `changes`."""
+        """Store in the state index the time ranges in which a view query found no waiting tasks.
+
+        Args:
+            found: The empty time range of each key-encoded namespace.
+            since: The value of `changes` when the search started. Namespaces written after that are skipped.
+            farthest_us: The distance from now of the query's farthest row, in microseconds. The next search
+                starts with twice this radius.
+        """
         with self._lock:
             self.states.due_within_us = min(2 * farthest_us, INSTANT_MAX)
             if since < self._forgotten:
@@ -323,7 +387,10 @@ class SegmentCache:
             self.states.gaps.update((space, gap) for space, gap in found.items() if space not in changed)
 
     def find(self, space: bytes, lo: bytes, hi: bytes, *, used: bool = True) -> list[Segment]:
-        """The segments that have a part in ``[lo, hi)``, in order; inside `reading`."""
+        """Return the segments of a namespace that overlap ``[lo, hi)``, in key order.
+
+        Call this inside `reading`. If `used` is True, the segments are marked as recently used.
+        """
         found = self._spaces.get(space)
         if found is None or lo >= hi:
             return []
@@ -333,7 +400,11 @@ class SegmentCache:
         return segments
 
     def fill(self, space: bytes, lo: bytes, hi: bytes) -> Filling:
-        """Begin to read ``[lo, hi)``, inside `reading`; the reader holds the result as long as it reads."""
+        """Start tracking writes to ``[lo, hi)``, and return the handle that `keep` requires.
+
+        Call this inside `reading`. The cache references the handle weakly, so the caller must hold it for the
+        duration of the scan.
+        """
         filling = Filling(space, lo, hi)
         self._fillings.add(filling)
         return filling
@@ -341,7 +412,15 @@ class SegmentCache:
     def keep(
         self, filling: Filling, lo: bytes, hi: bytes, places: bytes, columns: Mapping[str, pa.Array]
     ) -> None:
-        """Keep what a scan read of ``[lo, hi)``, unless it is not what the store holds any more."""
+        """Add the rows that a scan read from ``[lo, hi)`` to the cache.
+
+        Nothing is cached if the range changed during the scan or the scan has used up its share of the cache.
+
+        Args:
+            filling: The handle from `fill`, whose range must include ``[lo, hi)``.
+            places: The concatenated 16-byte key suffixes of the rows.
+            columns: The decoded columns, by name.
+        """
         require(filling.lo <= lo < hi <= filling.hi, "what is kept was watched while it was read")
         columns = {name: _own(column) for name, column in columns.items()}
         with self._lock:
@@ -366,9 +445,10 @@ class SegmentCache:
             self._make_room()
 
     def restore(self, store: Store) -> None:
-        """Begin with what an earlier process saved in the store of these segments; `save` there from now on.
+        """Load the segments that an earlier process saved in `store`, and enable `save` to that store.
 
-        :raises StorageError:
+        Raises:
+            StorageError: If the store cannot be read.
         """
         with self._lock:
             self._saved = SavedColumns(store)
@@ -380,9 +460,15 @@ class SegmentCache:
             self._make_room()
 
     def save(self, standing_s: float, rows_max: int) -> int:
-        """Save segments that have been as they are for so long, until they have ``rows_max`` rows.
+        """Save the segments that have been unchanged for `standing_s` seconds to the store.
 
-        Returns how many they have. :raises StorageError: not all of them are saved.
+        Small segments and wide columns are skipped. Saving stops once `rows_max` rows have been written.
+
+        Returns:
+            The number of rows saved.
+
+        Raises:
+            StorageError: If a write fails. Some segments may have been saved.
         """
         saved, rows = self._saved, 0
         if saved is None:
@@ -396,7 +482,7 @@ class SegmentCache:
                 data = saved.encoded(Stretch(segment.space, segment.lo, segment.hi, segment.places, columns))
                 with self._lock:
                     if self._saved is not saved or segment not in self._used:
-                        # It changed meanwhile.
+                        # The segment was evicted or invalidated while it was being encoded.
                         continue
                     segment.saved = saved.put(data)
                 rows += segment.rows
@@ -406,19 +492,22 @@ class SegmentCache:
         return rows
 
     def columns_beside(self, filling: Filling, lo: bytes, hi: bytes, rows: int) -> list[str] | None:
-        """Those that ``rows`` of ``[lo, hi)`` must have to be joined with a segment; None: there is none."""
+        """Return the columns that `rows` new rows in ``[lo, hi)`` need to merge with an adjacent segment.
+
+        Return None if there is no adjacent segment to merge with.
+        """
         with self._lock:
             space = self._spaces.get(filling.space)
             near = space.beside(lo, hi) if space is not None else ()
             return next((list(one.columns) for one in near if self._joins(one, rows)), None)
 
     def _joins(self, segment: Segment, rows: int) -> bool:
-        """Whether it is to be one with so many rows next to it."""
+        """Return True if `segment` should be merged with an adjacent range of `rows` rows."""
         small = min(segment.rows, rows) < self.settings.small_rows
         return small and segment.rows + rows <= self.settings.rows_max
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Evict all segments, and mark their saved copies for deletion."""
         with self._lock:
             for segment in self._used:
                 self._forget_row(segment)
@@ -427,7 +516,10 @@ class SegmentCache:
             self.held_bytes = 0
 
     def retire(self) -> None:
-        """Forget everything for good: another store takes the place of this one. What is saved stays."""
+        """Empty and permanently disable the cache because its store is being replaced.
+
+        Segments that were saved to disk are not deleted.
+        """
         with self._lock:
             self.retired = True
             self._saved = None
@@ -449,7 +541,7 @@ class SegmentCache:
     def _add(self, segment: Segment) -> None:
         columns = segment.columns.values()
         segment.held_bytes = _SEGMENT_BYTES + len(segment.places) + sum(map(_held_bytes, columns))
-        # A namespace goes with its last segment.
+        # The namespace's entry may be missing, because it is removed with its last segment.
         self._spaces.setdefault(segment.space, _Space()).add(segment)
         self._used[segment] = None
         self.held_bytes += segment.held_bytes
@@ -474,14 +566,17 @@ class SegmentCache:
 
 @dataclass(slots=True, frozen=True)
 class CopyView:
-    """What one query reads. ``store`` goes on being applied to: a scan is fixed at its first step."""
+    """The store and the column cache that one query reads.
+
+    Log entries continue to be applied to `store`. Each scan sees the state at the time that it starts.
+    """
 
     store: Store
     segments: SegmentCache
 
 
 class _Space:
-    """The segments of one namespace: disjoint, ordered; ``ends`` are their upper bounds."""
+    """The disjoint segments of one namespace in key order, with their upper bounds in `ends`."""
 
     __slots__ = ("ends", "segments")
 
@@ -490,6 +585,7 @@ class _Space:
         self.ends: list[bytes] = []
 
     def holding(self, suffix: bytes) -> Segment | None:
+        """Return the segment whose range contains the key suffix `suffix`, or None."""
         at = bisect_right(self.ends, suffix)
         if at < len(self.segments) and self.segments[at].lo <= suffix:
             return self.segments[at]
@@ -503,7 +599,7 @@ class _Space:
         return self.segments[first:last]
 
     def beside(self, lo: bytes, hi: bytes) -> list[Segment]:
-        """Those that end or begin where ``[lo, hi)`` does."""
+        """Return the segments adjacent to ``[lo, hi)``, which end at `lo` or start at `hi`."""
         at = bisect_left(self.ends, lo)
         return [one for one in self.segments[at : at + 2] if one.hi == lo or one.lo == hi]
 
@@ -519,14 +615,14 @@ class _Space:
 
 
 def _bucket_times(bucket: bytes) -> tuple[int, int]:
-    """The time ``[from, to)`` (us) of a bucket."""
+    """Return the `deliver_at` range ``[from, to)`` of a bucket, in microseconds."""
     shift = 8 * (TIME_BYTES - _BUCKET_BYTES)
     number = int.from_bytes(bucket[-_BUCKET_BYTES:], "big")
     return (number << shift) - BIAS, (number + 1 << shift) - BIAS
 
 
 def _own(column: pa.Array) -> pa.Array:
-    """The column without the records that its views point into."""
+    """Return `column` with its values copied if necessary, so that it does not pin whole records."""
     whole = OWNING_TYPES.get(column.type)
     return column if whole is None else column.cast(whole).cast(column.type)
 
@@ -534,7 +630,10 @@ def _own(column: pa.Array) -> pa.Array:
 def _joined(
     near: Segment, lo: bytes, hi: bytes, places: bytes, columns: Mapping[str, pa.Array]
 ) -> tuple[bytes, bytes, bytes, dict[str, pa.Array]]:
-    """``[lo, hi)`` and a segment that ends or begins there."""
+    """Merge the rows of ``[lo, hi)`` with the adjacent segment `near`.
+
+    Return the bounds, key suffixes and columns of the merged segment.
+    """
     is_first = near.hi == lo
     pairs = {name: (near.columns[name], column) for name, column in columns.items()}
     joined = {name: pa.concat_arrays(pair if is_first else pair[::-1]) for name, pair in pairs.items()}
@@ -549,8 +648,12 @@ def _held_bytes(column: pa.Array) -> int:
 
 @dataclass(slots=True, frozen=True, eq=False)
 class Dependencies:
-    """What a result was made of: the tasks of ``ranges`` as they were when ``segments`` had seen so many
-    ``changes``, or later.
+    """The task ranges from which a query result was computed, used to check that it is still valid.
+
+    Attributes:
+        ranges: The ranges that the query read.
+        segments: The column cache, which tracks writes.
+        changes: The value of `SegmentCache.changes` before the query started to read.
     """
 
     ranges: tuple[TimeRange, ...]
@@ -559,7 +662,7 @@ class Dependencies:
 
     @property
     def unchanged(self) -> bool:
-        """Whether these tasks are known to be as they were."""
+        """Whether it is certain that no task in `ranges` has changed since the result was computed."""
         spaces = [(namespace_part(one.namespace.encode()), one.from_us, one.to_us) for one in self.ranges]
         return self.segments.unchanged(spaces, self.changes)
 
@@ -573,5 +676,5 @@ _NARROW: Final = frozenset(
 
 
 def is_narrow(column: str) -> bool:
-    """Whether a column takes few bytes of memory in every row."""
+    """Return True if `column` takes only a few bytes per row, which makes it cheap to cache."""
     return stored_column(column) in _NARROW or is_member(column)

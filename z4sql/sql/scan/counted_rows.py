@@ -1,8 +1,8 @@
-"""Counts rows that are alike, so that GROUP BY over a segment of the column cache is worked out once.
+"""Pre-aggregates row counts, so that a GROUP BY over a cached segment is computed only once.
 
-A query that tells rows apart by few values (a state, a region, the hour) and otherwise only counts them asks
-for the column `ROWS`: then one row may stand for many. What each segment holds of them is kept with the
-segment, and a range that moved costs the two segments at its ends.
+A query that groups by a few distinct values (such as a state, a region or the hour) and only counts rows
+requests the column `ROWS`. One returned row may then represent many tasks. The counts are cached with each
+segment, so if a query's time range shifts, only the two segments at its ends must be counted again.
 """
 
 from __future__ import annotations
@@ -18,22 +18,36 @@ from numpy.typing import NDArray
 from z4sql.sql.planner.requests import UNITS_US
 
 Tally = dict[tuple[object, ...], int]
-"""How many rows have the same values: an instant, if time tells them apart, and those of stored columns."""
+"""The number of rows per group.
+
+A key holds the start of the time interval, if rows are grouped by time, followed by the column values.
+"""
 
 KINDS_MAX: Final = 512
-"""Of rows that differ: with more of them in a segment the rows themselves are as good."""
+"""The maximum number of groups per segment. With more, counting is no faster than returning rows."""
 _CODES_MAX: Final = 1 << 16
 
 
 @dataclass(slots=True, frozen=True)
 class Counting:
-    """``columns``: stored ones, by which rows are told apart; ``unit``: a name for deliver_at, or none."""
+    """The grouping by which a scan counts rows.
+
+    Attributes:
+        columns: The stored columns to group by.
+        unit: `MINUTE` or `QUARTER_HOUR` to group by that interval of `deliver_at` as well, or an empty
+            string.
+    """
 
     columns: tuple[str, ...]
     unit: str = ""
 
     def of(self, deliver_at_us: NDArray[np.int64], columns: Mapping[str, pa.Array]) -> Tally | None:
-        """None where the rows are of too many kinds."""
+        """Return the number of rows per group, or None if the rows cannot be grouped compactly.
+
+        Args:
+            deliver_at_us: The `deliver_at` of each row in microseconds, in ascending order.
+            columns: The columns of the same rows, by name.
+        """
         parts: list[_Part] = []
         if self.unit:
             if not len(deliver_at_us):
@@ -52,11 +66,11 @@ class Counting:
 
 
 _Part = tuple[NDArray[np.int64], Sequence[object]]
-"""A code for each row, and what the codes stand for."""
+"""A dictionary-encoded column: an integer code for each row, and the value of each code."""
 
 
 def _coded(column: pa.Array) -> _Part | None:
-    """None where there may be too many values."""
+    """Return `column` in dictionary-encoded form, or None if it may have too many distinct values."""
     if isinstance(column, pa.DictionaryArray):
         values = [*column.dictionary.to_pylist(), None]
         codes = column.indices.fill_null(len(values) - 1) if column.null_count else column.indices
@@ -81,7 +95,7 @@ def _counted(parts: Sequence[_Part], rows: int) -> Tally | None:
     found = np.flatnonzero(counts)
     if len(found) > KINDS_MAX:
         return None
-    # In the order in which they come: of what compares as the same, the first one is shown.
+    # Order the groups by first occurrence, because GROUP BY shows the first of the values that compare equal.
     first = np.empty(len(counts), np.int64)
     first[combined[::-1]] = np.arange(rows - 1, -1, -1)
     found = found[np.argsort(first[found])]
@@ -94,6 +108,6 @@ def _counted(parts: Sequence[_Part], rows: int) -> Tally | None:
 
 
 def add(total: Tally, more: Tally) -> None:
-    """Count the rows of ``more`` as well."""
+    """Add the row counts in `more` to `total`, in place."""
     for kind, rows in more.items():
         total[kind] = total.get(kind, 0) + rows

@@ -1,8 +1,8 @@
-"""ORDER BY one column LIMIT n over columns in memory: finds the rows that come first.
+"""Finds the top N rows for ``ORDER BY column LIMIT n`` in cached columns.
 
-First the segments are asked for their best values, but for those whose extremes say that they have none
-(`FirstRows.look`); then the rows that have these values are picked (`FirstRows.pick`). Whoever sorts gets
-them, or a few more, instead of all rows, and only of them the other columns are read.
+`FirstRows.look` collects the top values from the segments, and avoids scanning a segment if its minimum or
+maximum rules it out. `FirstRows.pick` then selects the rows with these values. The sort receives only these
+rows, or a few more, and the other columns are read only for them.
 """
 
 from __future__ import annotations
@@ -25,9 +25,15 @@ _NO_ROWS: Final = np.empty(0, np.int64)
 
 @dataclass(slots=True, frozen=True)
 class Extremes:
-    """Of a column: its least and greatest value (None where there is no value), and how many rows have them.
+    """The minimum and maximum of a column, with related statistics.
 
-    ``padded``: some of its texts end with a space, which does not count when they are compared.
+    Attributes:
+        least: The minimum, or None if the column has no non-NULL value.
+        greatest: The maximum, or None if the column has no non-NULL value.
+        least_rows: The number of rows that hold the minimum.
+        greatest_rows: The number of rows that hold the maximum.
+        nulls: The number of NULL rows.
+        padded: Whether any string has trailing spaces, which comparisons ignore.
     """
 
     least: Any
@@ -54,7 +60,10 @@ class Extremes:
 
 @dataclass(slots=True, frozen=True)
 class Part:
-    """Rows of one column that lie in memory; ``whole``: all that ``extremes`` tell of."""
+    """A slice of one cached column, with the minimum and maximum of the full column.
+
+    `whole` is True if the slice is the full column, so that `extremes` is exact for it.
+    """
 
     column: pa.Array
     extremes: Extremes
@@ -62,17 +71,20 @@ class Part:
 
 
 class FirstRows:
-    """The first rows by a column, NULL before all values. MySQL manual: Working with NULL Values."""
+    """A selector for the top N rows by one column.
+
+    NULL sorts before all other values. See "Working with NULL Values" in the MySQL manual.
+    """
 
     def __init__(self, order: OrderedBy) -> None:
         self._order = order
         self._best: list[Any] = []
-        """The first values, in order; as many as rows are wanted at most."""
+        """The top non-NULL values in sort order, at most as many as the requested number of rows."""
         self._ties = self._nulls = 0
-        """How many rows are still to be picked that have the last of the values, and that have none."""
+        """The numbers of rows still to be picked that equal the last top value, and that are NULL."""
 
     def look(self, parts: Sequence[Part]) -> None:
-        """Find the first values of all ``parts``, which are then to be picked from in the same order."""
+        """Find the top N values across `parts`. Then call `pick` for each part, in the same order."""
         count, descending = self._order.count, self._order.descending
         extremes = [
             [part.extremes.greatest] * part.extremes.greatest_rows
@@ -81,7 +93,7 @@ class FirstRows:
             for part in parts
             if part.whole
         ]
-        # So many rows are known to have one of these values: nobody looks at what comes behind them.
+        # These values are known to occur, so a part whose best value is not ahead of them needs no scan.
         known = sorted(chain.from_iterable(extremes), reverse=descending)[:count]
         found = []
         for part in parts:
@@ -102,7 +114,7 @@ class FirstRows:
         self._ties = self._best.count(self._best[-1]) if self._best else 0
 
     def pick(self, part: Part) -> NDArray[np.int64]:
-        """Positions of the rows of a part that are among the first, ascending."""
+        """Return the indexes of the rows in `part` that are among the top N, in ascending order."""
         found = []
         if self._nulls and part.extremes.nulls:
             found.append(_rows(part.column.is_null())[: self._nulls])
@@ -120,7 +132,7 @@ class FirstRows:
         return np.sort(np.concatenate(found)) if found else _NO_ROWS
 
     def pick_alone(self, column: pa.Array) -> NDArray[np.int64]:
-        """Positions of the first rows of ``column`` by itself, which no `look` has seen."""
+        """Return the indexes of the top N rows within `column` alone, independently of `look`."""
         part = Part(column, Extremes.of(column), whole=True)
         alone = FirstRows(self._order)
         alone.look([part])
@@ -134,7 +146,7 @@ class FirstRows:
 
 
 def _unpadded(column: pa.Array, extremes: Extremes) -> pa.Array:
-    """What compares like the column, byte by byte."""
+    """Return `column` without trailing spaces, so that a bytewise comparison gives the SQL order."""
     return trimmed(column) if extremes.padded else column
 
 
@@ -143,12 +155,12 @@ def _rows(mask: pa.Array) -> NDArray[np.int64]:
 
 
 def _first_values(column: pa.Array, count: int, *, descending: bool) -> list[Any]:
-    """The first values of the rows of ``column``, as often as they stand there."""
+    """Return the first `count` non-NULL values of `column` in sort order, including duplicates."""
     present = column.drop_null()
     if not isinstance(column, pa.DictionaryArray):
         picked = _first(present, count, descending=descending)
         return list(present.take(picked).to_pylist())
-    # Of the distinct values as many suffice as rows are wanted, if all of them stand in these rows.
+    # The top `count` dictionary values suffice if they all occur in these rows. Otherwise use all values.
     distinct, codes = column.dictionary, present.indices.to_numpy()
     for wanted in (count, len(distinct)):
         first = _first(distinct, wanted, descending=descending)
@@ -162,13 +174,13 @@ def _first_values(column: pa.Array, count: int, *, descending: bool) -> list[Any
 
 
 def _first(values: pa.Array, count: int, *, descending: bool) -> pa.Array:
-    """Positions of the first values, in order."""
+    """Return the indexes of the first `count` values in sort order."""
     order = "descending" if descending else "ascending"
     return pc.select_k_unstable(values, min(count, len(values)), [("", order)])
 
 
 def _before(column: pa.Array, last: Any, *, descending: bool) -> NDArray[np.int64]:
-    """Positions of the rows that come before a value."""
+    """Return the indexes of the rows that sort strictly before the value `last`."""
     compare = pc.greater if descending else pc.less
     if not isinstance(column, pa.DictionaryArray):
         return _rows(compare(column, last).fill_null(False))
@@ -177,7 +189,7 @@ def _before(column: pa.Array, last: Any, *, descending: bool) -> NDArray[np.int6
 
 
 def _having(column: pa.Array, value: Any) -> NDArray[np.int64]:
-    """Positions of the rows that have a value."""
+    """Return the indexes of the rows that equal `value`."""
     if not isinstance(column, pa.DictionaryArray):
         return _rows(pc.equal(column, value).fill_null(False))
     codes = _rows(pc.equal(column.dictionary, value))

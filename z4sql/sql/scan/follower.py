@@ -1,9 +1,12 @@
-"""The SQL process's copy of its peer's state: a checkpoint, then every applied entry, by the same machine.
+"""Maintains the SQL process's copy of the peer's state.
 
-The copy always stands at a known applied index. When it cannot go on (another replica, a compacted log, a
-broken connection that does not fit any more, a store that failed) it starts again from a new checkpoint;
-queries that hold the old one read it to their end. The next process goes on with the copy of this one, and
-with the columns that are saved in it (`z4sql.sql.scan.saved_columns`).
+The copy starts from a checkpoint. Every entry that the peer applies is then applied to the copy by the same
+state machine, so the copy is always at a known applied index.
+
+If the copy cannot continue, it restarts from a new checkpoint. This happens if the peer's replica was
+replaced, the log was compacted, the copy no longer matches the peer after a reconnect, or the store failed.
+Queries that hold the old copy finish reading it. After a restart, the next SQL process reuses the copy and
+the columns saved in it (see `z4sql.sql.scan.saved_columns`).
 """
 
 from __future__ import annotations
@@ -51,16 +54,16 @@ _STALLED_PAUSE_S: Final = 0.02
 _SLICE_BYTES: Final = 64 << 10
 _NEVER: Final = 1 << 64
 _CATCH_UP_S: Final = 2.0
-"""Who takes longer to catch up with the peer is faster with a new checkpoint."""
+"""The time, in seconds, that a reused copy may take to catch up. After that, a checkpoint is faster."""
 _UNTOLD_S: Final = 5 * CONTACT_INTERVAL_S
-"""A peer that says nothing for longer is not taken to be in touch with its cluster."""
+"""The time, in seconds, without a contact report after which the peer is assumed to be cut off."""
 
 _log = structlog.get_logger()
 
 
 @dataclass(slots=True, eq=False)
 class _Generation:
-    """One checkpoint and what was applied to it, held open by the queries that read it."""
+    """One copy of the store: a checkpoint and the entries applied to it. Its readers keep it open."""
 
     machine: TaskMachine
     segments: SegmentCache
@@ -70,29 +73,38 @@ class _Generation:
     readers: int = 0
     replaced: bool = False
     failed: bool = False
-    """Its store or its machine failed: good to read where it stands, not to be applied to."""
+    """Whether the store or state machine failed. The copy can still be read but no longer updated."""
     ready_from: int = 0
-    """The applied index from which on it may be read: clients of the former process saw as much."""
+    """The applied index that the copy must reach before queries may read it.
+
+    Clients of the previous SQL process may already have seen the state at this index.
+    """
     ready_by_s: float = 0.0
     is_named: bool = False
-    """The next process is told of it."""
+    """Whether the copy has been recorded in the handover file for the next SQL process."""
     stays: bool = False
-    """Its files are left to the next process."""
+    """Whether to leave the copy's files on disk for the next SQL process."""
 
     @property
     def is_ready(self) -> bool:
+        """Whether the copy has caught up far enough for queries to read it."""
         return self.machine.applied_index >= self.ready_from
 
 
 @dataclass(slots=True, frozen=True)
 class _Silence:
-    """For how long the peer was out of touch with the cluster, as it said at ``told_at_s``; None: never."""
+    """The peer's latest report of how long it has been out of contact with the cluster.
+
+    Attributes:
+        told_s: The reported time without contact, in seconds.
+        told_at_s: When the report arrived, in `time.monotonic` seconds, or None if there has been no report.
+    """
 
     told_s: float = 0.0
     told_at_s: float | None = None
 
     def lasts_s(self, now_s: float) -> float:
-        """For how long it may have been by now."""
+        """Return how long the peer may have been out of contact at the time `now_s`, in seconds."""
         if self.told_at_s is None:
             return 0.0
         passed_s = now_s - self.told_at_s
@@ -100,20 +112,29 @@ class _Silence:
 
 
 class FollowerCopy:
-    """Runs on one event loop; ``acquire`` may be called from any thread."""
+    """A local copy of the peer's task store, kept up to date from the peer's change feed.
+
+    It runs on a single event loop, but `acquire` may be called from any thread.
+    """
 
     def __init__(self, socket_path: Path, note: Path | None = None) -> None:
-        """``note``: a file that tells the next process of this copy. Without one it ends with this object."""
+        """Create a follower. It has no copy until `run` is called.
+
+        Args:
+            socket_path: The Unix socket of the peer's change feed.
+            note: The handover file, which lets the next SQL process reuse the copy. If it is None, the copy
+                is deleted when `run` exits.
+        """
         self._socket_path = socket_path
         self._note = note
         self._name = secrets.token_hex(8)
         self._generation: _Generation | None = None
         self._held: set[_Generation] = set()
-        self._lock = threading.Lock()  # of the two above and of the generations' counts
+        self._lock = threading.Lock()  # Guards `_generation`, `_held` and the reader counts.
         self._disposals: set[asyncio.Future[None]] = set()
         self._writer: asyncio.StreamWriter | None = None
         self._asked: dict[int, asyncio.Future[bytes]] = {}
-        """By the numbers of the questions; an answer without a word: the peer is gone."""
+        """Pending requests to the peer, by request number. A disconnect resolves them with empty bytes."""
         self._accesses = AccessStatistics()
         self._behind_since_s: float | None = None
         self._silence = _Silence()
@@ -123,25 +144,26 @@ class FollowerCopy:
         self._peer_applied = 0
         self._pause_s = _PAUSE_FIRST_S
         self._absence = ""
-        """Why the peer has nothing to follow, as it said; empty while it has."""
+        """The peer's reason for having no state to follow, or an empty string if it has state."""
 
     @property
     def applied_index(self) -> int:
-        """0 while there is no copy."""
+        """The index of the last log entry applied to the copy, or 0 if there is no copy."""
         generation = self._generation
         return generation.machine.applied_index if generation else 0
 
     @property
     def lag(self) -> int:
-        """How many entries the peer had applied, when it last spoke, that are not applied here."""
+        """The number of entries by which the copy trails the peer's last reported applied index."""
         return max(0, self._peer_applied - self.applied_index)
 
     @property
     def lag_ms(self) -> int:
-        """What happened in the cluster so long ago may be missing here.
+        """The maximum staleness of the copy, in milliseconds.
 
-        It counts from when this copy was last where its peer was, or the peer in touch with the cluster (with
-        its leader or, leading, with a quorum), whichever is longer ago; 0 while neither is any time ago.
+        This is the time since the copy was last caught up with its peer, or the time since the peer last had
+        contact with the cluster, whichever is longer. Contact means contact with the leader or, for the
+        leader, with a quorum. The value is 0 while the copy is caught up and the peer is in contact.
         """
         since_s, now_s = self._behind_since_s, time.monotonic()
         behind_s = 0.0 if since_s is None else now_s - since_s
@@ -149,12 +171,16 @@ class FollowerCopy:
 
     @property
     def connected(self) -> bool:
-        """Whether the peer feeds this copy now."""
+        """Whether the copy is currently connected to the peer's change feed."""
         return self._writer is not None
 
     @contextmanager
     def acquire(self) -> Iterator[CopyView]:
-        """Hold the present copy open. :raises CopyUnavailable: while there is none."""
+        """Yield the current copy, and keep it open for the duration of the `with` block.
+
+        Raises:
+            CopyUnavailable: If there is no copy or it has not caught up yet.
+        """
         with self._lock:
             generation = self._generation
             if generation is None or not generation.is_ready:
@@ -167,13 +193,13 @@ class FollowerCopy:
                 self._dispose(generation)
 
     def _release(self, generation: _Generation) -> _Generation | None:
-        """Count one reader less. Return the generation if it is replaced and has no readers left."""
+        """Decrement the reader count. Return the generation if it is replaced and has no readers left."""
         with self._lock:
             generation.readers -= 1
             return generation if generation.replaced and generation.readers == 0 else None
 
     async def run(self) -> None:
-        """Follow the peer until cancelled."""
+        """Apply the peer's change feed until canceled, reconnecting with backoff after errors."""
         scrub: asyncio.Task[None] | None = None
         try:
             await self._take_over()
@@ -183,7 +209,7 @@ class FollowerCopy:
                 try:
                     await self._follow()
                 except (EOFError, OSError, FeedBroken, RaftError, TaskError) as error:
-                    # While it stays away the peer says why.
+                    # Log repeated failures at debug level. If the outage lasts, the peer reports the cause.
                     tell = _log.info if self._pause_s == _PAUSE_FIRST_S else _log.debug
                     tell("copy_disconnected", reason=f"{type(error).__name__}: {error}")
                 self._disconnected()
@@ -203,13 +229,17 @@ class FollowerCopy:
             await asyncio.gather(*self._disposals)
 
     async def wait_ready(self) -> None:
-        """Wait until there is a copy."""
+        """Wait until a copy exists and is ready for queries."""
         while self._generation is None or not self._generation.is_ready:
             self._moved.clear()
             await self._moved.wait()
 
     async def wait_for(self, index: int, timeout_s: float) -> None:
-        """Wait until ``index`` is applied here. :raises CopyUnavailable: when it is not in time."""
+        """Wait until the log entry `index` has been applied to the copy.
+
+        Raises:
+            CopyUnavailable: If this takes longer than `timeout_s` seconds.
+        """
         try:
             async with asyncio.timeout(timeout_s):
                 while self.applied_index < index:
@@ -221,7 +251,13 @@ class FollowerCopy:
             ) from None
 
     async def read_index(self, timeout_s: float) -> int:
-        """An index that includes all acknowledged before this call. :raises CopyUnavailable:"""
+        """Return a log index that covers every write acknowledged before this call.
+
+        Waiting for this index with `wait_for` makes a read linearizable.
+
+        Raises:
+            CopyUnavailable: If the peer is unreachable or no leader confirms the index in time.
+        """
         try:
             told = await self._answered(FrameType.READ, b"", timeout_s)
         except TimeoutError:
@@ -232,7 +268,14 @@ class FollowerCopy:
         return index
 
     async def ask(self, table: str, timeout_s: float) -> list[dict[str, object]]:
-        """Rows of a table that lives outside the state. :raises CopyUnavailable: they were not told."""
+        """Fetch from the peer the rows of a table that is not part of the replicated state.
+
+        Returns:
+            One dictionary per row, keyed by column name.
+
+        Raises:
+            CopyUnavailable: If the peer or the leader is unreachable, or no valid response arrives in time.
+        """
         try:
             told = await self._answered(FrameType.ASK, table.encode(), timeout_s)
             if not told:
@@ -245,7 +288,12 @@ class FollowerCopy:
         return rows
 
     async def _answered(self, kind: FrameType, body: bytes, timeout_s: float) -> bytes:
-        """What the peer answers to a question. :raises CopyUnavailable: :raises TimeoutError:"""
+        """Send a request to the peer and return the response, which is empty after a disconnect.
+
+        Raises:
+            CopyUnavailable: If there is no connection within `timeout_s` seconds.
+            TimeoutError: If there is no response within another `timeout_s` seconds.
+        """
         writer = await self._connection(timeout_s)
         number = next(self._numbers)
         self._asked[number] = asyncio.get_running_loop().create_future()
@@ -256,7 +304,10 @@ class FollowerCopy:
             self._asked.pop(number, None)
 
     async def _connection(self, timeout_s: float) -> asyncio.StreamWriter:
-        """To the peer; a copy that just lost it, or that just started, has it again soon."""
+        """Return the connection to the peer, waiting up to `timeout_s` seconds for it to be established.
+
+        The wait covers the short time without a connection after startup or a disconnect.
+        """
         try:
             async with asyncio.timeout(timeout_s):
                 while (writer := self._writer) is None:
@@ -336,7 +387,12 @@ class FollowerCopy:
         _log.info("copy_started", index=generation.machine.applied_index)
 
     def _opened(self, path: Path, cluster: str, replica: int) -> _Generation:
-        """:raises StorageError: :raises OtherFormat:"""
+        """Open the copy at `path`, and restore its saved column cache if handover is enabled.
+
+        Raises:
+            StorageError: If the store cannot be opened or read.
+            OtherFormat: If the store has an unsupported format.
+        """
         segments = SegmentCache(accesses=self._accesses)
         machine = TaskMachine(path, with_due_index=False, observer=segments)
         machine.open()
@@ -349,7 +405,10 @@ class FollowerCopy:
         return _Generation(machine, segments, path, cluster, replica)
 
     async def _take_over(self) -> None:
-        """Go on with the copy of a former process, if it left one; it is read when the peer agrees."""
+        """Reuse the copy that a previous SQL process left behind, if there is one.
+
+        Queries cannot read it until the peer confirms that the change feed can continue from it.
+        """
         if self._note is None or not self._note.exists():
             return
         try:
@@ -361,9 +420,10 @@ class FollowerCopy:
         self._replace(generation)
 
     def _left(self, note: Path) -> _Generation:
-        """The copy that a note tells of."""
+        """Open the copy that the handover file `note` describes, and delete that file."""
         told = decode_object(note.read_bytes())
-        # Removed first: if the copy crashes this process, the next one begins with a new copy.
+        # Delete the file first, so that if the copy crashes this process, the next one starts with a new
+        # copy.
         note.unlink()
         path = Path(told["path"])
         if told["release"] != RELEASE or not path.is_dir():
@@ -371,7 +431,7 @@ class FollowerCopy:
         return self._opened(path, str(told["cluster"]), int(told["replica"]))
 
     def _go_on(self, body: bytes) -> None:
-        """The peer sends what follows the present copy."""
+        """Handle a TAIL frame, which confirms that the peer will resume the feed from the current copy."""
         generation = self._generation
         if generation is None:
             raise FeedBroken("a tail without a state")
@@ -387,7 +447,7 @@ class FollowerCopy:
         self._name_ready(generation)
 
     def _name_ready(self, generation: _Generation) -> None:
-        """Tell the next process of the copy once it may be read."""
+        """Record the copy in the handover file for the next SQL process, if it is ready and undamaged."""
         is_good = generation.is_ready and generation.machine.store.damage is None
         if self._note is None or generation.is_named or not is_good:
             return
@@ -406,7 +466,7 @@ class FollowerCopy:
         generation.is_named = True
 
     def _withdraw_damaged(self) -> bool:
-        """Give up the copy if a read has found it damaged, and return whether that happened."""
+        """Mark the copy as failed if a read has found corruption, and return True in that case."""
         generation = self._generation
         if generation is None or (damage := generation.machine.store.damage) is None:
             return False
@@ -436,14 +496,16 @@ class FollowerCopy:
             self._dispose_later(self._release(generation))
 
     def _dispose_later(self, unused: _Generation | None) -> None:
-        """Closing flushes: a thread does it, and queries go on."""
+        """Close and delete an unused copy in a worker thread, because closing flushes and would block
+        queries.
+        """
         if unused is not None:
             disposal = asyncio.get_running_loop().run_in_executor(None, self._dispose, unused)
             self._disposals.add(disposal)
             disposal.add_done_callback(self._disposals.discard)
 
     def _replace(self, generation: _Generation | None) -> _Generation | None:
-        """Returns the former generation when nobody reads it any more."""
+        """Install `generation` as the current copy. Return the previous one if it has no readers left."""
         with self._lock:
             former, self._generation = self._generation, generation
             if generation is not None:
@@ -457,7 +519,10 @@ class FollowerCopy:
         return unused
 
     def _dispose(self, generation: _Generation) -> None:
-        """Close and delete what nobody reads any more. From any thread, once."""
+        """Close a copy that has no readers, and delete its files unless the next process will reuse them.
+
+        Call this once per copy, from any thread.
+        """
         try:
             generation.machine.close()
         except StorageError as error:
@@ -468,7 +533,7 @@ class FollowerCopy:
             self._held.discard(generation)
 
     async def _apply(self, body: bytes) -> None:
-        """Apply an ENTRIES frame, slice by slice, so that the loop is never held for long."""
+        """Apply the log entries of an ENTRIES frame in small batches, to avoid blocking the event loop."""
         generation = self._generation
         if generation is None:
             raise FeedBroken("entries without a state")
@@ -505,18 +570,22 @@ class FollowerCopy:
 async def _apply_slice(machine: TaskMachine, entries: list[Entry]) -> None:
     while True:
         try:
-            # A peer that was behind this copy when it reconnected sends some entries again.
+            # A peer that was behind this copy when it reconnected resends entries that are already applied.
             machine.apply([entry for entry in entries if entry.index > machine.applied_index])
             if machine.applied_index >= entries[-1].index:
                 return
         except Stalled:
             pass
-        # The store takes no more for now; it may have taken some.
+        # The store is stalling writes. Some of the entries may have been applied.
         await asyncio.sleep(_STALLED_PAUSE_S)
 
 
 def _slices(body: memoryview) -> Iterator[list[Entry]]:
-    """The entries that lie one behind the other in ``body``, some at a time. :raises BadFrame:"""
+    """Decode the consecutive log entries in `body`, and yield them in batches of about 64 KiB.
+
+    Raises:
+        BadFrame: If an entry is malformed.
+    """
     at = 0
     while at < len(body):
         begin, entries = at, []

@@ -9,7 +9,10 @@ from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, TimedOut
 
 
 class QueryLimits:
-    """Shared by all scans of one query; `check` is called from the thread that scans."""
+    """The deadline, row limit and cancellation state that all scans of one query share.
+
+    The scanning thread calls `check` to enforce them.
+    """
 
     def __init__(self, limits: ResourceLimits | None = None) -> None:
         limits = limits or ResourceLimits()
@@ -21,26 +24,36 @@ class QueryLimits:
         self.scanned_rows = 0
 
     def stop(self, reason: SqlError | None = None) -> None:
-        """End the scans at their next batch. May be called from any thread; the first reason stays."""
+        """Make the scans fail at their next batch with `reason`, or with `Interrupted` by default.
+
+        This may be called from any thread. If it is called more than once, the first reason is used.
+        """
         if self._stopped is None:
             self._stopped = reason or Interrupted()
 
     @property
     def stopped(self) -> SqlError | None:
+        """The error with which the query was stopped, or None if it has not been stopped."""
         return self._stopped
 
     @property
     def remaining_s(self) -> float | None:
-        """Until the deadline; None without one."""
+        """The time until the deadline, in seconds, or None if there is no deadline."""
         return max(self._deadline_s - time.monotonic(), 0.0) if self._deadline_s else None
 
     def extend(self, seconds: float) -> None:
-        """Put off the deadline by time that the client took."""
+        """Postpone the deadline by `seconds`, to exclude time spent waiting for the client."""
         if self._deadline_s:
             self._deadline_s += seconds
 
     def check(self, rows: int) -> None:
-        """Count rows read. :raises SqlError: `Interrupted`, `TimedOut` or `LimitExceeded`."""
+        """Add `rows` to the number of scanned rows, and raise an error if the query must stop.
+
+        Raises:
+            SqlError: The reason that was passed to `stop`, which is `Interrupted` by default.
+            TimedOut: If the deadline has passed.
+            LimitExceeded: If the query has scanned more rows than allowed.
+        """
         self.scanned_rows += rows
         if self._stopped is not None:
             raise self._stopped

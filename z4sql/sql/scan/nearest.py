@@ -1,8 +1,10 @@
-"""The views over tasks that need no bounds: the rows nearest to now by one time, of all namespaces or some.
+"""Serves the task views that can be queried without time bounds.
 
-`StateIndex` knows them, but for tasks that wait for their first attempt: these are found in the store, from
-now on to both sides, in each namespace as far as they are nearer than what was found in others. Where there
-were none the last time, nobody looks again until one comes.
+A view returns the tasks that are closest to now by one timestamp column, across some or all namespaces. Most
+are found in the `StateIndex`. Tasks that are waiting for their first attempt are not indexed, so each
+namespace is searched in the store, forward and backward from now, until its tasks are farther away than those
+already found. If a search finds nothing, the empty time range is remembered and skipped until a task is
+written to it.
 """
 
 from __future__ import annotations
@@ -29,15 +31,21 @@ from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import HEADER_BYTES, STATE_AT, State, read_header
 
 _PARTS_MAX: Final = 32
-"""Of a store that is not all known yet: a query reads so many parts on, then looks around now."""
+"""The maximum number of chunks that a query loads into an incomplete state index.
+
+If the index is still incomplete after that, the query also searches the store around the current time.
+"""
 _OTHERS_MAX: Final = 100_000
-"""Tasks in other states that are passed over in the store, in all namespaces together."""
+"""The total number of non-matching tasks that a store search may skip, shared by all namespaces."""
 _OTHERS_MIN: Final = 32
-"""The same in each namespace, on each side of now."""
+"""The number of non-matching tasks that a search may always skip, per namespace and direction."""
 
 
 class NearestSource:
-    """A `TableSource` of one view, the nearest rows first. Ranges of a request mean nothing to it."""
+    """A `TableSource` for one view, which returns the tasks closest to now first.
+
+    It ignores the ranges of a scan request.
+    """
 
     def __init__(
         self,
@@ -47,7 +55,10 @@ class NearestSource:
         context: StatementContext,
         names: Collection[str] | None = None,
     ) -> None:
-        """``names`` of namespaces: the nearest rows of these; None: of all."""
+        """Create a source that covers the namespaces in `names`, or all namespaces if it is None.
+
+        Namespaces that the user is not permitted to read are excluded.
+        """
         self._view = view
         self._store = copy.store
         self._limits = limits
@@ -57,27 +68,31 @@ class NearestSource:
         self._now_us = context.now_us
         counts, allows = TaskReader(copy.store).counts_of_namespaces(), context.grant.allows
         wanted = {name: sum(states[state] for state in view.states) for name, states in counts.items()}
-        # The largest first: they tell how near the others must be.
+        # Search the largest namespaces first, because their results narrow the search in the others.
         largest = sorted(wanted, key=lambda name: (-wanted[name], name))
         self._spaces = {
             namespace_part(name.encode()): wanted[name]
             for name in largest
             if wanted[name] and allows(name) and (names is None or name in names)
         }
-        """Namespaces as they stand in keys, and how many tasks each has in the states of the view."""
+        """The number of tasks in the view's states, by key-encoded namespace."""
 
     def schema(self, columns: tuple[str, ...]) -> pa.Schema:
         return self._tasks.schema(columns)
 
     def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
-        """:raises SqlError: as those of a `TaskSource`"""
+        """Return the view's rows as Arrow batches, closest to now first.
+
+        Raises:
+            SqlError: If a query limit is reached or the store cannot be read.
+        """
         return self._tasks.told(self._rows(request))
 
     def _rows(self, request: ScanRequest) -> Generator[pa.RecordBatch, None, None]:
         yield from self._tasks.batches_of(request, self._nearest() if self._spaces else [])
 
     def _nearest(self) -> list[Item]:
-        """Keys and records, nearest first."""
+        """Return the keys and records of the view's tasks, closest to now first."""
         parts = 0
         while parts < _PARTS_MAX and self._segments.read_states(self._store):
             self._limits.check(0)
@@ -98,7 +113,8 @@ class NearestSource:
         found, distances = self._sorted(known, clock)
         if cursor is None:
             return found
-        # As far as they were the last time: the first namespaces have many that are not among the nearest.
+        # Try the radius from the previous query first. Without it, the first namespaces would yield many
+        # tasks that do not end up in the result.
         for reach_us in (within_us, INSTANT_MAX) if waits else (INSTANT_MAX,):
             around = Around(
                 self._view, self._now_us, clock.reach_us, known, distances, gaps=gaps, within_us=reach_us
@@ -115,7 +131,10 @@ class NearestSource:
         return self._sorted(known | around.found, clock)[0]
 
     def _records(self, places: Iterator[bytes]) -> dict[bytes, bytes]:
-        """By key, those of the first places whose tasks are in the view still."""
+        """Fetch the records for `places`, and return by key those that are still in the view's states.
+
+        Fetching stops once at least `VIEW_ROWS_MAX` records have been found.
+        """
         found: dict[bytes, bytes] = {}
         while len(found) < VIEW_ROWS_MAX and (keys := [TASK + one for one in islice(places, VIEW_ROWS_MAX)]):
             records = zip(keys, self._store.get_many(keys), strict=True)
@@ -125,7 +144,7 @@ class NearestSource:
         return found
 
     def _sorted(self, items: Mapping[bytes, bytes], clock: ClockSteps) -> tuple[list[Item], list[int]]:
-        """The nearest, and how far from now they are."""
+        """Return up to `VIEW_ROWS_MAX` items closest to now, and their distances in microseconds."""
         headers = headers_of([record[:HEADER_BYTES] for record in items.values()])
         distances = distances_of(self._view, headers, self._now_us, clock)
         order = np.argsort(distances, kind="stable")[:VIEW_ROWS_MAX]
@@ -135,11 +154,14 @@ class NearestSource:
 
 
 class Around:
-    """Looks for tasks of a view in the store by their deliver_at, from now on to both sides.
+    """A search of the store for a view's tasks, forward and backward from now in `deliver_at` order.
 
-    ``reach_us``: how far from it the time may be that the view is about. ``known``: tasks that were found
-    otherwise, by key, and ``distances`` how far from now the nearest of them are. ``gaps``: where there are
-    none but these. ``within_us``: those further from now are not looked for.
+    Args:
+        reach_us: The maximum expected difference between a task's `deliver_at` and the view's time column.
+        known: The keys of tasks that have already been found.
+        distances: The distances from now of the closest known tasks, in microseconds.
+        gaps: For each key-encoded namespace, a time range that has no matching tasks except known ones.
+        within_us: The search radius around now, in microseconds.
     """
 
     def __init__(
@@ -157,17 +179,26 @@ class Around:
         self._now_us = now_us
         self._reach_us = reach_us
         self._nearest = [-distance for distance in distances]
-        """Of all that were found, as a heap: the farthest stands first."""
+        """A heap of the negated distances of the closest tasks so far, with the farthest on top."""
         heapify(self._nearest)
         self._known = known
         self._gaps = gaps
         self._within_us = min(within_us, self.farthest_us)
         self.gaps: dict[bytes, Gap] = {}
-        """Of namespaces where nothing was found."""
+        """The searched time range of each namespace in which no matching task was found."""
         self.found: dict[bytes, bytes] = {}
 
     def look(self, cursor: StoreCursor, space: bytes, count: int, others_max: int) -> int:
-        """In one namespace, which has ``count`` of them; how many others were passed over."""
+        """Search one namespace, and add its matching tasks to `found`.
+
+        Args:
+            space: The namespace, as it is encoded in keys.
+            count: The number of tasks that the namespace has in the view's states.
+            others_max: The maximum number of non-matching tasks to skip in each direction.
+
+        Returns:
+            The number of non-matching tasks that were skipped.
+        """
         gap = self._gaps.get(space)
         if gap is not None and self._is_beyond(gap.reach_us(self._now_us)):
             return 0
@@ -187,19 +218,24 @@ class Around:
 
     @property
     def is_full(self) -> bool:
+        """Whether `VIEW_ROWS_MAX` tasks have been found."""
         return len(self._nearest) == VIEW_ROWS_MAX
 
     @property
     def farthest_us(self) -> int:
-        """How far from now the last of the nearest is."""
+        """The distance from now of the farthest result in microseconds, or `INSTANT_MAX` until `is_full`."""
         return -self._nearest[0] if self.is_full else INSTANT_MAX
 
     def _is_beyond(self, away_us: int) -> bool:
-        """Whether nothing so far from now by its deliver_at can be among the nearest."""
+        """Return True if a task whose `deliver_at` is `away_us` from now is too far to be in the result."""
         return away_us - self._reach_us > self._within_us
 
     def _distance_us(self, record: bytes, deliver_at_us: int) -> int:
-        """About how far from now a task is by the view's time: one that failed may come again much later."""
+        """Return the approximate distance, in microseconds, from now to the task's time in this view.
+
+        This is based on `deliver_at`, unless the task's next attempt is much later, as it can be after a
+        failure.
+        """
         if self._view.time == "next_attempt_at":
             next_us = read_header(record).next_attempt_at_us
             if abs(next_us - deliver_at_us) > self._reach_us:
@@ -209,9 +245,13 @@ class Around:
     def _walk(
         self, item: Item | None, step: Callable[[], Item | None], prefix: bytes, count: int, others_max: int
     ) -> tuple[int, int, int | None]:
-        """To one side, until there are none nearer than those found; how many there were, and others.
+        """Step through the tasks in one direction from `item` until no closer task can follow.
 
-        And the time of the first that was not looked at; None at the namespace's end.
+        The walk also stops after `count` matching tasks or `others_max` non-matching tasks.
+
+        Returns:
+            The number of matching tasks, the number of skipped tasks, and the `deliver_at` of the first task
+            that was not examined. The last value is None if the walk reached the end of the namespace.
         """
         found = others = 0
         while item is not None and item[0].startswith(prefix):

@@ -1,7 +1,7 @@
-"""Stored tasks to Arrow columns, without a Python object per row.
+"""Converts stored task records to Arrow columns without creating a Python object per row.
 
-Text and bytes become views into the records as they were read; times, lengths and states come out of the
-fixed headers by numpy.
+String and binary columns are views into the records as they were read. Timestamps, lengths and states are
+extracted from the fixed-size record headers with NumPy.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ _VIEW_INLINE_BYTES: Final = 12
 _PADDING: Final = bytes(16)
 
 KEY_COLUMNS: Final = frozenset({"namespace", "deliver_at"})
-"""Columns that need no record."""
+"""The columns that can be derived from a task's key, without reading its record."""
 
 TYPES: Final[dict[str, pa.DataType]] = {
     "namespace": pa.string(),
@@ -84,7 +84,10 @@ TYPES: Final[dict[str, pa.DataType]] = {
     "unique_key": pa.string_view(),
     "result": pa.binary_view(),
 }
-"""Arrow type of each column; instants are UTC. Of ``events``: as `z4sql.tasks.events` lays them out."""
+"""The Arrow type of each task column.
+
+Timestamps are in UTC. The ``events`` column holds the binary encoding of `z4sql.tasks.events`.
+"""
 
 
 _EXTRAS: Final = {
@@ -94,18 +97,21 @@ _EXTRAS: Final = {
     "unique_key": Extra.UNIQUE_KEY,
     "result": Extra.RESULT,
 }
-"""Columns that only some tasks have."""
+"""The columns that are stored as optional record fields, with the tag of each field."""
 
 
 def extra_value(name: str, extras: Mapping[int, bytes]) -> object:
-    """The value of a column that only some tasks have."""
+    """Return the value of the optional column `name` from a record's decoded `extras`.
+
+    A missing value is None, except for the priority, which defaults to 0.
+    """
     if name == "priority":
         return extras.get(Extra.PRIORITY, b"\0")[0]
     return extras.get(_EXTRAS[name])
 
 
 def joined_places(keys: Sequence[bytes]) -> bytes:
-    """The last 16 bytes of keys."""
+    """Return the last 16 bytes (`deliver_at` and sequence number) of each key, concatenated."""
     joined = b"".join(keys) if len(keys) >= _FEW else b""
     if not joined or len(joined) != len(keys) * len(keys[0]):
         return b"".join([key[-SUFFIX_BYTES:] for key in keys])
@@ -113,13 +119,13 @@ def joined_places(keys: Sequence[bytes]) -> bytes:
 
 
 def instants(places: bytes) -> NDArray[np.int64]:
-    """The deliver_at (us) of places, which are joined."""
+    """Return the `deliver_at`, in microseconds, of each 16-byte key suffix in `places`."""
     times = np.frombuffer(places, ">u8")[::2]
     return (times.astype(np.uint64) ^ np.uint64(BIAS)).view(np.int64)
 
 
 class JoinedRecords:
-    """Records one behind the other: ``parts`` joined, of the given lengths."""
+    """Task records concatenated into one buffer, `data`, with the length of each record in `lengths`."""
 
     __slots__ = ("data", "lengths")
 
@@ -133,7 +139,7 @@ class JoinedRecords:
 
 
 class _Headers:
-    """The fixed parts of records that are joined; of each, only the fields that are asked for."""
+    """Lazy, field-by-field access to the fixed-size headers of concatenated records."""
 
     __slots__ = ("_data", "_found", "_starts")
 
@@ -147,16 +153,20 @@ class _Headers:
         if found is None:
             kind, offset = _FIELDS[name]
             places = len(self._data) - kind.itemsize + 1
-            # Numbers at any address; what is taken from there lies aligned.
+            # This view has a number at every byte offset. Indexing it produces an aligned copy.
             anywhere = np.ndarray((places,), kind, buffer=self._data, strides=(1,))
             found = self._found[name] = anywhere[self._starts + offset]
         return found
 
 
 class Rows:
-    """Some tasks of one namespace, or of one each. ``places``: the last 16 bytes of their keys, joined.
+    """A batch of stored tasks that can be converted to Arrow columns with vectorized operations.
 
-    ``records``: None if only `KEY_COLUMNS` are asked for.
+    Args:
+        namespace: The namespace of all tasks, or one namespace per task.
+        places: The concatenated last 16 bytes of the tasks' keys.
+        records: The tasks' records. May be None if only `KEY_COLUMNS` will be requested.
+        clock: The clock adjustments with which stored times are converted to wall-clock time.
     """
 
     def __init__(
@@ -183,7 +193,7 @@ class Rows:
 
     @property
     def payloads_apart(self) -> NDArray[np.int64]:
-        """Positions of the rows whose payload has a key of its own."""
+        """The indexes of the rows whose payload is stored under a separate key."""
         return np.flatnonzero(self._header["flags"] & FLAG_PAYLOAD_APART)
 
     @property
@@ -191,7 +201,12 @@ class Rows:
         return self._header["payload_length"].astype(np.int64)
 
     def column(self, name: str, payloads: Sequence[bytes] = ()) -> pa.Array:
-        """One column. ``payloads``: those of `payloads_apart`, when ``name`` is ``payload``."""
+        """Return the column `name` as an Arrow array.
+
+        Args:
+            payloads: For the ``payload`` column, the separately stored payloads in the order of
+                `payloads_apart`.
+        """
         match name:
             case "namespace":
                 if not isinstance(self.namespace, str):
@@ -226,7 +241,7 @@ class Rows:
                 return pa.array(instants, mask=instants == NONE).view(_INSTANT)
 
     def _instants(self, name: str) -> NDArray[np.int64]:
-        """As the cluster's clock showed them."""
+        """Return the timestamp column `name` as wall-clock time, in microseconds."""
         instants: NDArray[np.int64] = np.ascontiguousarray(self._header[f"{name}_us"])
         if not self._clock or name == "expire_at":
             return instants
@@ -237,20 +252,20 @@ class Rows:
 
     @property
     def states(self) -> pa.DictionaryArray:
-        """The states as numbers into their names."""
+        """The task states as a dictionary-encoded array of state names."""
         return pa.DictionaryArray.from_arrays(pa.array(self._header["state"].astype(np.int8)), STATES)
 
     def payload_place(self, row: int) -> bytes:
-        """The last 16 bytes of the key of a payload that lies apart: those of the task's id."""
+        """Return the 16-byte key suffix of a row's separately stored payload, which follows from its ID."""
         return struct.pack(">QQ", int(self._made_for[row]) + BIAS, int(self._sequence[row]))
 
     @cached_property
     def _made_for(self) -> NDArray[np.int64]:
-        """The deliver_at that each id carries."""
+        """The original `deliver_at` of each task, in microseconds, as it is encoded in the task's ID."""
         made_for = self._deliver_at
         moved = np.flatnonzero(self._header["flags"] & FLAG_MOVED)
         if len(moved):
-            # A task that was moved keeps the id of its first time, which its record then holds.
+            # A rescheduled task keeps its original ID, so its record stores the original `deliver_at`.
             made_for = made_for.copy()
             at = self._offset_behind("request_id")
             for row in moved.tolist():
@@ -266,7 +281,7 @@ class Rows:
         )
 
     def _offset_behind(self, name: str) -> NDArray[np.int64]:
-        """Where the part of the record behind ``name`` begins, in the joined records."""
+        """Return the buffer offset just after the variable-length field `name`, for each record."""
         at = self._starts + HEADER_BYTES
         for part in ("metadata", "lease_owner", "last_error", "request_id"):
             at = at + self._header[f"{part}_length"]
@@ -279,7 +294,7 @@ class Rows:
         return self._offset_behind("request_id") + origin
 
     def _extra(self, name: str) -> pa.Array:
-        """What only some tasks have; the others cost nothing."""
+        """Return the optional column `name`, decoding only the records that have optional fields."""
         some = np.flatnonzero(self._header["flags"] & FLAG_EXTRAS)
         none = 0 if name == "priority" else None
         values: list[object] = [none] * self.count
@@ -302,7 +317,7 @@ class Rows:
     def _text(self, name: str) -> pa.Array:
         lengths = self._header[f"{name}_length"].astype(np.int64)
         starts = self._offset_behind(name) - lengths
-        # Metadata is never empty text; of the others, none and empty are the same.
+        # Metadata is never NULL. For the other fields, an empty string means NULL.
         present = None if name == "metadata" else lengths > 0
         return self._views(pa.string_view(), starts, lengths, self._data, present)
 
@@ -326,10 +341,14 @@ class Rows:
         data: bytes,
         present: NDArray[np.bool_] | None,
     ) -> pa.Array:
-        """Arrow's views: length, four bytes, buffer, offset; up to 12 bytes lie in the view itself."""
+        """Build an Arrow view array over slices of `data`. Rows for which `present` is False are NULL.
+
+        Each view holds a length, a 4-byte prefix, a buffer index and an offset. A value of up to 12 bytes is
+        stored inline in the view.
+        """
         if present is not None and not present.any():
             return pa.nulls(self.count, kind)
-        # Every four bytes of the data, at any address, as a number.
+        # View the data as a 32-bit integer at every byte offset.
         fours = np.ndarray((len(data) - 3,), "<u4", buffer=data, strides=(1,))
         views = np.zeros((self.count, 4), np.uint32)
         views[:, 0] = lengths
@@ -348,13 +367,13 @@ class Rows:
         return pa.Array.from_buffers(kind, self.count, [validity, pa.py_buffer(views), pa.py_buffer(data)])
 
 
-# Few stored tasks to Arrow columns: of some rows, each costs less than numpy's first step over a column.
+# Small batches are converted row by row, which is cheaper for them than NumPy's fixed cost per column.
 
 FEW_ROWS_MAX: Final = 48
 
 
 class FewRows:
-    """As `Rows`, of at least one and at most `FEW_ROWS_MAX` (key, record)."""
+    """A row-by-row alternative to `Rows` for small batches of 1 to `FEW_ROWS_MAX` (key, record) pairs."""
 
     def __init__(
         self,
@@ -372,12 +391,12 @@ class FewRows:
 
     @property
     def has_payloads_apart(self) -> bool:
-        """Whether some payload has a key of its own."""
+        """Whether any task's payload is stored under a separate key."""
         return any(record.apart for record in self._records)
 
     @property
     def states(self) -> pa.DictionaryArray:
-        """The states as numbers into their names."""
+        """The task states as a dictionary-encoded array of state names."""
         return pa.DictionaryArray.from_arrays(
             pa.array([record.state for record in self._records], pa.int8()), STATES
         )
@@ -386,14 +405,15 @@ class FewRows:
         return pa.array(self.values(name), TYPES[name])
 
     def batch(self, columns: tuple[str, ...]) -> pa.RecordBatch:
-        """Several columns, in one conversion, which costs half of as many."""
+        """Return `columns` as a record batch, at about half the cost of converting them separately."""
         rows = list(zip(*map(self.values, columns), strict=True)) if columns else [()] * self.count
         return pa.RecordBatch.from_struct_array(pa.array(rows, struct_of(columns)))
 
     def values(self, name: str) -> Sequence[object]:
-        """One column as Python values: numbers (instants in us, UTC), texts or their bytes, None for NULL.
+        """Return the column `name` as Python values: integers, strings, bytes, or None for NULL.
 
-        Not of payloads that have keys of their own.
+        Timestamps are integer microseconds in UTC, and text may be returned as bytes. The ``payload`` column
+        is supported only if `has_payloads_apart` is False.
         """
         match name:
             case "namespace":
@@ -427,7 +447,7 @@ class FewRows:
             case "metadata" | "events":
                 return [getattr(record, name) for record in self._records]
             case "lease_owner" | "last_error" | "request_id":
-                # None and empty are the same.
+                # An empty string means NULL.
                 return [getattr(record, name) or None for record in self._records]
             case _:
                 instants = [getattr(record, f"{name}_us") for record in self._records]
@@ -435,7 +455,7 @@ class FewRows:
 
     @cached_property
     def _made_for(self) -> Sequence[int]:
-        """The deliver_at that each id carries: a task that was moved keeps the id of its first time."""
+        """The original `deliver_at` of each task, which its ID retains even after it is rescheduled."""
         return [
             at if record.origin_us == NONE else record.origin_us
             for record, at in zip(self._records, self._at, strict=True)
@@ -444,61 +464,68 @@ class FewRows:
 
 @lru_cache(256)
 def struct_of(columns: tuple[str, ...]) -> pa.StructType:
-    """The type of a row with these columns."""
+    """Return the Arrow struct type for a task row with the given columns."""
     return pa.struct([(name, TYPES[name]) for name in columns])
 
 
-# Members of the stored metadata as columns of their own, so that a repeated query parses no JSON.
+# Metadata members are cached as separate columns, so that a repeated query does not parse JSON.
 #
-# Metadata is flat and its members are strings: what every form of extraction gives follows from the string
-# that `json_extract_string` gives. The engine itself extracts it, once.
+# Metadata is a flat object with string values, so the result of every JSON extraction function can be derived
+# from the result of `json_extract_string`. The engine extracts that value once.
 
 DELIVER_AT: Final = "deliver_at"
 MEMBER_TYPE: Final = pa.dictionary(pa.int32(), pa.string())
 
 
 class ExtractorSource(Protocol):
-    """Provides an `Extractor` for one thread. The engine implements it."""
+    """A provider of an `Extractor` for use by one thread. The query engine implements it."""
 
     def members(self) -> AbstractContextManager[Extractor]: ...
 
 
 class Extractor(Protocol):
-    """Extracts members as the engine does; ``legs`` are legs of JSON pointers."""
+    """An extractor of metadata members into columns, with the same semantics as the query engine.
+
+    Each item of `legs` is a metadata key, escaped as a JSON Pointer segment.
+    """
 
     def members(self, metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]: ...
 
 
 def stored_column(column: str) -> str:
-    """The column from which another follows."""
+    """Return the name of the stored column from which `column` is derived, which may be `column` itself."""
     if column.startswith(TRIMMED_PREFIX):
         return member_column(column[len(TRIMMED_PREFIX) :])
     return DELIVER_AT if column in (ROWS, MINUTE, QUARTER_HOUR) else column
 
 
 def trimmed(member: pa.DictionaryArray) -> pa.DictionaryArray:
-    """The member without trailing spaces: each distinct value is looked at once."""
+    """Return a metadata column with trailing spaces removed, trimming each distinct value only once."""
     return pa.DictionaryArray.from_arrays(member.indices, pc.utf8_rtrim(member.dictionary, " "))
 
 
 def leg_of(column: str) -> str:
-    """The leg of a JSON pointer that a member's column is named after."""
+    """Return the metadata key, escaped as a JSON Pointer segment, from a member column's name."""
     return column[len(MEMBER_PREFIX) :]
 
 
 FEW_DOCUMENTS: Final = 1_000
-"""So many are parsed one by one sooner than the engine has begun."""
+"""The number of JSON documents up to which parsing in Python is faster than calling the engine."""
 
 
 def few_members(metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]:
-    """As `Extractor.members`, of few documents."""
+    """Extract metadata members into dictionary-encoded columns by parsing each document in Python.
+
+    This replaces `Extractor.members` for small batches. Each item of `legs` is a metadata key, escaped as a
+    JSON Pointer segment.
+    """
     documents = list(map(json.loads, metadata.to_pylist()))
     keys = [leg.replace("~1", "/").replace("~0", "~") for leg in legs]
     return [pa.array([one.get(key) for one in documents], pa.string()).dictionary_encode() for key in keys]
 
 
 class NeedleMember:
-    """A needle as a test of one member: the value is, or with ``open_ended`` begins with, ``text``."""
+    """A filter on one metadata member: its value must equal `text`, or start with it if `open_ended`."""
 
     __slots__ = ("column", "open_ended", "text")
 
@@ -507,7 +534,10 @@ class NeedleMember:
 
     @classmethod
     def of(cls, needle: bytes) -> NeedleMember:
-        """``"key": "value"``, whose last quote is left out where the value may go on."""
+        """Parse a metadata filter of the form ``"key": "value"``.
+
+        A missing closing quote means that the value is a prefix.
+        """
         pair = needle.decode()
         try:
             members, open_ended = json.loads("{" + pair + "}"), False
@@ -518,4 +548,5 @@ class NeedleMember:
         return cls(member_column(leg), text, open_ended=open_ended)
 
     def holds(self, value: str) -> bool:
+        """Return True if `value` passes the filter."""
         return value.startswith(self.text) if self.open_ended else value == self.text

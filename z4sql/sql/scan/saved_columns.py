@@ -1,7 +1,8 @@
 """Saves the column cache on disk, where the next SQL process finds it after a restart.
 
-A row holds one stretch of a namespace. It is deleted before a change of its tasks is written: whatever prefix
-of the writes a crash leaves (`raftcore.storage.kv`), each row that is there is true of the tasks beside it.
+Each segment is saved as one key-value entry in the store. The entry is deleted before any change to its tasks
+is written. A crash preserves a prefix of the writes (see `raftcore.storage.kv`), so every surviving entry
+matches the tasks in the store.
 """
 
 from __future__ import annotations
@@ -19,14 +20,17 @@ from z4sql.tasks.keys import COLUMNS, SUFFIX_BYTES
 _NUMBER_BYTES: Final = 8
 _END: Final = COLUMNS + b"\xff" * _NUMBER_BYTES
 _PLACES: Final = "places"
-"""No column of tasks has this name."""
+"""The name of the saved column that holds the key suffixes. No task column has this name."""
 _READING: Final = pa.ipc.IpcReadOptions(use_threads=False)
 _WRITING: Final = pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
-"""Compressed columns do not hold on to the row that they were read from."""
+"""Options for saving. With compression, a loaded column does not pin the buffer that it was read from."""
 
 
 class Stretch(NamedTuple):
-    """All tasks of ``space`` in ``[lo, hi)``; for the fields see `z4sql.sql.scan.column_cache.Segment`."""
+    """The saved form of a cache segment: all tasks of one namespace in the key range ``[lo, hi)``.
+
+    See `z4sql.sql.scan.column_cache.Segment` for the fields.
+    """
 
     space: bytes
     lo: bytes
@@ -36,7 +40,10 @@ class Stretch(NamedTuple):
 
 
 class SavedColumns:
-    """The rows of one store. Nobody may change its tasks while a method runs, but for `encoded`."""
+    """The cache segments that are saved in one store.
+
+    The store's tasks must not change while any method except `encoded` is running.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -44,14 +51,20 @@ class SavedColumns:
         self._numbers = count(1)
 
     def read(self) -> Iterator[tuple[bytes, Stretch]]:
-        """What an earlier process saved, by the rows' keys. :raises StorageError:"""
+        """Yield the store key and contents of each segment that an earlier process saved.
+
+        Segments that were saved before the latest clock adjustment are skipped and marked for deletion.
+
+        Raises:
+            StorageError: If the store cannot be read.
+        """
         clock = read_clock(self._store).encode()
         for key, data in self._store.scan(COLUMNS, _END):
             self._numbers = count(int.from_bytes(key[-_NUMBER_BYTES:], "big") + 1)
             batch = pa.ipc.open_stream(data, options=_READING).read_next_batch()
             about = batch.schema.metadata
             if about[b"clock"] != clock:
-                # The process ended between setting the clock and deleting the row.
+                # The previous process exited after a clock adjustment but before it deleted this entry.
                 self.forget(key)
                 continue
             columns = dict(zip(batch.schema.names, batch.columns, strict=True))
@@ -59,7 +72,7 @@ class SavedColumns:
             yield key, Stretch(about[b"space"], about[b"lo"], about[b"hi"], places, columns)
 
     def encoded(self, stretch: Stretch) -> bytes:
-        """What `put` takes. The instants are those that the clock shows now."""
+        """Serialize a segment for `put`. Its timestamps must reflect the current clock adjustments."""
         rows = len(stretch.places) // SUFFIX_BYTES
         places = pa.Array.from_buffers(pa.binary(SUFFIX_BYTES), rows, [None, pa.py_buffer(stretch.places)])
         about = {
@@ -78,7 +91,11 @@ class SavedColumns:
         return data
 
     def put(self, data: bytes) -> bytes:
-        """Write a row. Returns its key. :raises StorageError:"""
+        """Write a serialized segment to the store, and return its key.
+
+        Raises:
+            StorageError: If the write fails.
+        """
         key = COLUMNS + next(self._numbers).to_bytes(_NUMBER_BYTES, "big")
         batch = Batch()
         batch.put(key, data)
@@ -86,11 +103,16 @@ class SavedColumns:
         return key
 
     def forget(self, key: bytes) -> None:
-        """Delete the row with the next one that is written, or by `delete_forgotten`."""
+        """Mark the saved segment `key` for deletion by the next call of `put` or `delete_forgotten`."""
         self._forgotten.append(key)
 
     def delete_forgotten(self) -> None:
-        """Before any task changes. :raises StorageError: the rows are still there, and none may change."""
+        """Delete the saved segments that `forget` has marked. Call this before changing any task.
+
+        Raises:
+            StorageError: If the deletion fails. The segments are still stored, so their tasks must not be
+                changed.
+        """
         if self._forgotten:
             self._write(Batch())
 

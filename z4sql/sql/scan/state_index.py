@@ -1,9 +1,12 @@
-"""An index in memory of tasks by their state: those that are leased, wait to be tried again, or are over.
+"""An in-memory index of the tasks that are leased, waiting for a retry or finished.
 
-The views over all namespaces find their rows in it. It belongs to the SQL process, and is told of every
-change that is applied there; what was in the store before is read once, in parts, while nobody asks. Tasks
-that wait for their first attempt are not in it: they lie in the store in the order in which they are due. Of
-most namespaces it knows a stretch of time without any, so that these need not be looked at.
+The views over all namespaces find their rows in this index. It belongs to the SQL process and is notified of
+every change applied there. Tasks that were already in the store are loaded once, in chunks, normally while no
+query is running.
+
+Tasks that are waiting for their first attempt are not indexed, because the store already orders them by due
+time. For most namespaces, the index remembers a time range without such tasks, so that a search can skip
+them.
 """
 
 from __future__ import annotations
@@ -25,55 +28,68 @@ from z4sql.tasks.keys import SUFFIX_BYTES, TASK, unpack_place
 from z4sql.tasks.record import FLAG_BY_CLOCK, HEADER_BYTES, NONE, STATE_AT, Header, State, read_header
 
 NEVER: Final = np.iinfo(np.int64).max
-"""How far from now a task is that is not in the view."""
+"""The sentinel distance from now of a task that does not belong to the view."""
 _HEADER: Final = np.dtype(Header)
 _END: Final = bytes([TASK[0] + 1])
 _READ_AT_ONCE: Final = 4_096
-"""Tasks; nothing is applied meanwhile."""
+"""The number of tasks to load per chunk. No log entries are applied while a chunk is loaded."""
 _DONE_MAX: Final = 16_384
-"""Most tasks are done in the end: of them the latest are kept."""
+"""The number of most recently completed tasks to index. The limit exists as most tasks end up done."""
 _HEADERS_MAX: Final = 200_000
-"""Of all other tasks. When there are more, half of those that are not leased go: the earliest."""
+"""The maximum number of indexed tasks that are not done. Above it, about the older half is evicted.
+
+Leased tasks are never evicted.
+"""
 _DONE: Final = int(State.DONE)
 
 
 class Gap(NamedTuple):
-    """Both ends are outside. Microseconds."""
+    """A `deliver_at` range without tasks that await their first attempt.
+
+    Both bounds are exclusive and in microseconds.
+    """
 
     from_us: int
     to_us: int
 
     def reach_us(self, time_us: int) -> int:
-        """How far it goes to both sides of a time; negative when that is outside."""
+        """Return the distance from `time_us` to the nearer bound, which is negative outside the range."""
         return min(time_us - self.from_us, self.to_us - time_us)
 
 
 class StateIndex:
-    """Finds tasks by their state.
+    """An in-memory index that finds tasks by state.
 
-    All is called while nothing is applied: inside `SegmentCache.reading` or `SegmentCache.changing`.
+    No log entry may be applied concurrently, so call its methods only inside `SegmentCache.reading` or
+    `SegmentCache.changing`. Tasks are identified by their key without its first byte.
     """
 
     def __init__(self) -> None:
         self._headers: dict[bytes, bytes] = {}
-        """By the task's place, the fixed part of its record; but for tasks that are done."""
+        """The fixed-size record header of each indexed task that is not done."""
         self._done: deque[bytes] = deque(maxlen=_DONE_MAX)
-        """Places, in the order in which the tasks were done."""
+        """The tasks that were completed since the index was created, in order of completion."""
         self._done_before: list[tuple[int, bytes]] = []
-        """The same for those that were done before the index was made: a heap, with their times."""
+        """A heap of (finish time, task) for the completed tasks that were loaded from the store."""
         self._next: bytes | None = TASK
-        """The key from which on tasks are still to be read; None when all are known."""
+        """The store key at which loading continues, or None if all tasks have been loaded."""
         self.gaps: dict[bytes, Gap] = {}
-        """By namespace, between which times of deliver_at no task waits for its first attempt."""
+        """For each key-encoded namespace, a `deliver_at` range in which no task awaits its first attempt."""
         self.due_within_us = NEVER
-        """From the last time on, about how far from now the nearest of all tasks that wait are."""
+        """The initial search radius for waiting tasks, in microseconds, estimated by the previous query."""
         self._reach_us = 0
-        """How far a task's first attempt may be from its deliver_at because the clock was set."""
+        """The maximum shift, in microseconds, of a first attempt from `deliver_at` due to clock
+        adjustments.
+        """
         self.is_cut = False
-        """The earliest tasks of some states are not in it: there were too many."""
+        """Whether the index is incomplete because older tasks were evicted to limit its size."""
 
     def changing(self, places: Collection[bytes]) -> None:
-        """Tasks are written there, new ones too."""
+        """Discard each cached `Gap` that contains one of the tasks about to be created or modified.
+
+        Args:
+            places: The keys of the tasks, without their first byte.
+        """
         gaps = self.gaps
         if not gaps:
             return
@@ -83,7 +99,11 @@ class StateIndex:
                 del gaps[place[:-SUFFIX_BYTES]]
 
     def changed(self, records: Mapping[bytes, bytes | None]) -> None:
-        """The records of these tasks from now on, by place; None of those that are gone."""
+        """Update the index with newly written task records.
+
+        Args:
+            records: The new records by task key without its first byte. None marks a deleted task.
+        """
         headers, done = self._headers, self._done
         for place, record in records.items():
             if record is None:
@@ -99,7 +119,7 @@ class StateIndex:
             self._cut()
 
     def read(self, store: Store) -> bool:
-        """Read some of what was in the store before; whether there was any left."""
+        """Load the next chunk of existing tasks from `store`. Return False if all were already loaded."""
         if self._next is None:
             return False
         scan = store.scan(self._next, _END)
@@ -116,9 +136,15 @@ class StateIndex:
     def nearest(
         self, view: View, now_us: int, clock: ClockSteps, spaces: Collection[bytes]
     ) -> tuple[list[bytes], Iterator[bytes]]:
-        """Places of a view's tasks in some namespaces, as they stand in keys: the nearest to now first.
+        """Return the keys, without their first byte, of the indexed tasks that belong to `view`.
 
-        And, where the view has them, places of tasks that were done, the latest first: not all are any more.
+        Args:
+            spaces: The key-encoded namespaces to include.
+
+        Returns:
+            A list of up to `VIEW_ROWS_MAX` tasks that are not done, closest to now first, and an iterator
+            over completed tasks, most recent first. The iterator is empty unless the view includes done
+            tasks. The caller must recheck its tasks, as they may have changed or been deleted.
         """
         places, headers = list(self._headers), headers_of(self._headers.values())
         distances = distances_of(view, headers, now_us, clock)
@@ -154,13 +180,16 @@ class StateIndex:
             self._cut()
 
     def _lies_when_due(self, place: bytes, record: bytes) -> bool:
-        """Whether a task that is scheduled waits for its first attempt, at the time for which it was made."""
+        """Return True if a scheduled task awaits its first attempt and is due at about its `deliver_at`.
+
+        Such a task can be found by its position in the store and does not need to be indexed.
+        """
         header = read_header(record)
         away_us = header.next_attempt_at_us - unpack_place(place[-SUFFIX_BYTES:])[0]
         return not header.attempts and abs(away_us) <= self._reach_us
 
     def _cut(self) -> None:
-        """Forget the earlier half of all that are not leased."""
+        """Evict about the older half of the indexed tasks, but none that are leased."""
         headers = headers_of(self._headers.values())
         times = np.maximum(headers["last_attempt_at_us"], headers["finished_at_us"])
         times[headers["state"] == State.LEASED] = NEVER
@@ -174,12 +203,15 @@ class StateIndex:
 
 
 def headers_of(records: Collection[bytes]) -> NDArray[np.void]:
-    """The fixed parts of records, of which these are the beginnings."""
+    """Decode a collection of fixed-size record headers into a structured NumPy array."""
     return np.frombuffer(b"".join(records), _HEADER)
 
 
 def distances_of(view: View, headers: NDArray[np.void], now_us: int, clock: ClockSteps) -> NDArray[np.int64]:
-    """How far from now tasks are by the time that a view is about, in microseconds; `NEVER`: not in it."""
+    """Return each task's distance from now, in microseconds, measured on the view's time column.
+
+    The distance is `NEVER` for tasks that do not belong to the view.
+    """
     counts = headers[f"{view.time}_us"]
     times = clock.all_shown(counts)
     if view.time == "next_attempt_at":

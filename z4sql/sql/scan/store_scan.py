@@ -59,16 +59,17 @@ _READ_AT_ONCE: Final = 512
 _COUNTED_AT_ONCE: Final = 65_536
 _NEXT_TIMES: Final = 5
 _NAME_AT: Final = 2
-"""Where the namespace's name stands in a task's key: behind the kind and its own length."""
+"""The offset of the namespace name in a task key, after the type byte and the length byte."""
 
 _Item = tuple[bytes, bytes]
 
 
 class TaskSource:
-    """A `TableSource` over one store, for one query.
+    """A `TableSource` that reads tasks directly from one store, for one query.
 
-    Every range is read as of the moment when `scan` was called (of very many ranges, the first ones): calls
-    without a write between see one state.
+    The first `OPENED_AT_ONCE` ranges of a scan are read as of the time when `scan` is called. Any further
+    ranges are opened as the scan reaches them. Scans that start with no write between them see the same
+    state.
     """
 
     def __init__(self, store: Store, limits: QueryLimits | None = None) -> None:
@@ -80,23 +81,31 @@ class TaskSource:
 
     @contextmanager
     def errors_told(self) -> Iterator[None]:
-        """The store's errors as the client's: 1030."""
+        """Convert storage errors raised inside the `with` block to MySQL error 1030."""
         try:
             yield
         except RaftError as error:
             raise mysql_error(1030, error) from error
 
     def told(self, batches: Generator[pa.RecordBatch, None, None]) -> Generator[pa.RecordBatch, None, None]:
-        """Batches with the store's errors as the client's."""
+        """Yield from `batches`, converting storage errors to MySQL error 1030."""
         with self.errors_told():
             yield from batches
 
     def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
-        """:raises SqlError: a limit was reached, or the store cannot be read."""
+        """Return the requested tasks as an iterator of Arrow batches.
+
+        Raises:
+            SqlError: If a query limit is reached or the store cannot be read.
+        """
         return self.scan_and_clock(request)[0]
 
     def scan_and_clock(self, request: ScanRequest) -> tuple[Iterator[pa.RecordBatch], ClockSteps]:
-        """As `scan`, with the clock by which it shows all its instants. :raises SqlError: as `scan`."""
+        """Return the batches of `scan` and the clock adjustments used to convert their timestamps.
+
+        Raises:
+            SqlError: If a query limit is reached or the store cannot be read.
+        """
         with self.errors_told():
             clock = read_clock(self._store)
         if request.ids is not None:
@@ -113,9 +122,12 @@ class TaskSource:
         return self.told(self._scan_ranges(request, ranges, chain(opened, later), clock)), clock
 
     def count(self, request: ScanRequest) -> int:
-        """Rows in the ranges, from keys alone, of a request without needles and ids.
+        """Return the number of tasks in the request's ranges, reading only keys.
 
-        :raises SqlError: as `scan`.
+        The request must not filter by metadata or ID.
+
+        Raises:
+            SqlError: If a query limit is reached or the store cannot be read.
         """
         _require_keys_suffice(request)
         total = 0
@@ -128,7 +140,10 @@ class TaskSource:
         return total
 
     def first_and_last(self, request: ScanRequest) -> tuple[int, int] | None:
-        """Least and greatest deliver_at (us) in the ranges, from keys alone; None when empty."""
+        """Return the minimum and maximum `deliver_at` in the ranges, or None if they have no tasks.
+
+        The values are in microseconds. Only keys are read, so the request must not filter by metadata or ID.
+        """
         _require_keys_suffice(request)
         found: list[int] = []
         with self.errors_told():
@@ -142,7 +157,9 @@ class TaskSource:
         return (min(found), max(found)) if found else None
 
     def any_moved(self, request: ScanRequest) -> bool:
-        """Whether the namespaces hold tasks whose ids do not follow from their places."""
+        """Return True if any requested namespace has a rescheduled task, whose key no longer matches its
+        ID.
+        """
         for namespace in dict.fromkeys(one.namespace for one in request.ranges):
             part = MOVED + namespace_part(namespace.encode())
             keys = self._store.keys(part, part + b"\xff" * 17)
@@ -173,13 +190,16 @@ class TaskSource:
                 walk.close()
 
     def parts(self, request: ScanRequest, walk: Scan | Keys) -> Iterator[list[Any]]:
-        """Keys, or keys and records, that are read at once; of these only those that have all needles."""
+        """Read `walk` in batches of growing size, and yield each as a list of keys or (key, record) pairs.
+
+        Records that do not contain all of the request's metadata filters (`needles`) are dropped.
+        """
         items: Iterator[Any] = iter(walk)
         size, rows = max(1, min(request.batch_rows, BATCH_ROWS_MAX)), 1
         while rows:
             found: list[Any] = []
             rows = read_bytes = 0
-            # Small parts are looked through while they lie in the processor's cache.
+            # Filter small chunks while they are still in the CPU cache.
             while rows < size and (part := list(islice(items, min(size - rows, _READ_AT_ONCE)))):
                 self._limits.check(len(part))
                 rows += len(part)
@@ -196,12 +216,15 @@ class TaskSource:
     def _scan_first(
         self, request: ScanRequest, wanted: OrderedBy, cursor: StoreCursor
     ) -> Generator[pa.RecordBatch, None, None]:
-        """Of each range the rows that come before the last of those wanted so far, or are due with it."""
+        """Yield a superset of the first `wanted.count` tasks by `deliver_at` across all ranges.
+
+        Each range is read only until its tasks sort after the top N found so far. Ties are included.
+        """
         seek, step = (
             (cursor.seek_before, cursor.previous) if wanted.descending else (cursor.seek, cursor.next)
         )
         first: list[int] = []
-        """Their times as a heap: the last of them stands first."""
+        """A heap of the top N times so far, signed so that the one that sorts last is on top."""
         found: list[_Item] = []
         for one in request.ranges:
             self._limits.check(0)
@@ -242,14 +265,18 @@ class TaskSource:
     def batches_of(
         self, request: ScanRequest, found: Sequence[_Item]
     ) -> Generator[pa.RecordBatch, None, None]:
-        """Tasks of any namespaces, which were read, in their order. :raises RaftError: of the store"""
+        """Convert (key, record) pairs from any namespaces to Arrow batches, preserving their order.
+
+        Raises:
+            RaftError: If the store cannot be read.
+        """
         clock = read_clock(self._store)
         self._limits.check(len(found))
         for start in range(0, len(found), BATCH_ROWS_MAX):
             yield from self._batches(request, None, found[start : start + BATCH_ROWS_MAX], clock)
 
     def _find(self, namespace: str, task_id: str) -> list[_Item]:
-        """The task of an id, where it lies now."""
+        """Return a list with the current key and record of a task, or an empty list if it is not found."""
         try:
             deliver_at_us, sequence = parse_id(task_id)
             where = place(deliver_at_us, sequence)
@@ -268,9 +295,9 @@ class TaskSource:
     def _batches(
         self, request: ScanRequest, namespace: str | None, found: Sequence[_Item], clock: ClockSteps
     ) -> Generator[pa.RecordBatch, None, None]:
-        """One batch, or several where payloads of their own keys would make it too large.
+        """Convert (key, record) pairs to one batch, or several if separate payloads would make it too large.
 
-        ``namespace``: None where each has its own.
+        If `namespace` is None, each task's namespace is taken from its key.
         """
         names = namespace or [key[_NAME_AT:-SUFFIX_BYTES].decode() for key, _ in found]
         with_payloads = "payload" in request.columns
@@ -316,14 +343,14 @@ def _rows(names: str | Sequence[str], found: Sequence[_Item], clock: ClockSteps)
 
 
 def rows_with(needles: Sequence[bytes], records: Sequence[bytes]) -> Iterator[int]:
-    """Positions of the records that have all needles."""
+    """Yield the indexes of the records that contain every byte string in `needles`."""
     needle, *others = needles
     data = b"".join(records)
     at = data.find(needle)
     ends = list(accumulate(map(len, records))) if at >= 0 else []
     while at >= 0:
         row = bisect_right(ends, at)
-        # What was found may begin in one record and end in the next.
+        # A match in the concatenated data may span two records.
         is_inside = at + len(needle) <= ends[row]
         if is_inside and all(other in records[row] for other in others):
             yield row
@@ -334,7 +361,7 @@ def _require_keys_suffice(request: ScanRequest) -> None:
     require(not request.needles and request.ids is None, "keys alone answer only for whole ranges")
 
 
-# Reads the events of tasks: each task of the ranges gives a row for every event that its record keeps.
+# The task events table has one row for each event that is stored in a task's record.
 
 _TASK_COLUMNS: Final = ("namespace", "id", "deliver_at", "created_at", "events")
 _EVENT_TYPES: Final = {
@@ -349,7 +376,7 @@ _EVENT_TYPES: Final = {
 
 
 class EventSource:
-    """A `TableSource` over one of tasks."""
+    """A `TableSource` for task events, which expands each task of a `TaskSource` into its events."""
 
     def __init__(self, tasks: TaskSource) -> None:
         self._tasks = tasks
@@ -378,7 +405,10 @@ class EventSource:
 
 
 def _events(batch: pa.RecordBatch, clock: ClockSteps) -> list[tuple[int, int, str, int, str]]:
-    """(task's row, at us, kind, attempt, detail) of every event, by task, oldest first."""
+    """Return (row index, time in microseconds, kind, attempt, detail) for every event in `batch`.
+
+    The events are ordered by task, and oldest first within a task.
+    """
     rows = []
     created = batch.column("created_at").cast(pa.int64()).to_pylist()
     for row, (at_us, events) in enumerate(zip(created, batch.column("events").to_pylist(), strict=True)):
@@ -390,19 +420,19 @@ def _events(batch: pa.RecordBatch, clock: ClockSteps) -> list[tuple[int, int, st
     return rows
 
 
-# Tables that are read whole: namespaces from the store, others as the peer tells them.
+# Tables that are always read in full, either from the store or from rows that the peer sends.
 
 Row = Mapping[str, object]
 
 
 def namespaces_table(definition: TableDefinition, store: Store) -> pa.Table:
-    """Every namespace: its settings, and how many tasks it has in each state."""
+    """Return a table with one row per namespace, holding its settings and task counts by state."""
     reader = TaskReader(store)
     counts, clock, found = reader.counts_of_namespaces(), reader.clock(), reader.namespaces()
     settings, none = list(found.values()), dict.fromkeys(State, 0)
     tasks = [counts.get(name, none) for name in found]
     archives = {part[1:].decode(): archive for part, archive in archives_in(store)}
-    # By column: there may be thousands, and everything else in the table is about one of them.
+    # Build the table column by column for speed, because there may be thousands of namespaces.
     values: dict[str, list[object]] = {
         "name": list(found),
         **{field.name: list(map(attrgetter(field.name), settings)) for field in fields(NamespaceSettings)},
@@ -424,7 +454,7 @@ def namespaces_table(definition: TableDefinition, store: Store) -> pa.Table:
 
 
 def lanes_table(definition: TableDefinition, store: Store) -> pa.Table:
-    """Groups and limit keys of all namespaces: what runs and waits there, and what may."""
+    """Return a table of the groups and limit keys of all namespaces, with their task counts and limits."""
     reader = TaskReader(store)
     clock, settings = reader.clock(), reader.namespaces()
     rows: list[Row] = []
@@ -452,7 +482,7 @@ def lanes_table(definition: TableDefinition, store: Store) -> pa.Table:
 
 
 def schedules_table(definition: TableDefinition, store: Store) -> pa.Table:
-    """Every schedule, and when its next tasks are made."""
+    """Return a table with one row per schedule, including its upcoming run times."""
     reader = TaskReader(store)
     rows: list[Row] = []
     for schedule in reader.schedules():
@@ -478,7 +508,7 @@ def schedules_table(definition: TableDefinition, store: Store) -> pa.Table:
 
 
 def table_of_rows(definition: TableDefinition, rows: Sequence[Row]) -> pa.Table:
-    """Rows by column name, as the peer told them; what a row lacks is NULL."""
+    """Build an Arrow table from rows that map column names to values. Missing values become NULL."""
     return pa.table(
         [_column(column, [row.get(column.name) for row in rows]) for column in definition.columns],
         names=[column.name for column in definition.columns],

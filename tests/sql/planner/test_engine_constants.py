@@ -51,6 +51,11 @@ EXPRESSIONS = [
     "FROM_UNIXTIME(1650067200.25)",
     "20240131",
     "20240130 + 1",
+    *(
+        f"DATE_ADD('2024-01-15 10:00:00', INTERVAL {quantity} {unit})"
+        for quantity in ("2.5", "-2.5", "1.6", "2.5e0", "-2.5e0", "(1 + 1.5e0)", "'2.5'", "'-1.6'", "'1e1'")
+        for unit in ("MONTH", "HOUR")
+    ),
 ]
 
 

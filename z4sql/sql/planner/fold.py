@@ -7,6 +7,7 @@ engine evaluates everything else, which keeps the scan bounds consistent with ho
 
 from __future__ import annotations
 
+import re
 from calendar import monthrange
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -73,6 +74,8 @@ class Number:
 
     value: Decimal
     literal: bool = True
+    is_double: bool = False
+    """Whether the type is DOUBLE, which MySQL rounds half to even instead of half away from zero."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -100,7 +103,7 @@ def constant_of(value: object) -> Constant | None:
         case Decimal():
             return Number(value)
         case float():
-            return Number(Decimal(repr(value)))
+            return Number(Decimal(repr(value)), is_double=True)
         case str():
             return Text(value)
         case bytes():
@@ -220,13 +223,17 @@ def span(quantity: Constant, unit: str) -> Span | None:
     value = number_of(quantity)
     if value is None or abs(value) > 10**15:
         return None
+    if unit != "SECOND":
+        # Only SECOND keeps a fraction. For other units, MySQL rounds a number but truncates a string.
+        if isinstance(quantity, Text):
+            digits = re.match(r"\s*[-+]?[0-9]+", quantity.value)
+            value = Decimal(digits[0] if digits else 0)
+        is_double = isinstance(quantity, Number) and quantity.is_double
+        value = value.quantize(Decimal(1), "ROUND_HALF_EVEN" if is_double else "ROUND_HALF_UP")
     if unit in UNIT_MONTHS:
-        return Span(int(value.to_integral_value()) * UNIT_MONTHS[unit], 0, True)
+        return Span(int(value) * UNIT_MONTHS[unit], 0, True)
     if unit not in UNIT_US:
         return None
-    if unit != "SECOND":
-        # According to the MySQL manual, only SECOND keeps a fraction. Other units round it.
-        value = value.quantize(Decimal(1), "ROUND_HALF_UP")
     return Span(0, int(value * UNIT_US[unit]), unit in ("DAY", "WEEK"))
 
 
@@ -485,12 +492,12 @@ def _literal(_: Folder, node: exp.Expression) -> Constant | None:
     if node.args["is_string"]:
         return Text(node.name)
     value = number_of(Text(node.name))
-    return None if value is None else Number(value)
+    return None if value is None else Number(value, is_double="e" in node.name.lower())
 
 
 def _neg(folder: Folder, node: exp.Expression) -> Constant | None:
     folded = folder.brief(node.this)
-    return Number(-folded.value) if isinstance(folded, Number) else None
+    return Number(-folded.value, is_double=folded.is_double) if isinstance(folded, Number) else None
 
 
 def _now(
@@ -518,7 +525,7 @@ def _add(folder: Folder, node: exp.Expression) -> Constant | None:
         return _moved(folder, left, right, sign=sign)
     first, second = folder.brief(left), folder.brief(right)
     if isinstance(first, Number) and isinstance(second, Number):
-        return Number(first.value + sign * second.value)
+        return Number(first.value + sign * second.value, is_double=first.is_double or second.is_double)
     return None
 
 

@@ -1,7 +1,7 @@
-"""A request over HTTP/2 as an ASGI 3 application sees it: a scope and two channels.
+"""Presents an HTTP/2 request to an ASGI 3 application as a scope with `receive` and `send`.
 
-What ASGI leaves to the server: an application is cancelled when its client goes away before the answer is
-complete, and when the server stops. Extensions: `http.response.trailers`.
+ASGI leaves cancellation to the server. This server cancels the application if the client disconnects before
+the response is complete, and when the server stops. It supports the `http.response.trailers` extension.
 """
 
 from __future__ import annotations
@@ -25,31 +25,34 @@ Send = Callable[[Event], Awaitable[None]]
 Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 UNREAD_BYTES_MAX = 512 << 20
-"""Of the bodies of all requests of this process: then the one ends that nobody has read for longest."""
+"""Process-wide limit on buffered request bodies, in bytes.
+
+When it is exceeded, the request whose body has gone unread the longest is reset.
+"""
 _COLON: Final = 58
 
 _log = structlog.get_logger()
 
 
 class Request:
-    """One stream of a server's connection. It is answered from the scheduler's `read_part` on."""
+    """One server-side HTTP/2 stream. The application starts when the scheduler calls `read_part`."""
 
     begins_requests = True
     _all_unread_bytes: ClassVar[int] = 0
     _all_unread: ClassVar[dict[Request, int]] = {}
-    """How many bytes each has that nobody has read; whose body was read last comes last."""
+    """Unread body bytes per request, with the least recently read request first."""
 
     def __init__(
         self, application: Application, scope: Scope, connection: Http2Connection, number: int, ended: bool
     ) -> None:
-        """``ended``: the request has no body."""
+        """Create a request. `ended` is True if the request has no body."""
         self._connection = connection
         self._number = number
         self._body: list[bytes] = []
         self._more = not ended
         self._told_end = False
         self._is_awaited = False
-        """The application has waited for some of the body."""
+        """True once the application has waited for body data."""
         self._arrival: asyncio.Future[None] | None = None
         self._room: asyncio.Future[None] | None = None
         self._without_body = scope["method"] == "HEAD"
@@ -59,21 +62,22 @@ class Request:
         self._scope = scope
         self._task: asyncio.Task[None] | None = None
 
-    # For the scheduler.
+    # Called by the scheduler.
 
     def read_part(self) -> bool:
+        """Start the application unless the request is closed or must wait. Always return False."""
         if self._task is None and not (self._gone or self._connection.hold(self)):
             charged_s = self._connection.scheduler.charge(REQUEST_S, self.share)
             self._task = self._connection.loop.create_task(self._run(charged_s))
         return False
 
     def all_read(self) -> None:
-        """The application reads."""
+        """Do nothing, because the application reads the body itself."""
 
-    # For the application.
+    # Called by the application.
 
     async def receive(self) -> Event:
-        """All that came of the body since the last call."""
+        """Return an ASGI event with the body data received since the last call, waiting if necessary."""
         while not (self._gone or self._complete):
             if self._body or (self._told_end < (not self._more)):
                 data = self._body[0] if len(self._body) == 1 else b"".join(self._body)
@@ -92,7 +96,12 @@ class Request:
         return {"type": "http.disconnect"}
 
     async def send(self, event: Event) -> None:
-        """Wait while the client reads too slowly. :raises BrokenPipeError: the client is gone."""
+        """Send an ASGI response event, waiting while the stream's send buffer is full.
+
+        Raises:
+            BrokenPipeError: If the client has disconnected.
+            RuntimeError: If the response is already complete or the event type is unsupported.
+        """
         if self._gone:
             raise BrokenPipeError("the client is gone")
         if self._complete:
@@ -127,10 +136,10 @@ class Request:
             connection.answered(number)
         connection.flush_soon()
 
-    # For the connection.
+    # Called by the connection.
 
     def on_headers(self, headers: Headers, ended: bool) -> None:
-        """Trailers of a request mean nothing here but its end."""
+        """Handle request trailers, which only mark the end of the body. Their fields are ignored."""
         self.on_data(b"", ended)
 
     def on_data(self, data: bytes, ended: bool) -> None:
@@ -162,11 +171,14 @@ class Request:
             return
         if self._task is None:
             self._task = self._connection.loop.create_task(self._run(0.0))
-        # Behind its first step: the application is to say that it was cancelled.
+        # Cancel after the task's first step, so that the application can report the cancellation.
         self._connection.loop.call_soon(self._task.cancel)
 
     def _invite(self) -> None:
-        """Some clients hold a body back until it is wanted: curl waits a second (RFC 9110 §10.1.1)."""
+        """Send "100 Continue" if the client expects it (RFC 9110 §10.1.1).
+
+        Some clients delay the body until then. For example, curl waits for one second.
+        """
         if not self._started and any(
             name == b"expect" and value.lower() == b"100-continue" for name, value in self._scope["headers"]
         ):
@@ -183,7 +195,7 @@ class Request:
         Request._all_unread_bytes -= Request._all_unread.pop(self, 0)
 
     def _give_way(self) -> None:
-        """End for the sake of others; `on_closed` follows."""
+        """Reset this stream to free memory for other requests. `on_closed` is called afterward."""
         self._gone = True
         self._forget_unread()
         self._connection.engine.reset(self._number, ENHANCE_YOUR_CALM)
@@ -210,16 +222,21 @@ class Request:
 
 
 def scope_of(shared: Scope, headers: Headers) -> Scope | None:
-    """What ASGI tells of a request; ``shared``: what all of the connection have in common.
+    """Build the ASGI scope of a request.
 
-    None when the request names no path of this server, as CONNECT does.
+    Args:
+        shared: The scope entries that all requests on the connection have in common.
+        headers: The request headers, including pseudo-headers.
+
+    Returns:
+        The scope, or None if the request has no ASCII path that starts with "/", as with CONNECT.
     """
     method = path = authority = b""
     fields = []
-    for field in headers:  # those of HTTP/2 itself come first
+    for field in headers:  # Pseudo-headers come first.
         name, value = field
         if name[0] != _COLON:
-            # Of two names of the host only the first one counts (RFC 9113 §8.3.1).
+            # `:authority` takes precedence over the `host` header (RFC 9113 §8.3.1).
             if name != b"host" or not authority:
                 fields.append(field)
         elif name == b":path":
@@ -244,14 +261,17 @@ def scope_of(shared: Scope, headers: Headers) -> Scope | None:
 
 
 def tls_extension(transport: asyncio.Transport) -> dict[str, Any]:
-    """ASGI's `tls` of a secured connection: the client's name by its certificate, and that as PEM."""
+    """Return the ASGI `tls` extension, with the client certificate's subject name and PEM text.
+
+    The result is empty if the connection does not use TLS.
+    """
     secured: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
     if secured is None:
         return {}
     certificate = secured.getpeercert(binary_form=True)
     if certificate is None:
         return {"tls": {"client_cert_name": None, "client_cert_chain": ()}}
-    # Whoever serves no client with a certificate does without it.
+    # Imported lazily, because only servers that receive client certificates need it.
     from cryptography import x509
 
     name = x509.load_der_x509_certificate(certificate).subject.rfc4514_string()

@@ -1,4 +1,7 @@
-"""Says whose certificate has ended, and when: TLS itself tells neither."""
+"""Inspects certificates to explain TLS failures.
+
+TLS errors report neither which certificate expired nor when.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,12 @@ _TIMEOUT_S: Final = 1.0
 
 
 def problem_of(certificate: bytes) -> str:
-    """Whose certificate (PEM) it is that has ended, or is yet to begin; empty while it is valid.
+    """Describe why a PEM certificate is expired or not yet valid, or return "" if it is valid.
 
-    :raises ValueError: it is none.
+    Raises:
+        ValueError: If `certificate` is not a PEM certificate.
     """
-    # Slow to import, and mostly not needed.
+    # Imported lazily, because it is slow to import and rarely needed.
     from cryptography import x509
 
     read, now = x509.load_pem_x509_certificate(certificate), datetime.now(UTC)
@@ -28,14 +32,20 @@ def problem_of(certificate: bytes) -> str:
 
 
 def problem_at(address: str) -> str:
-    """The same of the certificate that is shown at HOST:PORT, if there is any. For a thread."""
+    """Describe why the certificate served at HOST:PORT is expired or not yet valid.
+
+    Return "" if it is valid or cannot be fetched. This function blocks, so call it in a thread.
+    """
     with suppress(ValueError):
         return problem_of(shown) if (shown := certificate_at(address)) else ""
     return ""
 
 
 def names_at(address: str) -> list[str]:
-    """The hosts that the certificate shown at HOST:PORT is for. For a thread."""
+    """Return the subject alternative names of the certificate served at HOST:PORT.
+
+    The list is empty if there is no such certificate. This function blocks, so call it in a thread.
+    """
     from cryptography import x509
 
     with suppress(ValueError, x509.ExtensionNotFound):
@@ -46,7 +56,10 @@ def names_at(address: str) -> list[str]:
 
 
 def certificate_at(address: str) -> bytes:
-    """The certificate that is shown at HOST:PORT, as PEM; empty where nobody speaks TLS. For a thread."""
+    """Fetch the PEM certificate served at HOST:PORT, or return b"" if no TLS server responds.
+
+    This function blocks, so call it in a thread.
+    """
     host, _, port = address.rpartition(":")
     with suppress(OSError, ValueError):
         return ssl.get_server_certificate((host.strip("[]"), int(port)), timeout=_TIMEOUT_S).encode()

@@ -1,7 +1,7 @@
-"""One HTTP/2 connection on asyncio: what is written in one turn of the loop leaves together.
+"""An HTTP/2 connection for asyncio that batches the writes of each event loop iteration.
 
-Each stream has limits of its own in both directions, so one that nobody reads holds up no other. A silent
-other end is asked by pings whether it lives.
+Each stream has separate flow control in both directions, so an unread stream does not block the others. Pings
+detect whether an idle remote endpoint is still alive.
 """
 
 from __future__ import annotations
@@ -16,67 +16,76 @@ from h2rpc.engine import NO_ERROR, PROTOCOL_ERROR, TAKEN_BYTES, Broken, Headers,
 from h2rpc.read_scheduler import Reader, ReadScheduler, Share
 
 UNSENT_ANSWERS_BYTES_MAX = 256 << 20
-"""Of complete answers of this process that wait for clients: then who took none for longest is hung up on."""
+"""Process-wide limit on completed responses that are still waiting to be sent, in bytes.
+
+When it is exceeded, the connection that has gone longest without finishing such a response is aborted.
+"""
 _SMALL_ANSWER_BYTES: Final = 1 << 10
-"""Not worth counting: all streams of a connection may have one."""
+"""Size up to which an unsent response is not counted, because every stream can afford one."""
 _TICKS_TO_PING: Final = 4
 _TICKS_TO_HANG_UP: Final = 6
-"""Silence is counted in ticks: a loop that stood still counts one, and takes nobody for dead."""
+"""Number of timer ticks without incoming data after which the connection is aborted.
+
+A stalled event loop counts as a single tick, so a stall does not make healthy connections look dead.
+"""
 
 
 @dataclass(slots=True, frozen=True)
 class ConnectionLimits:
-    """What the other end of a connection may ask for."""
+    """Limits on the resources that the remote endpoint of a connection may use."""
 
     streams_max: int = 10_000
     """The number of concurrent streams. It is high because a proxy may use one connection for all clients."""
     stream_unread_bytes_max: int = 256 << 10
-    """What may come of a stream before its handler reads."""
+    """Maximum bytes received on one stream that its handler has not read."""
     unread_bytes_max: int = 64 << 20
-    """The same of all streams together."""
+    """Maximum bytes received on all streams together that their handlers have not read."""
     stream_unsent_bytes_max: int = 256 << 10
-    """What may wait for the other end before whoever writes to the stream has to wait too."""
+    """Maximum unsent bytes on one stream before its writer must wait."""
     unsent_answers_bytes_max: int = 8 << 20
-    """What may wait for the other end of answers that are complete, before further requests wait too."""
+    """Maximum unsent bytes of completed responses before new requests must wait."""
     ping_s: float = 10.0
-    """Who was silent for so long is pinged, and has half as long to answer."""
+    """Idle time before a ping is sent, in seconds. The reply must arrive within half this time."""
 
 
 class Stream(Protocol):
-    """Whoever handles a stream is told of it."""
+    """The handler of one HTTP/2 stream, which receives that stream's events."""
 
     def on_headers(self, headers: Headers, ended: bool) -> None:
-        """Of an answer, or trailers."""
+        """Handle response headers or trailers. `ended` is True if nothing follows them."""
         ...
 
     def on_data(self, data: bytes, ended: bool) -> None:
-        """More comes after `Http2Engine.consumed`."""
+        """Handle body data. Call `Http2Engine.consumed` to allow more data to arrive."""
         ...
 
     def on_room(self) -> None:
-        """`Http2Connection.is_full` holds no longer."""
+        """Resume writing, because the stream's send buffer is no longer full."""
         ...
 
     def on_closed(self) -> int:
-        """Nothing comes any more, and nothing may be sent; answers how many bytes nobody has read."""
+        """Handle the closing of the stream, and return the number of received bytes left unread.
+
+        Nothing may be sent on the stream afterward.
+        """
         ...
 
     def stop(self) -> None:
-        """This end stops: say so, and end."""
+        """Terminate the stream because the local endpoint is stopping, and notify the remote endpoint."""
         ...
 
 
 class _End(Enum):
-    """How far a connection's end is."""
+    """The stage that a connection has reached in its graceful shutdown."""
 
     NO = auto()
     ANNOUNCED = auto()
     DRAINING = auto()
-    """No stream can be opened any more."""
+    """No new streams can be opened."""
 
 
 class _ClosedTransport(asyncio.Transport):
-    """Of a connection that was closed, and not told so."""
+    """A placeholder transport for a connection that was closed without a `connection_lost` call."""
 
     def is_closing(self) -> bool:
         return True
@@ -89,12 +98,12 @@ class _ClosedTransport(asyncio.Transport):
 
 
 class Http2Connection(asyncio.Protocol):
-    """Carries streams; ``accept`` makes the handler of each one that the other end opens."""
+    """A client or server HTTP/2 connection that dispatches events to its streams' handlers."""
 
     begins_requests = False
     _all_leaving_bytes: ClassVar[int] = 0
     _all_leaving: ClassVar[dict[Http2Connection, None]] = {}
-    """Those with answers that wait to leave; whoever took one last comes last."""
+    """Connections with unsent completed responses, ordered by when they last finished sending one."""
 
     def __init__(
         self,
@@ -104,10 +113,16 @@ class Http2Connection(asyncio.Protocol):
         scheduler: ReadScheduler | None = None,
         share: Share | None = None,
     ) -> None:
-        """``accept`` answers None to what it has refused. None for it: this end is the client.
+        """Create a connection.
 
-        ``malformed`` answers requests whose headers HTTP/2 does not allow, before they are reset.
-        ``scheduler`` is that of all connections that share the loop's time; this one's part is ``share``.
+        Args:
+            accept: Creates the handler for each incoming stream, or returns None if it rejected the stream.
+                Pass None to create a client connection.
+            limits: The flow control and keepalive settings.
+            malformed: The response headers to send for a request whose headers violate HTTP/2. If empty, such
+                a request is only reset.
+            scheduler: The scheduler that divides the event loop's time among connections.
+            share: The record of this connection's use of the event loop.
         """
         self.loop = asyncio.get_running_loop()
         self.transport: asyncio.Transport
@@ -120,27 +135,31 @@ class Http2Connection(asyncio.Protocol):
         self.share = share or Share(is_known=accept is None)
         self.scheduler = scheduler or ReadScheduler()
         self._unread = b""
-        """Came, and waits for a later turn of the loop."""
+        """Received bytes that will be parsed in a later loop iteration."""
         self._malformed: list[int] = []
-        """Streams that were reset before ``accept`` heard of them."""
+        """Malformed streams that were reset before they reached `accept`."""
         self._streams: dict[int, Stream] = {}
         self._full: dict[int, Stream] = {}
         self._answered: dict[int, int] = {}
-        """Streams whose answer is complete while their request goes on, and the ticks since then."""
+        """Streams whose response is complete but whose request is still open, with their age in ticks."""
         self._leaving: dict[int, int] = {}
-        """Streams whose answer is complete and has not left, and how many bytes of it had not then."""
+        """Streams whose response is complete but not fully sent, with the bytes unsent at completion."""
         self._leaving_bytes = 0
         self._held: list[Reader] = []
-        """Requests that begin when more has left."""
+        """Requests that will start once enough of the pending responses have been sent."""
         self._flushing = self._paused = False
         self._end = _End.NO
         self._silent_ticks = 0
         self._timer: asyncio.TimerHandle | None = None
 
-    # For handlers of streams.
+    # Called by stream handlers.
 
     def open(self, headers: Headers, stream: Stream) -> int:
-        """Begin a request; its number. :raises ConnectionError: the other end takes no more."""
+        """Start a request handled by `stream`, and return its stream ID.
+
+        Raises:
+            ConnectionError: If the connection is closing and accepts no new streams.
+        """
         if self._end is not _End.NO or self.transport.is_closing():
             raise ConnectionError("the other end takes no new calls")
         number = self.engine.request(headers)
@@ -149,7 +168,10 @@ class Http2Connection(asyncio.Protocol):
         return number
 
     def give_up(self) -> None:
-        """Whoever dialled was cancelled: uvloop closes what had just been made, and does not say so here."""
+        """Clean up after a failed or cancelled connection attempt.
+
+        On cancellation, uvloop closes the new transport without calling `connection_lost`.
+        """
         if self._timer is not None:
             self.transport = _ClosedTransport()
             self.connection_lost(None)
@@ -159,22 +181,26 @@ class Http2Connection(asyncio.Protocol):
         return len(self._streams)
 
     def is_full(self, number: int) -> bool:
-        """Whether who writes to the stream has to wait, for `Stream.on_room`."""
+        """Return True if the stream's send buffer is full. The writer must then wait for `Stream.on_room`."""
         if self.engine.queued_bytes(number) <= self._limits.stream_unsent_bytes_max:
             return False
         self._full[number] = self._streams[number]
         return True
 
     def answered(self, number: int) -> None:
-        """All of an answer was written while the request goes on: nobody reads the rest.
+        """Record that a stream's response is complete although its request is still open.
 
-        The client is told by a reset, if it does not end the request itself: not at once, as one that is busy
-        sending would see the reset before the answer.
+        The rest of the request is discarded. If the client does not finish the request, the stream is reset
+        after a delay. An immediate reset could reach a client that is still sending before the response does.
         """
         self._answered[number] = 0
 
     def leaves(self, number: int) -> None:
-        """All of an answer was written: nobody waits any more until the other end takes it."""
+        """Count a stream's completed response against the limits on unsent responses.
+
+        No writer waits for this data anymore, so backpressure does not bound it. If the process exceeds
+        `UNSENT_ANSWERS_BYTES_MAX`, the slowest connections are aborted.
+        """
         unsent_bytes = self.engine.queued_bytes(number)
         if unsent_bytes <= _SMALL_ANSWER_BYTES:
             return
@@ -186,20 +212,23 @@ class Http2Connection(asyncio.Protocol):
             slowest.transport.abort()
 
     def hold(self, request: Reader) -> bool:
-        """Whether ``request`` has to wait, as too many answers do; it is given to the scheduler again."""
+        """Postpone `request` if too much response data is unsent, and return True if it was postponed.
+
+        A postponed request is resubmitted to the scheduler once the backlog has shrunk.
+        """
         if self._leaving_bytes <= self._limits.unsent_answers_bytes_max:
             return False
         self._held.append(request)
         return True
 
     def flush_soon(self) -> None:
-        """Let go what was written, when this turn of the loop is over."""
+        """Schedule a flush of the pending output for the end of this loop iteration."""
         if not self._flushing:
             self._flushing = True
             self.loop.call_soon(self.flush)
 
     def flush(self) -> None:
-        """Let go what was written, now."""
+        """Write the pending output to the transport immediately."""
         self._flushing = False
         if self.transport.is_closing() or not self._write():
             return
@@ -208,7 +237,7 @@ class Http2Connection(asyncio.Protocol):
             return
         if self._full:
             for number in [each for each in self._full if not self._is_still_full(each)]:
-                # The handler may write at once, which flushes, and comes here again.
+                # The handler may write immediately, which flushes and re-enters this method.
                 if (stream := self._full.pop(number, None)) is not None:
                     stream.on_room()
         if self._held and self._leaving_bytes <= self._limits.unsent_answers_bytes_max:
@@ -221,19 +250,19 @@ class Http2Connection(asyncio.Protocol):
             elif self._reset_answered(0):
                 self.flush_soon()
 
-    # For the listener.
+    # Called by the listener.
 
     def drain(self) -> None:
-        """Ask for no new streams, and hang up when those that are open have ended."""
+        """Ask the client to open no new streams, and close the connection once the open ones finish."""
         if self._end is _End.NO and not self.transport.is_closing():
             self._end = _End.ANNOUNCED
             self.engine.announce_end()
-            self.flush()  # before the ping, which would overtake it
+            self.flush()  # Flush first, or the ping would overtake the notice.
             self.engine.ping()
             self.flush()
 
     def stop_streams(self) -> None:
-        """End what is open, and hang up."""
+        """Stop all open streams and then close the connection."""
         if self.transport.is_closing():
             return
         if self._end is not _End.DRAINING:
@@ -243,7 +272,7 @@ class Http2Connection(asyncio.Protocol):
             stream.stop()
         self.flush_soon()
 
-    # For asyncio.
+    # Called by asyncio.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -276,9 +305,10 @@ class Http2Connection(asyncio.Protocol):
         self._paused = False
         self.flush_soon()
 
-    # For the turns of the loop.
+    # Called by the scheduler.
 
     def read_part(self) -> bool:
+        """Parse one part of the received data, and return True if more remains."""
         if self.transport.is_closing():
             self._unread = b""
             return False
@@ -297,7 +327,7 @@ class Http2Connection(asyncio.Protocol):
         if not self.transport.is_closing():
             self.transport.resume_reading()
 
-    # For the engine.
+    # Called by the engine.
 
     def on_headers(self, stream: int, headers: Headers, ended: bool) -> None:
         known = self._streams.get(stream)
@@ -327,7 +357,7 @@ class Http2Connection(asyncio.Protocol):
 
     def on_pong(self) -> None:
         if self._end is _End.ANNOUNCED:
-            # The client knows, and what it sent before it knew is here.
+            # The client has seen the shutdown notice, and all its earlier requests have arrived.
             self._end = _End.DRAINING
             self.engine.end()
 
@@ -336,7 +366,10 @@ class Http2Connection(asyncio.Protocol):
             self._end = _End.DRAINING
 
     def _write(self) -> bool:
-        """Whether all has left that the other end takes now: the rest follows when the transport has room."""
+        """Write pending output, and return False if the transport's buffer filled up first.
+
+        Writing continues when the transport resumes. Data blocked by HTTP/2 flow control stays queued.
+        """
         size = TAKEN_BYTES
         while not self._paused:
             if size < TAKEN_BYTES:
@@ -351,7 +384,7 @@ class Http2Connection(asyncio.Protocol):
         return False
 
     def _hang_up(self) -> None:
-        """The state of this connection is over: nobody may use it any more."""
+        """Close the transport and all streams. The connection must not be used afterward."""
         self.transport.close()
         streams, self._streams = self._streams, {}
         self._full.clear()
@@ -376,7 +409,10 @@ class Http2Connection(asyncio.Protocol):
         return self.engine.queued_bytes(number) > self._limits.stream_unsent_bytes_max
 
     def _reset_answered(self, ticks_min: int) -> bool:
-        """Those of at least this age whose answer has left; whether there were any."""
+        """Reset the half-open streams whose response is fully sent and at least `ticks_min` ticks old.
+
+        Return True if any stream was reset.
+        """
         ready = [
             number
             for number, ticks in self._answered.items()

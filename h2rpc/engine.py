@@ -1,8 +1,11 @@
-"""HTTP/2 without I/O: bytes that came in become calls on an observer, calls of ours become bytes to send.
+"""The HTTP/2 state machine, without I/O.
 
-The only module that knows the library which reads and writes frames, nghttp2 by its binding `ngh2`; `h2`
-could take its place, with a queue for bodies that wait for a window. nghttp2 answers floods of resets,
-settings, pings and empty frames, endless CONTINUATIONs and too large headers by ending the connection.
+Received bytes become calls on an observer, and method calls become bytes to send. This is the only module
+that uses the framing library, nghttp2, through its binding `ngh2`. The `h2` package could replace it, given a
+queue for bodies that wait for flow control.
+
+nghttp2 closes the connection on floods of resets, settings, pings or empty frames, on endless CONTINUATION
+frames, and on oversized headers.
 """
 
 from __future__ import annotations
@@ -23,13 +26,16 @@ INTERNAL_ERROR: Final = 2
 REFUSED_STREAM: Final = 7
 CANCEL: Final = 8
 ENHANCE_YOUR_CALM: Final = 11
-"""Codes that end a stream (RFC 9113 §7)."""
+"""HTTP/2 error codes for resetting a stream (RFC 9113 §7)."""
 
 
 _IDLE_EVENTS_MAX: Final = 50_000
-"""Frames that say next to nothing, until `Http2Engine.forget_idle`: they cost more to read than to send."""
+"""Maximum number of frames with little or no payload between calls to `Http2Engine.forget_idle`.
+
+Such frames cost more to parse than to send, so they can be used for a flood.
+"""
 _RESETS_A_SECOND: Final = 1_000
-"""For long; more end the connection."""
+"""Maximum sustained rate of stream resets per second. A higher rate closes the connection."""
 _MESSAGE_BYTES_MIN: Final = 5
 _PREFACE_BYTES: Final = 24
 _FRAME_HEAD_BYTES: Final = 9
@@ -37,13 +43,16 @@ _HEADERS_TYPE: Final = 1
 _PART_BYTES: Final = 16 << 10
 _REQUEST_COST_BYTES: Final = 1 << 10
 _FRAME_COST_BYTES: Final = 32
-"""What a request, and any frame, counts for beside its own bytes."""
+"""Parsing cost of a frame other than HEADERS, in bytes, in addition to its payload."""
 _HEADERS_FRAME: Final = b"\x01\x05"
-"""Type and flags of headers that come whole and end their stream (RFC 9113 §6.2)."""
+"""Type and flags of a HEADERS frame with END_HEADERS and END_STREAM set (RFC 9113 §6.2)."""
 TAKEN_BYTES: Final = 256 << 10
-"""At once, of what is to be sent: who opens wide windows and reads nothing has no more of it copied."""
+"""Maximum bytes that one `Http2Engine.take` call returns.
+
+This bounds the data copied for a client that opens large windows and then reads nothing.
+"""
 _TABLE_BYTES: Final = 4096
-"""Of the table of header fields, unless the other end sets less (RFC 9113 §6.5.2)."""
+"""Default size of the HPACK header table, in bytes (RFC 9113 §6.5.2)."""
 
 
 _MALFORMED_RESET: Final = re.compile(
@@ -52,33 +61,33 @@ _MALFORMED_RESET: Final = re.compile(
 
 
 class Broken(Exception):
-    """The other end broke the protocol, or floods: hang up."""
+    """The remote endpoint violated the protocol or sent a flood, so the connection must be closed."""
 
 
 class Observer(Protocol):
-    """Is told of a connection. ``ended``: nothing more comes on that stream."""
+    """A receiver of connection events. An `ended` argument marks the last input of a stream."""
 
     def on_headers(self, stream: int, headers: Headers, ended: bool) -> None:
-        """Of a request at a server, of an answer at a client; or trailers."""
+        """Handle request headers (on a server), response headers (on a client) or trailers."""
         ...
 
     def on_data(self, stream: int, data: bytes, ended: bool) -> None: ...
 
     def on_closed(self, stream: int, code: int) -> None:
-        """Both directions are over, or one end gave the stream up; comes once."""
+        """Handle a stream that has finished in both directions or was reset. Called once per stream."""
         ...
 
     def on_pong(self) -> None:
-        """The other end answered a ping: it has read all that was sent before."""
+        """Handle a ping acknowledgment, which proves that everything sent before the ping was read."""
         ...
 
     def on_going_away(self) -> None:
-        """The other end takes no new streams."""
+        """Handle a GOAWAY frame, after which the remote endpoint accepts no new streams."""
         ...
 
 
 class Http2Engine:
-    """The state of one connection. Streams are named by their number, which must not be closed."""
+    """The protocol state of one HTTP/2 connection. Methods take the ID of a stream that is open."""
 
     def __init__(
         self,
@@ -90,9 +99,16 @@ class Http2Engine:
         connection_window_bytes: int,
         header_bytes_max: int = 64 << 10,
     ) -> None:
-        """Windows: how much may come before `consumed` says that somebody took it.
+        """Create the engine and queue the initial settings.
 
-        That of a server's connection has the size that every connection begins with, until `widen`.
+        Args:
+            observer: The receiver of connection events.
+            client: True for the client side of a connection.
+            streams_max: The maximum number of concurrent streams.
+            stream_window_bytes: The bytes that may arrive on one stream before `consumed` is called.
+            connection_window_bytes: The same limit for the whole connection. A server uses the HTTP/2 default
+                until `widen` is called.
+            header_bytes_max: The maximum size of a received header list.
         """
         self._observer = observer
         limits = ngh2.Configuration(
@@ -104,7 +120,7 @@ class Http2Engine:
         )
         self._idle_events = 0
         self._head = b""
-        """The beginning of a frame's head whose end is still to come."""
+        """The received prefix of an incomplete frame header."""
         self._frame_left_bytes = 0 if client else _PREFACE_BYTES
         role = ngh2.Role.CLIENT if client else ngh2.Role.SERVER
         self._connection = connection = ngh2.Connection(role, limits)
@@ -118,47 +134,57 @@ class Http2Engine:
         connection.initiate_connection(settings)
         if client:
             connection.set_local_window_size(connection_window_bytes)
-        # The library's own methods where they fit: each call of a Python function would cost as much again.
+        # Bind the library's methods directly, because a Python wrapper would double the cost of a call.
         self.request = connection.send_request
         self.send = connection.send_data
-        """Queue a part of a body, which leaves as the other end's windows allow."""
+        """Queue body data, which is sent as flow control allows."""
         self.send_trailers = connection.send_trailers
         self.widen = partial(connection.set_local_window_size, connection_window_bytes)
         self.queued_bytes = connection.queued_body_size
         self.ping = connection.ping
         self.announce_end = connection.send_shutdown_notice
-        """Ask for no new streams; those that are on their way are still taken."""
+        """Ask the remote endpoint to open no new streams. Streams already in flight are accepted."""
 
     def respond(self, stream: int, headers: Headers, *, end_stream: bool = False) -> bool:
-        """Begin an answer; False if nobody wants it: a request may come together with its end."""
+        """Queue the response headers, and return False if the stream or connection is already closed.
+
+        This can happen when a request and its reset arrive together.
+        """
         try:
             self._connection.send_response(stream, headers, end_stream=end_stream)
         except (ngh2.StreamUnavailableError, ngh2.ConnectionStateError):
-            return False  # `Observer.on_closed` is about to hear of it
+            return False  # `Observer.on_closed` will be called shortly.
         return True
 
     def invite(self, stream: int) -> None:
-        """Say that the body of a request may come (RFC 9110 §15.2.1)."""
+        """Send "100 Continue" so that the client sends the request body (RFC 9110 §15.2.1)."""
         with suppress(ngh2.StreamUnavailableError, ngh2.ConnectionStateError):
             self._connection.send_informational_response(stream, ((b":status", b"100"),))
 
     def reset(self, stream: int, code: int) -> None:
-        """Give up what is left of both directions."""
-        with suppress(ngh2.ConnectionStateError):  # it ended
+        """Abort a stream in both directions with the HTTP/2 error `code`."""
+        with suppress(ngh2.ConnectionStateError):  # The connection is closed.
             self._connection.reset_stream(stream, code)
 
     def consumed(self, size: int, stream: int) -> None:
-        """Let so many bytes more come. Those of a closed stream count too: for the connection."""
-        with suppress(ngh2.ConnectionStateError):  # it ended
+        """Return `size` bytes to the flow control windows, so that more data can arrive.
+
+        Report the bytes of closed streams too, because they count against the connection's window.
+        """
+        with suppress(ngh2.ConnectionStateError):  # The connection is closed.
             self._connection.acknowledge_received_data(size, stream)
 
     def end(self) -> None:
-        """Take no new streams, and say which was the last one."""
-        with suppress(ngh2.ConnectionStateError):  # it ended before
+        """Send a GOAWAY frame that names the last accepted stream, and accept no new streams."""
+        with suppress(ngh2.ConnectionStateError):  # The connection is already closed.
             self._connection.send_goaway()
 
     def receive(self, data: bytes) -> int:
-        """Read a part that takes a millisecond or two; how many bytes that were. :raises Broken:"""
+        """Parse a prefix of `data` that takes 1-2 ms to process, and return its length in bytes.
+
+        Raises:
+            Broken: If the remote endpoint violated the protocol or sent a flood of frames.
+        """
         size = self._part_bytes(data)
         try:
             self._connection.receive_data(data[:size])
@@ -170,7 +196,10 @@ class Http2Engine:
         return size
 
     def _part_bytes(self, data: bytes) -> int:
-        """Whole frames until they cost enough: a request of ten bytes takes as long as many kilobytes."""
+        """Return the length of the prefix of `data` whose frames fit the parsing budget.
+
+        Frames are weighted by type, because a ten-byte request costs as much as kilobytes of body data.
+        """
         held = len(self._head)
         text = self._head + data if held else data
         at, size, cost = self._frame_left_bytes, len(text), 0
@@ -185,27 +214,32 @@ class Http2Engine:
         return len(data)
 
     def forget_idle(self) -> None:
-        """Some time has passed: count anew."""
+        """Reset the count of near-empty frames that is used to detect floods. Call this periodically."""
         self._idle_events = 0
 
     def take(self) -> bytes:
-        """What is to be sent now; with `TAKEN_BYTES` there is more."""
+        """Return the next bytes to send. More may be pending if the length reaches `TAKEN_BYTES`."""
         data = b""
-        with suppress(ngh2.ConnectionStateError):  # it ended before
+        with suppress(ngh2.ConnectionStateError):  # The connection is already closed.
             data = self._connection.data_to_send(TAKEN_BYTES)
         self._tell()
         return data
 
     def with_answers(self, data: bytes, streams: Collection[int], headers: Headers) -> bytes:
-        """``data`` of `take` with answers in the place of the frames that reset malformed requests.
+        """Replace the resets of malformed requests in outgoing data with error responses.
 
-        The library resets those unseen. An answer ends the stream too, and says what is wrong (RFC 9113
-        §8.1.1); what still comes of the request is ignored.
+        The library resets malformed requests without reporting them. A response also closes the stream, but
+        explains the problem (RFC 9113 §8.1.1). The rest of the request is ignored.
+
+        Args:
+            data: The output of `take`.
+            streams: The IDs of the malformed streams.
+            headers: The headers of the error response.
         """
         with suppress(ngh2.ConnectionStateError):
             table_bytes = self._connection.remote_settings[ngh2.Setting.HEADER_TABLE_SIZE]
             if table_bytes < _TABLE_BYTES:
-                return data  # the library has to tell first that its table is smaller now
+                return data  # The library must first announce its smaller header table.
         block = b"".join(b"\0" + _text(name) + _text(value) for name, value in headers)
         head = len(block).to_bytes(3, "big") + _HEADERS_FRAME
         left = {stream.to_bytes(4, "big") for stream in streams}
@@ -221,7 +255,7 @@ class Http2Engine:
 
     @property
     def is_over(self) -> bool:
-        """Nothing will be read or written any more."""
+        """True if the connection has nothing more to read or write."""
         return not (self._connection.want_read or self._connection.want_write)
 
     def _tell(self) -> None:
@@ -243,11 +277,11 @@ class Http2Engine:
                 case ngh2.GoAwayReceived():
                     observer.on_going_away()
                 case _:
-                    self._idle_events += 1  # the library has dealt with it
+                    self._idle_events += 1  # The library has already handled this event.
 
 
 def _text(text: bytes) -> bytes:
-    """A string of a header field, with its length as an integer of a 7-bit prefix (RFC 7541 §5)."""
+    """Encode an HPACK string literal, whose length is an integer with a 7-bit prefix (RFC 7541 §5)."""
     if len(text) < 0x7F:
         return bytes((len(text),)) + text
     rest, length = len(text) - 0x7F, b"\x7f"

@@ -1,8 +1,8 @@
-"""gRPC as an ASGI 3 application, for the handlers that `grpc.aio.Server` takes.
+"""An ASGI 3 application that serves gRPC with handlers written for `grpc.aio.Server`.
 
-Servicers of generated code, those of grpcio-health-checking and grpcio-reflection, and handlers on raw bytes
-run on it unchanged. HTTP/2 is the server's; messages, metadata, deadlines and statuses are here. Source of
-the rules: "gRPC over HTTP2" (PROTOCOL-HTTP2.md).
+Generated servicers, grpcio-health-checking, grpcio-reflection and handlers of raw bytes run unchanged. The
+ASGI server provides HTTP/2. This module implements messages, metadata, deadlines and statuses as specified in
+"gRPC over HTTP2" (PROTOCOL-HTTP2.md).
 """
 
 from __future__ import annotations
@@ -44,26 +44,29 @@ _START: Final[Event] = {
 }
 _OK: Final[Event] = {"type": "http.response.trailers", "headers": ((b"grpc-status", b"0"),)}
 _MESSAGES_A_TURN: Final = 16
-"""Messages that came together are there at once: after so many a stream lets others have their turn.
+"""Number of messages after which a stream yields to the event loop.
 
-A kilobyte, of them or of answers, counts as much as a message.
+Reading buffered messages never blocks, so a stream could otherwise starve the others. Each KiB read or
+written counts as one more message.
 """
 
 _log = structlog.get_logger()
 
 
 class GrpcApp:
-    """Answers calls with the handlers that it was given, in the ways of `grpc.aio.Server`."""
+    """An ASGI application that dispatches gRPC calls to registered handlers, like `grpc.aio.Server`."""
 
     def __init__(
         self,
         message_bytes_max: int = MESSAGE_BYTES_MAX,
         admit: Callable[[str, Metadata, str], int] | None = None,
     ) -> None:
-        """``admit`` is asked before anything of a call is read, and answers how large its messages may be.
+        """Create an application without handlers.
 
-        It receives the path, the metadata and the client's address, and may raise `CallEnded`.
-        None: ``message_bytes_max``, for everybody.
+        Args:
+            message_bytes_max: The maximum size of a request message if `admit` is None.
+            admit: Called with the path, metadata and client address before any message is read. It returns
+                the call's maximum message size in bytes, or raises `CallEnded` to reject the call.
         """
         self._admit = admit or (lambda _path, _metadata, _address: message_bytes_max)
         self._handlers: list[grpc.GenericRpcHandler] = []
@@ -78,7 +81,7 @@ class GrpcApp:
         self._found.update({f"/{service}/{name}": handler for name, handler in handlers.items()})
 
     def handler(self, path: str) -> grpc.RpcMethodHandler | None:
-        """The handler of ``/package.Service/Method``."""
+        """Return the handler for a path of the form ``/package.Service/Method``, or None."""
         found = self._found.get(path)
         if found is None:
             details = _CallDetails(path)
@@ -88,12 +91,12 @@ class GrpcApp:
         return found
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request of method POST and content type application/grpc."""
+        """Serve one POST request with the content type application/grpc."""
         if "http.response.trailers" not in scope.get("extensions", {}):
             await send({"type": "http.response.start", "status": 426, "headers": ((b"upgrade", b"h2c"),)})
             await send({"type": "http.response.body", "body": b"gRPC takes HTTP/2\n"})
             return
-        with suppress(OSError):  # the client is gone
+        with suppress(OSError):  # The client has disconnected.
             await self._answer(scope, receive, send)
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -114,7 +117,7 @@ class GrpcApp:
             elif call.time_remaining() == 0.0:
                 await call.end(StatusCode.DEADLINE_EXCEEDED, "the deadline has passed")
             else:
-                # Cancelled by the server; if it was by the client, this answer reaches nobody.
+                # Assume that the server cancelled. If the client did, it never sees this status.
                 await call.end(StatusCode.UNAVAILABLE, "the server stops: connect again")
         except BrokenPipeError:
             raise
@@ -126,7 +129,7 @@ class GrpcApp:
 
 
 class ServerCall:
-    """One call as its handler sees it: the part of `grpc.aio.ServicerContext` that handlers use."""
+    """The context of one call. It implements the commonly used part of `grpc.aio.ServicerContext`."""
 
     def __init__(self, scope: Scope, receive: Receive, send: Send) -> None:
         self._headers: Iterable[tuple[bytes, bytes]] = scope["headers"]
@@ -136,7 +139,7 @@ class ServerCall:
         self._messages = Messages(0)
         self._task = asyncio.current_task()
         self.refusal: CallEnded | None = None
-        """Why it was broken off, if that was its own doing."""
+        """The status to report if the call was cancelled to free its message buffer."""
         self._decode: Callable[[bytes], Any] | None = None
         self._encode: Callable[[Any], bytes] | None = None
         self._deadline_s: float | None = None
@@ -146,23 +149,23 @@ class ServerCall:
         self._details = ""
         self._trailing: Metadata = ()
 
-    # For handlers.
+    # Called by handlers.
 
     def peer(self) -> str:
-        """The client's address; empty when it has none."""
+        """Return the client's ``HOST:PORT``, or "" if it is unknown."""
         return address_text(self._client)
 
     def invocation_metadata(self) -> Metadata:
         return metadata_of(self._headers)
 
     def time_remaining(self) -> float | None:
-        """Seconds until the caller's deadline."""
+        """Return the seconds until the call's deadline, or None if it has no deadline."""
         if self._deadline_s is None:
             return None
         return max(0.0, self._deadline_s - asyncio.get_running_loop().time())
 
     async def read(self) -> Any:
-        """The next message, or `grpc.aio.EOF`."""
+        """Return the next request message, or `grpc.aio.EOF` after the last one."""
         self._messages_in_turn += 1
         if self._messages_in_turn >= _MESSAGES_A_TURN:
             self._messages_in_turn = 0
@@ -219,10 +222,14 @@ class ServerCall:
     async def abort_with_status(self, status: grpc.Status) -> NoReturn:
         raise CallEnded(status.code, status.details or "", tuple(status.trailing_metadata or ()))
 
-    # For the application.
+    # Called by the application.
 
     async def run(self, handler: grpc.RpcMethodHandler, admit: Callable[[Metadata, str], int]) -> None:
-        """:raises CallEnded: the status that the call is to end with."""
+        """Admit the call, run `handler` within the deadline, and send its response messages.
+
+        Raises:
+            CallEnded: If the call is rejected or aborted. It holds the status to send.
+        """
         options = CallOptions.of(self._headers)
         self._messages = Messages(admit(self.invocation_metadata(), self.peer()), options.encoding)
         if options.timeout_s is not None:
@@ -249,7 +256,11 @@ class ServerCall:
                 timer.cancel()
 
     async def end(self, code: StatusCode, details: str, metadata: Metadata = ()) -> None:
-        """Say how the call ended. :raises OSError: nobody hears it."""
+        """Finish the response by sending the call's status in the trailers.
+
+        Raises:
+            OSError: If the client has disconnected.
+        """
         if not self._body_ended:
             if not self._started:
                 await self._send(_START)

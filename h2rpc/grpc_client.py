@@ -1,4 +1,4 @@
-"""gRPC calls of this end, over one connection to one address: what is written leaves in the same turn."""
+"""A gRPC client that uses one connection per address and sends messages without delay."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ from h2rpc.grpc_messages import (
 )
 
 Tls = Callable[[], ssl.SSLContext]
-"""Makes the context of a new connection, so that it has the newest certificate."""
+"""A factory called for each new connection, so that its TLS context has the latest certificate."""
 
 _LOST: Final = CallEnded(StatusCode.UNAVAILABLE, "the connection was lost")
 
 
 class Channel:
-    """Connects for the first call, and again after the connection broke."""
+    """A gRPC channel that connects on the first call and reconnects if the connection was lost."""
 
     def __init__(
         self, address: str, tls: Tls | None, limits: ConnectionLimits, message_bytes_max: int
     ) -> None:
-        """``address``: HOST:PORT, an IPv6 address in brackets."""
+        """Create a channel to `address`, given as HOST:PORT with an IPv6 host in brackets."""
         self._address = address
         self._tls = tls
         self._limits = limits
@@ -44,9 +44,16 @@ class Channel:
     async def call(
         self, path: str, metadata: Metadata = (), on_room: Callable[[], None] = lambda: None
     ) -> ClientCall:
-        """Begin a call of the method at ``path``. ``on_room``: `ClientCall.is_full` holds no longer.
+        """Start a call to the method at `path`, connecting first if necessary.
 
-        :raises OSError: nobody is there. :raises ssl.SSLError: it is not who it should be.
+        Args:
+            path: The method, as ``/package.Service/Method``.
+            metadata: The request metadata.
+            on_room: Called when `ClientCall.is_full` becomes False again.
+
+        Raises:
+            OSError: If the server is unreachable.
+            ssl.SSLError: If the TLS handshake or the verification of the server fails.
         """
         connection = self._connection
         if connection is None or connection.transport.is_closing():
@@ -90,9 +97,16 @@ class Channel:
         return ClientCall(connection, headers, self._message_bytes_max, on_room)
 
     async def ask(self, path: str, request: bytes | Callable[[], bytes], metadata: Metadata = ()) -> bytes:
-        """One message for one message; ``request`` may be made when it is sent.
+        """Make a unary call and return the response message.
 
-        :raises CallEnded: with the status. :raises OSError: as `call`.
+        Args:
+            path: The method, as ``/package.Service/Method``.
+            request: The serialized request, or a function that builds it just before it is sent.
+            metadata: The request metadata.
+
+        Raises:
+            CallEnded: If the call fails or does not return exactly one message.
+            OSError: If the connection cannot be established.
         """
         call = await self.call(path, metadata)
         try:
@@ -110,7 +124,7 @@ class Channel:
 
 
 class ClientCall:
-    """A stream of messages in both directions."""
+    """The client side of one gRPC call, which streams messages in both directions."""
 
     def __init__(
         self,
@@ -126,22 +140,29 @@ class ClientCall:
         self.on_room = on_room
         self.ended = asyncio.Event()
         self.status: CallEnded | None = None
-        """Why it ended; None also when it ended well."""
+        """The error status of the call. None while it is running and after it succeeds."""
         self._number = connection.open(headers, self)
 
     @property
     def is_full(self) -> bool:
-        """Whether to write no more until ``on_room``."""
+        """True if the send buffer is full, so that the caller should wait for `on_room` before writing."""
         return self._connection.is_full(self._number)
 
     def write(self, message: bytes, *, last: bool = False) -> None:
-        """Never waits. Leaves now, or as soon as the other end takes it; lost when the call has ended."""
+        """Send a message without blocking, as soon as flow control allows.
+
+        The message is discarded if the call has finished. Set `last` to close the request stream.
+        """
         if not self.ended.is_set():
             self._connection.engine.send(self._number, framed(message), end_stream=last)
             self._connection.flush()
 
     async def read(self) -> bytes | None:
-        """The next message; None at the end. :raises CallEnded: it did not end well."""
+        """Return the next response message, or None once the call has finished successfully.
+
+        Raises:
+            CallEnded: If the call failed.
+        """
         whole = self._messages.whole
         while not whole:
             if self.ended.is_set():
@@ -157,12 +178,12 @@ class ClientCall:
         return message
 
     def cancel(self) -> None:
-        """Say that nobody listens any more; without effect on a call that has ended."""
+        """Cancel the call. Do nothing if it has already finished."""
         if not self.ended.is_set():
             self._connection.engine.reset(self._number, CANCEL)
             self._connection.flush_soon()
 
-    # For the connection.
+    # Called by the connection.
 
     def on_headers(self, headers: Headers, ended: bool) -> None:
         if (status := status_of(headers)) is not None:
@@ -188,7 +209,7 @@ class ClientCall:
         self.cancel()
 
     def _let_more_come(self) -> None:
-        """When no whole message waits to be read."""
+        """Reopen the flow control window if no complete message is waiting to be read."""
         if self._unread_bytes and not self._messages.whole:
             self._connection.engine.consumed(self._unread_bytes, self._number)
             self._unread_bytes = 0

@@ -1,4 +1,7 @@
-"""gRPC calls whose messages are handled in the turn of the loop in which they come, past ASGI and tasks."""
+"""Callback-based gRPC calls that bypass ASGI and asyncio tasks.
+
+Messages are handled in the event loop iteration in which they arrive.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ _OK: Final = ((b"grpc-status", b"0"),)
 
 
 class DirectCall:
-    """One stream of a server's connection; what comes of it goes to `_take`."""
+    """Base class for a server-side gRPC stream. Subclasses process its messages in `_take`."""
 
     def __init__(
         self, connection: Http2Connection, number: int, headers: Headers, ended: bool, message_bytes_max: int
@@ -37,7 +40,7 @@ class DirectCall:
         self._headers = headers
         self._half_closed = ended
         self.has_ended = False
-        """Answered, or given up by the client."""
+        """True once the response has been sent or the client has cancelled the call."""
         self._options = CallOptions(None, b"")
         try:
             self._options = CallOptions.of(headers)
@@ -53,13 +56,13 @@ class DirectCall:
         return self._connection.client_address
 
     def end(self, status: CallEnded) -> None:
-        """Answer with a status alone; without effect once the call has ended."""
+        """Finish the call with a status and no message. Do nothing if it has already finished."""
         if not self.has_ended:
             headers = (*_START, *status_fields(status))
             self._connection.engine.respond(self._number, headers, end_stream=True)
             self._close()
 
-    # For the connection.
+    # Called by the connection.
 
     def on_headers(self, headers: Headers, ended: bool) -> None:
         self.on_data(b"", ended)
@@ -77,7 +80,7 @@ class DirectCall:
             self.end(refusal)
 
     def on_room(self) -> None:
-        """Nothing waits for it."""
+        """Do nothing, because a direct call never waits for space in the send buffer."""
 
     def on_closed(self) -> int:
         self.has_ended = True
@@ -87,7 +90,11 @@ class DirectCall:
         self.end(CallEnded(StatusCode.UNAVAILABLE, "the server stops: connect again"))
 
     def _take(self) -> None:
-        """:raises CallEnded: the status to end with."""
+        """Process the messages received so far.
+
+        Raises:
+            CallEnded: If the call should finish. It holds the status to send.
+        """
         raise NotImplementedError
 
     def _close(self) -> None:
@@ -98,7 +105,7 @@ class DirectCall:
 
 
 class SinkCall(DirectCall):
-    """A stream of messages that is answered by its status alone."""
+    """A client-streaming call whose response is only a status."""
 
     def __init__(
         self,
@@ -110,7 +117,11 @@ class SinkCall(DirectCall):
         admit: Callable[[dict[str, Any]], Callable[[bytes], None]],
         message_bytes_max: int,
     ) -> None:
-        """``admit`` answers the metadata with who takes the messages. Either may raise `CallEnded`."""
+        """Start the call.
+
+        `admit` receives the request metadata and returns the callback for each message. Both `admit` and the
+        callback may raise `CallEnded` to finish the call.
+        """
         super().__init__(connection, number, headers, ended, message_bytes_max)
         self._receive: Callable[[bytes], None]
         if self.has_ended:
@@ -130,7 +141,7 @@ class SinkCall(DirectCall):
 
 
 class UnaryCall(DirectCall):
-    """One message for one, which may be answered at any later time."""
+    """A call with one request and one response, which may be sent at any later time."""
 
     def __init__(
         self,
@@ -143,9 +154,11 @@ class UnaryCall(DirectCall):
         message_bytes_max: int,
         admit: Callable[[Metadata, str], object] = lambda _metadata, _address: None,
     ) -> None:
-        """``begin`` is given the request, and raises nothing.
+        """Start the call.
 
-        ``admit`` is asked before a part of the request is kept or unpacked, and may raise `CallEnded`.
+        `begin` receives the request message and this call, and must not raise. `admit` receives the metadata
+        and the client address, and may raise `CallEnded` to reject the call. It runs before any data is
+        buffered or decompressed, and is skipped if an uncompressed request arrives in one piece.
         """
         super().__init__(connection, number, headers, ended, message_bytes_max)
         self._begin = begin
@@ -155,7 +168,7 @@ class UnaryCall(DirectCall):
             self.on_data(b"", ended)
 
     def time_remaining(self) -> float | None:
-        """What the caller gave: for whoever asks at once."""
+        """Return the client's timeout in seconds, or None. Elapsed time is not subtracted."""
         return self._options.timeout_s
 
     def on_data(self, data: bytes, ended: bool) -> None:
@@ -174,7 +187,7 @@ class UnaryCall(DirectCall):
         return super().on_closed()
 
     def answer(self, message: bytes) -> None:
-        """Without effect once the call has ended."""
+        """Send the response message with status OK. Do nothing if the call has already finished."""
         engine, number = self._connection.engine, self._number
         if not self.has_ended and engine.respond(number, _START):
             engine.send(number, framed(message))

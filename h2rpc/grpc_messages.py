@@ -1,4 +1,4 @@
-"""gRPC's bytes over HTTP/2, the same at both ends of a call: messages in frames, metadata, statuses."""
+"""The gRPC wire format shared by client and server: message framing, metadata and statuses."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from h2rpc.engine import Headers
 Metadata = tuple[tuple[str, str | bytes], ...]
 
 INCOMPLETE_BYTES_MAX = 512 << 20
-"""Of all messages of this process whose ends, or those of their requests, have not come yet."""
+"""Process-wide limit on the bytes buffered for incomplete messages and unfinished requests."""
 _PROGRESS_BYTES: Final = 64 << 10
 _UNPACKED_AT_ONCE_BYTES: Final = 256 << 10
 _ORDINARY_RATIO: Final = 8
 """Small messages up to this compression ratio are inflated on the loop, which is cheaper than the thread."""
 _UNPACKING_S_MAX: Final = 1.0
-"""For the first of those that wait to be unpacked: while it takes longer, no more may wait."""
+"""Maximum age of the oldest pending decompression, in seconds, before new ones are rejected."""
 MAX_QUOTED_CHARACTERS: Final = 200
 """Length of a path or header that an error quotes. Clients drop a stream whose trailers exceed 8 KiB."""
 CONTENT_TYPE: Final = (b"content-type", b"application/grpc")
@@ -36,17 +36,17 @@ _CONTENT_TYPE: Final = re.compile(rb"application/grpc(?![\w-])")
 _UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _PRINTABLE: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 _EITHER_HEADER: Final = 47
-"""Tells zlib to take gzip and deflate."""
+"""The zlib `wbits` value that accepts both gzip and deflate headers."""
 _CODES: Final = {str(code.value[0]).encode(): code for code in StatusCode}
 
 
 def is_grpc(content_type: bytes) -> bool:
-    """gRPC-Web is another protocol."""
+    """Return True for a gRPC content type. gRPC-Web is a different protocol and does not match."""
     return bool(_CONTENT_TYPE.match(content_type))
 
 
 class CallEnded(Exception):
-    """Ends a call with a status."""
+    """The final status of a gRPC call. Raise it in a handler to finish the call with that status."""
 
     def __init__(self, code: StatusCode, details: str = "", metadata: Metadata = ()) -> None:
         super().__init__(code, details)
@@ -56,12 +56,12 @@ class CallEnded(Exception):
 
 
 class Messages:
-    """Cuts messages out of a body that comes in parts."""
+    """An incremental parser that splits a body into gRPC messages and appends them to `whole`."""
 
     _incomplete_bytes: ClassVar[int] = 0
-    """Of all together."""
+    """Total bytes buffered by all instances."""
     _incomplete: ClassVar[WeakKeyDictionary[Messages, WeakMethod[GiveUp]]] = WeakKeyDictionary()
-    """Whoever has made no progress for the longest time comes first."""
+    """Parsers with buffered data, starting with the one that has gone longest without progress."""
 
     def __init__(self, bytes_max: int, encoding: bytes = b"identity") -> None:
         self._bytes_max = bytes_max
@@ -70,30 +70,43 @@ class Messages:
         self._rest = bytearray()
         self._counted_bytes = 0
         self._needed = 5
-        """How many bytes the message at the beginning of the rest has at least, with its frame."""
+        """Minimum size of the next message in bytes, including its five-byte prefix."""
 
     def __del__(self) -> None:
         Messages._incomplete_bytes -= self._counted_bytes
 
     @property
     def is_cut(self) -> bool:
+        """True if the data received so far stops in the middle of a message."""
         return bool(self._rest)
 
     def take(self, data: bytes, give_up: GiveUp) -> None:
-        """``give_up``: a method that ends the call later, should this message have to give way to others.
+        """Parse more body data, and append the completed messages to `whole`.
 
-        :raises CallEnded: a message is too large or compressed in an unknown way, or has to give way now.
+        Args:
+            data: The next part of the body.
+            give_up: A bound method that fails the call if its buffer is later evicted to free memory.
+
+        Raises:
+            CallEnded: If a message is too large, is corrupt or uses an unknown compression, or if this buffer
+                is evicted immediately.
         """
         self._cut(data)
         if self._rest or self._counted_bytes:
             self._count(len(self._rest), give_up)
 
     def keep(self, give_up: GiveUp) -> None:
-        """What is whole waits for the end of its request, and counts until more comes. As `take`."""
+        """Count the complete messages against the memory limit while they wait for the request to finish.
+
+        They are counted until more data arrives. Eviction and `give_up` work as in `take`.
+        """
         self._count(len(self._rest) + sum(map(len, self.whole)), give_up)
 
     def _count(self, held_bytes: int, give_up: GiveUp) -> None:
-        """Where too much is held the slowest gives way, and not whoever comes next."""
+        """Record this buffer's size, and evict buffers while the process-wide limit is exceeded.
+
+        The slowest sender is evicted, rather than the one whose data happened to arrive last.
+        """
         before_bytes, self._counted_bytes = self._counted_bytes, held_bytes
         Messages._incomplete_bytes += held_bytes - before_bytes
         incomplete = Messages._incomplete
@@ -157,10 +170,10 @@ class Messages:
 
 
 class Packed:
-    """A compressed message that is too large to be unpacked while the loop waits."""
+    """A compressed message that is too large to decompress on the event loop."""
 
     _begun_s: ClassVar[WeakKeyDictionary[asyncio.Future[bytes], float]] = WeakKeyDictionary()
-    """Of those that wait for the thread, and of some that have ended."""
+    """Submission time of each pending decompression. Finished ones remain until garbage collected."""
 
     def __init__(self, message: bytes, bytes_max: int) -> None:
         self._message = message
@@ -170,16 +183,23 @@ class Packed:
         return len(self._message)
 
     def unpack(self) -> bytes:
-        """:raises CallEnded: it is damaged, or too large."""
+        """Decompress the message in the calling thread.
+
+        Raises:
+            CallEnded: If the message is corrupt or too large.
+        """
         whole = _next(zlib.decompressobj(_EITHER_HEADER), self._message, self._bytes_max + 1)
         if len(whole) > self._bytes_max:
             raise _too_large("a compressed message", self._bytes_max)
         return whole
 
     def unpack_soon(self) -> asyncio.Future[bytes]:
-        """In a thread, one after the other: some kilobytes may hold many megabytes.
+        """Queue the message for decompression in a background thread, and return a future of the result.
 
-        :raises CallEnded: others wait for too long already.
+        Messages are decompressed one at a time, because a few kilobytes can expand to many megabytes.
+
+        Raises:
+            CallEnded: If the oldest queued message has already waited too long.
         """
         loop, all_begun_s = asyncio.get_running_loop(), Packed._begun_s
         now_s = loop.time()
@@ -195,7 +215,11 @@ _unpacker: Final = ThreadPoolExecutor(1, "unpacker")
 
 
 def _next(inflater: zlib._Decompress, packed: bytes, bytes_max: int) -> bytes:
-    """The first part of what was packed. :raises CallEnded: it is damaged."""
+    """Decompress and return at most `bytes_max` bytes of `packed`.
+
+    Raises:
+        CallEnded: If the data is corrupt or truncated.
+    """
     try:
         part = inflater.decompress(packed, bytes_max)
     except zlib.error as error:
@@ -224,11 +248,12 @@ def _too_large(what: str, bytes_max: int) -> CallEnded:
 
 
 def framed(message: bytes) -> bytes:
+    """Add the five-byte gRPC prefix to an uncompressed message."""
     return b"\0" + len(message).to_bytes(4, "big") + message
 
 
 def fields(metadata: Metadata) -> list[tuple[bytes, bytes]]:
-    """Metadata as header fields."""
+    """Convert gRPC metadata to HTTP/2 header fields, encoding binary values as base64."""
     return [
         (name.encode(), b64encode(value) if isinstance(value, bytes) else value.encode("latin-1"))
         for name, value in metadata
@@ -236,7 +261,7 @@ def fields(metadata: Metadata) -> list[tuple[bytes, bytes]]:
 
 
 def metadata_of(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
-    """Of headers that `CallOptions` has read."""
+    """Convert header fields to gRPC metadata. `CallOptions.of` must have validated them first."""
     return tuple(
         (name.decode("latin-1"), _unpacked(value) if name.endswith(b"-bin") else value.decode("latin-1"))
         for name, value in headers
@@ -244,14 +269,18 @@ def metadata_of(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
 
 
 class CallOptions(NamedTuple):
-    """What the headers of a call ask for."""
+    """The timeout and message compression that a call's headers specify."""
 
     timeout_s: float | None
     encoding: bytes
 
     @classmethod
     def of(cls, headers: Iterable[tuple[bytes, bytes]]) -> CallOptions:
-        """:raises CallEnded: a header cannot be read."""
+        """Parse the options from request headers, and validate the binary metadata.
+
+        Raises:
+            CallEnded: If the timeout is malformed or a binary header is not valid base64.
+        """
         timeout, encoding = None, b"identity"
         for name, value in headers:
             if name == b"grpc-timeout":
@@ -268,7 +297,7 @@ class CallOptions(NamedTuple):
 
 
 def status_fields(ended: CallEnded) -> list[tuple[bytes, bytes]]:
-    """The trailers that end a call."""
+    """Return the HTTP/2 trailers that carry a call's final status and metadata."""
     status = [(b"grpc-status", b"%d" % ended.code.value[0])]
     if ended.details:
         status.append((b"grpc-message", quote(ended.details, safe=_PRINTABLE).encode()))
@@ -276,7 +305,7 @@ def status_fields(ended: CallEnded) -> list[tuple[bytes, bytes]]:
 
 
 def status_of(headers: Headers) -> CallEnded | None:
-    """How a call ended by these headers; None when they do not end it."""
+    """Return the call's final status from response headers or trailers, or None if they have none."""
     named = dict(headers)
     if (code := named.get(b"grpc-status")) is None:
         if (http := named.get(b":status", b"200")) == b"200":
@@ -294,5 +323,9 @@ def _timeout_s(value: bytes) -> float:
 
 
 def _unpacked(value: bytes) -> bytes:
-    """:raises binascii.Error: it is not base64, with or without the padding."""
+    """Decode base64 with or without padding.
+
+    Raises:
+        binascii.Error: If `value` is not valid base64.
+    """
     return b64decode(value + b"==")

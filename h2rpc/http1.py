@@ -1,4 +1,4 @@
-"""HTTP/1.1 by uvicorn, for a listener: clients that are slow, or read nothing, are hung up on."""
+"""HTTP/1.1 support based on uvicorn, with timeouts for clients that send slowly or stop reading."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ _WHOLE_ADDRESS: Final = re.compile(rb"(?i:https?)://([^/?#@]+)(/.*)?")
 _INT: Final = struct.Struct("i")
 _ACKED: Final = struct.Struct("Q")
 _ACKED_AT: Final = 120
-"""Where Linux has ``tcpi_bytes_acked`` in its ``struct tcp_info``."""
+"""Byte offset of ``tcpi_bytes_acked`` in Linux's ``struct tcp_info``."""
 
 _log = structlog.get_logger()
 
 
 class Port(Protocol):
-    """The listener that took a connection."""
+    """The interface of the listener that accepted an HTTP/1.1 connection."""
 
     application: Application
     scheduler: ReadScheduler
@@ -51,14 +51,14 @@ class Port(Protocol):
     def ping_s(self) -> float: ...
 
     def meet(self, connection: Http1, headers: Iterable[tuple[bytes, bytes]]) -> bool:
-        """Look whether a stranger's request shows who it is."""
+        """Mark an unauthenticated connection as authenticated if `headers` allow, and return True if so."""
         ...
 
     def ended(self, connection: Http1) -> None: ...
 
 
 class _Flow(FlowControl):
-    """Lets more come only when all that came is parsed."""
+    """Flow control that resumes reading only after all received data has been parsed."""
 
     def __init__(self, transport: asyncio.Transport, is_parsed: Callable[[], bool]) -> None:
         super().__init__(transport)
@@ -71,9 +71,9 @@ class _Flow(FlowControl):
 
 
 class Http1(H11Protocol):
-    """uvicorn's protocol, which waits for ever for the rest of a request, and for whoever reads nothing.
+    """uvicorn's HTTP/1.1 protocol, extended with timeouts and fair scheduling.
 
-    This one does not.
+    uvicorn alone waits indefinitely for the rest of a request and for a client that stops reading.
     """
 
     begins_requests = True
@@ -87,13 +87,13 @@ class Http1(H11Protocol):
         self._unparsed = b""
         self._answering: asyncio.Task[Any] | None = None
         self._charged_s = 0.0
-        """What the request was taken for that began last."""
+        """Estimated cost charged to the scheduler for the latest request, in seconds."""
         self._has_next = False
-        """A request that came behind another one waits for its turn, in h11's own buffer."""
+        """True if a pipelined request is waiting in h11's buffer to be scheduled."""
         self._drains = False
-        """The connection ends behind the request that waits to be read."""
+        """True if the connection must shut down after the request that is waiting to be parsed."""
         self._awaited: object = None
-        """The part of a request that the client is to send: one of h11's states."""
+        """The h11 state that identifies which part of a request the client must send next."""
         self._due_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._parts_sent = 0
@@ -107,14 +107,17 @@ class Http1(H11Protocol):
         self._watch_unsent()
 
     def data_received(self, data: bytes) -> None:
-        self._unset_keepalive_if_required()  # it may wait for its turn
+        self._unset_keepalive_if_required()  # The data may have to wait for the scheduler.
         is_waiting = bool(self._unparsed) or self._has_next
         self._unparsed += data
         if not is_waiting and not self._port.scheduler.read(self):
             self.transport.pause_reading()
 
     def read_part(self) -> bool:
-        """Thousands of tiny chunks take long to parse."""
+        """Parse one part of the received data, and return True if more remains.
+
+        The size of a part is bounded, because thousands of tiny chunks take a long time to parse.
+        """
         if self.transport.is_closing():
             self._unparsed = b""
             return False
@@ -132,7 +135,10 @@ class Http1(H11Protocol):
         return bool(self._unparsed)
 
     def on_response_complete(self) -> None:
-        """Whoever sends many requests at once has no more turns than those who wait for each answer."""
+        """Finish a response, and send any pipelined request through the scheduler.
+
+        A client that pipelines requests therefore gets no more time than one that waits for each response.
+        """
         is_over = self.conn.our_state is self.conn.their_state is h11.DONE
         self._has_next = is_over and not self.transport.is_closing() and bool(self.conn.trailing_data[0])
         super().on_response_complete()
@@ -178,7 +184,7 @@ class Http1(H11Protocol):
         names = [name for name, _ in headers]
         status = 0
         if scope["path"][:1] != "/" or (b"transfer-encoding" in names and b"content-length" in names):
-            # Others would see another request here, or one more.
+            # A proxy might interpret these bytes as a different or additional request.
             status = 400
         elif sum(len(name) + len(value) + _FIELD_BYTES for name, value in headers) > HEADER_BYTES_MAX:
             status = 431
@@ -187,9 +193,10 @@ class Http1(H11Protocol):
             return
 
         async def answer(event: Event) -> None:
-            """In parts, each of which waits until the client has taken those before.
+            """Send a response event, splitting the body so that each part is subject to backpressure.
 
-            A connection that were closed amid a request would lose the answer.
+            The rest of the request is read before the response completes, because closing a connection in the
+            middle of a request could lose the response.
             """
             if event["type"] != "http.response.body":
                 await send(event)
@@ -210,15 +217,15 @@ class Http1(H11Protocol):
             await Metered(self._port.scheduler, self.share, answering, self._charged_s)
         except asyncio.CancelledError:
             if self.cycle.response_started:
-                raise  # uvicorn hangs up
+                raise  # uvicorn closes the connection.
             await _refuse(send, 503)
         except Exception:
-            _log.exception("request_failed", path=scope["path"])  # uvicorn ends the answer
+            _log.exception("request_failed", path=scope["path"])  # uvicorn finishes the response.
         finally:
             self._answering = None
 
     async def _read_rest(self, receive: Receive) -> None:
-        """What still comes of a request that is answered; hang up when it takes too long."""
+        """Discard the rest of the request body, and abort the connection if that times out."""
         try:
             async with asyncio.timeout(self._port.patience_s):
                 while (await receive()).get("more_body", False):
@@ -227,10 +234,10 @@ class Http1(H11Protocol):
             self.transport.abort()
 
     def _wait_for_client(self) -> None:
-        """Give the client its time, if it has to go on.
+        """Restart the timeout for the part of the request that the client must send next.
 
-        Headers have to come whole within the patience. Of a body only silence is counted: how long it may
-        take is the application's. Between requests uvicorn's own timer runs.
+        The headers must arrive in full within `patience_s`. For a body, only the gap between reads is
+        limited, and the application limits the total time. uvicorn's own timer applies between requests.
         """
         self._stop_waiting()
         patience_s, now_s, state = self._port.patience_s, self.loop.time(), self.conn.their_state
@@ -243,7 +250,10 @@ class Http1(H11Protocol):
             self._timer = self.loop.call_at(now_s + patience_s, self._hang_up)
 
     def _watch_unsent(self) -> None:
-        """Hang up on a client that takes nothing of its answer, as pings do over HTTP/2."""
+        """Periodically check that the client is reading its response, and abort the connection if not.
+
+        Pings serve the same purpose in HTTP/2.
+        """
         waiting, taken = _unread(self.transport) or (self.transport.get_write_buffer_size(), self._parts_sent)
         if waiting and taken == self._taken:
             self.transport.abort()
@@ -255,21 +265,24 @@ class Http1(H11Protocol):
             self._timer.cancel()
 
     def _hang_up(self) -> None:
-        if self.flow.read_paused or self._unparsed or self._has_next:  # it is this end that takes its time
+        if self.flow.read_paused or self._unparsed or self._has_next:  # The server is causing the delay.
             self._wait_for_client()
         else:
             self.transport.abort()
 
 
 async def _refuse(send: Send, status: int) -> None:
-    """Answer with a status alone, and hang up."""
+    """Send a response with only a status, and close the connection."""
     headers = [(b"connection", b"close")]
     await send({"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body"})
 
 
 def _take_whole_address(scope: Scope) -> None:
-    """Of ``GET http://HOST/PATH``, the host counts and not that of the header (RFC 9112 §3.2.2)."""
+    """Rewrite `scope` for an absolute request target such as ``GET http://HOST/PATH``.
+
+    The target's host overrides the Host header (RFC 9112 §3.2.2).
+    """
     if address := _WHOLE_ADDRESS.fullmatch(scope["raw_path"]):
         host, path = address.groups()
         scope["raw_path"] = path or b"/"
@@ -278,9 +291,9 @@ def _take_whole_address(scope: Scope) -> None:
 
 
 def _unread(transport: asyncio.Transport) -> tuple[int, int] | None:
-    """How many bytes are on their way to the other end, and how many it has taken; None where nobody tells.
+    """Return the socket's unacknowledged and acknowledged byte counts, or None if unavailable.
 
-    The kernel does: of a secured connection asyncio knows only what is not encrypted yet.
+    The counts come from the Linux kernel, because under TLS asyncio only sees data not yet encrypted.
     """
     connection = transport.get_extra_info("socket")
     if connection is None or sys.platform != "linux":

@@ -1,6 +1,6 @@
-"""Serves one ASGI 3 application over HTTP/2 and HTTP/1.1 on one port, plain or with TLS.
+"""Serves an ASGI 3 application over HTTP/2 and HTTP/1.1 on one port, with or without TLS.
 
-The first bytes of a connection tell which one it speaks, whatever ALPN agreed on. HTTP/1.1 is uvicorn's.
+The first bytes of a connection determine its protocol, regardless of ALPN. uvicorn handles HTTP/1.1.
 """
 
 from __future__ import annotations
@@ -30,26 +30,31 @@ from h2rpc.read_scheduler import HTTP1_REQUEST_S, ReadScheduler, Share
 from h2rpc.sockets import address_text, connections_room, listening_sockets
 
 ALPN: Final = ("h2", "http/1.1")
-"""What the TLS context of a listener offers."""
+"""The ALPN protocols that a listener's TLS context should offer."""
 
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _AUTHORIZATION: Final = re.compile(rb"\n(?i:authorization): *([^\r\n]*)")
-"""In the headers of an HTTP/1.1 request."""
+"""Pattern for the Authorization header in a raw HTTP/1.1 request."""
 _LOOKED_AT_BYTES: Final = 8 << 10
 _ACCEPTED_AT_ONCE: Final = 64
 _ADDRESSES_MAX: Final = 4_096
-"""Of which it is remembered how much their connections took."""
+"""Maximum number of client addresses for which the cost of opening connections is tracked."""
 _NO_ROOM_S: Final = 0.1
-"""Until the next look, when the system gives out no more sockets."""
+"""Delay before accepting again after the system has run out of sockets, in seconds."""
 _OPENING_S: Final = 0.0002
 _HANDSHAKE_S: Final = 0.002
-"""What the loop spends later on a new connection, and on one with TLS."""
+"""Estimated event loop time needed to open a TLS connection, in seconds."""
 _FIELD_COST_BYTES: Final = 32
 _HTTP1_IDLE_S: Final = 120
-"""Between requests. Proxies keep connections for a minute and Go's clients for 90 s: who hangs up before them
-loses requests that are on their way."""
+"""Keep-alive timeout between HTTP/1.1 requests, in seconds.
+
+Proxies keep idle connections for 60 s and Go clients for 90 s. Closing earlier would lose requests in flight.
+"""
 _LAST_WORDS_S: Final = 2.0
-"""How long what was cancelled may take to say so: hundreds of calls keep a busy machine busy for a second."""
+"""Time allowed at shutdown for cancelled calls to send their status, in seconds.
+
+Hundreds of calls can take a full second on a busy machine.
+"""
 
 
 class ConnectionShares(Protocol):
@@ -74,53 +79,60 @@ class Authenticator(Protocol):
 
 @dataclass(slots=True, frozen=True)
 class ListenerConfig:
-    """What clients are given."""
+    """The limits, timeouts and authentication hooks of a listener."""
 
     connections_max: int = 10_000
-    """For a further one a stranger's is dropped, and where there is none, the new one."""
+    """Maximum number of connections.
+
+    At the limit, an unauthenticated connection is dropped to admit a new one. If there is none, the new
+    connection is closed.
+    """
     is_known: Callable[[Iterable[tuple[bytes, bytes]]], bool] = lambda _headers: True
-    """Whether the headers of a request show that its sender may call at all; strangers get little."""
+    """Returns True if a request's headers authenticate the client. Other clients get lower limits."""
     shares: ConnectionShares | None = None
     """Per-user shares. A connection beyond its user's share is treated as unauthenticated."""
     strangers_max: int = 1_000
     """Limit on unauthenticated connections. Beyond it, the address with the most loses its oldest."""
     stranger_streams_max: int = 32
-    """Of each such connection, at once."""
+    """Maximum number of concurrent streams on an unauthenticated connection."""
     stranger_header_bytes_max: int = 16 << 10
-    """Of each such request; those of others may have as much as a connection takes."""
+    """Maximum header size of an unauthenticated HTTP/2 request. Others get the connection's limit."""
     patience_s: float = 5.0
-    """For each step of a handshake, for the headers of an HTTP/1.1 request, and for silence in its body."""
+    """Timeout in seconds for each handshake step, for HTTP/1.1 headers, and for a pause in the body."""
     limits: ConnectionLimits = field(default_factory=ConnectionLimits)
     malformed: Headers = ()
-    """Answers HTTP/2 requests whose headers are not allowed, such as a value that ends with a blank."""
+    """Response headers for HTTP/2 requests with invalid headers, such as a value with a trailing space."""
     authenticator: Authenticator | None = None
 
 
 class _Open(Protocol):
-    """A connection that has not ended."""
+    """An open connection at any stage, as the listener tracks it."""
 
     @property
     def share(self) -> Share: ...
 
     def abort(self) -> None:
-        """Hang up at once."""
+        """Close the connection immediately."""
         ...
 
     def drain(self) -> None:
-        """Take nothing new; close when all that was begun is answered."""
+        """Stop accepting requests, and close the connection once those in progress have finished."""
         ...
 
     def stop_streams(self) -> None:
-        """Cancel what is not answered yet."""
+        """Cancel the requests that are still in progress."""
         ...
 
 
 Direct = Callable[[Http2Connection, int, Headers, bool], Stream]
-"""Handles a stream itself: by connection, number, headers, and whether the request has no body."""
+"""A factory for stream handlers that bypass ASGI.
+
+It receives the connection, the stream ID, the headers, and a flag that is True if the request has no body.
+"""
 
 
 class Listener:
-    """Listens as soon as it is made, and answers once it is started."""
+    """An HTTP server that binds its port on construction and serves requests after `start`."""
 
     def __init__(
         self,
@@ -132,11 +144,18 @@ class Listener:
         *,
         direct: Mapping[bytes, Direct] = MappingProxyType({}),
     ) -> None:
-        """0.0.0.0 and :: both mean all addresses of both families. ``tls`` should offer `ALPN`.
+        """Bind the listening sockets.
 
-        ``direct``: paths whose gRPC calls are not the application's.
+        Args:
+            application: The ASGI application to serve.
+            host: The address to bind. Both 0.0.0.0 and :: mean all IPv4 and IPv6 addresses.
+            port: The port to bind, or 0 for any free port.
+            tls: The TLS context, which should offer `ALPN`, or None for plaintext.
+            config: The limits, timeouts and authentication hooks.
+            direct: Handlers, by path, for gRPC calls that bypass the application.
 
-        :raises CannotListen:
+        Raises:
+            CannotListen: If the address cannot be bound.
         """
         self.application = application
         self.direct = direct
@@ -148,7 +167,7 @@ class Listener:
         self.is_stopping = False
         self._open: set[_Open] = set()
         self._share_of = lru_cache(_ADDRESSES_MAX)(lambda _host: Share(arrives=True))
-        """By address: who opens many connections waits behind all others."""
+        """Scheduler accounting per client address, so that one opening many connections is served last."""
         self._strangers: dict[_Open, str] = {}
         """The client address of each unauthenticated connection, oldest first."""
         self._other_files = 0
@@ -167,7 +186,7 @@ class Listener:
             timeout_keep_alive=_HTTP1_IDLE_S,
         )
         self.http1_state = ServerState()
-        # It would write a line for whatever clients send.
+        # uvicorn would otherwise log a line for every invalid request.
         logging.getLogger("uvicorn.error").setLevel(logging.CRITICAL)
 
     @property
@@ -187,10 +206,10 @@ class Listener:
             self._listen(each)
 
     async def stop(self, grace_s: float) -> None:
-        """Take nothing new, let what has come end for ``grace_s``, and cancel the rest."""
+        """Stop accepting connections, wait up to `grace_s` seconds for requests, and cancel the rest."""
         self.is_stopping = True
         for each in self._sockets:
-            self._accept(each)  # whose clients are connected already
+            self._accept(each)  # Clients in the backlog are already connected.
             asyncio.get_running_loop().remove_reader(each)
             each.close()
         self._sockets.clear()
@@ -211,6 +230,7 @@ class Listener:
             self._strangers[connection] = host
 
     def ended(self, connection: _Open) -> None:
+        """Stop counting a connection that has closed or has been replaced by its next stage."""
         self._open.discard(connection)
         if self.config.shares is not None:
             self.config.shares.release(connection)
@@ -219,7 +239,10 @@ class Listener:
             self._all_ended.set()
 
     def meet(self, connection: _Open, headers: Iterable[tuple[bytes, bytes]]) -> bool:
-        """Look whether a stranger's request shows who it is; whether it does."""
+        """Mark an unauthenticated connection as authenticated if `headers` allow, and return True if so.
+
+        Return False if the credentials are not accepted or the user already has too many connections.
+        """
         if not self.config.is_known(headers):
             return False
         if (shares := self.config.shares) is not None:
@@ -249,7 +272,7 @@ class Listener:
                 loop.call_later(_NO_ROOM_S, self._listen, listening)
                 self._drop_oldest_stranger()
                 return
-            # Numbers are given out from the lowest one on: they tell how many files are open.
+            # Descriptors are allocated lowest first, so the new one approximates the number of open files.
             self._other_files = max(accepted.fileno() - len(self._open), 0)
             is_full = len(self._open) >= room or accepted.fileno() >= max_files
             if (is_full or len(self._strangers) >= self.config.strangers_max) and not (
@@ -274,7 +297,7 @@ class Listener:
         return True
 
     async def _ended(self, timeout_s: float) -> bool:
-        """Whether all connections end within this time."""
+        """Wait up to `timeout_s` seconds for all connections to close, and return True if they did."""
         self._all_ended.clear()
         if not self._open:
             return True
@@ -350,7 +373,7 @@ class _Http2(Http2Connection):
 
 
 class _Arrival:
-    """A connection over which nothing has come yet: until then it costs no more than its socket."""
+    """An accepted socket that has no transport yet. It stays this cheap until its first data arrives."""
 
     begins_requests = False
 
@@ -366,7 +389,7 @@ class _Arrival:
         self._timer = self._loop.call_later(listener.patience_s, self.abort)
         self._opening: asyncio.Task[None] | None = None
         self._is_handed_over = False
-        """The socket is that of a transport."""
+        """True once a transport owns the socket."""
 
     def abort(self) -> None:
         if self._opening is not None:
@@ -376,7 +399,7 @@ class _Arrival:
             self._end()
 
     def drain(self) -> None:
-        """What has come is read, and drained then."""
+        """Close the socket unless data has arrived, in which case it is opened and drained later."""
         if self._opening is None and self._is_gone():
             self.abort()
 
@@ -384,7 +407,7 @@ class _Arrival:
         self.abort()
 
     def read_part(self) -> bool:
-        """Opens the connection; that is all, here."""
+        """Start opening the connection, unless the client has disconnected. Always return False."""
         if self._is_gone():
             self._end()
         else:
@@ -394,7 +417,7 @@ class _Arrival:
         return False
 
     def all_read(self) -> None:
-        """The opened connection reads."""
+        """Do nothing, because the opened connection reads its own data."""
 
     def _on_readable(self) -> None:
         self._timer.cancel()
@@ -405,15 +428,19 @@ class _Arrival:
             self._listener.scheduler.read(self)
 
     def _is_gone(self) -> bool:
-        """Looked at twice, as many may wait, and opening one costs a hundred times as much."""
+        """Return True if the socket is closed or has no data to read.
+
+        This is checked before and after queueing, because the queue may be long and opening a connection
+        costs a hundred times as much as the check.
+        """
         try:
             self._socket.getpeername()
             return not self._socket.recv(1, socket.MSG_PEEK)
-        except OSError:  # reset, or dropped by the listener
+        except OSError:  # Reset by the client or dropped by the listener.
             return True
 
     async def _open(self) -> None:
-        """What breaks is the client's connection, and no error of ours."""
+        """Create the transport and perform any TLS handshake. Ignore errors of the client's connection."""
         self._is_handed_over = True
         handshake_s = None if self._tls is None else self._listener.patience_s
         with suppress(OSError):
@@ -425,7 +452,7 @@ class _Arrival:
             )
 
     def _on_opened(self, opening: asyncio.Task[None]) -> None:
-        """The opened connection counts by itself, or there is none."""
+        """Unregister this object, because opening failed or the new connection has registered itself."""
         if opening.cancelled() and not self._is_handed_over:
             self._socket.close()
         self._listener.ended(self)
@@ -437,7 +464,7 @@ class _Arrival:
 
 
 class _Opening(asyncio.Protocol):
-    """A connection until it is known what it speaks."""
+    """A connection whose protocol, HTTP/2 or HTTP/1.1, has not been detected yet."""
 
     def __init__(self, listener: Listener) -> None:
         self._listener = listener
@@ -460,7 +487,7 @@ class _Opening(asyncio.Protocol):
             return
         self._timer.cancel()
         if self.transport.get_extra_info("peername") is None:
-            self.transport.abort()  # the client is gone
+            self.transport.abort()  # The client has disconnected.
             return
         self._listener.ended(self)
         protocol: _Http2 | Http1
@@ -472,7 +499,7 @@ class _Opening(asyncio.Protocol):
         if isinstance(protocol, Http1):
             shown = _AUTHORIZATION.findall(self._data, 0, _LOOKED_AT_BYTES)
             if not self._listener.meet(protocol, [(b"authorization", value) for value in shown]):
-                # Else a crowd of first requests would go before whoever is about to show a token.
+                # Otherwise a flood of first requests would run before clients that are about to authenticate.
                 self.share.taken_s += HTTP1_REQUEST_S
         self.transport.set_protocol(protocol)
         protocol.connection_made(self.transport)
@@ -495,7 +522,7 @@ class _Opening(asyncio.Protocol):
 
 
 def _listed_bytes(headers: Headers) -> int:
-    """The size of a header list as HTTP/2 counts it (RFC 9113 §6.5.2)."""
+    """Return the size of a header list in bytes, as defined by RFC 9113 §6.5.2."""
     return sum(len(name) + len(value) + _FIELD_COST_BYTES for name, value in headers)
 
 

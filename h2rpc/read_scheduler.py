@@ -1,8 +1,8 @@
-"""Shares the time of the event loop among the connections of a listener.
+"""Divides the event loop's time among the connections of a listener.
 
-The loop must also run timers on time. However many callers there are, what they send is read, and their
-requests begin and go on, for a bounded part of each of its turns. Strangers have a small part of their own;
-who took little time lately goes first.
+The loop must also run timers on time. Parsing input and running requests therefore get a bounded part of each
+loop iteration, regardless of the number of clients. Unauthenticated clients have a small separate budget.
+Clients that have recently used the least time run first.
 """
 
 from __future__ import annotations
@@ -22,28 +22,34 @@ T = TypeVar("T")
 _KNOWN_S: Final = 0.008
 _STRANGERS_S: Final = 0.003
 _ARRIVALS_S: Final = 0.002
-"""Of each turn."""
+"""Time budget per loop iteration for opening new connections, in seconds."""
 REQUEST_S: Final = 0.0003
-"""What the loop spends later on a request that an application answers."""
+"""Estimated event loop time for an HTTP/2 request to the application, in seconds."""
 HTTP1_REQUEST_S: Final = 0.001
-"""The same over HTTP/1.1."""
+"""Estimated event loop time for an HTTP/1.1 request to the application, in seconds."""
 _HALF_LIFE_S: Final = 5.0
-"""After so long half of what a caller took is forgotten."""
+"""Half-life of a client's recorded time usage, in seconds."""
 _FIRST_STEP_S: Final = 0.004
-"""What a known caller's first request is taken for, before it shows: some read megabytes."""
+"""Assumed cost of an authenticated client's first request, in seconds. Some read megabytes."""
 _FORGOTTEN: Final = 0.1
-"""Of the longest step, with each one that is shorter."""
+"""Fraction by which the estimate of a client's longest step decays with each shorter step."""
 _TURNS_A_RANK: Final = 32
-"""So many turns later who took twice as much goes before newcomers: nobody waits for ever."""
+"""Loop iterations of delay per rank, that is, per doubling of a client's recent usage.
+
+After this delay a heavier client runs before new arrivals, which prevents starvation.
+"""
 _LITTLE_S: Final = 0.0005
-"""Those who took less lately go first: a first call over HTTP/2 takes no more."""
+"""Recent usage, in seconds, below which a client has top priority. A first HTTP/2 call fits in it."""
 _CANCELLATIONS_PER_TURN: Final = 64
 
 
 class Share:
-    """What a caller took of the loop's time lately, and whether it is known or a stranger.
+    """A client's recent use of event loop time, and its authentication state.
 
-    ``arrives``: a stranger that is not connected yet, and does not wait for the requests of others.
+    Args:
+        is_known: True if the client is authenticated.
+        arrives: True for connections that are still being opened. They have a separate queue, so they do not
+            wait for other clients' requests.
     """
 
     __slots__ = ("_since_s", "arrives", "is_known", "step_s", "taken_s")
@@ -53,11 +59,11 @@ class Share:
         self.arrives = arrives
         self.taken_s = 0.0
         self.step_s = _FIRST_STEP_S
-        """How long the longest step lately took, of those that answer its requests."""
+        """Duration of the longest recent step of this client's request handlers, in seconds."""
         self._since_s = perf_counter()
 
     def rank(self) -> int:
-        """Lower ones go first; the same for all who took about as much."""
+        """Return the client's priority, which grows with the logarithm of its usage. Lower runs first."""
         now_s = perf_counter()
         self.taken_s *= 0.5 ** ((now_s - self._since_s) / _HALF_LIFE_S)
         self._since_s = now_s
@@ -65,34 +71,34 @@ class Share:
 
 
 class Reader(Protocol):
-    """Something has come for it."""
+    """An object with pending input that the scheduler processes in parts."""
 
     @property
     def share(self) -> Share: ...
 
     @property
     def begins_requests(self) -> bool:
-        """Whether its parts have an application answer: such wait apart from the rest, which is short."""
+        """True if this reader runs application code, which is queued separately from short parsing work."""
         ...
 
     def read_part(self) -> bool:
-        """Read a part of what came; whether more is left."""
+        """Process one part of the pending input, and return True if more remains."""
         ...
 
     def all_read(self) -> None:
-        """Nothing waits any more."""
+        """Handle the notification that a queued reader has processed all its input."""
         ...
 
 
 class _Queue:
-    """Readers that wait, and the time that is left to them in this turn of the loop."""
+    """A priority queue of readers, with its remaining time budget for this loop iteration."""
 
     def __init__(self, turn_s: float) -> None:
         self.turn_s = self.left_s = turn_s
         self.stepped_s = 0.0
-        """What the steps of calls took of this turn."""
+        """Seconds that the steps of request handlers have used in this iteration."""
         self.waiting: list[tuple[int, int, int, Reader]] = []
-        """By when it is their turn; then their numbers and ranks."""
+        """A heap of (priority, sequence number, rank, reader) entries."""
 
 
 class ReadScheduler:
@@ -104,18 +110,21 @@ class ReadScheduler:
         self._turn = 0
         self._numbers = count()
         self._steps: dict[Metered[Any], int] = {}
-        """Of known callers the calls under way that wait, the longest first; the numbers of their places."""
+        """Waiting steps of authenticated calls, oldest first, with the sequence numbers of their entries."""
         self._charged_s = 0.0
         self._is_planned = False
         self.cancellations = Pacer(_CANCELLATIONS_PER_TURN)
         """Cancels the calls of clients that are gone. One connection can carry thousands."""
         self.is_ending = False
-        """The server cancels what is under way: calls that have not begun do so first, to say that."""
+        """True once the server is cancelling calls at shutdown.
+
+        A call that has not started then runs its first step anyway, so that it can report the cancellation.
+        """
 
     def read(self, reader: Reader) -> bool:
-        """Let ``reader`` read for as long as this turn has time; whether that was all.
+        """Run `reader` while this loop iteration has budget, and return True if it finished.
 
-        If it was not, it goes on in later turns, and is told by `Reader.all_read`.
+        Otherwise the reader continues in later iterations, and `Reader.all_read` is called when it finishes.
         """
         queue = self._queue_of(reader)
         while queue.left_s > 0 and not queue.waiting:
@@ -125,26 +134,30 @@ class ReadScheduler:
         return False
 
     def charge(self, seconds: float, share: Share) -> float:
-        """Count a step that a reader begins now, and that the loop takes later; what it is taken for.
+        """Charge the current reader in advance for a step that will run later, and return the seconds
+        charged.
 
-        ``seconds``: at least, and for strangers, who may ask for little only.
+        An authenticated client is charged at least its longest recent step. An unauthenticated client can
+        only request cheap work, so it is charged exactly `seconds`.
         """
         charged_s = max(seconds, share.step_s) if share.is_known else seconds
         self._charged_s += charged_s
         return charged_s
 
     def has_time(self, step: Metered[Any], *, is_called: bool) -> bool:
-        """Whether a further step of a call may begin now; ``is_called``: it has waited for its turn.
+        """Return True if the budget allows the next step of a call to run now.
 
-        Those that were called with it may have taken longer than they were taken for.
+        `is_called` is True if the scheduler has already selected the step. It may still have to wait, because
+        other steps selected in the same iteration may have exceeded their estimates.
         """
         queue = self._queue_of(step)
         return queue.stepped_s < queue.turn_s if is_called else queue.left_s > 0 and not queue.waiting
 
     def wait(self, reader: Reader) -> None:
-        """Have ``reader`` read in a later turn.
+        """Queue `reader` to run in a later loop iteration.
 
-        Of strangers the newest goes first: behind a flood all would wait for as long as clients do.
+        Among unauthenticated clients of equal rank, the newest runs first. In FIFO order, a flood would make
+        every client wait until it timed out.
         """
         share, number, queue = reader.share, next(self._numbers), self._queue_of(reader)
         rank = share.rank()
@@ -155,11 +168,11 @@ class ReadScheduler:
         self._plan()
 
     def goes_on(self, step: Metered[Any]) -> None:
-        """It waits no longer, or was given up."""
+        """Stop tracking `step` as waiting, because it has resumed or was cancelled."""
         self._steps.pop(step, None)
 
     def took(self, step_s: float, charged_s: float, step: Metered[Any]) -> None:
-        """Count how long a step took, instead of what it was taken for."""
+        """Replace the estimated cost `charged_s` of a step with its measured duration `step_s`."""
         self._plan()
         queue, more_s = self._queue_of(step), step_s - charged_s
         queue.stepped_s += step_s
@@ -169,7 +182,7 @@ class ReadScheduler:
     def _read_part(self, reader: Reader, queue: _Queue) -> bool:
         self._plan()
         outer_s, self._charged_s = self._charged_s, 0.0
-        # This thread's time: the caller is not charged for what other processes took.
+        # Use the thread's CPU time, so that the client is not charged for other processes.
         begun_s = thread_time()
         more = reader.read_part()
         taken_s = thread_time() - begun_s + self._charged_s
@@ -207,9 +220,9 @@ class ReadScheduler:
             while queue.waiting and queue.left_s > 0:
                 _, number, rank, reader = heappop(queue.waiting)
                 if self._steps.get(reader, number) != number:  # type: ignore[call-overload]
-                    continue  # it went on, and waits again
+                    continue  # Stale entry: the step has run and was queued again.
                 if reader.share.rank() > rank:
-                    self.wait(reader)  # others of its caller had their turns meanwhile
+                    self.wait(reader)  # The same client has used more time since this was queued.
                     continue
                 if self._read_part(reader, queue):
                     self.wait(reader)
@@ -223,10 +236,11 @@ class ReadScheduler:
 
 
 class Metered(Generic[T]):
-    """Awaits a call, or a part of it, step by step, and counts how long each step holds up the loop.
+    """An awaitable wrapper that measures and schedules each step of a request handler.
 
-    A step waits for a later turn where this one has no time left: an open stream may ask for as much as many
-    requests do. Requests of a caller whose steps take long don't begin in one turn.
+    A step is the work between two suspensions. It is postponed if the current loop iteration has no budget
+    left, because one open stream can demand as much work as many requests. If a client's steps are slow, its
+    requests start in separate iterations.
     """
 
     begins_requests = True
@@ -234,7 +248,11 @@ class Metered(Generic[T]):
     def __init__(
         self, scheduler: ReadScheduler, share: Share, answering: Awaitable[T], charged_s: float | None = None
     ) -> None:
-        """``charged_s``: what the first step was taken for when it was called; None: it has to wait."""
+        """Wrap the awaitable `answering`.
+
+        `charged_s` is the time already charged for the first step, in seconds. If it is None, the first step
+        has not been scheduled and may have to wait.
+        """
         self.scheduler = scheduler
         self.share = share
         self._answering = answering
@@ -264,7 +282,7 @@ class Metered(Generic[T]):
                 step_s, charged_s, self._charged_s = perf_counter() - begun_s, self._charged_s, 0.0
                 self.share.step_s = max(step_s, self.share.step_s * (1 - _FORGOTTEN))
                 scheduler.took(step_s, charged_s, self)
-                problem = None  # its traceback has this frame: a cycle, which would keep all that came
+                problem = None  # The traceback refers to this frame, and the cycle would retain the request.
             try:
                 yield awaited
             except BaseException as thrown:
@@ -275,7 +293,7 @@ class Metered(Generic[T]):
         return not self._turn.done()
 
     def read_part(self) -> bool:
-        """Lets the next step begin."""
+        """Allow the next step to run. Always return False."""
         if self.is_waiting:
             self._is_called = True
             self._charged_s += self.scheduler.charge(self.share.step_s, self.share)
@@ -283,10 +301,10 @@ class Metered(Generic[T]):
         return False
 
     def all_read(self) -> None:
-        """The step follows by itself."""
+        """Do nothing, because the step resumes when its future is resolved."""
 
     def _wait(self) -> Generator[Any, Any, BaseException | None]:
-        """Until there is time; what was thrown meanwhile."""
+        """Wait until the scheduler has budget, and return any exception that interrupted the wait."""
         loop = asyncio.get_running_loop()
         try:
             while not self.scheduler.has_time(self, is_called=self._is_called):
@@ -305,15 +323,15 @@ _under_way: ContextVar[Metered[Any] | None] = ContextVar("call under way", defau
 
 
 def call_task(part: Awaitable[T]) -> asyncio.Task[T]:
-    """As `asyncio.create_task`, for a part of a call that is under way: its steps count as the call's."""
+    """Create an asyncio task whose running time is charged to the current call's client."""
     call = _under_way.get()
 
     async def run() -> T:
-        # No call is under way where another server answers it.
+        # There is no current call if a different server implementation runs the handler.
         return await (part if call is None else Metered(call.scheduler, call.share, part))
 
     task = asyncio.create_task(run())
     if isinstance(part, Coroutine):
-        # One that is cancelled before it begins is not awaited, of which Python would warn.
+        # Avoid the "never awaited" warning if the task is cancelled before it starts.
         task.add_done_callback(lambda _: part.close())
     return task

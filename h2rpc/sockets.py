@@ -1,4 +1,4 @@
-"""Sockets that listen in both families of addresses, and Unix sockets whatever their path."""
+"""Helpers for dual-stack listening sockets, open file limits and Unix sockets with long paths."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 BACKLOG: Final = 1_024
-"""Connections that wait to be accepted."""
+"""Maximum number of connections waiting to be accepted."""
 _EVERYWHERE: Final = ("0.0.0.0", "::")  # noqa: S104 - where it is asked for
 _BOTH_FAMILIES: Final = dict.fromkeys(_EVERYWHERE, _EVERYWHERE) | {"localhost": ("127.0.0.1", "::1")}
 _SOCKET_NAME_BYTES_MAX: Final = 100
@@ -22,15 +22,19 @@ _FILES_MAX: Final = 1 << 20
 
 
 class CannotListen(OSError):
-    """The address to listen on is taken, or not of this machine; nothing was started."""
+    """The listen address is in use or does not belong to this machine. Nothing was started."""
 
 
 def listening_sockets(host: str, port: int) -> list[socket.socket]:
-    """One for each address of ``host``, all at one port.
+    """Create a listening socket for each address of `host`, all on the same port.
 
-    0.0.0.0 and :: both mean every address, and localhost this machine's own of both families.
+    Args:
+        host: The name or address to bind. Both 0.0.0.0 and :: mean all IPv4 and IPv6 addresses, and
+            "localhost" means both loopback addresses.
+        port: The port to bind, or 0 to let the system choose.
 
-    ``port`` 0: the system chooses. :raises CannotListen:
+    Raises:
+        CannotListen: If an address cannot be resolved or bound.
     """
     hosts = _BOTH_FAMILIES.get(host, (host,))
     if not socket.has_dualstack_ipv6():
@@ -51,7 +55,7 @@ def listening_sockets(host: str, port: int) -> list[socket.socket]:
                     if error.errno == errno.EADDRNOTAVAIL and each != hosts[0]:
                         sockets.remove(opened)
                         opened.close()
-                        continue  # IPv6 is there, and switched off
+                        continue  # IPv6 is supported but disabled.
                     raise
                 opened.listen(BACKLOG)
                 port = opened.getsockname()[1]
@@ -78,13 +82,16 @@ def allow_open_files() -> None:
 
 
 def connections_room() -> int:
-    """How many files may be open when a connection is taken: storage that cannot open one is lost."""
+    """Return the number of open files above which new connections should be rejected.
+
+    A quarter of the process's limit is reserved, because storage fails if it cannot open a file.
+    """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return (_FILES_MAX if soft == resource.RLIM_INFINITY else soft) * 3 // 4
 
 
 def address_text(address: tuple[str, int] | None) -> str:
-    """HOST:PORT; empty for None."""
+    """Format an address as HOST:PORT, with an IPv6 host in brackets. Return "" for None."""
     if address is None:
         return ""
     host, port = address

@@ -267,6 +267,25 @@ def test_tenant_cannot_end_leases_with_the_session_or_token_of_another(
     ]
 
 
+def test_follower_forwards_each_user_over_a_separate_connection(peers: list[PeerProcess]) -> None:
+    """The leader divides its time among connections. No other test forwards a call of this user."""
+    request = {"namespace": "a_connections", "change": "cancel", "dry_run": True}
+    responses = [succeed(peer, "Collection/ChangeTasks", "root", request) for peer in peers]
+    leader, follower = peers if "forwarded_to" in responses[1] else reversed(peers)
+
+    def list_connections() -> set[str]:
+        rows = [line.split() for name in ("tcp", "tcp6") for line in read_sockets(name)]
+        return {row[1] for row in rows if row[2].endswith(f":{leader.ports.service:04X}") and row[3] == "01"}
+
+    def read_sockets(name: str) -> list[str]:
+        path = Path("/proc/net", name)
+        return path.read_text().splitlines() if path.exists() else []
+
+    before = list_connections()
+    succeed(follower, "Archives/GetArchive", "victim", {"namespace": "a_connections"})
+    assert list_connections() - before
+
+
 def test_pages_require_the_read_role(peers: list[PeerProcess]) -> None:
     pages = ("/metrics", "/v1/overview", "/v1/explain", "/v1/cluster/history", "/v1/kv", "/v1/kv/a_key")
     for user in ("producer", "consumer"):

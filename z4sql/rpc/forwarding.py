@@ -21,7 +21,7 @@ from raftcore import Host, Member, NotAccepted, PeerAuthenticator, RaftError, Re
 from z4sql.access.tls import TlsFiles, channel_credentials
 from z4sql.rpc.auth import AUTHORIZATION, FORWARDED, NAMESPACE_KEYS, Metadata
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, from_raft, no_leader, old_members
-from z4sql.rpc.methods import CLUSTER_ID, CallHeaders, Context
+from z4sql.rpc.methods import CLUSTER_ID, CallHeaders, Context, Guarded
 
 T = TypeVar("T")
 
@@ -44,6 +44,7 @@ _CHANNEL: Final = (
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 500),
     ("grpc.enable_retries", 0),
+    ("grpc.use_local_subchannel_pool", 1),  # Otherwise all channels to one address share a connection.
     ("grpc.service_config", json.dumps({"methodConfig": []})),
 )
 
@@ -67,13 +68,13 @@ class ReplicatedState(Protocol):
 
 
 class Leadership:
-    """Tracks which peer is the leader, and keeps one channel to each peer's service port."""
+    """Tracks which peer is the leader, and keeps the channels to the other peers' service ports."""
 
     def __init__(self, host: Host, state: ReplicatedState, dialer: Dialer) -> None:
         self._host = host
         self._state = state
         self._dialer = dialer
-        self._channels: dict[str, grpc.aio.Channel] = {}
+        self._channels: dict[tuple[str, str], grpc.aio.Channel] = {}
         self._changed = asyncio.Event()
         self._leads_from: int | None = None
         self._has_begun = False
@@ -135,15 +136,20 @@ class Leadership:
         address = self._state.service_address_of(name)
         return self.channel(address) if address else None
 
-    def channel(self, address: str) -> grpc.aio.Channel:
+    def channel(self, address: str, user_name: str = "") -> grpc.aio.Channel:
+        """Return the channel to `address` for the calls of a user, or the shared channel if none is given.
+
+        A peer divides its time among connections. If users shared one, the expensive calls of one user would
+        delay the calls of all others.
+        """
         if self._dialer.has_changed():
             for former in self._channels.values():
                 self._outdated.add(former)
                 asyncio.get_running_loop().call_later(_OUTDATED_S, self._end, former)
             self._channels.clear()
-        channel = self._channels.get(address)
+        channel = self._channels.get((address, user_name))
         if channel is None:
-            channel = self._channels[address] = self._dialer.dial(address, self._host.cluster_id)
+            channel = self._channels[address, user_name] = self._dialer.dial(address, self._host.cluster_id)
         return channel
 
     def _end(self, channel: grpc.aio.Channel) -> None:
@@ -247,8 +253,10 @@ class Forwarding:
         if self._leads_for(context):
             return None
         left_s = context.time_remaining()
+        timeout_s = timeout_s if left_s is None else left_s
+        user_name = context.admitted.user_name if isinstance(context, Guarded) else ""
         try:
-            return await self.ask(path, data, timeout_s if left_s is None else left_s, _metadata(context))
+            return await self.ask(path, data, timeout_s, _metadata(context), user_name=user_name)
         except CallError as problem:
             raise undecided_change() if problem.is_lost else problem from None
 
@@ -259,12 +267,14 @@ class Forwarding:
         timeout_s: float | None,
         metadata: Metadata = (),
         *,
+        user_name: str = "",
         wait_s: float = _WAIT_S,
         on_led: Callable[[], None] = lambda: None,
     ) -> LeaderAnswer | None:
         """Ask whoever leads within ``wait_s``, once; None when that is this peer.
 
-        ``on_led`` is called when somebody does, before anything is sent.
+        ``on_led`` is called when somebody does, before anything is sent. ``user_name`` selects the
+        connection, as in `Leadership.channel`.
 
         :raises CallError: as the leader said, or ``is_lost``; UNAVAILABLE when there is none.
         """
@@ -276,7 +286,7 @@ class Forwarding:
         on_led()
         if leader.local:
             return None
-        call = self._leadership.channel(leader.service_address).unary_unary(path)
+        call = self._leadership.channel(leader.service_address, user_name).unary_unary(path)
         left_s = None if timeout_s is None else max(_CALL_S_MIN, timeout_s - (loop.time() - begun_s))
         try:
             answer: bytes = await call(data, timeout=left_s, metadata=((FORWARDED, "1"), *metadata))

@@ -60,7 +60,7 @@ EVERYBODY: Final = "everybody"
 MAX_OPEN_CALLS = 10_000
 """Concurrent calls and streams that the users of a peer share.
 
-A follower forwards the calls of all users over one connection, which has this many streams.
+A follower forwards the streams of all users over one connection, which has this limit too.
 """
 _SHARE_RETRY_MS: Final = 500
 CLUSTER_ID: Final = "z4-cluster-id"

@@ -1,4 +1,7 @@
-"""``z4``: run a peer or a cluster for development, push tasks over HTTP, make users and certificates."""
+"""The ``z4`` program, which runs peers, development clusters and the push and archive services.
+
+It also restores backups and creates users and certificates.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ from z4sql.cli.tasks import archive, push
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit code: 0 done, 1 failed, 2 wrong usage or settings."""
+    """Run one command and return its exit code: 0 for success, 1 for failure, 2 for invalid usage."""
     with redact_stderr(arguments):
         return _run(arguments)
 
@@ -124,10 +127,13 @@ def _add_server(parser: argparse.ArgumentParser) -> None:
 
 
 def _open_closed_streams() -> None:
-    """Lead closed standard streams (``2>&-``) nowhere: otherwise the file of a store becomes one."""
+    """Redirect closed standard streams (as with ``2>&-``) to the null device.
+
+    Otherwise a database file could be opened with the descriptor of a standard stream.
+    """
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
-            # The lowest number that is free.
+            # `os.open` returns the lowest free descriptor, which is that of the closed stream.
             descriptor = os.open(os.devnull, os.O_RDWR)
             setattr(sys, name, os.fdopen(descriptor, "w" if number else "r"))
 
@@ -135,7 +141,7 @@ def _open_closed_streams() -> None:
 def _server(options: argparse.Namespace) -> int:
     _open_closed_streams()
     if not sys.stderr.isatty():
-        # Until the peer listens for it: what it asks to be read again is not read yet.
+        # Ignore SIGHUP until the peer installs its handler. Nothing has been loaded that needs a reload.
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
     from z4sql.server.config import ConfigError, load
 
@@ -198,7 +204,10 @@ def _add_access(parser: argparse.ArgumentParser) -> None:
 
 
 def _access(options: argparse.Namespace) -> int:
-    """Print a [users.NAME] table, or put it into --file; a new token goes to standard error."""
+    """Print a [users.NAME] table or write it to ``--file``, and return the exit code.
+
+    A new token is printed to standard error.
+    """
     name = options.user
     taken = None if options.file else _appended_to(name)
     if taken:
@@ -241,7 +250,10 @@ def _access(options: argparse.Namespace) -> int:
 
 
 def _appended_to(name: str) -> str:
-    """The access file that standard output goes to, if it has the user: a second table would break it."""
+    """Return the path of the access file that stdout is redirected to if it already has user `name`.
+
+    Return "" otherwise. Appending a second table for the same user would make the file invalid.
+    """
     try:
         file = Path(f"/proc/self/fd/{sys.stdout.fileno()}")
         return str(file.readlink()) if file.is_file() and name in read_directory(file).users else ""

@@ -1,8 +1,8 @@
-"""``z4t``: a running cluster from the command line.
+"""The ``z4t`` program, a command-line client for a running cluster.
 
-Data goes to stdout, errors to stderr in one line. Exit codes: 0 done, 1 refused or failed, 2 wrong usage or a
-value that the cluster does not take, 3 not found, 4 unavailable, 5 the task's state does not allow it, 6
-access denied, 130 interrupted.
+Data goes to stdout, and one-line errors go to stderr. The exit codes are 0 (success), 1 (rejected or failed),
+2 (invalid usage or value), 3 (not found), 4 (unavailable), 5 (not allowed in the task's state), 6 (access
+denied) and 130 (interrupted).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from z4sql.cli.base.terminal import escaped_output
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code."""
     if isinstance(sys.stdout, io.TextIOWrapper):
-        # JSON is UTF-8 whatever the terminal's language, and nothing a user stored may fail to be printed.
+        # JSON is UTF-8 regardless of the locale, and all stored text must be printable.
         sys.stdout.reconfigure(encoding="utf-8")
     with redact_stderr(arguments), escaped_output():
         return _run(arguments)
@@ -36,7 +36,7 @@ def _run(arguments: Sequence[str] | None) -> int:
     except KeyboardInterrupt:
         return INTERRUPTED
     except BrokenPipeError:
-        # Whoever read has enough; what the interpreter still flushes must not fail again.
+        # The reader closed the pipe. Redirect stdout so that the flush at exit does not fail too.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return FAILED
     except Exception as error:
@@ -44,7 +44,7 @@ def _run(arguments: Sequence[str] | None) -> int:
 
 
 def make_parser() -> argparse.ArgumentParser:
-    """All commands. What they do is imported when they run: help must not wait for it."""
+    """Build the parser for all commands. They import their dependencies lazily to keep ``--help`` fast."""
     from z4sql.cli.base import completion
     from z4sql.cli.cluster import backup, faults, keys, leader, members, placement, shards, status, top
     from z4sql.cli.tasks import bench, consume, export, namespaces, produce, quotas, schedules, tasks

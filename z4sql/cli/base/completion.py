@@ -1,4 +1,4 @@
-"""``z4t completion``: scripts for shells, made from the commands as they are."""
+"""``z4t completion``: generates shell completion scripts from the argument parser."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ def add(commands: Commands) -> None:
 
 @dataclass(slots=True, frozen=True)
 class Completion:
-    """What can follow the words ``path``."""
+    """The subcommands and flags that can follow the command words in `path`."""
 
     path: tuple[str, ...]
     commands: tuple[tuple[str, str], ...]
-    """Names and explanations."""
+    """The name and help text of each subcommand or positional choice."""
     flags: tuple[tuple[str, str, bool], ...]
-    """Names, explanations, and whether a value follows."""
+    """The name and help text of each flag, and whether it takes a value."""
 
 
 def places(parser: argparse.ArgumentParser, path: tuple[str, ...] = ()) -> list[Completion]:
-    """``parser`` and all below it."""
+    """Return the completions for `parser` and, recursively, for all its subcommands."""
     commands: list[tuple[str, str]] = []
     flags: list[tuple[str, str, bool]] = []
     below: list[Completion] = []
@@ -48,7 +48,7 @@ def places(parser: argparse.ArgumentParser, path: tuple[str, ...] = ()) -> list[
 
 
 def script(shell: str, found: list[Completion]) -> str:
-    """The script for ``shell``, which is one of `SHELLS`."""
+    """Generate the completion script for `shell`, which must be one of `SHELLS`."""
     return {"bash": _bash, "zsh": _zsh, "fish": _fish}[shell](found)
 
 
@@ -86,7 +86,10 @@ def _bash(found: list[Completion]) -> str:
 
 
 def _zsh(found: list[Completion]) -> str:
-    """zsh reads bash's completions; names that it keeps for itself, as path, must not be used there."""
+    """Generate the zsh script, which loads the bash script through bashcompinit.
+
+    The bash script must therefore avoid variable names that zsh reserves, such as ``path``.
+    """
     start = (
         "(( $+functions[compdef] )) || { autoload -U +X compinit && compinit; }\n"
         "autoload -U +X bashcompinit && bashcompinit\n"

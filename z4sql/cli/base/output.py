@@ -1,4 +1,4 @@
-"""What ``z4t`` prints: stable JSON for programs, tables and lines for people."""
+"""Output formatting for ``z4t``: stable JSON for programs, and tables and text for people."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ _CONTENT_SHOWN: Final = 200
 
 
 def task_json(task: Task, *, with_payload: bool = True, with_events: bool = False) -> dict[str, object]:
-    """What is not set is left out. A payload that is no text is ``payload_base64``."""
+    """Convert a task to a JSON object, omitting fields that are not set.
+
+    A payload that is not valid UTF-8 is stored as ``payload_base64`` instead of ``payload``.
+    """
     shown: dict[str, object] = {
         "id": task.id,
         "namespace": task.namespace,
@@ -71,7 +74,7 @@ def task_json(task: Task, *, with_payload: bool = True, with_events: bool = Fals
 
 
 def bytes_json(name: str, content: bytes) -> dict[str, str]:
-    """``name`` when it is text, else ``name`` and ``_base64``."""
+    """Return ``{name: text}`` if `content` is valid UTF-8, and ``{name + "_base64": ...}`` otherwise."""
     try:
         return {name: content.decode()}
     except UnicodeDecodeError:
@@ -79,7 +82,7 @@ def bytes_json(name: str, content: bytes) -> dict[str, str]:
 
 
 def task_row(task: Task, now: datetime) -> tuple[str, ...]:
-    """Under `LIST_TITLES`."""
+    """Format a task as a table row with the columns in `LIST_TITLES`."""
     return (
         task.id,
         task.state,
@@ -91,7 +94,7 @@ def task_row(task: Task, now: datetime) -> tuple[str, ...]:
 
 
 def _when(task: Task, now: datetime) -> str:
-    """How far away deliver_at is, unless the task waits for another time than that."""
+    """Format the delivery time relative to `now`, or the next attempt's time if the task waits for that."""
     due_at = task.next_attempt_at
     if task.state != "scheduled" or due_at is None or due_at == task.deliver_at:
         return format_relative(task.deliver_at, now)
@@ -99,7 +102,7 @@ def _when(task: Task, now: datetime) -> str:
 
 
 def task_pairs(task: Task, now: datetime) -> list[tuple[str, str]]:
-    """Everything about a task, by name; empty for what is not set."""
+    """Return a task's fields as (label, value) pairs for display. Unset fields have empty values."""
     return [
         ("id", task.id),
         ("namespace", task.namespace),
@@ -126,7 +129,7 @@ def task_pairs(task: Task, now: datetime) -> list[tuple[str, str]]:
 
 
 def event_rows(task: Task, now: datetime) -> list[tuple[str, ...]]:
-    """Under `EVENT_TITLES`."""
+    """Format a task's history as table rows with the columns in `EVENT_TITLES`."""
     return [
         (
             format_instant(event.at),
@@ -140,6 +143,7 @@ def event_rows(task: Task, now: datetime) -> list[tuple[str, ...]]:
 
 
 def namespace_json(namespace: Namespace) -> dict[str, object]:
+    """Convert a namespace's settings and task counts to a JSON object, omitting unset fields."""
     shown: dict[str, object] = {
         "name": namespace.name,
         "paused": namespace.paused,
@@ -169,14 +173,14 @@ def namespace_json(namespace: Namespace) -> dict[str, object]:
 
 
 def pause_text(namespace: Namespace, now: datetime) -> str:
-    """``no``, ``yes``, or until when."""
+    """Describe whether a namespace is paused: ``no``, ``yes`` or ``until TIME``."""
     if not namespace.is_paused(now):
         return "no"
     return "yes" if namespace.paused_until is None else f"until {format_both(namespace.paused_until, now)}"
 
 
 def namespace_row(namespace: Namespace, now: datetime) -> tuple[str, ...]:
-    """Under `NAMESPACE_TITLES`."""
+    """Format a namespace as a table row with the columns in `NAMESPACE_TITLES`."""
     return (
         namespace.name,
         pause_text(namespace, now),
@@ -190,6 +194,7 @@ def namespace_row(namespace: Namespace, now: datetime) -> tuple[str, ...]:
 
 
 def namespace_pairs(namespace: Namespace, now: datetime) -> list[tuple[str, str]]:
+    """Return a namespace's settings and task counts as (label, value) pairs for display."""
     since = namespace.due_since
     return [
         ("name", namespace.name),
@@ -208,7 +213,7 @@ def namespace_pairs(namespace: Namespace, now: datetime) -> list[tuple[str, str]
 
 
 def _archived_text(namespace: Namespace, now: datetime) -> str:
-    """Empty without an archive."""
+    """Describe the progress and location of a namespace's archive, or return "" if it has none."""
     if not namespace.archive:
         return ""
     until = namespace.archived_until
@@ -216,26 +221,26 @@ def _archived_text(namespace: Namespace, now: datetime) -> str:
 
 
 def limits_text(running_max: int | None, starts_per_second: float | None) -> str:
-    """Empty when there are none."""
+    """Describe a concurrency limit and a rate limit, or return "" if both are None."""
     running = "" if running_max is None else f"{running_max} at once"
     starts = "" if starts_per_second is None else f"{starts_per_second:g} a second"
     return ", ".join(filter(None, (running, starts)))
 
 
 def limit_json(limit: Limit) -> dict[str, object]:
-    """What is not limited is left out."""
+    """Convert a limit key's settings and counts to a JSON object, omitting limits that are not set."""
     return {name: value for name, value in asdict(limit).items() if value is not None}
 
 
 def limit_row(limit: Limit) -> tuple[str, ...]:
-    """Under `LIMIT_TITLES`."""
+    """Format a limit key as a table row with the columns in `LIMIT_TITLES`."""
     limits = limits_text(limit.running_max, limit.starts_per_second)
     set_for = ("this key" if limit.is_own else "each key") if limits else ""
     return limit.limit_key, limits or "none", set_for, str(limit.running), str(limit.waiting)
 
 
 def _content_text(content: bytes) -> str:
-    """The beginning of a payload or a result, and its size."""
+    """Return a truncated preview of a payload or result, followed by its size."""
     if not content:
         return ""
     shown = bytes_json("content", content)
@@ -258,11 +263,11 @@ def _backoff(namespace: Namespace) -> str:
 
 _GAP: Final = "  "
 _ROWS_PER_BLOCK: Final = 200
-"""Widths are found for so many rows at a time: a long list is printed as it comes."""
+"""Number of rows buffered to compute column widths, so that long lists are printed incrementally."""
 
 
 def clean(text: str) -> str:
-    """``text`` on one line, with control characters shown by their numbers."""
+    """Escape the unprintable characters in `text`, including newlines, so that it fits on one line."""
     return "".join(
         character if character.isprintable() else character.encode("unicode_escape").decode()
         for character in text
@@ -270,7 +275,7 @@ def clean(text: str) -> str:
 
 
 def width(text: str) -> int:
-    """Columns that ``text`` takes on a terminal."""
+    """Return the number of terminal columns that `text` occupies."""
     return sum(
         0 if unicodedata.combining(character) else 2 if unicodedata.east_asian_width(character) in "WF" else 1
         for character in text
@@ -278,7 +283,7 @@ def width(text: str) -> int:
 
 
 def clip(text: str, columns: int) -> str:
-    """``text`` in at most ``columns``, with an ellipsis where something is left out."""
+    """Truncate `text` to `columns` terminal columns, with a final ellipsis if it was too long."""
     if width(text) <= columns:
         return text
     taken, used = [], 0
@@ -291,7 +296,10 @@ def clip(text: str, columns: int) -> str:
 
 
 def print_table(titles: Sequence[str], rows: Iterable[Sequence[str]], out: TextIO | None = None) -> int:
-    """Print rows under ``titles``; how many they were. The last column is clipped to the terminal."""
+    """Print `rows` as a table with the headers `titles`, and return the number of rows.
+
+    On a terminal, lines are truncated to its width. Nothing is printed if there are no rows.
+    """
     out = out or sys.stdout
     columns_max = shutil.get_terminal_size((200, 25)).columns if out.isatty() else None
     count = 0
@@ -320,7 +328,7 @@ def print_table(titles: Sequence[str], rows: Iterable[Sequence[str]], out: TextI
 
 
 def print_pairs(pairs: Iterable[tuple[str, str]], out: TextIO | None = None) -> None:
-    """One line for each name and its value; empty values are left out."""
+    """Print each (label, value) pair on an aligned line, skipping empty values."""
     shown = [(name, clean(value)) for name, value in pairs if value]
     longest = max((width(name) for name, _ in shown), default=0)
     for name, value in shown:

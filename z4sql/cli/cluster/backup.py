@@ -1,4 +1,4 @@
-"""``z4t backup``, ``z4 restore`` and ``z4 recover``: what an operator does before and after a disaster."""
+"""The backup and disaster recovery commands: ``z4t backup``, ``z4 restore`` and ``z4 recover``."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 _TRIES: Final = 5
-"""So often is a backup begun: one peer may just be stopped, or be getting its state."""
+"""Maximum number of backup attempts. A peer may be stopping or still receiving its state."""
 _PAUSE_S: Final = 1.0
 
 
@@ -60,7 +60,7 @@ def _verified(file: str) -> BackupInfo:
 
 
 def _path(file: str) -> Path:
-    """Where a backup is read from."""
+    """Return the path from which to read a backup. ``-`` means standard input."""
     return Path("/dev/stdin" if file == "-" else file)
 
 
@@ -71,7 +71,7 @@ def _save(options: argparse.Namespace, file: str) -> None:
 
     from z4sql.rpc.errors import SHARD_MISSING, CallError
 
-    # What went down a pipe cannot be taken back.
+    # Data written to a pipe cannot be discarded, so only a regular file allows retries.
     tries = 1 if file == "-" or (Path(file).exists() and not Path(file).is_file()) else _TRIES
     while True:
         tries -= 1
@@ -83,16 +83,17 @@ def _save(options: argparse.Namespace, file: str) -> None:
             said = CallError.as_said(error)
             if not tries or said.code is not grpc.StatusCode.UNAVAILABLE or said.reason == SHARD_MISSING:
                 raise
-        # Another peer may answer then.
+        # The next attempt may reach a different peer.
         time.sleep(_PAUSE_S)
     if file != "-":
         _tell(options, info, f"{size_bytes / 1e6:.1f} MB of state in {file}")
 
 
 def _received(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo, int]:
-    """Write what the first endpoint that answers sends; how many bytes of state that was.
+    """Download a backup to `target`, and return its metadata and the size of its state in bytes.
 
-    One that knows no leader may have been cut off for long: that is said, since cron keeps the newest files.
+    Warn if the peer knows no leader. It may have been partitioned for a long time, and a cron job that
+    retains only the newest files would replace good backups with stale ones.
     """
     from z4sql.backup.format import BackupInfo, write_backup
     from z4sql.proto import z4_pb2 as pb
@@ -125,7 +126,7 @@ def _received(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo
 
 
 def _files(parts: Iterator[pb.BackupPart]) -> Iterator[StateFile]:
-    """The files among ``parts``. Each is read to its end before the next one."""
+    """Yield the files in a backup stream. The caller must read each file fully before the next."""
     from z4sql.backup.format import StateFile
 
     def content(size_bytes: int) -> Iterator[bytes]:
@@ -148,7 +149,7 @@ def _tell(options: argparse.Namespace, info: BackupInfo, what: str) -> None:
 
 
 def add_restore_flags(parser: argparse.ArgumentParser) -> None:
-    """Of ``z4 restore``."""
+    """Add the arguments of ``z4 restore`` to `parser`."""
     parser.add_argument("file", metavar="FILE", help="what `z4t backup` wrote; - is stdin")
     parser.add_argument(
         "--paused", action="store_true", help="let no task run: all namespaces come up paused"
@@ -161,7 +162,7 @@ def add_restore_flags(parser: argparse.ArgumentParser) -> None:
 
 
 def restore(options: argparse.Namespace) -> int:
-    """Run ``z4 restore``; the exit code."""
+    """Run ``z4 restore`` and return its exit code."""
     from z4sql.backup.format import BrokenBackup
     from z4sql.backup.restore import CannotRecover, owners_kept
     from z4sql.backup.restore import restore as restored
@@ -196,7 +197,7 @@ def restore(options: argparse.Namespace) -> int:
 
 
 def add_recover_flags(parser: argparse.ArgumentParser) -> None:
-    """Of ``z4 recover``, which takes the settings of ``z4 server``."""
+    """Add the arguments of ``z4 recover``, which include all settings of ``z4 server``, to `parser`."""
     from z4sql.server.config import add_flags
 
     add_flags(parser)
@@ -204,7 +205,7 @@ def add_recover_flags(parser: argparse.ArgumentParser) -> None:
 
 
 def recover(options: argparse.Namespace) -> int:
-    """Run ``z4 recover``; the exit code."""
+    """Run ``z4 recover``, which turns a surviving peer into a one-peer cluster. Return the exit code."""
     import asyncio
 
     from z4sql.access.users import AccessFileError

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def add(commands: Commands) -> None:
-    """Register ``fault`` with its switches."""
+    """Register the ``fault`` command and its subcommands."""
     fault = add_command(
         commands, "fault", None, "inject faults into peers with Z4_FAULTS=true, to test your programs"
     )

@@ -1,4 +1,4 @@
-"""``z4t kv``: keys and values that a cluster keeps beside its tasks."""
+"""``z4t kv``: reads and writes the cluster's key-value store."""
 
 from __future__ import annotations
 
@@ -20,10 +20,11 @@ if TYPE_CHECKING:
     from z4sql.client.client import BlockingKeys
 
 _SHARD: Final = "keys"
-"""The store that every cluster has."""
+"""Name of the built-in key-value shard."""
 
 
 def add(commands: Commands) -> None:
+    """Register the ``kv`` command and its subcommands."""
     group = add_command(commands, "kv", None, "keep small things that many programs share")
     verbs = group.add_subparsers(dest="verb", required=True, metavar="COMMAND")
     setting = add_command(verbs, "set", _set, "set a key", example="z4t kv set mode quiet --ttl 1h")
@@ -50,7 +51,7 @@ def add(commands: Commands) -> None:
     watching = add_command(verbs, "watch", _watch, "print keys, and then every change of them")
     watching.add_argument("prefix", nargs="?", default="", metavar="PREFIX")
     watching.add_argument("--count", type=parse_count_argument, metavar="N", help="end after so many changes")
-    # Before the verb or behind it.
+    # Accept --shard both before and after the subcommand.
     for parser, default in ((group, _SHARD), *((verb, argparse.SUPPRESS) for verb in verbs.choices.values())):
         parser.add_argument(
             "--shard", default=default, metavar="NAME", help="in a store of its own, see `z4t shard create`"
@@ -91,9 +92,9 @@ def _delete(options: argparse.Namespace) -> int:
                 if (found := keys.get(options.key)) is not None:
                     keys.delete(options.key, expected_version=found.version)
             except PreconditionFailed:
-                continue  # Somebody set it meanwhile: what is printed is what was deleted.
+                continue  # The key changed concurrently. Retry, so that the deleted value is printed.
             except AccessDenied:
-                # Who may only write is not told what it had.
+                # A user with write-only permission may delete the key but not see its value.
                 return OK if keys.delete(options.key) else FAILED
             return _print(options, found)
 

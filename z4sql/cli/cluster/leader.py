@@ -1,4 +1,4 @@
-"""``z4t leader move`` and ``shuffle``: who leads, without waiting for an accident."""
+"""``z4t leader move`` and ``z4t leader shuffle``: transfer leadership on demand."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from z4sql.proto.rpcs import Rpc
 
 
 def add(commands: Commands) -> None:
-    """Register ``leader`` with what it offers."""
+    """Register the ``leader`` command and its subcommands."""
     leader = add_command(commands, "leader", None, "give leadership to another peer")
     offered = leader.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
     moving = add_command(
@@ -43,7 +43,10 @@ def _shuffle(options: argparse.Namespace) -> None:
 
 
 def _moved(options: argparse.Namespace, peer: str) -> str:
-    """Who leads now."""
+    """Transfer leadership to `peer`, or to the most up-to-date peer if it is empty.
+
+    Return the ID of the new leader.
+    """
     from z4sql.proto import z4_pb2 as pb
 
     answer = pb.MoveLeaderResponse()

@@ -1,4 +1,7 @@
-"""``z4t info``, ``health``, ``add-peer``, ``remove-peer`` and ``check``: the cluster itself."""
+"""Commands that inspect a cluster and change its membership.
+
+They are ``z4t info``, ``health``, ``shards``, ``add-peer``, ``remove-peer`` and ``check``.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +35,11 @@ if TYPE_CHECKING:
 
 _TIMEOUT_S = 60.0
 _AGAIN_S = 3.0
-"""How long others are asked in the place of a peer that ended."""
+"""Time during which `call_admin` retries after a peer becomes unavailable, in seconds."""
 
 
 def add(commands: Commands) -> None:
-    """Register the commands."""
+    """Register ``info``, ``health``, ``add-peer``, ``shards``, ``remove-peer`` and ``check``."""
     add_command(commands, "info", _info, "print members and leader as JSON")
     add_command(commands, "health", _health, "succeed while the peer knows a leader")
     adding = add_command(
@@ -56,7 +59,10 @@ def add(commands: Commands) -> None:
 
 
 def add_member_flags(parser: argparse.ArgumentParser, *, suppress: bool) -> None:
-    """``-p`` and ``-id``, before or behind the command."""
+    """Add the flags ``-p`` and ``-id``, which are accepted both before and after the command.
+
+    Set `suppress` on a subcommand's parser, so that its defaults do not overwrite earlier flags.
+    """
     default = argparse.SUPPRESS if suppress else None
     parser.add_argument(
         "-p",
@@ -74,7 +80,7 @@ def _info(options: argparse.Namespace) -> None:
     from z4sql.proto import z4_pb2 as pb
 
     info = pb.ClusterInfo()
-    # A peer that is a member of nothing tells that, too.
+    # Accept a peer that belongs to no cluster, so that the output can show the reason.
     target, _ = probe_endpoints(options)
     call_admin(options, Rpc.GET_CLUSTER_INFO, pb.GetClusterInfoRequest(), info, target=target)
     shown: dict[str, object] = {}
@@ -154,7 +160,11 @@ def _health(options: argparse.Namespace) -> None:
 
 
 def _add_peer(options: argparse.Namespace) -> None:
-    """Without a limit of the user's it takes as long as the newcomer gets nearer; to give up undoes it."""
+    """Add a peer and wait until it has caught up.
+
+    Without ``--timeout``, the call lasts as long as the peer makes progress. Cancelling it undoes the
+    addition.
+    """
     _need(options, ("-p HOST:PORT", options.peer_address), ("-id NAME", options.id))
     from google.protobuf.empty_pb2 import Empty
 
@@ -196,11 +206,20 @@ def call_admin(
     led: bool = False,
     target: str = "",
 ) -> None:
-    """Ask ``target``, or an endpoint that answers; it has ``timeout_s``, unless the user said another.
+    """Call a unary Admin method, and retry for a short time if the peer or the leader fails.
 
-    Where that one, or the leader behind it, ends meanwhile, another is asked.
+    Args:
+        options: The parsed command line.
+        rpc: The method to call.
+        request: The request message.
+        answer: The message into which the response is parsed.
+        timeout_s: The timeout of each attempt in seconds, or None for none. ``--timeout`` overrides it.
+        led: Whether to wait for a leader first.
+        target: The address to call, without retries. By default, any responding endpoint is used.
 
-    :raises CommandError: nobody can be asked, or it may have been done and must not be asked for again.
+    Raises:
+        CommandError: If no endpoint is usable, or the outcome is unknown and a retry is unsafe.
+        grpc.RpcError: If the call fails for another reason or the retries are exhausted.
     """
     import grpc
 
@@ -257,7 +276,10 @@ EQUAL, DIFFERENT, NOT_COMPARED = 0, 1, 4
 
 @dataclass(slots=True, frozen=True)
 class MemberState:
-    """What one member said; ``problem`` when it did not, ``is_away`` when waiting will not help."""
+    """The state hash that one member reported for one shard.
+
+    If the member reported none, `problem` holds the reason. `is_away` is True if retrying will not help.
+    """
 
     member: str
     applied_index: int = 0
@@ -265,16 +287,19 @@ class MemberState:
     problem: str = ""
     is_away: bool = False
     shard: str = ""
-    """Another one than that of tasks."""
+    """The name of the shard, or "" for the task shard."""
     absent: frozenset[str] = frozenset()
-    """Shards that the member is not to have: only some have them."""
+    """Shards that are placed only on other members, so that this member is not expected to have them."""
 
 
 def check(target: str, timeout_s: float, access: Access | None = None) -> int:
-    """Ask every member of ``target``'s cluster for its state hash until all stand at one applied index.
+    """Compare the state hashes of all members of the cluster at `target`, and print them as a table.
 
-    Prints a table; returns 0 when they are equal, 1 when they differ, 4 when they could not be compared
-    within ``timeout_s``, or a member is away.
+    The members are polled until all of them report the same applied index.
+
+    Returns:
+        The exit code: 0 if the states are equal, 1 if they differ, and 4 if a member is unavailable or they
+        could not be compared within `timeout_s` seconds.
     """
     from z4sql.client.connection import Access
 
@@ -295,7 +320,7 @@ def check(target: str, timeout_s: float, access: Access | None = None) -> int:
 
 
 def _obstacle(answers: Sequence[MemberState]) -> str:
-    """Why members could not be compared."""
+    """Return a message that explains why the members' states could not be compared."""
     if problem := next((answer.problem for answer in answers if answer.problem), ""):
         return problem
     for shard, lacking in _lacking(answers).items():
@@ -304,7 +329,7 @@ def _obstacle(answers: Sequence[MemberState]) -> str:
 
 
 def _lacking(answers: Sequence[MemberState]) -> dict[str, set[str]]:
-    """By shard: members that have nothing of it, and should."""
+    """Return, for each shard, the members that should have a replica but reported none."""
     found = {}
     for shard in {answer.shard: None for answer in answers}:
         wanted = {answer.member for answer in answers if shard not in answer.absent}
@@ -314,9 +339,10 @@ def _lacking(answers: Sequence[MemberState]) -> dict[str, set[str]]:
 
 
 def judge(answers: Sequence[MemberState]) -> int:
-    """Different as soon as two members differ at one index; equal only when all answered at the same.
+    """Compare the members' state hashes, and return `EQUAL`, `DIFFERENT` or `NOT_COMPARED`.
 
-    That for each shard, and all have to have it that are to.
+    The result is `DIFFERENT` if two hashes of one shard differ at the same applied index. It is `EQUAL` only
+    if, for every shard, all expected replicas reported the same index and hash.
     """
     shards: dict[str, list[MemberState]] = {"": []}
     for answer in answers:
@@ -340,7 +366,7 @@ def _judged(answers: Sequence[MemberState]) -> int:
 
 
 def table(answers: Sequence[MemberState]) -> str:
-    """The answers in columns."""
+    """Format each member's applied index and state hash, or its error, as a text table."""
     rows = [("MEMBER", "APPLIED", "STATE")]
     for answer in answers:
         name = f"{answer.member} {answer.shard}".rstrip()

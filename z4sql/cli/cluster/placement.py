@@ -1,4 +1,4 @@
-"""``z4t plan``, ``drain`` and ``voters``: who votes and who leads, and what the cluster is about to do."""
+"""``z4t plan``, ``drain`` and ``voters``: inspect and control the placement of voters and leaders."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _ALL: Final = "all"
 
 
 def add(commands: Commands) -> None:
-    """Register the commands."""
+    """Register ``plan``, ``drain`` and ``voters``."""
     add_command(
         commands, "plan", _plan, "show what the cluster is about to do of itself, and what it cannot do"
     )
@@ -51,7 +51,11 @@ def add(commands: Commands) -> None:
 
 
 def _count(text: str) -> int:
-    """0 stands for all. :raises argparse.ArgumentTypeError:"""
+    """Parse a number of voters. ``all`` is returned as 0.
+
+    Raises:
+        argparse.ArgumentTypeError: If `text` is neither a positive integer nor ``all``.
+    """
     if text == _ALL:
         return 0
     if not text.isdecimal() or not int(text):
@@ -109,9 +113,10 @@ def _voters(options: argparse.Namespace) -> None:
 
 
 def recorded(options: argparse.Namespace, rpc: Rpc, request: Message) -> None:
-    """Have the cluster note what is desired, whoever leads: the same again changes nothing.
+    """Send an idempotent change of the desired placement, retrying across leader changes.
 
-    :raises CommandError: it is not known to be noted.
+    Raises:
+        CommandError: If there is no leader, or the change was not confirmed before the timeout.
     """
     import grpc
     from google.protobuf.empty_pb2 import Empty
@@ -123,7 +128,7 @@ def recorded(options: argparse.Namespace, rpc: Rpc, request: Message) -> None:
             call_admin(options, rpc, request, Empty(), led=True)
             return
         except CommandError:
-            # Nobody leads. That is waited for only where a leader was lost just now.
+            # There is no leader. Wait for one only if an earlier attempt lost the leader.
             if not lost:
                 raise
         except grpc.RpcError as error:
@@ -138,7 +143,10 @@ def recorded(options: argparse.Namespace, rpc: Rpc, request: Message) -> None:
 
 
 def _settled(options: argparse.Namespace) -> pb.Plan:
-    """The plan when its steps are done, or some time is over. Leadership may move meanwhile."""
+    """Poll the plan until it has no pending steps or the wait times out, and return the latest plan.
+
+    A leader change during the wait is tolerated.
+    """
     import grpc
 
     deadline_s = time.monotonic() + _DONE_S
@@ -154,7 +162,7 @@ def _settled(options: argparse.Namespace) -> pb.Plan:
 
 
 def planned(options: argparse.Namespace) -> pb.Plan:
-    """What the cluster is about to do."""
+    """Fetch the cluster's placement plan, which lists its next steps and their obstacles."""
     from z4sql.proto import z4_pb2 as pb
 
     plan = pb.Plan()

@@ -1,4 +1,4 @@
-"""``z4t shard``, ``replica`` and ``bus``: key-value stores of their own on some of the peers."""
+"""``z4t shard``, ``replica`` and ``bus``: manage key-value shards hosted on a subset of peers."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
 _PLACED_S: Final = 30.0
 _POLL_S: Final = 0.1
 _TOLD_S: Final = 2.0
-"""By then every peer knows where a store is."""
+"""Time allowed for a shard's placement to propagate to all peers, in seconds."""
 _ANY: Final = "any"
 
 
 def add(commands: Commands) -> None:
-    """Register the commands."""
+    """Register ``shard``, ``replica`` and ``bus`` with their subcommands."""
     verbs = _group(commands, "shard", "make a key-value store of its own, on some of the peers")
     creating = add_command(
         verbs, "create", _create, "create one, and wait until it is there",
@@ -127,7 +127,10 @@ def _wanted(options: argparse.Namespace, *, change: bool = False) -> pb.CreateSh
 
 
 def _placed(options: argparse.Namespace) -> pb.Shard | None:
-    """The shard when it has all its copies, or as many as there can be; None when that takes too long."""
+    """Wait until the shard has the requested replicas, or as many as possible, and return it.
+
+    Return None if the wait times out.
+    """
     from z4sql.proto import z4_pb2 as pb
 
     now_s = time.monotonic()
@@ -211,7 +214,11 @@ def _call(
 
 
 def _read(message: Message, text: str) -> None:
-    """Fill a message with ``text``, which has texts for its bytes. :raises CommandError: it is none."""
+    """Parse the JSON `text` into a protobuf message. Bytes fields are given as plain strings.
+
+    Raises:
+        CommandError: If `text` is not valid JSON for this message type.
+    """
     try:
         _fill(message, json.loads(text))
     except (ValueError, TypeError, AttributeError) as problem:
@@ -237,7 +244,7 @@ def _fill(message: Any, given: dict[str, Any]) -> None:
 
 
 def _shown(message: Message) -> dict[str, object]:
-    """What is set, with texts for bytes."""
+    """Convert the populated fields of a protobuf message to a dictionary, decoding bytes as UTF-8."""
 
     def shown(value: Any) -> object:
         if isinstance(value, bytes):

@@ -1,4 +1,4 @@
-"""``z4t status`` and ``members``: who is there, and what waits, at a glance."""
+"""``z4t status`` and ``z4t members``: summarize the health of peers and the backlog of tasks."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _SHOWN_MAX = 20
 
 
 def add(commands: Commands) -> None:
-    """Register the commands."""
+    """Register ``status`` and ``members``."""
     add_command(
         commands,
         "status",
@@ -87,9 +87,13 @@ def _members(options: argparse.Namespace) -> None:
 
 
 def _known_of_members(options: argparse.Namespace, client: Client) -> pb.ClusterInfo:
-    """As the leader knows them: who is silent, and how far behind. Without one, as any peer does.
+    """Return the leader's view of the members, which includes their last contact and replication lag.
 
-    :raises CommandError: nobody leads, and who answers has yet to hear who is there.
+    If there is no leader, return the view of the peer that responds.
+
+    Raises:
+        CommandError: If the responding peer does not know the members, because it has just joined or is
+            repairing its log.
     """
     info = client.cluster_info()
     if not info.members and info.log_damage:
@@ -132,7 +136,10 @@ def _view_of_leader(options: argparse.Namespace, info: pb.ClusterInfo) -> pb.Clu
 
 
 def _ask_the_silent(options: argparse.Namespace, info: pb.ClusterInfo) -> None:
-    """Whom no leader hears may be well, and cut off because somebody wants it so."""
+    """Query the members that no leader has contact with, and update their reports in `info`.
+
+    Such a member may be healthy and only partitioned, for example by fault injection.
+    """
     import grpc
 
     from z4sql.proto import z4_pb2 as pb
@@ -170,7 +177,7 @@ def _repairing(info: pb.ClusterInfo) -> list[str]:
 
 
 def print_status(info: pb.ClusterInfo, namespaces: list[Namespace]) -> None:
-    """What is there, for people."""
+    """Print the tables of members and namespaces for ``z4t status``."""
     now = datetime.now(UTC)
     _print_members(info, now)
     if 0 < info.cluster_version < info.cluster_version_max:
@@ -226,12 +233,15 @@ def _print_members(info: pb.ClusterInfo, now: datetime) -> None:
 
 
 def _leaderless(info: pb.ClusterInfo) -> list[str]:
-    """The parts of the data that nobody leads."""
+    """Return the names of the shards that have no leader."""
     return [shard.name for shard in info.shards if not shard.leader_id]
 
 
 def _urgency(namespace: Namespace) -> tuple[bool, float, str]:
-    """First what has been due for longest; what is paused waits because somebody said so."""
+    """Return a sort key that puts the longest overdue namespace first.
+
+    Paused namespaces come last, because their backlog is intentional.
+    """
     since = namespace.due_since
     return namespace.paused, float("inf") if since is None else since.timestamp(), namespace.name
 
@@ -245,7 +255,7 @@ def _role(info: pb.ClusterInfo, member: pb.Server) -> str:
 
 
 def _is_known(info: pb.ClusterInfo, member: pb.Server) -> bool:
-    """Whether it is known how a member is. Without a leader a peer answers for itself alone."""
+    """Return True if `info` has the member's current state. Without a leader, a peer knows only its own."""
     return bool(info.leader_id) or member.id == info.server_id
 
 
@@ -268,7 +278,7 @@ def _state(info: pb.ClusterInfo, member: pb.Server) -> str:
 
 
 def _disk(member: pb.Server) -> str:
-    """The room that is left on the disk that has least to spare."""
+    """Describe the free space on the member's fullest disk, with a warning if it is low."""
     if not (member.report.disk_free_bytes or member.report.disk_is_low):
         return "?"
     megabytes = member.report.disk_free_bytes // 1_000_000

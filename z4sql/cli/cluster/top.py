@@ -1,4 +1,4 @@
-"""``z4t top``: the console's overview in a terminal, as it changes."""
+"""``z4t top``: shows a live version of the web console's overview in the terminal."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _EVERY_S: Final = 5.0
 _RETRY_S: Final = 0.5
 _STARTING_S: Final = 2.0
 _BUSY_S: Final = 30.0
-"""For a peer that is there, and has no overview yet."""
+"""Time to wait for a reachable peer that has no overview yet, in seconds."""
 _CHART_ROWS: Final = 6
 _NAME_MAX: Final = 40
 _INSTANT: Final = re.compile(r"\d{4}-\d\d-\d\dT[0-9:.]+Z")
@@ -40,7 +40,7 @@ _KINDS: Final = (("done", "green"), ("due", "blue"), ("failing", "yellow"), ("de
 _HTTP_DENIED: Final = (401, 403)
 
 Told = Mapping[str, Any]
-"""What ``GET /v1/overview`` says."""
+"""The decoded JSON response of ``GET /v1/overview``."""
 
 
 class _NotYet(CommandError):
@@ -80,7 +80,10 @@ def _top(options: argparse.Namespace) -> int:
 
 
 def _first(options: argparse.Namespace, shown: Access) -> Told:
-    """With charts, which the peer works out beside its answers. One that has just started needs a while."""
+    """Fetch the initial overview, waiting a limited time for it to be complete.
+
+    The peer computes the charts in the background, which takes a while just after it starts.
+    """
     begun_s = time.monotonic()
     while True:
         passed_s = time.monotonic() - begun_s
@@ -97,7 +100,11 @@ def _first(options: argparse.Namespace, shown: Access) -> Told:
 
 
 def _overview(options: argparse.Namespace, shown: Access) -> Told:
-    """:raises CommandError: no peer told it"""
+    """Fetch ``/v1/overview`` from the preferred endpoint.
+
+    Raises:
+        CommandError: If no peer returns the overview or access is denied.
+    """
     address = order_endpoints(options)[0]
     host, _, port = address.rpartition(":")
     connection: HTTPConnection
@@ -174,7 +181,7 @@ def _numbers(told: Told) -> Text:
 
 
 def _chart(told: Told) -> list[Text]:
-    """Tasks by when they are due, a column for each step."""
+    """Render a stacked bar chart of tasks by due time, with one column per time step."""
     from rich.text import Text
 
     step_s = told["step_s"]
@@ -196,7 +203,7 @@ def _chart(told: Told) -> list[Text]:
 
 
 def _colour(bar: Sequence[int], row: int, height: float) -> str:
-    """Of the kind that stands at this row of a column."""
+    """Return the color of the task category that occupies `row` in a stacked bar."""
     reached_part = 0.0
     for count, (_, colour) in zip(bar, _KINDS, strict=True):
         reached_part += count / max(sum(bar), 1)
@@ -237,7 +244,7 @@ def _errors(told: Told, now: datetime) -> Table:
 def _table(first: str, *numbers: str) -> Table:
     from rich.table import Table
 
-    # The first column takes what the figures leave, and is cut.
+    # The first column gets the width that the numbers leave, and is truncated to fit.
     table = Table(box=None, pad_edge=False, header_style="dim", expand=True)
     table.add_column(first, overflow="ellipsis", no_wrap=True, ratio=1)
     for name in numbers:

@@ -1,4 +1,4 @@
-"""``z4 demo``: three peers on loopback, a year of real flights in, SQL out."""
+"""``z4 demo``: starts three local peers, loads a year of flights as tasks, and runs SQL queries."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ QUERIES = (
     " GROUP BY carrier ORDER BY flights DESC LIMIT 5",
 )
 FORMER = ("EWR", "JFK", "LGA", "welcome_emails")
-"""Namespaces of what is for queries, not to be delivered years late."""
+"""Namespaces with historical tasks, which exist to be queried and must not be delivered."""
 REFUSED = (
     "SELECT * FROM tasks WHERE namespace = 'welcome_emails'",
     "SELECT * FROM tasks WHERE deliver_at BETWEEN '2022-04-16' AND '2022-04-17'",
@@ -55,11 +55,17 @@ REFUSED = (
 
 
 class DemoFailed(Exception):
-    """Something was not as it must be; the message says what."""
+    """A step of the demo failed or produced an unexpected result."""
 
 
 def run(*, once: bool, data_dir: str | None) -> int:
-    """Run the demonstration; returns 0 only when everything was as it must be."""
+    """Run the demo and return its exit code, which is 0 only if every check passed.
+
+    Args:
+        once: Exit after the queries instead of running until interrupted.
+        data_dir: The directory for the peers' data and logs. If None, a temporary directory is used and then
+            deleted unless the demo fails.
+    """
     directory = Path(data_dir) if data_dir else Path(tempfile.mkdtemp(prefix="z4-demo-"))
     signal.signal(signal.SIGTERM, _interrupt)
     kept = False
@@ -79,7 +85,7 @@ def run(*, once: bool, data_dir: str | None) -> int:
 
 
 def accompany(endpoints: Sequence[str]) -> int:
-    """Let tasks become due on a cluster that runs, and work on them, until a signal comes."""
+    """Create and consume demo tasks on an existing cluster until interrupted. Return the exit code."""
     signal.signal(signal.SIGTERM, _interrupt)
     try:
         _await(endpoints)
@@ -97,7 +103,7 @@ def accompany(endpoints: Sequence[str]) -> int:
 
 
 def _await(endpoints: Sequence[str]) -> None:
-    """Until the cluster answers, which may have been started at the same time."""
+    """Wait until the cluster accepts writes. It may have been started at the same time as the demo."""
     with Client(endpoints) as client:
         while True:
             try:
@@ -122,7 +128,7 @@ def _demonstrate(directory: Path, *, once: bool) -> None:
         cluster.form()
         endpoints = [peer.service_address for peer in cluster.peers]
         if not once:
-            # First: whoever opens the page at once sees what happens now, and nothing that is years late.
+            # Start this first, so that the console shows live traffic and no tasks that are years late.
             demo_traffic.start(endpoints, FORMER)
         print(f"see it: http://{cluster.peers[0].service_address}/")
         if data_file() is None:
@@ -151,11 +157,11 @@ def _welcome_emails() -> list[NewTask]:
 
 
 async def _load(endpoints: list[str]) -> int:
-    """Create every task through the batch call; returns how many the cluster acknowledged."""
+    """Create all demo tasks in batches, and return the number that the cluster acknowledged."""
     tasks = _all_tasks()
     started = time.monotonic()
     async with AsyncClient(endpoints, timeout_s=120) as client:
-        # A file or a pipe needs no picture of every step.
+        # Update the progress bar less often when the output is a file or a pipe.
         pause_s = 0.1 if sys.stdout.isatty() else 5.0
         with tqdm(
             total=flights_count() + len(_welcome_emails()),
@@ -188,7 +194,11 @@ def _all_tasks() -> Iterator[NewTask]:
 
 
 def _ask(port: int, loaded: int) -> None:
-    """Run the queries with a MySQL client and check what they answer. :raises DemoFailed:"""
+    """Run the demo queries with a MySQL client and verify their results.
+
+    Raises:
+        DemoFailed: If a query fails or returns an unexpected result.
+    """
     try:
         _query(port, loaded)
     except pymysql.err.MySQLError as error:
@@ -237,7 +247,7 @@ def _rows(
 
 
 def _print_table(names: list[str], rows: list[tuple[object, ...]]) -> None:
-    """As the mysql client does: a table, or one value a line when the table would be too wide."""
+    """Print rows like the mysql client, switching to vertical format if the table is too wide."""
     texts = [names, *([_text(value) for value in row] for row in rows)]
     widths = [max(len(line[at]) for line in texts) for at in range(len(names))]
     if sum(widths) + 3 * len(widths) > _WIDTH_MAX:
@@ -269,7 +279,7 @@ def _show_what_to_try(cluster: LocalCluster) -> None:
     print(f"\nsee it: http://{cluster.peers[0].service_address}/\n\nor try:\n")
     for peer in cluster.peers:
         print(f"  mysql -h 127.0.0.1 -P {peer.ports.sql} -u root z4    # {peer.name}")
-    # Without an activated environment, as under make, it is beside this interpreter.
+    # If no virtual environment is active, as under make, z4t is next to this interpreter.
     program = "z4t" if shutil.which("z4t") else os.path.relpath(Path(sys.executable).parent / "z4t")
     print(f"  {program} -t {cluster.peers[0].service_address} info")
     print(f"\n  mysql> {QUERIES[2]};\n\nCtrl-C stops it.")

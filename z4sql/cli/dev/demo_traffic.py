@@ -1,4 +1,4 @@
-"""What happens around now in ``z4 demo``: tasks that become due, and a worker that takes them."""
+"""Live traffic for ``z4 demo``: tasks that become due while it runs, and a worker for them."""
 
 from __future__ import annotations
 
@@ -14,20 +14,25 @@ from z4sql.cli.dev.demo_flights import flight, flight_rows
 from z4sql.client import Client, Dead, NewTask, Task, Worker
 
 _WEEK: Final = range(1, 8)
-"""So many days of July are flown at once: a departure every few seconds."""
+"""Days of July whose flights are replayed together, which gives a departure every few seconds."""
 _FIRST_HOUR: Final = 8
 _BETWEEN_DAYS: Final = timedelta(minutes=67)
 _AHEAD: Final = timedelta(hours=8)
 _BATCH: Final = 500
 _CREATING: Final = timedelta(seconds=5)
-"""Until all are there; what was due before would be late."""
+"""Delay before the first task is due, so that no task is already late when it is created."""
 _MESSAGES: Final = 24
 _REFUSED: Final = "connection to sms.example.com:443 refused"
 
 
 def start(endpoints: Sequence[str], former: Sequence[str] = ()) -> None:
-    """Pause ``former``, whose tasks will be years old, begin to work, and create what is due from now on."""
-    # Failures are what it is to show, not what to read on the terminal.
+    """Start the demo worker in a background thread, and create tasks that are due over the next hours.
+
+    Args:
+        endpoints: The service addresses of the cluster.
+        former: Namespaces to pause because their tasks will be years old.
+    """
+    # The handler's failures are intentional, so do not log them to the terminal.
     logging.getLogger("z4.worker").setLevel(logging.ERROR)
     threading.Thread(target=_worker(endpoints).run, name="demo worker", daemon=True).start()
     begin = datetime.now(UTC) + _CREATING
@@ -44,7 +49,7 @@ def _worker(endpoints: Sequence[str]) -> Worker:
 
     @worker.handler("departures", concurrency=4)
     def depart(_task: Task) -> None:
-        """Nothing is to be done but to acknowledge it."""
+        """Do nothing, so that the task is acknowledged."""
 
     @worker.handler("boarding_sms")
     def send(task: Task) -> None:
@@ -68,8 +73,8 @@ def _tasks(begin: datetime) -> Iterator[NewTask]:
         hour, minute = divmod(int(row["sched_dep_time"]), 100)
         after = timedelta(hours=hour - _FIRST_HOUR, minutes=minute, seconds=int(row["flight"]) % 60)
         if timedelta(0) <= after < _AHEAD:
-            # The same flight leaves each day: it is not to look as if it were delivered again and again.
+            # Offset each day, so that a daily flight does not look like a duplicate delivery.
             after = (after + int(row["day"]) * _BETWEEN_DAYS) % _AHEAD
-            # How late it was is not known before it left.
+            # Omit the delay, which is unknown before departure.
             known = {"flight": f"{row['carrier']} {row['flight']}", "dest": row["dest"]}
             yield replace(flight(row, "departures", begin + after), metadata=known)

@@ -1,4 +1,4 @@
-"""A cluster of real peer processes on loopback, as the demo, the benchmarks and the tests run it."""
+"""Runs a cluster of real peer processes on loopback for the demo, benchmarks and tests."""
 
 from __future__ import annotations
 
@@ -25,6 +25,8 @@ _STOP_TIMEOUT_S = 30.0
 
 @dataclass(slots=True, frozen=True)
 class PeerPorts:
+    """The TCP ports of one peer."""
+
     service: int
     peer: int
     sql: int
@@ -41,9 +43,9 @@ class PeerProcess:
         self.bootstrap = bootstrap
         self.log = directory / "log"
         self.environment: dict[str, str] = {}
-        """Further settings, as ``Z4_*`` variables."""
+        """Additional settings, as ``Z4_*`` environment variables."""
         self.ends_with_us = False
-        """Whether it stops when this process ends, however that comes to be."""
+        """If True, the peer stops when this process exits for any reason."""
         self._process: subprocess.Popen[bytes] | None = None
         self._output: IO[bytes] | None = None
 
@@ -60,11 +62,12 @@ class PeerProcess:
         return self._process.pid if self._process else None
 
     def command(self) -> list[str]:
-        """What `start` runs."""
+        """Return the command line with which `start` runs the peer."""
         bound = ["--until-input-ends"] if self.ends_with_us else []
         return [sys.executable, "-P", "-m", "z4sql.cli.z4", "server", *bound]
 
     def start(self) -> None:
+        """Start the peer process without waiting for it to be ready. Its output is appended to `log`."""
         self.directory.mkdir(parents=True, exist_ok=True)
         environment = without_settings(os.environ) | {
             "Z4_PEER_ID": self.name,
@@ -76,7 +79,7 @@ class PeerProcess:
             "Z4_DB_DATA_DIR": str(self.directory / "db"),
             "Z4_PEER_DATA_DIR": str(self.directory / "peer"),
             "Z4_BOOTSTRAP_CLUSTER": "true" if self.bootstrap else "false",
-            # These keep little, and there may be many beside each other.
+            # These peers store little data, and many of them may share one disk.
             "Z4_DISK_RESERVE": "32MB",
             **self.environment,
         }
@@ -94,7 +97,7 @@ class PeerProcess:
         return self._process is not None and self._process.poll() is None
 
     def kill(self) -> None:
-        """kill -9, as a crash would; the peer's SQL process goes with its parent."""
+        """Kill the peer with SIGKILL to simulate a crash. Its SQL process exits with it."""
         self._signal(signal.SIGKILL)
 
     def send_signal(self, number: signal.Signals) -> None:
@@ -102,7 +105,10 @@ class PeerProcess:
             self._process.send_signal(number)
 
     def stop(self) -> int | None:
-        """Stop cleanly; returns the exit code."""
+        """Stop the peer with SIGTERM and return its exit code, or None if there is no process.
+
+        The peer is killed if it does not exit within 30 seconds.
+        """
         return self._signal(signal.SIGTERM)
 
     def _signal(self, number: signal.Signals) -> int | None:
@@ -123,10 +129,10 @@ class PeerProcess:
 
 
 class LocalCluster:
-    """Peers under one directory; leaving the context stops them all."""
+    """A set of peer processes that share a parent directory. Leaving the context stops them all."""
 
     def __init__(self, directory: Path, ports: list[PeerPorts], *, sql: bool = True) -> None:
-        """``sql``: whether the peers serve it."""
+        """Define one peer per entry of `ports`, without starting it. `sql` enables the SQL server."""
         self.sql = sql
         self.peers = [
             PeerProcess(f"peer{number}", peer_ports, directory / f"peer{number}", bootstrap=number == 1)
@@ -142,12 +148,16 @@ class LocalCluster:
         self.stop()
 
     def form(self) -> None:
-        """Start every peer, then add the others to the first one's cluster."""
+        """Start all peers, add them to the first peer's cluster, and wait until they are ready.
+
+        Raises:
+            ClusterFailed: If a peer exits, cannot be added or is not ready in time.
+        """
         for peer in self.peers:
             peer.start()
         self.wait_healthy(self.peers[0])
         for peer in self.peers[1:]:
-            # Whoever adds a peer waits only a moment for it, and it may still be starting.
+            # add-peer waits only briefly for the new peer, which may still be starting.
             self.wait_healthy(peer, leaderless=True)
             arguments = ["-t", self.peers[0].service_address, "-p", peer.peer_address, "-id", peer.name]
             if z4t.main([*arguments, "add-peer"]) != 0:
@@ -158,7 +168,7 @@ class LocalCluster:
                 self.wait_sql(peer)
 
     def start_joining(self, *peers: PeerProcess) -> None:
-        """Start peers, or all, with the addresses of all: they form the cluster by themselves."""
+        """Start `peers` (default: all) with ``Z4_JOIN`` set, so that they form a cluster automatically."""
         for peer in peers or self.peers:
             peer.bootstrap = False
             peer.environment["Z4_JOIN"] = ",".join(other.peer_address for other in self.peers)
@@ -173,7 +183,16 @@ class LocalCluster:
     def wait_healthy(
         self, peer: PeerProcess, timeout_s: float = _READY_TIMEOUT_S, *, leaderless: bool = False
     ) -> None:
-        """Wait until the peer answers that it knows a leader; ``leaderless``: until it answers."""
+        """Wait until the peer reports that it knows a leader.
+
+        Args:
+            peer: The peer to poll.
+            timeout_s: The maximum time to wait, in seconds.
+            leaderless: Also accept a peer that responds but has no leader.
+
+        Raises:
+            ClusterFailed: If the peer exits or the wait times out.
+        """
         import grpc
 
         from z4sql.client.connection import Access
@@ -192,7 +211,11 @@ class LocalCluster:
                     time.sleep(0.02)
 
     def wait_sql(self, peer: PeerProcess, timeout_s: float = _READY_TIMEOUT_S) -> None:
-        """Wait until the peer's MySQL port greets."""
+        """Wait until the peer's MySQL port sends its handshake.
+
+        Raises:
+            ClusterFailed: If the peer exits or `timeout_s` seconds pass.
+        """
         deadline = time.monotonic() + timeout_s
         while not serves_sql(peer):
             self._check(peer, deadline, "its SQL port does not answer")
@@ -206,7 +229,7 @@ class LocalCluster:
 
 
 def serves_sql(peer: PeerProcess) -> bool:
-    """Whether the peer's MySQL port greets."""
+    """Return True if the peer's MySQL port accepts a connection and sends its handshake."""
     try:
         with socket.create_connection(("127.0.0.1", peer.ports.sql), timeout=1.0) as connection:
             return bool(connection.recv(5))
@@ -215,18 +238,18 @@ def serves_sql(peer: PeerProcess) -> bool:
 
 
 def free_ports(count: int) -> list[PeerPorts]:
-    """Ports that nobody listens on, for ``count`` peers."""
+    """Return unused ports for `count` peers."""
     numbers = free_port_numbers(4 * count)
     return [PeerPorts(*numbers[at : at + 4]) for at in range(0, 4 * count, 4)]
 
 
 def usual_ports(count: int) -> list[PeerPorts]:
-    """The ports of the walk-through: 6355, 6455, ... for gRPC, 3306, 3307, ... for SQL."""
+    """Return the documented ports for `count` peers: 6355, 6455, ... (gRPC) and 3306, 3307, ... (SQL)."""
     return [PeerPorts(6355 + 100 * n, 6356 + 100 * n, 3306 + n, 2112 + n) for n in range(count)]
 
 
 def taken(ports: list[PeerPorts]) -> list[int]:
-    """Those of the ports that somebody listens on."""
+    """Return the port numbers in `ports` that are already in use on loopback."""
     busy = []
     for number in _numbers(ports):
         with socket.socket() as probe:
@@ -239,9 +262,10 @@ def taken(ports: list[PeerPorts]) -> list[int]:
 
 
 def take(ports: list[PeerPorts]) -> list[int]:
-    """Keep ports for the peers of this process: two that start at once would find them free.
+    """Reserve `ports` for this process's peers, and return the port numbers that are unavailable.
 
-    Returns those that somebody listens on, or another such process keeps.
+    A port is unavailable if it is in use or reserved by another process. Without a reservation, two processes
+    that start concurrently would both find the same ports free.
     """
     busy = taken(ports)
     return [number for number in _numbers(ports) if not take_port(number) or number in busy]

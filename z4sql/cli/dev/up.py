@@ -1,6 +1,6 @@
-"""``z4 up FILE``: a whole cluster on this machine, as a file describes it, until Ctrl-C ends it.
+"""``z4 up FILE``: runs a local cluster described by a YAML file until it is interrupted.
 
-For development, and for tests of applications. `examples/cluster.yaml` shows all that such a file can say.
+It is intended for development and application tests. `examples/cluster.yaml` shows all supported fields.
 """
 
 from __future__ import annotations
@@ -35,25 +35,25 @@ _FIELDS: Final = ("data", "settings", "peers")
 _OWN: Final = (
     *("peer_id", "peer_advertise_addr", "join", "bootstrap_cluster", "db_data_dir", "peer_data_dir"),
 )
-"""Settings that follow from the file as a whole."""
+"""Settings that ``z4 up`` derives itself, so the file must not specify them."""
 _PORTS: Final = {"service_port": "service", "peer_port": "peer", "sql_port": "sql", "metrics_port": "metrics"}
 _POLL_S: Final = 0.2
 _DIRECT: Final = build_opener(ProxyHandler({}))
-"""A proxy in the environment does not reach this machine."""
+"""A URL opener that ignores proxy environment variables, because a proxy cannot reach loopback."""
 _ANSWER_S: Final = 1.0
 _PATIENCE_S: Final = 10.0
-"""Then it is said what is waited for."""
+"""Startup time after which the reasons for the delay are printed, in seconds."""
 _PAUSE_S: Final = 1.0
-"""Until a peer that ended starts again."""
+"""Delay before restarting a peer that has exited, in seconds."""
 
 
 class FileError(Exception):
-    """The file cannot be used; the message names it, the line, the field and the remedy."""
+    """The cluster file is invalid. The message gives the file, line, field and remedy."""
 
 
 @dataclass(slots=True, frozen=True)
 class PeerPlan:
-    """``line`` of the file; ``settings`` as texts, by name."""
+    """One peer's configuration. `line` locates it in the file, and `settings` holds unparsed values."""
 
     line: int
     ports: PeerPorts
@@ -63,14 +63,18 @@ class PeerPlan:
 
 @dataclass(slots=True, frozen=True)
 class ClusterPlan:
-    """What a file says. ``data`` None: nothing is kept."""
+    """A parsed cluster file. If `data` is None, the cluster uses a temporary directory."""
 
     data: Path | None = None
     peers: Mapping[str, PeerPlan] = field(default_factory=dict)
 
 
 def run(path: Path) -> int:
-    """Run the cluster; 0 when it was ended from outside, 1 when it failed, 2 when the file is wrong."""
+    """Run the cluster that the file at `path` describes until a signal stops it.
+
+    Returns:
+        The exit code: 0 after a signal, 1 if the cluster failed to start, and 2 if the file is invalid.
+    """
     try:
         plan = read(path)
     except FileError as problem:
@@ -90,11 +94,11 @@ def run(path: Path) -> int:
             print(f"z4 up: {problem}", file=sys.stderr)
             return 1
         except KeyboardInterrupt:
-            # The terminal may be gone.
+            # The terminal may have been closed.
             with suppress(OSError):
                 print("\nending the cluster", flush=True)
         finally:
-            # A second signal must not keep this from ending all peers.
+            # A second signal must not interrupt the shutdown of the peers.
             for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
                 signal.signal(number, signal.SIG_IGN)
     return 0
@@ -112,7 +116,11 @@ def _process(name: str, plan: PeerPlan, directory: Path) -> PeerProcess:
 
 
 def _watch(cluster: LocalCluster, with_sql: Collection[str]) -> None:
-    """Go on until interrupted; who ends is started again. :raises ClusterFailed: one does not come up."""
+    """Start the peers and restart any that exit, until interrupted.
+
+    Raises:
+        ClusterFailed: If a peer exits before the cluster is first ready.
+    """
     cluster.start_joining()
     tell_at_s, told = time.monotonic() + _PATIENCE_S, {"": ""}
     while obstacles := _obstacles(cluster, with_sql):
@@ -132,7 +140,11 @@ def _watch(cluster: LocalCluster, with_sql: Collection[str]) -> None:
 
 
 def _obstacles(cluster: LocalCluster, with_sql: Collection[str]) -> dict[str, str]:
-    """Why peers take no calls yet, by name. :raises ClusterFailed: one has ended."""
+    """Return the reason why each peer is not ready yet, by name. Ready peers are omitted.
+
+    Raises:
+        ClusterFailed: If a peer has exited.
+    """
     found = {}
     for peer in cluster.peers:
         if not peer.running():
@@ -174,7 +186,11 @@ def _last_words(peer: PeerProcess) -> str:
 
 
 def read(path: Path) -> ClusterPlan:
-    """What the file says, with ports that are free. :raises FileError:"""
+    """Parse and validate a cluster file.
+
+    Raises:
+        FileError: If the file is unreadable or invalid, or one of its ports is in use.
+    """
     try:
         root = yaml.compose(path.read_text(), Loader=yaml.SafeLoader)
     except (OSError, UnicodeDecodeError) as problem:
@@ -186,17 +202,18 @@ def read(path: Path) -> ClusterPlan:
 
 
 def _is_empty(node: yaml.Node) -> bool:
-    """Whether nothing stands there, or ``~``, or ``null``."""
+    """Return True if a YAML node is null, that is, empty, ``~`` or ``null``."""
     return bool(node.tag == "tag:yaml.org,2002:null")
 
 
 class _Reader:
-    """Takes the nodes of a YAML file apart, which know their lines."""
+    """A parser for the cluster file. It works on YAML nodes, so that errors can give line numbers."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def cluster(self, root: yaml.Node | None) -> ClusterPlan:
+        """Convert the root node to a plan, and raise `FileError` if the file is invalid."""
         if root is None:
             raise FileError(f"{self._path}: is empty: name some `peers`")
         found = dict(self._fields(root, "the file"))
@@ -234,7 +251,7 @@ class _Reader:
         return PeerPlan(key.start_mark.line + 1, ports, settings, has_sql)
 
     def _settings(self, node: yaml.Node, where: str) -> dict[str, tuple[yaml.Node, str]]:
-        """By name, each with its place."""
+        """Validate a mapping of settings, and return each one's key node and value by name."""
         settings = {}
         for name, (key, value) in self._fields(node, where):
             if name in _OWN:
@@ -264,7 +281,7 @@ class _Reader:
                 )
 
     def _fields(self, node: yaml.Node, where: str) -> Iterator[tuple[str, tuple[yaml.Node, yaml.Node]]]:
-        """Each name with its own place and its value's; nothing stands for no fields."""
+        """Yield (name, (key node, value node)) for each entry of a mapping. A null node has no entries."""
         if _is_empty(node):
             return
         if not isinstance(node, yaml.MappingNode):
@@ -278,7 +295,7 @@ class _Reader:
             yield name, (key, value)
 
     def _text(self, node: yaml.Node, where: str) -> str:
-        """As it is written; a list as its words between commas."""
+        """Return a scalar as it is written in the file, or a list's items joined with commas."""
         if isinstance(node, yaml.SequenceNode):
             return ",".join(self._text(each, where) for each in node.value)
         if not isinstance(node, yaml.ScalarNode):

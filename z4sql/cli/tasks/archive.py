@@ -1,4 +1,4 @@
-"""``z4 archive``: keeps writing finished tasks as Parquet files, for readers of years of them."""
+"""``z4 archive``: periodically writes finished tasks to Parquet files for long-term analysis."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _EVERY: Final = timedelta(minutes=10)
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
-    """What ``z4 archive`` takes."""
+    """Add the arguments of ``z4 archive`` to `parser`."""
     parser.add_argument("names", nargs="*", metavar="NAMESPACE", help="all, and those to come, when none")
     parser.add_argument("--to", required=True, metavar="DIR|URL", help="as s3://bucket/tasks")
     parser.add_argument(
@@ -45,7 +45,10 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Until a signal comes; what is not archived then is when it runs again."""
+    """Run ``z4 archive`` and return its exit code.
+
+    By default it runs until it receives a signal. The next run archives any remaining tasks.
+    """
     from z4sql.archive.archiver import ArchiveProblem
     from z4sql.client import Z4Error
 
@@ -63,7 +66,14 @@ def run(options: argparse.Namespace) -> int:
 
 
 async def _run(options: argparse.Namespace) -> int:
-    """:raises CommandError: :raises ArchiveProblem: :raises Z4Error: :raises OSError:"""
+    """Stop archiving, archive once or archive periodically, as `options` specify. Return the exit code.
+
+    Raises:
+        CommandError: If an option is invalid or no endpoint is usable.
+        ArchiveProblem: If the destination cannot be used.
+        Z4Error: If a call to the cluster fails.
+        OSError: If a file operation fails.
+    """
     from z4sql.archive.archiver import Archiver, Destination
     from z4sql.client.connection import ClusterConnection
 
@@ -107,14 +117,17 @@ async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: as
         except Exception as problem:
             # A tenant controls its tasks and its archive record, so no error may end the round.
             if isinstance(problem, NotFound) and not options.names:
-                continue  # It was deleted meanwhile.
+                continue  # The namespace was deleted after it was listed.
             print(f"z4 archive: namespace {namespace!r}: {problem}", file=sys.stderr, flush=True)
             code = code or (choose_exit_code(problem) if isinstance(problem, Z4Error) else FAILED)
     return code
 
 
 async def _keep_on(options: argparse.Namespace, connection: ClusterConnection) -> None:
-    """What fails is tried again in the next round, with the object store's credentials as they are then."""
+    """Archive periodically until SIGTERM or SIGINT, retrying failures in the next round.
+
+    Each round reloads the object store's credentials.
+    """
     from z4sql.archive.archiver import ArchiveProblem, Archiver, Destination
     from z4sql.client import Z4Error
 

@@ -1,4 +1,4 @@
-"""``z4t bench``: how late tasks come, and how many there can be."""
+"""``z4t bench``: measures task throughput and delivery latency."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def add(commands: Commands) -> None:
 
 
 def quantile(values: Sequence[float], part: float) -> float:
-    """The nearest-rank quantile of sorted ``values``, of which there are some."""
+    """Return the nearest-rank quantile `part` (0 to 1) of `values`, which must be sorted and not empty."""
     return values[max(0, math.ceil(part * len(values)) - 1)]
 
 
@@ -118,7 +118,7 @@ async def _measure(options: argparse.Namespace, client: AsyncClient, namespace: 
 
 
 class _Taking:
-    """Takes and acknowledges until every task was seen."""
+    """A consumer that acknowledges tasks and records their lateness until it has seen `count` of them."""
 
     def __init__(self, client: AsyncClient, namespace: str, count: int) -> None:
         self.seen: set[str] = set()
@@ -150,7 +150,7 @@ class _Taking:
 
 
 async def _create(client: AsyncClient, namespace: str, options: argparse.Namespace) -> list[float]:
-    """Create all tasks; how long each batch took, sorted, in milliseconds."""
+    """Create all benchmark tasks, and return the sorted latencies of the batches in milliseconds."""
     import asyncio
 
     from z4sql.client import NewTask, Z4Error

@@ -82,9 +82,9 @@ def _consume(options: argparse.Namespace) -> int:
 
 
 async def _run(options: argparse.Namespace, namespace: str, endpoints: list[str]) -> int:
-    """Until the count is reached or a signal comes; a second one does not wait for programs.
+    """Consume tasks until ``--count`` is reached or a signal arrives, and return the exit code.
 
-    What was not acknowledged is given back.
+    A second signal stops running programs instead of waiting for them. Unacknowledged tasks are released.
     """
     import asyncio
     import signal
@@ -113,7 +113,7 @@ async def _run(options: argparse.Namespace, namespace: str, endpoints: list[str]
 async def _take(
     options: argparse.Namespace, namespace: str, client: AsyncClient, stopping: asyncio.Event
 ) -> None:
-    """Handle every delivery beside the others; the credit bounds how many."""
+    """Handle deliveries concurrently. The consumer's credit limits how many are in progress."""
     import asyncio
 
     from z4sql.cli.tasks.programs import Programs
@@ -164,7 +164,7 @@ async def _take(
 
 
 async def _announce(client: AsyncClient, namespace: str) -> None:
-    """Say that a namespace is not there yet: who misspelt its name would wait for ever."""
+    """Warn if the namespace does not exist, because a misspelled name would wait indefinitely."""
     from z4sql.client import NotFound, Z4Error
 
     if namespace.endswith("*"):
@@ -174,12 +174,15 @@ async def _announce(client: AsyncClient, namespace: str) -> None:
     except NotFound:
         print(f"z4t: {namespace!r} is a new namespace: waiting for its first task", file=sys.stderr)
     except Z4Error:
-        # Not allowed to know, or not now: nothing to say.
+        # The warning is optional, so ignore permission errors and temporary failures.
         return
 
 
 def _nobody_reads() -> bool:
-    """Is standard output a pipe that was closed? Each program would fail for it, and use up an attempt."""
+    """Return True if standard output is a pipe whose reader has closed it.
+
+    Every program would then fail and use up one of its task's attempts.
+    """
     import select
 
     watched = select.poll()
@@ -192,7 +195,7 @@ async def _acknowledge(delivery: Delivery) -> None:
 
 
 async def _give_back(delivery: Delivery, looked: asyncio.Event) -> None:
-    """Untouched, and not at once: it would come back at once."""
+    """Release a task unchanged after a short delay, so that it is not redelivered immediately."""
     import asyncio
 
     with suppress(TimeoutError):
@@ -209,9 +212,11 @@ def _text(options: argparse.Namespace, task: Task) -> str:
 
 
 def first_generation(task: Task, *, later: bool) -> dict[str, object]:
-    """A task as the first generation's tool printed it; what is zero is left out.
+    """Convert a task to the JSON format of the original Go tool, which omits zero values.
 
-    ``later``: with the names of the later generation, which calls a namespace a queue.
+    Args:
+        task: The task to convert.
+        later: Use the field names of the later Go version, which calls a namespace a queue.
     """
     shown: dict[str, object] = {"id": task.id, "queue" if later else "namespace": task.namespace}
     if task.metadata:

@@ -1,4 +1,4 @@
-"""``z4t export``: the tasks of a namespace as a file for other programs."""
+"""``z4t export``: writes the tasks of a namespace to a Parquet, JSON Lines or CSV file."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ _CSV_COLUMNS: Final = (
     *("unique_key", "lease_owner", "last_error", "request_id", "etag", "metadata", "payload"),
     *("payload_base64", "result", "result_base64"),
 )
-"""The names of `task_json`."""
+"""The CSV columns, which are the keys that `task_json` produces."""
 _FORMULA: Final = re.compile(r"[\t\r\n]|\s*[=+@]|\s*-(?!\d*\.?\d+\Z)", re.ASCII)
 """The start of a cell that a spreadsheet would evaluate. The console's CSV download uses the same rule."""
 
 
 class TaskWriter(Protocol):
-    """Writes tasks into an open file, in bounded memory."""
+    """A writer that streams tasks to an open file using bounded memory."""
 
     def write(self, tasks: Sequence[Task]) -> None: ...
 
     def close(self) -> None:
-        """Write what is left. The file itself stays open."""
+        """Write any buffered data. The underlying file stays open."""
 
 
 def add(commands: Commands) -> None:
@@ -80,7 +80,7 @@ def _export(options: argparse.Namespace) -> None:
 
 
 class _JsonLines:
-    """As ``z4t task list -o json`` prints tasks, and ``z4t produce`` takes them."""
+    """A JSON Lines writer. ``z4t task list -o json`` prints this format, and ``z4t produce`` reads it."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
@@ -94,7 +94,7 @@ class _JsonLines:
 
 
 class _Csv:
-    """The same in columns; metadata is a JSON object."""
+    """A CSV writer with one column per task field. The metadata column holds a JSON object."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._text = io.TextIOWrapper(file, "utf-8", newline="", write_through=True)

@@ -1,4 +1,4 @@
-"""``z4t namespace``: settings, pausing, purging. ``z4t limit``: limits of one limit key."""
+"""``z4t namespace`` configures, pauses and purges namespaces. ``z4t limit`` sets per-key limits."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ if TYPE_CHECKING:
     from z4sql.client import Client, Limit, Namespace
 
 _NO_COUNT, _NO_RATE = -1, 0.0
-"""What stands for no limit, and for a key for that of its namespace."""
+"""Values that remove a concurrency or rate limit. A key then inherits the namespace's per-key limit."""
 _named = partial(add_command, about={"dest": "name", "nargs": "?", "metavar": "NAMESPACE"})
 _of_key = partial(add_command, about={"dest": "references", "nargs": "+", "metavar": "[NAMESPACE] KEY"})
 
 
 def add(commands: Commands) -> None:
-    """Register ``namespace`` with what it offers."""
+    """Register ``namespace`` and ``limit`` with their subcommands."""
     parser = add_command(commands, "namespace", None, "show and set how tasks are delivered and kept")
     nouns = parser.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
     add_command(nouns, "list", _list, "print all namespaces")
@@ -112,7 +112,14 @@ def add(commands: Commands) -> None:
 def _add_limits(
     parser: argparse.ArgumentParser, prefix: str, whose: str, *, none: str = "any number"
 ) -> None:
-    """``none``: what that means instead of a number."""
+    """Add the flags for a concurrency limit and a rate limit.
+
+    Args:
+        parser: The parser of the command.
+        prefix: The prefix of the flag names.
+        whose: Help text that describes which tasks are limited.
+        none: Help text that describes the effect of the value ``none``.
+    """
     parser.add_argument(
         f"--{prefix}running", type=_count, metavar="N", help=f"run so many {whose} at once; none: {none}"
     )
@@ -216,7 +223,11 @@ def _change_limit(
 
 
 def _key_of(options: argparse.Namespace) -> tuple[str, str]:
-    """Namespace and limit key. :raises CommandError:"""
+    """Return the namespace and the limit key from the command line.
+
+    Raises:
+        CommandError: If the namespace is missing or there are too many arguments.
+    """
     *named, key = options.references
     if len(named) > 1:
         raise CommandError("give one namespace and one limit key", USAGE)
@@ -255,7 +266,7 @@ def _resume(options: argparse.Namespace) -> None:
 
 
 def _change(options: argparse.Namespace, client: Client, change: Callable[[str], Namespace]) -> None:
-    """Print what ``change`` made of the namespace."""
+    """Apply `change` to the namespace named on the command line, and print the resulting settings."""
     name = read_namespace(options, options.name)
     with _saying_if_new(client, name):
         _print(options, change(name))
@@ -263,7 +274,7 @@ def _change(options: argparse.Namespace, client: Client, change: Callable[[str],
 
 @contextmanager
 def _saying_if_new(client: Client, name: str) -> Iterator[None]:
-    """Around what brings a namespace into being: it may be misspelt."""
+    """Warn after the block if the namespace did not exist before it, because the name may be misspelled."""
     from z4sql.client import NotFound
 
     is_known = True
@@ -309,7 +320,11 @@ def _print(options: argparse.Namespace, namespace: Namespace) -> None:
 
 
 def _whole(length: timedelta | None, flag: str) -> int | None:
-    """Seconds. :raises CommandError: for what is no whole number of them."""
+    """Convert the duration given for `flag` to whole seconds. Return None for None.
+
+    Raises:
+        CommandError: If the duration has a fractional second.
+    """
     if length is None:
         return None
     if length.microseconds:

@@ -1,4 +1,4 @@
-"""``z4t produce``: tasks from JSON lines."""
+"""``z4t produce``: creates tasks from JSON Lines input."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ _OF_STORED_TASKS: Final = frozenset(
         *("lease_until", "finished_at", "last_error", "etag", "result", "result_base64", "events"),
     }
 )
-"""What ``task get`` prints beside these: a printed task can be created again."""
+"""Output-only fields that ``task get`` prints. They are accepted so that its output can be imported."""
 
 
 def add(commands: Commands) -> None:
@@ -173,7 +173,10 @@ def _metadata(given: object) -> dict[str, str]:
 
 
 def _payload(given: dict[str, object]) -> bytes:
-    """Text as UTF-8; any other JSON as compact JSON."""
+    """Return a parsed line's payload as bytes.
+
+    ``payload_base64`` is decoded, a string is encoded as UTF-8, and any other value becomes compact JSON.
+    """
     encoded, payload = given.get("payload_base64"), given.get("payload")
     if encoded is not None:
         if payload is not None:
@@ -212,7 +215,10 @@ def _produce(options: argparse.Namespace) -> int:
 
 
 def _opened(name: str) -> IO[bytes]:
-    """Whoever reads it closes it. Not `sys.stdin`, whose lock the interpreter wants at its end."""
+    """Open the input file, or standard input for ``-``. The caller must close it.
+
+    `sys.stdin` is not used, because the interpreter needs its lock at exit and the reader thread may hold it.
+    """
     try:
         return open(0, "rb", closefd=False) if name == "-" else open(name, "rb")
     except OSError as problem:
@@ -220,18 +226,18 @@ def _opened(name: str) -> IO[bytes]:
 
 
 class _Producer:
-    """Reads lines in a thread, sends what is there as a batch, some batches at a time."""
+    """A producer that reads lines in a thread and sends them in batches, several of them concurrently."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self._options = options
         self._namespace = options.namespace or options.queue
         self._created = 0
         self._too_late = 0
-        """Those that expire before they are due: no clock decides whether a task is valid."""
+        """Number of tasks that expire before delivery. They are valid, because validation uses no clock."""
         self.failed = 0
 
     async def run(self, file: IO[bytes], endpoints: list[str]) -> None:
-        """Until the end of ``file``."""
+        """Create a task for each line of `file`, and return when all batches have finished."""
         import asyncio
         import threading
 
@@ -240,7 +246,7 @@ class _Producer:
         loop = asyncio.get_running_loop()
 
         def read() -> None:
-            # RuntimeError: the loop is closed, the command was interrupted.
+            # RuntimeError means that the command was interrupted and the loop is closed.
             with file, suppress(RuntimeError):
                 number = 0
                 try:
@@ -259,7 +265,7 @@ class _Producer:
             await self._send_all(lines, room, client)
 
     def counts(self) -> str:
-        """How many were created, and how many came too late or failed, if any did."""
+        """Return a summary of how many tasks were created, expired before delivery, or failed."""
         done = "would be created" if self._options.dry_run else "created"
         too_late = f", {self._too_late} too late to be delivered" if self._too_late else ""
         failed = f", {self.failed} failed" if self.failed else ""
@@ -319,7 +325,11 @@ class _Producer:
         return task
 
     async def _send(self, client: AsyncClient | None, batch: list[tuple[int, NewTask]]) -> None:
-        """Failures are reported by line. :raises BrokenPipeError: when nobody reads what is printed."""
+        """Create one batch of tasks, and report each failure with its line number.
+
+        Raises:
+            BrokenPipeError: If the reader of the output has closed the pipe.
+        """
         from z4sql.client import Z4Error
 
         if client is None:
@@ -343,7 +353,10 @@ class _Producer:
 
 
 def _is_too_late(task: NewTask, now: datetime) -> bool:
-    """Whether it will be created and expire undelivered. One that is due after its expire_at is refused."""
+    """Return True if the task will be created but expire before it can be delivered.
+
+    Return False if `deliver_at` is not before `expire_at`, because the server rejects such a task.
+    """
     if task.expire_at is None or (task.deliver_at is not None and task.deliver_at >= task.expire_at):
         return False
     return task.expire_at <= now + (task.delay or timedelta())

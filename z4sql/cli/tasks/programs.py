@@ -1,4 +1,4 @@
-"""Programs that handle tasks, one process for each."""
+"""Runs one shell command per task for ``z4t consume --exec``."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ _KILL_AFTER_S: Final = 2.0
 _THREADS_MAX: Final = 10_000
 _LOOK_S: Final = 0.1
 _REST_S: Final = 0.2
-"""For the last that a program has said, when it has ended and something of it runs on."""
+"""Time to wait for a program's last stderr output if its children outlive it, in seconds."""
 _LAST_LINE_BYTES: Final = 1_000
 
 
 class _ProgramRun(NamedTuple):
-    """A running program, which is stopped as soon as its lease may have ended."""
+    """A running program, which is stopped as soon as its lease may have expired."""
 
     task: asyncio.Task[tuple[int, str]]
 
@@ -36,9 +36,12 @@ class _ProgramRun(NamedTuple):
 
 
 class Programs:
-    """Runs ``command`` by the shell.
+    """A task handler that runs a shell command for each task.
 
-    ``dead_code``: the exit code that means no further attempt; ``snooze_code``: the one for "not now".
+    Args:
+        command: The shell command. It receives the payload on standard input.
+        dead_code: The exit code that marks the task as dead, if any.
+        snooze_code: The exit code that snoozes the task, if any.
     """
 
     def __init__(self, command: str, dead_code: int | None, snooze_code: int | None) -> None:
@@ -46,10 +49,12 @@ class Programs:
         self._dead_code = dead_code
         self._snooze_code = snooze_code
         self._writing = DaemonThreads("z4t errors", _THREADS_MAX)
-        """To standard error, which may be a pipe that nobody reads: leases must not wait for that."""
+        """Threads that write to stderr, so that a full pipe cannot block lease renewals."""
 
     async def handle(self, delivery: Delivery) -> None:
-        """Run it for one task and say how it went; the lease lasts as long as the program runs."""
+        """Run the command for one task, renewing its lease, and settle the task according to the exit
+        code.
+        """
         running = asyncio.create_task(self._run(delivery.task))
         renewer = LeaseRenewer(delivery, _ProgramRun(running))
         try:
@@ -86,7 +91,7 @@ class Programs:
         await asyncio.wrap_future(self._writing.submit(_write, said))
 
     async def _run(self, task: Task) -> tuple[int, str]:
-        """Exit code and the last line of what it wrote to its standard error, which is passed on."""
+        """Run the command and forward its stderr. Return its exit code and the last line of its stderr."""
         last_line = bytearray()
         said, saying = os.pipe()
         try:
@@ -109,7 +114,7 @@ class Programs:
             await _feed(process.stdin, task.payload)
             while process.returncode is None and not listening.done():
                 await asyncio.wait([listening], timeout=_LOOK_S)
-            # What it has left in the background may go on saying something.
+            # Background children may hold stderr open, so wait only briefly for more output.
             await asyncio.wait([listening], timeout=_REST_S)
             code = await process.wait() if process.returncode is None else process.returncode
             return code, last_line.decode(errors="replace")
@@ -119,7 +124,7 @@ class Programs:
 
 
 def environment(task: Task) -> dict[str, str]:
-    """What a program is told about its task."""
+    """Return the environment variables that describe `task` to its program."""
     return {
         "Z4_TASK_ID": task.id,
         "Z4_TASK_NAMESPACE": task.namespace,
@@ -131,7 +136,7 @@ def environment(task: Task) -> dict[str, str]:
 
 
 async def _feed(stdin: asyncio.StreamWriter, payload: bytes) -> None:
-    """A program need not read its input."""
+    """Write the payload to the program's stdin and close it. The program does not have to read it."""
     with contextlib.suppress(BrokenPipeError, ConnectionResetError):
         stdin.write(payload)
         await stdin.drain()
@@ -140,7 +145,7 @@ async def _feed(stdin: asyncio.StreamWriter, payload: bytes) -> None:
 
 
 def _pass_on(said: int, last_line: bytearray) -> None:
-    """What a program writes to its standard error goes to ours, until all of it has ended."""
+    """Copy the pipe `said` to stderr until EOF, and store its last non-blank line in `last_line`."""
     rest = b""
     with open(said, "rb", buffering=0) as stderr:
         while data := stderr.read(64 << 10):
@@ -151,13 +156,13 @@ def _pass_on(said: int, last_line: bytearray) -> None:
 
 
 def _write(data: bytes) -> None:
-    # It may be closed, or have no reader any more.
+    # stderr may be closed or have no reader.
     with contextlib.suppress(OSError, AttributeError):
         os.write(sys.stderr.fileno(), data)
 
 
 async def _end(process: asyncio.subprocess.Process) -> None:
-    """The whole group: a shell does not pass signals on."""
+    """Terminate the program's whole process group, because a shell does not forward signals."""
     for number in (signal.SIGTERM, signal.SIGKILL):
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, number)

@@ -1,7 +1,7 @@
-"""``z4 push``: posts each due task of a namespace to an HTTP endpoint, and settles it by the answer.
+"""``z4 push``: posts each due task to an HTTP endpoint, and settles it according to the response.
 
-Requests are signed as Standard Webhooks ask (its specification: "Webhook headers (sending metadata to
-consumers)", "Signature scheme").
+Requests are signed as the Standard Webhooks specification describes in "Webhook headers (sending metadata to
+consumers)" and "Signature scheme".
 """
 
 from __future__ import annotations
@@ -36,15 +36,15 @@ _SECRET_BYTES: Final = 32
 _SECRET_BYTES_MIN: Final = 24
 _ANSWER: Final = timedelta(seconds=30)
 _ANSWER_BYTES_MAX: Final = 4096
-"""As much as a done task keeps."""
+"""Maximum size of a response body that is stored, in bytes. It matches the limit on task results."""
 _METADATA_MAX: Final = 4096
-"""Many servers refuse a request whose headers have more than 8 KiB."""
+"""Maximum size of the metadata header, in bytes. Many servers reject more than 8 KiB of headers."""
 _PAUSE_MAX_S: Final = 60.0
 _SHOWN_MAX: Final = 200
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
-    """What ``z4 push`` takes."""
+    """Add the arguments of ``z4 push`` to `parser`."""
     parser.add_argument("name", nargs="?", metavar="NAMESPACE")
     parser.add_argument("--to", required=True, metavar="URL", type=_url, help="where each task is posted")
     parser.add_argument(
@@ -66,7 +66,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Until a signal comes, as any worker; then what was posted is waited for."""
+    """Run ``z4 push`` until a signal arrives, wait for requests in flight, and return the exit code."""
     from z4sql.client import Worker, Z4Error
 
     try:
@@ -95,7 +95,14 @@ def run(options: argparse.Namespace) -> int:
 
 
 class Endpoint:
-    """Where tasks are posted; safe to share between threads."""
+    """An HTTP endpoint to which tasks are posted. Instances are thread-safe.
+
+    Args:
+        url: The URL to post to.
+        secrets: A function that returns the current signing secrets.
+        answer_s: The timeout of one request, in seconds.
+        concurrency: The size of the connection pool.
+    """
 
     def __init__(
         self, url: str, secrets: Callable[[], Sequence[bytes]], answer_s: float, concurrency: int
@@ -110,13 +117,15 @@ class Endpoint:
         timeout = urllib3.Timeout(total=answer_s)
         self._pool = urllib3.PoolManager(maxsize=concurrency, retries=False, timeout=timeout)
         self._misses = 0
-        """How often it was not reached since it last was."""
+        """Number of connection failures since the last response."""
 
     def post(self, task: Task) -> bytes:
-        """What it answers, if that is short enough to be kept.
+        """Post a task's payload, and return the response body, or b"" if it is too large to store.
 
-        :raises Dead: it answers 410. :raises Snooze: it asks for a pause, or is not there: no attempt.
-        :raises Retry: anything else went wrong.
+        Raises:
+            Dead: If the status is 410.
+            Snooze: If the status is 429 or 503, or the endpoint is unreachable. This costs no attempt.
+            Retry: If the request fails in any other way or the status is not 2xx.
         """
         from urllib3.exceptions import ConnectTimeoutError, HTTPError, NewConnectionError, SSLError
 
@@ -164,7 +173,10 @@ class Endpoint:
 
 
 def headers_of(task: Task, secrets: Sequence[bytes], at_s: int) -> dict[str, str]:
-    """The id stays the same however often a task is posted. There is a signature for each secret."""
+    """Build the webhook headers for a task, with one signature per secret.
+
+    `at_s` is the Unix time of the request. ``webhook-id`` is the task ID, so it is the same for all attempts.
+    """
     from z4sql.client.tracing import traceparent_of
 
     signed = f"{task.id}.{at_s}.".encode() + task.payload
@@ -185,7 +197,10 @@ def headers_of(task: Task, secrets: Sequence[bytes], at_s: int) -> dict[str, str
 
 
 def retry_after_s(header: str | None, now: datetime) -> float | None:
-    """RFC 9110 §10.2.3: seconds, or a time. None: it does not say."""
+    """Convert a Retry-After header to a bounded delay in seconds, or None if it is missing or invalid.
+
+    The header holds either a number of seconds or a date (RFC 9110 §10.2.3).
+    """
     from z4sql.client.errors import AFTER_S_MAX
 
     if header is None:
@@ -224,9 +239,13 @@ def _url(text: str) -> str:
 
 
 def signing(options: argparse.Namespace) -> Callable[[], Sequence[bytes]]:
-    """Answers the secrets to sign with: those of the file as it is at that time, or of Z4_PUSH_SECRET.
+    """Return a function that provides the current webhook signing secrets.
 
-    :raises CommandError: there is none, or it is none.
+    The secrets come from ``--secret-file``, which is created if it is missing and reloaded when it changes.
+    Without that flag, they come from ``Z4_PUSH_SECRET``.
+
+    Raises:
+        CommandError: If no secret is configured, a secret is malformed, or the file cannot be accessed.
     """
     file: Path | None = options.secret_file
     if file is None:
@@ -248,7 +267,7 @@ def signing(options: argparse.Namespace) -> Callable[[], Sequence[bytes]]:
                 latest = _read(file)
                 print(f"z4 push: signs with {format_count(len(latest), 'secret')} of {file}", file=sys.stderr)
         except CommandError as problem:
-            # Whoever changes it may be in the middle of that.
+            # The file may be in the middle of an update.
             print(f"z4 push: {problem}; the former secrets go on", file=sys.stderr)
         return latest
 
@@ -266,7 +285,7 @@ def _make_secret(file: Path) -> None:
 
 
 def _mark(file: Path) -> tuple[int, int, int]:
-    """Another one after the file, or who may read it, was changed; zeros while it is not there."""
+    """Return a fingerprint that changes with the file's content or permissions, or zeros if it is missing."""
     try:
         found = file.stat()
     except OSError:
@@ -282,7 +301,11 @@ def _read(file: Path) -> list[bytes]:
 
 
 def _decoded(given: Sequence[str], where: str) -> list[bytes]:
-    """:raises CommandError: one of them is none, or there are none."""
+    """Decode signing secrets of the form ``whsec_BASE64``. `where` names their source in errors.
+
+    Raises:
+        CommandError: If there are no secrets, or one is malformed or too short.
+    """
     secrets = []
     for text in given or [""]:
         try:

@@ -1,4 +1,4 @@
-"""``z4t schedule``: tasks that are made again and again."""
+"""``z4t schedule``: manages recurring schedules."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _named = partial(
 
 
 def add(commands: Commands) -> None:
-    """Register ``schedule`` with what it offers."""
+    """Register the ``schedule`` command and its subcommands."""
     parser = add_command(commands, "schedule", None, "make tasks again and again")
     nouns = parser.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
     create = _named(
@@ -85,7 +85,7 @@ def _day(text: str) -> date:
 
 
 def _reference(options: argparse.Namespace) -> tuple[str, str]:
-    """The namespace, and the schedule's name; -ns takes the place of the first."""
+    """Return the namespace and schedule name from the arguments. ``-ns`` replaces the first argument."""
     given = list(options.references)
     namespace = read_namespace(options, None if options.namespace or not given else given.pop(0))
     if len(given) > 1:
@@ -162,14 +162,14 @@ def _delete(options: argparse.Namespace) -> None:
 
 
 def _when(schedule: Schedule) -> str:
-    """The times of a schedule in few words."""
+    """Describe a schedule's interval, or its cron expression and time zone."""
     if schedule.every is not None:
         return f"every {format_duration(schedule.every)}"
     return f"{schedule.cron} {schedule.time_zone}"
 
 
 def _row(schedule: Schedule) -> tuple[str, ...]:
-    """Under `_TITLES`."""
+    """Format a schedule as a table row with the columns in `_TITLES`."""
     next_at = "paused" if schedule.paused else "over"
     if schedule.next_times:
         next_at = format_instant(schedule.next_times[0])

@@ -1,4 +1,4 @@
-"""``z4t task`` and ``z4t dead``: single tasks, and those that failed for good."""
+"""``z4t task`` creates, inspects and changes tasks. ``z4t dead`` lists and redrives dead tasks."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ _DAY = timedelta(days=1)
 
 
 def add(commands: Commands) -> None:
-    """Register ``task`` and ``dead`` with what they offer."""
+    """Register ``task`` and ``dead`` with their subcommands."""
     task = add_command(commands, "task", None, "create, find, explain and change tasks")
     _add_task_commands(task.add_subparsers(dest="subcommand", required=True, metavar="COMMAND"))
     dead = add_command(commands, "dead", None, "list and redrive tasks that failed for good")
@@ -117,7 +117,10 @@ def _add_task_commands(commands: Commands) -> None:
 
 
 def add_content_flags(parser: argparse.ArgumentParser) -> None:
-    """What a task is, whenever it is due: see `given_metadata` and `given_payload`."""
+    """Add the flags for a task's payload, metadata, priority, group and limit key.
+
+    Use `given_metadata` and `given_payload` to read the first two.
+    """
     content = parser.add_mutually_exclusive_group()
     content.add_argument("--payload", metavar="TEXT", help="its content")
     content.add_argument("--payload-file", metavar="FILE", help="its content, from a file or - for stdin")
@@ -195,7 +198,11 @@ def _create(options: argparse.Namespace) -> None:
 
 
 def given_metadata(pairs: list[str]) -> dict[str, str]:
-    """:raises CommandError: for what is no KEY=VALUE."""
+    """Parse ``KEY=VALUE`` arguments into a metadata dictionary.
+
+    Raises:
+        CommandError: If an argument is not of the form ``KEY=VALUE``.
+    """
     found = {}
     for pair in pairs:
         name, equals, value = pair.partition("=")
@@ -206,7 +213,11 @@ def given_metadata(pairs: list[str]) -> dict[str, str]:
 
 
 def given_payload(options: argparse.Namespace) -> bytes:
-    """:raises CommandError: when its file cannot be read."""
+    """Return the payload from ``--payload`` or ``--payload-file``, or b"" if neither is given.
+
+    Raises:
+        CommandError: If the file cannot be read.
+    """
     if options.payload_file is None:
         return (options.payload or "").encode("utf-8", "surrogateescape")
     if options.payload_file == "-":
@@ -276,7 +287,7 @@ def _settings(client: Client, namespace: str) -> Namespace | None:
 
 
 def _consumers(client: Client, namespace: str) -> Sequence[ConnectedConsumer] | None:
-    """Who is connected; None when that cannot be told, by an older cluster for one."""
+    """Return the namespace's connected consumers, or None if the call fails, as on an older cluster."""
     from z4sql.client import Z4Error
 
     try:
@@ -340,7 +351,10 @@ def _remove(options: argparse.Namespace) -> int:
 
 
 def _change(options: argparse.Namespace, change: Callable[[Client, str, str], Task | None]) -> int:
-    """Change each task; the others are changed, too, when one cannot be."""
+    """Apply `change` to each task on the command line, and return the exit code.
+
+    If a task is invalid, missing or in the wrong state, the remaining tasks are still changed.
+    """
     namespace, ids = read_task_references(options, options.references)
     with connect(options, led=True) as client:
         return _each(client, options, change, namespace, ids)
@@ -405,7 +419,7 @@ def _redrive(options: argparse.Namespace) -> int:
 
 
 def changed_text(options: argparse.Namespace, count: int, done: str) -> str:
-    """``2 tasks were purged``, or would be."""
+    """Return a summary such as ``2 tasks were purged``, or ``2 tasks would be purged`` for a dry run."""
     were = "would be" if options.dry_run else "was" if count == 1 else "were"
     return f"{format_count(count, 'task')} {were} {done}"
 
@@ -418,9 +432,13 @@ def change_range(
     *,
     states: tuple[str, ...],
 ) -> int:
-    """Count, ask, then change; how many were (with --dry-run: would be) changed.
+    """Apply a bulk change to the tasks in the ``--from``/``--to`` range, and return how many changed.
 
-    :raises NotFound: when there is no such namespace: it may be misspelt.
+    Unless ``--yes`` is given, count the tasks first and ask for confirmation. With ``--dry-run``, only count.
+
+    Raises:
+        NotFound: If the namespace does not exist, for example because its name is misspelled.
+        CommandError: If the change is not confirmed.
     """
     client.namespaces.get(namespace)
     noun = f"{' or '.join(states)} task" if states else "task"

@@ -1,4 +1,4 @@
-"""Builds the results of statements that the server answers without running a query, such as SHOW."""
+"""Builds the results of statements that the server handles without running a query, such as SHOW."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from z4sql.sql.values.types import Kind, ResultColumn, SqlType, TableDefinition
 TEXT = SqlType(Kind.STRING, 512)
 LONG_TEXT = SqlType(Kind.STRING, 65535)
 _DEFINITION = SqlType(Kind.STRING, 1024)
-"""As MySQL tells it, whose text may be longer all the same."""
+"""The column type that MySQL reports for SHOW CREATE output. The actual text may be longer."""
 INT = SqlType(Kind.INT)
 UINT = SqlType(Kind.UINT)
 
@@ -23,16 +23,23 @@ async def _one_batch(batch: pa.RecordBatch | None) -> AsyncIterator[pa.RecordBat
 
 
 def result_set(columns: Sequence[ResultColumn], rows: Sequence[Sequence[object]]) -> ResultSet:
-    """Rows of values that fit their columns."""
+    """Return a result set that holds `rows`. Each value must match the type of its column."""
     return ResultSet(tuple(columns), _one_batch(batch_of(columns, rows) if rows else None))
 
 
 def text_columns(*names: str, nullable: bool = True) -> tuple[ResultColumn, ...]:
+    """Return a string result column for each of the given names."""
     return tuple(ResultColumn(name, TEXT, nullable) for name in names)
 
 
 def definition(kind: str, name: str, text: str) -> ResultSet:
-    """What SHOW CREATE of a ``kind`` of objects tells of one."""
+    """Return the one-row result of SHOW CREATE for an object.
+
+    Args:
+        kind: The object type as it appears in the column headers, such as "Table".
+        name: The name of the object.
+        text: Its CREATE statement.
+    """
     columns = (
         ResultColumn(kind, TEXT, nullable=False),
         ResultColumn(f"Create {kind}", _DEFINITION, nullable=False),
@@ -41,7 +48,7 @@ def definition(kind: str, name: str, text: str) -> ResultSet:
 
 
 def table_columns(table: TableDefinition) -> tuple[ResultColumn, ...]:
-    """The columns of a table as a query of all of them shows them."""
+    """Return the result columns that ``SELECT *`` would produce for `table`."""
     return tuple(
         ResultColumn(
             column.name,

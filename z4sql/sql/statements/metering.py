@@ -19,9 +19,10 @@ _WORDS: Final = frozenset({"select", "with", "show", "set", "explain", "describe
 
 
 class Meter:
-    """Counts statements by their first word and how they ended, how long they took, and rows.
+    """A collector of statement metrics: counts by first keyword and outcome, durations and row counts.
 
-    The peer shows these as metrics: it reads them, as they grow, from this process's standard output.
+    The SQL process writes these counts to its standard output, and the peer reads them and exports them as
+    metrics.
     """
 
     def __init__(self) -> None:
@@ -31,7 +32,10 @@ class Meter:
         self._scanned_rows = 0
 
     async def counted(self, sql: str, work: Awaitable[Result]) -> Result:
-        """What ``work`` on the statement gives; it has ended when its rows have."""
+        """Await `work`, which executes the statement `sql`, record its metrics and return its result.
+
+        A statement that returns rows is recorded when its last batch has been consumed or its stream fails.
+        """
         begun_s, rows = time.perf_counter(), 0
         result: Result | None = None
 
@@ -56,20 +60,29 @@ class Meter:
         return result
 
     def ended(self, sql: str, error: BaseException | None, took_s: float, rows: int, scanned: int) -> None:
-        """A statement ended, which read ``scanned`` rows."""
+        """Record a finished statement.
+
+        Args:
+            error: The exception that terminated the statement, or None if it succeeded.
+            took_s: Its duration, in seconds.
+            rows: The number of rows that it returned.
+            scanned: The number of rows that it scanned.
+        """
         found = _FIRST_WORD.match(sql)
         word = found[1].lower() if found else ""
         self._statements[word if word in _WORDS else "other", _outcome(error)] += 1
         self._rows += rows
         self._scanned_rows += scanned
-        # Two digits: the report stays short, however much was asked.
+        # Round to two significant digits, so that the report stays small however many statements ran.
         self._took_ms[float(f"{took_s * 1e3:.2g}")] += 1
 
     def take(self) -> dict[str, object] | None:
-        """What was counted since it was last taken; None when nothing was.
+        """Return the metrics recorded since the previous call and reset them.
 
-        As JSON has it: ``statements`` (verb, outcome, count), ``took_ms`` (time to two digits, count),
-        ``rows`` and ``scanned_rows``.
+        Returns:
+            None if no statement was recorded. Otherwise a JSON-serializable dictionary with the keys
+            ``statements`` (a list of verb, outcome and count), ``took_ms`` (a list of duration, rounded to
+            two significant digits, and count), ``rows`` and ``scanned_rows``.
         """
         if not self._statements:
             return None

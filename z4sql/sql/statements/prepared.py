@@ -1,4 +1,4 @@
-"""Prepared statements: values in the places of ``?``, and statements under names (PREPARE, EXECUTE)."""
+"""Binds values to the ``?`` placeholders of prepared statements, and parses PREPARE and EXECUTE."""
 
 from __future__ import annotations
 
@@ -20,12 +20,15 @@ from z4sql.sql.values.temporal import MICROSECOND
 from z4sql.sql.values.types import ResultColumn, time_text
 
 Parameter = None | int | float | Decimal | str | bytes | datetime | date | timedelta
-"""A bound value of a prepared statement."""
+"""A value that can be bound to a placeholder of a prepared statement."""
 
 
 @dataclass(slots=True)
 class Prepared:
-    """A prepared statement: its text, how many parameters, and its columns (empty when it gives none)."""
+    """A prepared statement's SQL text, number of parameters and result columns.
+
+    `columns` is empty if the statement returns no rows or its columns depend on the parameter values.
+    """
 
     sql: str
     parameter_count: int
@@ -33,7 +36,7 @@ class Prepared:
 
 
 TEXTS_MAX: Final = 8 << 20
-"""Of the texts of all statements of a session."""
+"""The maximum total length of the SQL text of a session's prepared statements."""
 
 
 _TEXT_MAX: Final = 4 << 10
@@ -42,36 +45,46 @@ _ESCAPED = str.maketrans({"\\": "\\\\", "'": "\\'", "\0": "\\0", "\n": "\\n", "\
 
 @dataclass(slots=True)
 class PreparedStatement(Prepared):
-    """A statement whose text was read, and where in it values go."""
+    """A tokenized prepared statement with the positions of its placeholders.
+
+    Attributes:
+        source: The tokenized statement. The tokens of a long statement are dropped.
+        offsets: The character offset of each ``?`` in the text.
+        names: The names of the result columns that contain a placeholder. See `prepared_names`.
+    """
 
     source: Statement
     offsets: tuple[int, ...]
     counts: tuple[bool, ...]
-    """Of each placeholder: whether it stands in a LIMIT."""
+    """For each placeholder, whether it is in a LIMIT clause."""
     names: dict[int, str]
 
     @classmethod
     def of(cls, sql: str, source: Statement, columns: tuple[ResultColumn, ...]) -> PreparedStatement:
-        """``sql``, which was read as ``source``."""
+        """Create a prepared statement from the text `sql`, its tokenized form and its result columns."""
         offsets = placeholders(source)
         names = prepared_names(source) if offsets else {}
-        # The tokens of a long text are many times its size.
+        # Drop the tokens of a long statement, because they take many times as much memory as its text.
         kept = source if len(source.text) <= _TEXT_MAX else replace(source, tokens=[])
         shown = as_prepared(columns, names)
         return cls(sql, len(offsets), shown, kept, offsets, counting(source), names)
 
     def text(self, values: Sequence[Parameter]) -> str:
-        """The statement with ``values``. :raises SqlError: see `bind`"""
+        """Return the statement's SQL text with `values` substituted for the placeholders.
+
+        Raises:
+            SqlError: If the values cannot be bound. See `bind`.
+        """
         return bind(self.source.text, self.offsets, values, self.counts)
 
 
 def placeholders(source: Statement) -> tuple[int, ...]:
-    """Offsets of the ``?`` of a statement."""
+    """Return the character offset of each ``?`` placeholder in a statement."""
     return tuple(token.start for token in source.tokens if token.token_type is T.PLACEHOLDER)
 
 
 def counting(source: Statement) -> tuple[bool, ...]:
-    """For each ``?``, whether it stands in a LIMIT, where only a whole number may."""
+    """Return, for each ``?``, whether it is in a LIMIT clause and must therefore be an integer."""
     pieces = [index for index, piece in enumerate(source.tokens) if piece.token_type is T.PLACEHOLDER]
     return tuple(
         source.word(index - 1) in ("LIMIT", "OFFSET")
@@ -83,9 +96,15 @@ def counting(source: Statement) -> tuple[bool, ...]:
 def bind(
     text: str, offsets: Sequence[int], parameters: Sequence[Parameter], counts: Sequence[bool] | None = None
 ) -> str:
-    """The text with literals instead of placeholders; ``counts`` is what `counting` says of them.
+    """Return `text` with each placeholder replaced by the SQL literal of its parameter.
 
-    :raises SqlError: wrong number or kind of values (1210), or a value that has no literal (1367).
+    Args:
+        offsets: The character offset of each placeholder.
+        counts: For each placeholder, whether it is in a LIMIT clause, as returned by `counting`.
+
+    Raises:
+        SqlError: If the number or type of the values is wrong (1210), a value has no SQL literal (1367), or
+            the values are too long (1153).
     """
     if len(offsets) != len(parameters):
         raise mysql_error(1210, "EXECUTE")
@@ -102,13 +121,16 @@ def bind(
 
 
 def bound_to_nothing(source: Statement) -> str:
-    """NULL for every placeholder; 1 where only a number may stand."""
+    """Return the statement's text with NULL for each placeholder, or 1 for those in a LIMIT clause."""
     counts = counting(source)
     return bind(source.text, placeholders(source), [1 if counted else None for counted in counts], counts)
 
 
 def _count(value: Parameter) -> str:
-    """A number of rows. Clients that know only one kind of number send it as a double or as text."""
+    """Return a LIMIT or OFFSET value as an integer literal, or raise error 1210 if it is not one.
+
+    Whole floats and digit strings are accepted, because clients with only one number type send them.
+    """
     match value:
         case int() if value >= 0:
             return str(int(value))
@@ -121,14 +143,21 @@ def _count(value: Parameter) -> str:
 
 
 def _apart(written: str, text: str, offset: int) -> str:
-    """Blanks where a neighbour would run into the literal: ``-?`` with -1 would begin a comment."""
+    """Pad the literal `written` with spaces if it would merge with the text around its placeholder.
+
+    For example, ``-?`` with the value -1 would otherwise produce ``--``, which can start a comment.
+    """
     before = " " if offset and (text[offset - 1].isalnum() or text[offset - 1] in "_$-@'\"") else ""
     after = text[offset + 1 : offset + 2]
     return before + written + (" " if after.isalnum() or (after and after in "_$'\"") else "")
 
 
 def literal(value: Parameter) -> str:
-    """A value as MySQL would read it back."""
+    """Return `value` as a MySQL literal.
+
+    Raises:
+        SqlError: If the value is NaN or infinite (1367).
+    """
     match value:
         case None:
             return "NULL"
@@ -162,11 +191,15 @@ def literal(value: Parameter) -> str:
 
 
 def prepared_names(source: Statement) -> dict[int, str]:
-    """What columns with placeholders are called: as they were prepared. By place, or from the end."""
+    """Return the names of the result columns that contain a placeholder, by column index.
+
+    These columns keep their names from prepare time regardless of the bound values. A column that follows a
+    ``*`` has a negative index, which counts from the end.
+    """
     try:
         query = parse_query(source)
     except SqlError:
-        # Whoever runs it is told.
+        # The error is reported when the statement is executed.
         return {}
     while isinstance(query, (exp.Subquery, exp.SetOperation)):
         query = query.this
@@ -174,7 +207,7 @@ def prepared_names(source: Statement) -> dict[int, str]:
         return {}
     columns = range(len(query.expressions))
     stars = [place for place in columns if query.expressions[place].is_star] or [len(columns)]
-    # Nobody knows here how many columns a star has: items behind one are counted from the end.
+    # The number of columns that `*` expands to is unknown here, so later items are indexed from the end.
     places = {place: place for place in range(stars[0])}
     places |= {place: place - len(columns) for place in range(stars[-1] + 1, len(columns))}
     names = {counted: column_header(query, place) for place, counted in places.items()}
@@ -182,7 +215,7 @@ def prepared_names(source: Statement) -> dict[int, str]:
 
 
 def as_prepared(columns: Sequence[ResultColumn], names: Mapping[int, str]) -> tuple[ResultColumn, ...]:
-    """``columns`` under the names that they have whatever the values are."""
+    """Return `columns` with the names from `prepared_names` applied, which do not depend on bound values."""
     shown = list(columns)
     for place, name in names.items():
         if -len(shown) <= place < len(shown):
@@ -191,7 +224,11 @@ def as_prepared(columns: Sequence[ResultColumn], names: Mapping[int, str]) -> tu
 
 
 def read_prepare(source: Statement, variables: Mapping[str, Parameter]) -> tuple[str, str]:
-    """The name and the text of ``PREPARE name FROM 'text' | @variable``. :raises SyntaxProblem: (1064)"""
+    """Parse ``PREPARE name FROM 'text' | @variable``, and return the statement's name and SQL text.
+
+    Raises:
+        SyntaxProblem: If the statement is malformed (1064).
+    """
     cursor = Cursor(source, 1)
     name = cursor.name()
     if not cursor.accept("FROM"):
@@ -202,7 +239,11 @@ def read_prepare(source: Statement, variables: Mapping[str, Parameter]) -> tuple
 
 
 def read_execute(source: Statement, variables: Mapping[str, Parameter]) -> tuple[str, list[Parameter]]:
-    """The name and the values of ``EXECUTE name [USING @variable, ...]``. :raises SyntaxProblem: (1064)"""
+    """Parse ``EXECUTE name [USING @variable, ...]``, and return the name and the variables' values.
+
+    Raises:
+        SyntaxProblem: If the statement is malformed (1064).
+    """
     cursor = Cursor(source, 1)
     name = cursor.name()
     values: list[Parameter] = []
@@ -218,7 +259,11 @@ def read_execute(source: Statement, variables: Mapping[str, Parameter]) -> tuple
 
 
 def read_deallocate(source: Statement) -> str:
-    """The name behind DEALLOCATE PREPARE or DROP PREPARE. :raises SyntaxProblem: (1064)"""
+    """Parse DEALLOCATE PREPARE or DROP PREPARE, and return the name of the prepared statement.
+
+    Raises:
+        SyntaxProblem: If the statement is malformed (1064).
+    """
     cursor = Cursor(source, 1)
     if not cursor.accept("PREPARE"):
         raise source.problem(1)
@@ -228,14 +273,21 @@ def read_deallocate(source: Statement) -> str:
 
 
 def _value(cursor: Cursor, variables: Mapping[str, Parameter]) -> Parameter:
-    """Of the variable whose name stands behind an ``@``; NULL when it was never set."""
+    """Parse the variable name after an ``@``, and return its value, or None if it was never set."""
     return variables.get((cursor.string() if cursor.is_string else cursor.name()).lower())
 
 
 def require_room(texts_bytes: Sequence[int], text_bytes: int, statements_max: int) -> None:
-    """For one more statement of that size beside those that a session has.
+    """Check that a session is allowed to prepare one more statement.
 
-    :raises SqlError: too many (1461), or too long (3170)
+    Args:
+        texts_bytes: The text length of each statement that the session has already prepared.
+        text_bytes: The text length of the new statement.
+        statements_max: The maximum number of prepared statements.
+
+    Raises:
+        SqlError: If there would be too many statements (1461) or their total length would be too large
+            (3170).
     """
     if len(texts_bytes) >= statements_max:
         raise mysql_error(1461, statements_max)

@@ -8,7 +8,7 @@ from typing import Protocol
 
 @dataclass(slots=True, frozen=True)
 class ConnectionInfo:
-    """One line of SHOW PROCESSLIST. ``info``: the text of the statement that runs, None when idle."""
+    """One row of SHOW PROCESSLIST. `info` is the running statement's text, or None if there is none."""
 
     connection_id: int
     user: str

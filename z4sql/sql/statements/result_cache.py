@@ -16,25 +16,25 @@ from z4sql.sql.values.types import ResultColumn
 
 _TEXT_MAX: Final = 2 << 10
 _ANSWER_BYTES_MAX: Final = 32 << 10
-"""More is not written much faster than it is read."""
+"""The maximum size of a cached result, in bytes. Larger results gain little from caching."""
 _HELD_BYTES_MAX: Final = 32 << 20
 _WRITTEN_SHARE: Final = 4
-"""How often an answer may be there: as columns, and as packets in the manners of its clients."""
+"""The assumed number of copies of a cached result: its columns, and its packets per client encoding."""
 _ANSWER_BYTES: Final = 4 << 10
-"""About what an answer costs besides its rows."""
+"""The approximate memory overhead of a cached result, in bytes, excluding its rows."""
 _SIGHTED_MAX: Final = 4_096
-"""Texts; what comes again after so many others is nobody's panel."""
+"""The number of recent query texts to remember. A query that repeats less often is not worth caching."""
 _SETTINGS: Final = ("character_set_results", "group_concat_max_len")
-"""What a query's rows depend on besides what its plan does (`z4sql.sql.executor.statement_cache`)."""
+"""The variables that affect a query's rows but not its plan (`z4sql.sql.executor.statement_cache`)."""
 
 
 IsCurrent = Callable[[Dependencies, StatementContext], Awaitable[bool]]
-"""Whether an answer with these dependencies is what the query would give that user now."""
+"""A callback that checks whether a cached result is what the query would now return to the user."""
 
 
 @dataclass(slots=True, frozen=True, eq=False)
 class CachedResult:
-    """All rows of a query that gave no warnings."""
+    """The complete result of a query that produced no warnings, and the task ranges that it depends on."""
 
     columns: tuple[ResultColumn, ...]
     batches: tuple[pa.RecordBatch, ...]
@@ -47,36 +47,44 @@ class CachedResult:
 
     @property
     def held_bytes(self) -> int:
+        """The estimated memory usage in bytes, including the encoded packets that may be added later."""
         return _ANSWER_BYTES + _WRITTEN_SHARE * sum(size_bytes(batch) for batch in self.batches)
 
     def result(self) -> ResultSet:
+        """Return a new result set that replays the cached rows."""
         return ResultSet(self.columns, _given(self.batches), packets=self.packets)
 
 
 class ResultCache:
-    """The answers used last. Lives on one event loop."""
+    """An LRU cache of query results, keyed by SQL text and session settings.
+
+    It must be used from a single event loop.
+    """
 
     def __init__(self) -> None:
         self._kept: OrderedDict[Hashable, CachedResult] = OrderedDict()
         self._sighted: OrderedDict[str, bool] = OrderedDict()
-        """Texts whose answers could have been kept, and whether any was."""
+        """Recently seen cacheable query texts, and for each whether a result has been cached."""
         self._held_bytes = 0
 
     def __len__(self) -> int:
         return len(self._kept)
 
     def knows(self, text: str) -> bool:
-        """Whether there may be an answer to ``text``, for somebody's settings."""
+        """Return True if a result for the query `text` may be cached under any session's settings."""
         return self._sighted.get(text, False)
 
     async def find(self, text: str, context: StatementContext, is_current: IsCurrent) -> CachedResult | None:
-        """What ``text`` gave last, if it was kept and ``stands``."""
+        """Return the cached result of the query `text`, or None if there is no valid one.
+
+        An entry that `is_current` rejects is evicted.
+        """
         key = _key(text, context)
         found = self._kept.get(key)
         if found is None:
             return None
         holds = await is_current(found.dependencies, context)
-        # It may have given way to another meanwhile.
+        # The entry may have been evicted or replaced during the await.
         if self._kept.get(key) is found:
             self._kept.move_to_end(key)
             if not holds:
@@ -84,8 +92,12 @@ class ResultCache:
         return found if holds else None
 
     def watch(self, text: str, context: StatementContext, result: ResultSet) -> None:
-        """Keep the rows of ``result`` as they pass, if ``text`` was asked before and they are few."""
-        # Whoever prepared the text gives the columns other names afterwards.
+        """Wrap the batches of `result`, so that its rows are cached once they have all been consumed.
+
+        A result is cached only if the query `text` was seen before, the result is small, and it has no
+        warnings.
+        """
+        # Capture the columns now, because the caller renames them later for a prepared statement.
         dependencies, columns = result.dependencies, result.columns
         if dependencies is None or len(text) > _TEXT_MAX:
             return
@@ -115,7 +127,7 @@ class ResultCache:
         result.batches = Passing(result.batches, passed, ended)
 
     def keep(self, text: str, context: StatementContext, answer: CachedResult) -> None:
-        """Keep ``answer`` in place of any other that ``text`` had."""
+        """Cache `answer` for the query `text`, replacing any entry for the same session settings."""
         key = _key(text, context)
         self._forget(key)
         self._kept[key] = answer
@@ -152,9 +164,9 @@ async def _given(batches: tuple[pa.RecordBatch, ...]) -> AsyncIterator[pa.Record
 
 
 def _apart(batch: pa.RecordBatch) -> pa.RecordBatch:
-    """The rows alone, without the records or the segment that their columns are views into."""
+    """Return a copy of `batch` that does not reference the records or cache segment it came from."""
     everyone = pa.array(range(batch.num_rows), pa.int64())
-    # Views cannot be taken by position.
+    # Arrow's `take` does not support view types, so cast them first.
     columns = [
         column.cast(OWNING_TYPES.get(column.type, column.type)).take(everyone) for column in batch.columns
     ]

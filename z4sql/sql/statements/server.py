@@ -1,4 +1,4 @@
-"""The front end: takes statements of clients, answers what it can, and hands queries to the runner."""
+"""The SQL front end, which handles session statements itself and passes queries to the executor."""
 
 from __future__ import annotations
 
@@ -66,15 +66,20 @@ _TIME_HINT = re.compile(r"MAX_EXECUTION_TIME\s*\(\s*(\d{1,10})\s*\)", re.IGNOREC
 _REFUSED_AT_PREPARE = frozenset(
     {1064, 1146, 1054, 1049, 1046, 1290, 1235, 1295, 1305, 1116, 1117, 1436, 3170}
 )
-"""Errors of a text that no values can heal."""
+"""The error codes that no parameter values can fix, and that are therefore reported at prepare time."""
 
 
 class Front:
-    """Implements `FrontEnd`.
+    """The implementation of `FrontEnd`, which manages sessions and executes their statements.
 
-    ``now_us``: the clock, UTC. ``users`` has the current permissions; without it, every user
-    may read. Administrators see and may end everybody's connections. ``position``: see `StatementContext`.
-    ``facts``: system variables of this very server.
+    Args:
+        runner: The service that executes queries.
+        connections: The server's connections. Administrators can list and kill those of every user.
+        now_us: A function that returns the current UTC time in microseconds.
+        limits: The server's resource limits for queries.
+        users: The users and their current permissions. By default, every user may read.
+        position: The replication position of the local copy of the tasks. See `StatementContext`.
+        facts: Values of system variables that are specific to this server, such as its port.
     """
 
     def __init__(
@@ -105,7 +110,11 @@ class Front:
     def open_session(
         self, connection_id: int, user: str, host: str, database: str | None, attributes: dict[str, str]
     ) -> Session:
-        """:raises UnknownDatabase: (1049)"""
+        """Create the session for a new connection.
+
+        Raises:
+            UnknownDatabase: If `database` does not exist (1049).
+        """
         known = self._known_database(database) if database else None
         return Session(connection_id, user, host, known, attributes, limits=self._limits, facts=self._facts)
 
@@ -116,11 +125,19 @@ class Front:
         _own(session).reset()
 
     def use_database(self, session: SessionView, name: str) -> None:
-        """:raises UnknownDatabase: (1049)"""
+        """Set the session's default database.
+
+        Raises:
+            UnknownDatabase: If the database does not exist (1049).
+        """
         _own(session).database = self._known_database(name)
 
     def execute_at_once(self, session: SessionView, sql: str) -> BriefResult | None:
-        """The result of a query that picks few rows and was run with other values before; else None."""
+        """Run a small query synchronously if the same query, possibly with other values, has run before.
+
+        Returns:
+            The result, or None if this fast path does not apply and the caller must use `execute`.
+        """
         own = _own(session)
         known = self._runner.known(sql, own.reading_modes)
         if known is None or own.variable("character_set_results") in ENCODINGS:
@@ -138,12 +155,22 @@ class Front:
         return result
 
     async def execute(self, session: SessionView, sql: str) -> Result:
-        """Run one statement. :raises SqlError: whatever is wrong with it."""
+        """Execute one SQL statement and return its result.
+
+        Raises:
+            SqlError: If the statement is invalid, is not permitted or fails.
+        """
         own = _own(session)
         return await self.meter.counted(sql, self._answered(own, self._of_text(own, sql)))
 
     async def prepare(self, session: SessionView, sql: str) -> Prepared:
-        """Read a statement; columns are empty when they cannot be told before the values are there."""
+        """Parse and validate `sql`, and return it as a prepared statement.
+
+        Its `columns` are empty if they cannot be determined without the parameter values.
+
+        Raises:
+            SqlError: If the statement has an error that no parameter values can fix.
+        """
         own = _own(session)
         own.began_s = time.monotonic()
         with _noted(own):
@@ -152,6 +179,11 @@ class Front:
     async def execute_prepared(
         self, session: SessionView, statement: Prepared, parameters: Sequence[Parameter]
     ) -> Result:
+        """Execute a statement returned by `prepare`, with one value in `parameters` per placeholder.
+
+        Raises:
+            SqlError: If the parameters are invalid or the statement fails.
+        """
         if not isinstance(statement, PreparedStatement):
             raise TypeError("a statement this front end did not prepare")
         own = _own(session)
@@ -159,7 +191,7 @@ class Front:
         return await self.meter.counted(statement.sql, self._answered(own, result))
 
     async def _answered(self, session: Session, result: Awaitable[Result]) -> Result:
-        """``result`` as the client wants it; a statement begins."""
+        """Await a statement's `result`, update the session, and convert it to the client's character set."""
         self._statements += 1
         session.began_s = time.monotonic()
         with _noted(session):
@@ -169,7 +201,11 @@ class Front:
             return found
 
     def field_list(self, session: SessionView, table: str) -> tuple[ResultColumn, ...]:
-        """:raises UnknownTable: (1146)"""
+        """Return the columns of `table` in the session's default database, for COM_FIELD_LIST.
+
+        Raises:
+            UnknownTable: If the table does not exist (1146).
+        """
         database = _own(session).database or "z4"
         found = self._catalog.table(database, table)
         if found is None:
@@ -217,16 +253,19 @@ class Front:
         self, session: Session, statement: PreparedStatement, parameters: Sequence[Parameter]
     ) -> Result:
         text = statement.text(parameters)
-        # An empty text stands for a comment, which had no words to bind values to.
+        # The text is empty if the statement consists only of a comment.
         result = await self._of_text(session, text) if text else Ok()
         if isinstance(result, ResultSet) and statement.names:
             result.columns = as_prepared(result.columns, statement.names)
-            # What is kept has the names of the same text that nobody prepared.
+            # The cached packets have the column names of the unprepared query, so they cannot be reused.
             result.packets = None
         return result
 
     async def _prepare_named(self, session: Session, source: Statement) -> None:
-        """MySQL manual: PREPARE Statement; another statement of that name is gone whatever happens."""
+        """Execute a PREPARE statement. See "PREPARE Statement" in the MySQL manual.
+
+        An existing statement with the same name is deallocated even if preparing the new one fails.
+        """
         name, text = read_prepare(source, session.user_variables)
         statements = session.named_statements
         statements.forget(name)
@@ -285,7 +324,11 @@ class Front:
         return Ok(session.diagnostics.count)
 
     async def _repeated(self, session: Session, text: str) -> ResultSet | None:
-        """The answer to what came before, perhaps with other values; None where ``text`` must be parsed."""
+        """Serve a repeated query from the result cache or the statement cache, without parsing it.
+
+        The statement cache also matches a query that differs only in its values. Return None if `text` must
+        be parsed.
+        """
         has_result = self._answers.knows(text)
         known = None if has_result else self._runner.known(text, session.reading_modes)
         if not has_result and known is None:
@@ -309,7 +352,7 @@ class Front:
     async def _query(
         self, session: Session, source: Statement, parsed: exp.Expression | None = None
     ) -> ResultSet:
-        """The way of every query, whatever it reads; SHOW, SET, DO and KILL ask for theirs by it."""
+        """Run a query on any kind of table. SHOW, SET, DO and KILL also run their internal queries here."""
         parsed = parsed or await self._parsed(session, source)
         query, initial = split_initial(parsed)
         for select in initial:
@@ -335,9 +378,10 @@ class Front:
         return result
 
     async def _listed(self, session: Session, source: Statement, shown: str | ResultSet) -> ResultSet:
-        """What SHOW or DESCRIBE gives: the rows of a SELECT, or a result that is there.
+        """Return the result of SHOW or DESCRIBE, given either a SELECT to run or a finished result.
 
-        :raises SyntaxProblem: (1064) the condition that the client wrote
+        Raises:
+            SyntaxProblem: If the client's WHERE condition has a syntax error (1064).
         """
         if isinstance(shown, ResultSet):
             return shown
@@ -347,7 +391,11 @@ class Front:
             raise source.problem(condition_of(source)) from None
 
     async def _values(self, session: Session, expressions: Sequence[str]) -> list[Scalar]:
-        """What expressions give, worked out together by a SELECT. :raises SqlError: as it does"""
+        """Evaluate SQL expressions with a single SELECT, and return their values.
+
+        Raises:
+            SqlError: If the SELECT fails.
+        """
         found_rows = session.found_rows
         values: list[Scalar] = []
         text = ", ".join(f"({expression})" for expression in expressions)
@@ -366,10 +414,12 @@ class Front:
         window: tuple[int, int] | None = None,
         last_of: Callable[[pa.RecordBatch], None] | None = None,
     ) -> Passing:
-        """The batches of ``result``, whose end the session is told.
+        """Wrap the batches of `result` to update the session's row count and diagnostics when they end.
 
-        ``window``: the half-open range of rows that is handed on, where all are counted
-        (SQL_CALC_FOUND_ROWS). ``last_of`` gets the last batch that has rows, once all are read.
+        Args:
+            window: For SQL_CALC_FOUND_ROWS, the half-open range of rows to return. All rows are still
+                counted.
+            last_of: A callback that receives the last non-empty batch after all batches have been read.
         """
         rows, last = 0, None
 
@@ -402,13 +452,16 @@ class Front:
             continue
 
     async def _set(self, session: Session, source: Statement) -> int:
-        """How many warnings there are."""
+        """Execute a SET statement and return the number of warnings."""
         warned = await set_statement(source, session, partial(self._values, session))
         session.diagnostics = session.diagnostics.followed_by(warned)
         return session.diagnostics.count
 
     async def _set_for_one(self, session: Session, source: Statement) -> Result:
-        """SET STATEMENT ... FOR ...: variables for one statement. MariaDB manual: SET STATEMENT."""
+        """Execute ``SET STATEMENT ... FOR ...``, which sets variables for a single statement.
+
+        See "SET STATEMENT" in the MariaDB manual.
+        """
         settings, statement = only_for(source)
         saved = session.saved()
         try:
@@ -432,9 +485,11 @@ class Front:
         return shown
 
     async def _kill(self, session: Session, source: Statement) -> None:
-        """MySQL manual: KILL Statement.
+        """Execute a KILL statement. See "KILL Statement" in the MySQL manual.
 
-        :raises SqlError: there is none (1094), or another user's (1095)
+        Raises:
+            SqlError: If the connection does not exist (1094), or belongs to another user and the session's
+                user is not an administrator (1095).
         """
         cursor = Cursor(source, 1)
         query_only = cursor.accept_any("QUERY", "CONNECTION") == "QUERY"
@@ -446,7 +501,11 @@ class Front:
     async def _describe(
         self, session: Session, source: Statement, offsets: tuple[int, ...]
     ) -> tuple[ResultColumn, ...]:
-        """:raises SqlError: errors that values cannot heal"""
+        """Return the result columns of a statement being prepared, or none if they cannot be determined.
+
+        Raises:
+            SqlError: If the statement has an error that no parameter values can fix.
+        """
         verb_of(source)
         bound = read_statement(bound_to_nothing(source), source.modes) if source.tokens else source
         try:
@@ -459,7 +518,7 @@ class Front:
         return ()
 
     async def _columns(self, session: Session, source: Statement) -> tuple[ResultColumn, ...]:
-        """The columns that a statement without placeholders will give."""
+        """Return the result columns of a statement that has no placeholders, without executing it."""
         match verb_of(source):
             case Verb.QUERY:
                 return await self._query_columns(session, source)
@@ -492,7 +551,11 @@ class Front:
         return await self._runner.describe(query, source.text, context)
 
     async def _parsed(self, session: Session, source: Statement) -> exp.Expression:
-        """The checked query. :raises SyntaxProblem: (1064) placeholders without values, too"""
+        """Parse and validate a query, and return its syntax tree.
+
+        Raises:
+            SyntaxProblem: If the query has a syntax error or an unbound placeholder (1064).
+        """
         for at, token in enumerate(source.tokens):
             if token.token_type is T.PLACEHOLDER:
                 raise source.problem(at)
@@ -511,7 +574,11 @@ class Front:
         return user is not None and user.has(UserRole.ADMIN)
 
     def _grant(self, session: Session) -> Grant:
-        """As the user's rights are now. :raises SqlError: they were taken away since the login."""
+        """Return the namespaces that the session's user is currently permitted to read.
+
+        Raises:
+            SqlError: If the user was deleted or lost read permission after logging in (1045).
+        """
         user = self._users.by_name(session.user)
         if user is None or not user.has(UserRole.READ):
             raise mysql_error(1045, session.user, session.host)
@@ -521,7 +588,7 @@ class Front:
         return Show(source, session, self._catalog, self._users)
 
     def server_state(self, session: Session) -> ServerState:
-        """The server as that session may see it, for the rows of system tables."""
+        """Return the server state that `session` is permitted to see, for generating system table rows."""
         user = self._users.by_name(session.user)
         return ServerState(
             session,
@@ -542,13 +609,17 @@ class Front:
 
 
 async def read(sql: str, session: Session) -> Statement:
-    """The statement in ``sql``, by the session's `sql_mode`. :raises SqlError: see `read_statement`"""
+    """Tokenize the statement `sql` according to the session's `sql_mode`.
+
+    Raises:
+        SqlError: If the text is not a valid statement. See `read_statement`.
+    """
     return await unhurried(sql, session, read_statement, sql, session.reading_modes)
 
 
 @contextmanager
 def _noted(session: Session) -> Iterator[None]:
-    """Leave errors to SHOW WARNINGS."""
+    """Record any `SqlError` raised in the `with` block for SHOW WARNINGS, and re-raise it."""
     try:
         yield
     except SqlError as error:
@@ -562,13 +633,18 @@ def _own(session: SessionView) -> Session:
     return session
 
 
-# HELP, KILL and USE: statements beside queries, of a few words each.
+# Helpers for SQL_CALC_FOUND_ROWS, HELP and USE.
 
 
 def with_all_counted(
     query: exp.Expression, source: Statement
 ) -> tuple[exp.Expression, tuple[int, int] | None]:
-    """``query`` without its LIMIT where it has SQL_CALC_FOUND_ROWS, and which of its rows are shown then."""
+    """Remove LIMIT and OFFSET from a SQL_CALC_FOUND_ROWS query, so that all its rows can be counted.
+
+    Returns:
+        The query to run and the half-open range of rows to send to the client. Any other query is returned
+        unchanged, with None as the range.
+    """
     limit = query.args.get("limit")
     if limit is None or not any(source.word(at) == "SQL_CALC_FOUND_ROWS" for at in range(1, 8)):
         return query, None
@@ -581,7 +657,10 @@ def with_all_counted(
 
 
 def help_statement(source: Statement) -> ResultSet:
-    """MySQL manual: HELP Statement; without help tables, nothing is ever found."""
+    """Return the result of a HELP statement, which is always empty because there are no help tables.
+
+    See "HELP Statement" in the MySQL manual.
+    """
     cursor = Cursor(source, 1)
     cursor.string()
     cursor.end()
@@ -589,7 +668,7 @@ def help_statement(source: Statement) -> ResultSet:
 
 
 def named_database(source: Statement) -> str:
-    """Of USE."""
+    """Parse a USE statement and return the database name."""
     cursor = Cursor(source, 1)
     name = cursor.name()
     cursor.end()

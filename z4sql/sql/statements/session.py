@@ -1,4 +1,4 @@
-"""What one connection has set, what follows for its statements, and what the last of them warned of."""
+"""Per-connection state: variables, named prepared statements and the last statement's diagnostics."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ NO_ACCOUNTS: Final[UserDirectory] = _NoAccounts()
 
 
 class SessionView(Protocol):
-    """What the wire needs to know of a session; the front end owns the rest."""
+    """The part of a session that the wire protocol needs. The front end manages the rest."""
 
     connection_id: int
     user: str
@@ -59,7 +59,7 @@ class SessionView(Protocol):
 
 
 OWN_ATTRIBUTES: Final = "_z4_"
-"""Prefix of session attributes that the server sets; a client cannot."""
+"""The prefix of the session attributes that the server sets. Clients cannot set them."""
 SSL_CIPHER: Final = OWN_ATTRIBUTES + "ssl_cipher"
 SSL_VERSION: Final = OWN_ATTRIBUTES + "ssl_version"
 
@@ -71,7 +71,12 @@ _ERROR = "Error"
 
 @dataclass(slots=True, frozen=True)
 class Diagnostics:
-    """``count``: of all that happened; ``rows`` are the first of them (max_error_count)."""
+    """The errors, warnings and notes of a statement, as SHOW WARNINGS reports them.
+
+    Attributes:
+        rows: The first conditions raised, limited as by MySQL's ``max_error_count``.
+        count: The total number of conditions, including those not in `rows`.
+    """
 
     rows: tuple[RaisedCondition, ...] = ()
     count: int = 0
@@ -85,11 +90,11 @@ class Diagnostics:
         return cls(tuple(warnings.conditions), warnings.count)
 
     def followed_by(self, conditions: Sequence[RaisedCondition]) -> Diagnostics:
-        """These, and what happened then."""
+        """Return a copy of these diagnostics with `conditions` appended."""
         return Diagnostics((*self.rows, *conditions), self.count + len(conditions))
 
     def ended_by(self, error: SqlError) -> Diagnostics:
-        """These, and the error that ended the statement."""
+        """Return a copy of these diagnostics with the error that terminated the statement appended."""
         return self.followed_by([RaisedCondition(error.code, error.message, _ERROR)])
 
 
@@ -97,7 +102,7 @@ NO_DIAGNOSTICS = Diagnostics()
 
 
 def asks_for_diagnostics(source: Statement) -> bool:
-    """Whether a statement reads the diagnostics, and so must not clear them."""
+    """Return True if the statement reads the previous diagnostics, and so must not clear them."""
     match source.word(0):
         case "SHOW":
             return source.word(1) in _SHOWN
@@ -108,39 +113,48 @@ def asks_for_diagnostics(source: Statement) -> bool:
 
 
 _READ_SOON_MS = 20
-"""A statement that is read and parsed in less has all of its time left."""
+"""The parsing time, in milliseconds, up to which nothing is deducted from a statement's time limit."""
 
 
 STATEMENTS_MAX: Final = 1024
-"""Of a session, as of those of the binary protocol."""
+"""The maximum number of named prepared statements per session, the same as for the binary protocol."""
 
 
 class NamedStatements:
-    """The statements that one session prepared by name. Case does not matter in names."""
+    """The statements that one session has created with PREPARE, by case-insensitive name."""
 
     def __init__(self) -> None:
         self._statements: dict[str, PreparedStatement] = {}
 
     def forget(self, name: str) -> None:
-        """Make room for another statement of that name, if there is one."""
+        """Remove the prepared statement called `name`, if it exists."""
         self._statements.pop(name.lower(), None)
 
     def require_room(self, text: str) -> None:
-        """:raises SqlError: too many (1461), or too long (3170)"""
+        """Check that the session is allowed to prepare another statement with the given SQL text.
+
+        Raises:
+            SqlError: If there would be too many statements (1461) or their total length would be too large
+                (3170).
+        """
         require_room([len(one.sql) for one in self._statements.values()], len(text), STATEMENTS_MAX)
 
     def add(self, name: str, statement: PreparedStatement) -> None:
         self._statements[name.lower()] = statement
 
     def get(self, name: str, command: str) -> PreparedStatement:
-        """:raises SqlError: ``command`` names none that is known (1243)"""
+        """Return the prepared statement called `name`.
+
+        Raises:
+            SqlError: If there is no such statement (1243). The message mentions `command`.
+        """
         statement = self._statements.get(name.lower())
         if statement is None:
             raise mysql_error(1243, name, command)
         return statement
 
     def meant(self, source: Statement) -> Statement:
-        """What EXECUTE of a known statement runs; any other statement itself."""
+        """Return the prepared statement that `source` runs if it is an EXECUTE, or otherwise `source`."""
         name = source.name(1).lower() if source.word(0) == "EXECUTE" else ""
         statement = self._statements.get(name)
         return source if statement is None else statement.source
@@ -150,7 +164,10 @@ class NamedStatements:
 
 
 class Session:
-    """Implements `SessionView`. Values of variables are checked before they come here."""
+    """The state of one client connection. It implements `SessionView`.
+
+    Callers must validate the values of system variables before setting them.
+    """
 
     def __init__(
         self,
@@ -163,7 +180,13 @@ class Session:
         limits: ResourceLimits,
         facts: Mapping[str, Value] | None = None,
     ) -> None:
-        """``facts``: variables of this very server (port, hostname), instead of their defaults."""
+        """Create a session with default settings.
+
+        Args:
+            limits: The server's resource limits for queries.
+            facts: Server-specific values of system variables, such as port and hostname, which override the
+                defaults.
+        """
         self.connection_id = connection_id
         self.user = user
         self.host = host
@@ -174,24 +197,27 @@ class Session:
         self.diagnostics: Diagnostics = NO_DIAGNOSTICS
         self.found_rows = 0
         self.row_count = -1
-        """0 behind a statement that has no rows to give."""
+        """The value of ROW_COUNT(): 0 after a successful statement without a result set, otherwise -1."""
         self.began_s = time.monotonic()
-        """When the statement came that runs now, or ran last."""
+        """The start time of the current or most recent statement, in `time.monotonic` seconds."""
         self._facts: Mapping[str, Value] = {} if facts is None else facts
         self._limits = limits
         self._set: dict[str, Value] = {}
         self._follow()
 
     def _follow(self) -> None:
-        """Work out anew what follows from variables."""
+        """Recompute the settings that are derived from system variables."""
         self._time_zone = time_zone(str(self.variable("time_zone")))
         self._collation = collation_called(str(self.variable("collation_connection"))) or Collation.AI_CI
         self.reading_modes = MODES.intersection(str(self.variable("sql_mode")).split(","))
-        """The values of `sql_mode` that decide how a text is read."""
+        """The enabled `sql_mode` flags that affect how SQL text is parsed."""
         self._settings: StatementContext | None = None
 
     def reset(self) -> None:
-        """As a new connection would be, but for the database. MySQL manual: mysql_reset_connection()."""
+        """Reset the session to the state of a new connection, but keep its default database.
+
+        See mysql_reset_connection() in the MySQL manual.
+        """
         self.restore({})
         self.user_variables.clear()
         self.named_statements.clear()
@@ -199,14 +225,19 @@ class Session:
         self.found_rows, self.row_count = 0, -1
 
     def server_variable(self, name: str) -> Value:
-        """The value of ``@@global.name``. :raises SqlError: unknown (1193)."""
+        """Return the value of the system variable ``@@global.name``.
+
+        Raises:
+            SqlError: If the variable is unknown (1193).
+        """
         known = system_variable(name)
         return self._facts.get(known.name, known.default)
 
     def variable(self, name: str) -> Value:
-        """The value of ``@@name``.
+        """Return the session's value of the system variable ``@@name``.
 
-        :raises SqlError: unknown (1193).
+        Raises:
+            SqlError: If the variable is unknown (1193).
         """
         variable = system_variable(name)
         match variable.name:
@@ -224,25 +255,26 @@ class Session:
                 return self.server_variable(name)
 
     def set_variable(self, name: str, value: Value) -> None:
-        """``name`` is a known variable, ``value`` one that fits."""
+        """Set a system variable for this session. The caller must have validated the name and value."""
         self._set[name] = value
         self._follow()
 
     def unset_variable(self, name: str) -> None:
-        """Back to the default."""
+        """Reset a system variable to its default for this session."""
         self._set.pop(name, None)
         self._follow()
 
     def saved(self) -> dict[str, Value]:
-        """What is set now, for `restore`."""
+        """Return a snapshot of the system variables that this session has set, for use with `restore`."""
         return dict(self._set)
 
     def restore(self, saved: dict[str, Value]) -> None:
-        """Set exactly what was set when ``saved`` was taken."""
+        """Replace the session's system variables with a snapshot that the `saved` method returned."""
         self._set = dict(saved)
         self._follow()
 
     def shown_variables(self) -> list[tuple[str, str]]:
+        """Return the name and display value of every system variable, sorted by name."""
         return [(name, VARIABLES[name].shown(self.variable(name))) for name in sorted(VARIABLES)]
 
     @property
@@ -258,9 +290,12 @@ class Session:
         return int(self.variable("max_allowed_packet") or 0)
 
     def context(self, now_us: int, *, hinted_time_ms: int = 0, grant: Grant = EVERYTHING) -> StatementContext:
-        """What a statement that starts at ``now_us`` may depend on; later SETs do not reach it.
+        """Return a snapshot of the session state for one statement. Later SET statements do not affect it.
 
-        ``hinted_time_ms``: of a MAX_EXECUTION_TIME hint, 0 without one. ``grant``: what the user may see.
+        Args:
+            now_us: The statement's start time, in UTC microseconds.
+            hinted_time_ms: The value of a MAX_EXECUTION_TIME hint, or 0 if there is none.
+            grant: The namespaces that the user is permitted to read.
         """
         fixed_us = round(float(self._set.get("timestamp") or 0) * 1_000_000)
         started_s = (fixed_us or now_us) / 1_000_000
@@ -292,8 +327,10 @@ class Session:
         )
 
     def settings(self, grant: Grant) -> StatementContext:
-        """As `context`, but clock, user variables and counts of rows are out of date: made once for all
-        statements until a variable changes.
+        """Return a cached statement context, as a cheaper alternative to `context`.
+
+        Its current time, user variables and row counts are stale. It is rebuilt only when a system variable,
+        the default database or `grant` changes.
         """
         known = self._settings
         if known is None or known.database != self.database or known.grant != grant:
@@ -302,7 +339,7 @@ class Session:
 
     @property
     def remaining_s(self) -> float | None:
-        """What the statement has left of its time, as far as the session limits it; None without a limit."""
+        """The seconds left until the current statement's time limit, or None if there is no limit."""
         time_ms = self._time_ms(0)
         return time_ms / 1000 - (time.monotonic() - self.began_s) if time_ms else None
 
@@ -317,7 +354,7 @@ class Session:
         time_ms = self._time_ms(hinted_time_ms)
         spent_ms = int((time.monotonic() - self.began_s) * 1000)
         if time_ms and spent_ms > _READ_SOON_MS:
-            # Reading a long text is part of its time.
+            # The time spent parsing a long statement counts toward its limit.
             time_ms = max(1, time_ms - spent_ms)
         select_limit = int(self.variable("sql_select_limit") or 0)
         return ResourceLimits(

@@ -1,7 +1,7 @@
-"""SET: variables of the session and of its user, character sets, transactions. MySQL manual: SET Statements.
+"""Executes SET statements for system variables, user variables, character sets and transactions.
 
-Constants are taken as they are written; all other expressions are worked out together, by one SELECT. All
-values are there and checked before the first one is assigned.
+Constants are used as written, and all other expressions are evaluated together by one SELECT. Every value is
+computed and validated before the first one is assigned. See "SET Statements" in the MySQL manual.
 """
 
 from __future__ import annotations
@@ -28,19 +28,25 @@ _SCOPES: Final = _SESSION_SCOPES | _GLOBAL_SCOPES
 _ASSIGNS: Final = frozenset({"=", ":="})
 _CONSTANTS: Final = {"NULL": None, "TRUE": 1, "FALSE": 0}
 _SMALL_DIGITS: Final = 18
-"""Of whole numbers that any kind of integer holds."""
+"""The number of decimal digits that always fits in a signed or unsigned 64-bit integer."""
 
 _LEVEL: Final = re.compile(r"ISOLATION LEVEL (READ UNCOMMITTED|READ COMMITTED|REPEATABLE READ|SERIALIZABLE)")
 _CHARACTERISTIC: Final = rf"(?:{_LEVEL.pattern}|READ (?:ONLY|WRITE))"
 _TRANSACTION: Final = re.compile(rf"(?:\w+ )?TRANSACTION {_CHARACTERISTIC}(?: , {_CHARACTERISTIC})?")
 
 Evaluate = Callable[[Sequence[str]], Awaitable[Sequence[Scalar]]]
-"""The values of expressions, given by their texts."""
+"""A callback that evaluates SQL expressions, given as strings, and returns their values."""
 
 
 @dataclass(slots=True)
 class _Assignment:
-    """``checked`` takes the value, which is ``value`` without an ``expression``, gives what assigns it."""
+    """One pending assignment of a SET statement.
+
+    Attributes:
+        checked: A function that validates the value and returns a callback that assigns it.
+        value: The constant to assign if `expression` is empty.
+        expression: The SQL text of the expression to evaluate.
+    """
 
     checked: Callable[[Scalar], Callable[[], None]]
     value: Scalar = None
@@ -48,9 +54,14 @@ class _Assignment:
 
 
 async def set_statement(source: Statement, session: Session, evaluate: Evaluate) -> list[RaisedCondition]:
-    """Run a SET; what it warns of.
+    """Execute a SET statement in `session`, and return the warnings that it raised.
 
-    :raises SqlError: unknown (1193), read-only (1238) or wrongly set (1231, 1232) variables; and others.
+    Args:
+        evaluate: The callback that evaluates the expressions that are not constants.
+
+    Raises:
+        SqlError: If a variable is unknown (1193) or read-only (1238), a value is invalid (1231, 1232), or the
+            statement is malformed or not permitted.
     """
     word = source.word(1)
     if word in ("PASSWORD", "RESOURCE") or (word == "DEFAULT" and source.word(2) == "ROLE"):
@@ -74,9 +85,10 @@ async def set_statement(source: Statement, session: Session, evaluate: Evaluate)
 
 
 def only_for(source: Statement) -> tuple[Statement, Statement]:
-    """The settings of ``SET STATEMENT settings FOR statement``, as a SET of their own, and the statement.
+    """Split ``SET STATEMENT settings FOR statement`` into a SET SESSION and the inner statement.
 
-    :raises SyntaxProblem: (1064).
+    Raises:
+        SyntaxProblem: If the statement is malformed (1064).
     """
     end = len(source.tokens)
     at = next((index for index in range(2, end) if source.word(index) == "FOR"), end)
@@ -89,7 +101,10 @@ def only_for(source: Statement) -> tuple[Statement, Statement]:
 
 
 def _transaction(source: Statement, session: Session) -> None:
-    """MySQL manual: SET TRANSACTION Statement. Access modes change nothing: all is read-only."""
+    """Execute SET TRANSACTION. See "SET TRANSACTION Statement" in the MySQL manual.
+
+    The access mode is ignored, because the server is always read-only.
+    """
     if source.word(1) in _GLOBAL_SCOPES:
         raise access_denied("SUPER or SYSTEM_VARIABLES_ADMIN")
     found = _TRANSACTION.fullmatch(" ".join(map(source.value, range(1, len(source.tokens)))))
@@ -101,14 +116,14 @@ def _transaction(source: Statement, session: Session) -> None:
 
 
 class _Reader:
-    """Reads the assignments of a SET from left to right."""
+    """A parser for the list of assignments in a SET statement."""
 
     def __init__(self, source: Statement, session: Session) -> None:
         self._source = source
         self._session = session
         self._cursor = Cursor(source, 1)
         self.warned: list[RaisedCondition] = []
-        """What checking the values warns of."""
+        """The warnings raised while the values were validated."""
 
     def assignments(self) -> list[_Assignment]:
         found: list[_Assignment] = []
@@ -117,7 +132,7 @@ class _Reader:
         return found
 
     def _item(self) -> list[_Assignment]:
-        """What stands between two commas."""
+        """Parse one comma-separated item, which may expand to several assignments."""
         cursor = self._cursor
         if cursor.accept("NAMES"):
             return self._names()
@@ -134,7 +149,7 @@ class _Reader:
         return [self._system(scope)]
 
     def _name(self) -> str:
-        """In lower case; it may be any word here."""
+        """Consume a name, which may be a reserved word, and return it in lowercase."""
         name = self._source.name(self._cursor.at)
         if not name:
             raise self._cursor.problem()
@@ -163,7 +178,7 @@ class _Reader:
         if word.upper() == "DEFAULT":
             return _Assignment(lambda _: lambda: self._session.unset_variable(variable.name))
         if word and word.upper() not in _CONSTANTS:
-            # A name alone is a text, as ON is.
+            # A bare word, such as ON, is treated as a string.
             return _Assignment(check, word)
         return self._assignment(check, value)
 
@@ -176,7 +191,10 @@ class _Reader:
         return self._assignment(check, self._assigned())
 
     def _assigned(self) -> range:
-        """The places of the expression behind ``=``, which ends at a comma outside of parentheses."""
+        """Consume ``= expression``, and return the range of the expression's token indexes.
+
+        The expression ends at the first comma outside parentheses.
+        """
         cursor, depth = self._cursor, 0
         if not (cursor.symbol("=") or cursor.symbol(":=")):
             raise cursor.problem()
@@ -203,7 +221,7 @@ class _Reader:
         return _Assignment(check, expression=self._source.written(value.start, value.stop))
 
     def _names(self) -> list[_Assignment]:
-        """MySQL manual: SET NAMES Statement."""
+        """Parse SET NAMES and return its assignments. See "SET NAMES Statement" in the MySQL manual."""
         chosen = self._character_set()
         collation = default_collation(chosen)
         if self._cursor.accept("COLLATE"):

@@ -1,7 +1,10 @@
-"""SHOW, DESCRIBE and CHECK TABLE. MySQL manual: SHOW Statements; DESCRIBE Statement; CHECK TABLE Statement.
+"""Implements SHOW, DESCRIBE, EXPLAIN and CHECK TABLE.
 
-What SHOW lists is a SELECT over a system table: `Show.show` gives its text, to be run like any other. Of
-definitions, grants, warnings and the like, which are no tables, it gives the result.
+Most SHOW statements are translated into a SELECT on a system table. `Show.show` returns the SQL text, and the
+caller runs it like any other query. For output that has no table, such as definitions, grants and warnings,
+it returns the result directly.
+
+See "SHOW Statements", "DESCRIBE Statement" and "CHECK TABLE Statement" in the MySQL manual.
 """
 
 from __future__ import annotations
@@ -46,16 +49,24 @@ from z4sql.sql.values.warnings import RaisedCondition
 
 @dataclass(slots=True, frozen=True)
 class _Listing:
-    """Columns of a system table, as ``header=COLUMN``. ``tested``: the place of the one that LIKE tests."""
+    """The definition of a SHOW statement as a SELECT on a system table.
+
+    Attributes:
+        columns: The output columns, each as ``header=COLUMN``, or as one name if the two are the same.
+        tested: The index of the column that a LIKE clause matches.
+    """
 
     table: str
     columns: tuple[str, ...]
     tested: int = 0
     schema: str = ""
-    """The column that names the database, of listings of one database."""
+    """The column that holds the database name, if the listing covers a single database."""
 
     def select(self, conditions: list[str], first_header: str = "") -> str:
-        """``first_header``: instead of the first column's."""
+        """Return the SELECT for this listing, filtered by all of the SQL `conditions`.
+
+        If `first_header` is not empty, it replaces the header of the first column.
+        """
         items = []
         for at, pair in enumerate(self.columns):
             header, _, column = pair.partition("=")
@@ -78,9 +89,9 @@ def _listings() -> dict[str, _Listing]:
 
 
 _LISTINGS: Final = _listings()
-"""By the words behind SHOW."""
+"""The listings, keyed by the keywords that follow SHOW."""
 _SPECIAL: Final = frozenset({"TABLES", "FULL TABLES", "COLUMNS", "FULL COLUMNS", "INDEX"})
-"""Of a database or table that has to be there."""
+"""The listings that `Show.show` handles separately, because their database or table must exist."""
 
 
 _UNFILTERED: Final = frozenset({"ENGINES", "STORAGE", "PLUGINS"})
@@ -108,7 +119,7 @@ _ADMINISTRATION_WORDS: Final = frozenset({words[0] for words in _PRIVILEGES} | {
 
 
 class Show:
-    """One SHOW, DESCRIBE or CHECK TABLE of one session."""
+    """A parser and handler for one SHOW, DESCRIBE or CHECK TABLE statement in a session."""
 
     def __init__(self, source: Statement, session: Session, catalog: Z4Catalog, users: UserDirectory) -> None:
         self._source = source
@@ -118,9 +129,11 @@ class Show:
         self._cursor = Cursor(source, 1)
 
     def show(self) -> str | ResultSet:
-        """The SELECT that lists what is asked for, or the result where it is no table.
+        """Parse a SHOW statement, and return an equivalent SELECT, or the result if no table holds the data.
 
-        :raises SqlError: syntax (1064), unknown tables (1146) or databases (1049), privileges (1227).
+        Raises:
+            SqlError: If the syntax is invalid (1064), a table (1146) or database (1049) is unknown, or the
+                statement requires a privilege that is not granted (1227).
         """
         cursor = self._cursor
         extended, full = cursor.accept("EXTENDED"), cursor.accept("FULL")
@@ -169,7 +182,7 @@ class Show:
                 raise _administration(cursor) if word in _ADMINISTRATION_WORDS else cursor.problem()
 
     def describe(self) -> str:
-        """The SELECT of DESCRIBE table [column | 'pattern']."""
+        """Parse ``DESCRIBE table [column | 'pattern']``, and return an equivalent SELECT."""
         cursor = self._cursor
         table = self.table(*cursor.table_name())
         conditions = _equal({"TABLE_SCHEMA": table.database, "TABLE_NAME": table.name})
@@ -184,7 +197,11 @@ class Show:
         return _LISTINGS["COLUMNS"].select(conditions)
 
     def check(self) -> ResultSet:
-        """CHECK TABLE and CHECKSUM TABLE: tables are always well here. :raises UnknownTable: (1146)"""
+        """Return the result of CHECK TABLE or CHECKSUM TABLE. The status is always OK and the checksum NULL.
+
+        Raises:
+            UnknownTable: If a table does not exist (1146).
+        """
         cursor = self._cursor
         if not cursor.accept_any("TABLE", "TABLES"):
             raise self._source.problem(1)
@@ -201,7 +218,13 @@ class Show:
         return result_set(columns, [(name, "check", "status", "OK") for name in names])
 
     def table(self, database: str | None, name: str) -> TableDefinition:
-        """:raises NoDatabase: (1046); :raises UnknownDatabase: (1049); :raises UnknownTable: (1146)"""
+        """Return the definition of a table in `database`, or in the session's default database if None.
+
+        Raises:
+            NoDatabase: If no database is given or selected (1046).
+            UnknownDatabase: If the database does not exist (1049).
+            UnknownTable: If the table does not exist (1146).
+        """
         where = self._database(database)
         found = self._catalog.table(where, name)
         if found is None:
@@ -220,14 +243,14 @@ class Show:
         return self._database(self._cursor.name() if self._cursor.accept_any("FROM", "IN") else None)
 
     def _listing(self, word: str, listing: _Listing) -> str:
-        """``word``: the first one behind SHOW."""
+        """Parse the rest of a SHOW statement and return its SELECT. `word` is the first word after SHOW."""
         equal = {listing.schema: self._from_database()} if listing.schema else {}
         if word in ("PROCEDURE", "FUNCTION"):
             equal["ROUTINE_TYPE"] = word
         if word in _UNFILTERED:
             self._cursor.end()
         if word == "OPEN":
-            # None is ever opened.
+            # No table is ever open, so use a condition that matches nothing.
             self._database(self._cursor.name() if self._cursor.accept_any("FROM", "IN") else DATABASE)
             equal["TABLE_NAME"] = ""
         return self._listed(listing, equal, "Database" if listing is _LISTINGS["DATABASES"] else "")
@@ -242,9 +265,11 @@ class Show:
         return self._listed(listing, {"TABLE_SCHEMA": table.database, "TABLE_NAME": table.name})
 
     def _listed(self, listing: _Listing, equal: dict[str, str], first_header: str = "") -> str:
-        """The SELECT of rows with those values, and with the LIKE or WHERE that comes next.
+        """Parse an optional LIKE or WHERE clause, and return the filtered SELECT for `listing`.
 
-        ``first_header``: of the first column, which shows the pattern too.
+        Args:
+            equal: Additional filters, as the required value of each column.
+            first_header: A replacement for the first column's header. A LIKE pattern is appended to it.
         """
         cursor, conditions = self._cursor, _equal(equal)
         if cursor.accept("LIKE"):
@@ -263,7 +288,7 @@ class Show:
         return f"SELECT {shown} FROM ({listed}) AS listed WHERE ({self._condition()})"  # noqa: S608 - a query of the client's own
 
     def _condition(self) -> str:
-        """The rest, in which a header may be a word of the language (``charset``)."""
+        """Return the rest of the statement as a condition, quoting ``charset``, which is also a keyword."""
         at, text = self._cursor.at, self._cursor.rest()
         first = self._source.tokens[at].start
         for index in range(len(self._source.tokens) - 1, at - 1, -1):
@@ -300,7 +325,11 @@ class Show:
         return result_set(columns, rows[skipped:] if wanted is None else rows[skipped : skipped + wanted])
 
     def _profiles(self) -> ResultSet:
-        """:raises Unsupported: for the figures of one query (1235)"""
+        """Return the empty result of SHOW PROFILES.
+
+        Raises:
+            Unsupported: For SHOW PROFILE, because queries are not profiled (1235).
+        """
         if self._cursor.accept("PROFILE"):
             raise Unsupported("Queries are not profiled: EXPLAIN ANALYZE tells how long one takes")
         self._cursor.accept("PROFILES")
@@ -308,7 +337,10 @@ class Show:
         return result_set(text_columns("Query_ID", "Duration", "Query", nullable=False), [])
 
     def _code(self) -> SqlError:
-        """MySQL manual: SHOW PROCEDURE CODE Statement: only servers built to be debugged have it."""
+        """Return the error for SHOW PROCEDURE CODE or SHOW FUNCTION CODE.
+
+        MySQL supports these only in debug builds. See "SHOW PROCEDURE CODE Statement" in its manual.
+        """
         cursor = self._cursor
         cursor.accept_any("PROCEDURE", "FUNCTION")
         if not cursor.accept("CODE"):
@@ -342,12 +374,15 @@ class Show:
 
 
 def condition_of(source: Statement) -> int:
-    """Where the condition of a SHOW with WHERE begins."""
+    """Return the index of the first token after WHERE in a SHOW statement."""
     return next(at for at in range(len(source.tokens)) if source.word(at) == "WHERE") + 1
 
 
 def _equal(values: dict[str, str]) -> list[str]:
-    """Conditions on columns; the values are names of the catalog or words."""
+    """Return an SQL equality condition for each column in `values`.
+
+    The values are not escaped, so they must be catalog names or keywords.
+    """
     return [f"{column} = '{value}'" for column, value in values.items()]
 
 
@@ -360,7 +395,10 @@ def _privileges() -> ResultSet:
 
 
 def _administration(cursor: Cursor) -> SqlError:
-    """The error for the statement at ``cursor``: 1227, or 1064 and 1286 for what MySQL does not know."""
+    """Return the error for an administrative SHOW statement, such as SHOW BINARY LOGS.
+
+    This is access denied (1227), unless MySQL would not recognize the statement (1064) or the engine (1286).
+    """
     if cursor.accept("ENGINE"):
         name = cursor.name()
         if cursor.accept_any("STATUS", "MUTEX", "LOGS"):
@@ -378,7 +416,7 @@ _DEFAULT_CHARACTER_SET = "utf8mb4 COLLATE utf8mb4_0900_ai_ci"
 
 
 def create_database(name: str, *, unless_there: bool) -> ResultSet:
-    """``unless_there``: IF NOT EXISTS was asked for."""
+    """Return the result of SHOW CREATE DATABASE. If `unless_there` is True, include IF NOT EXISTS."""
     condition = "/*!32312 IF NOT EXISTS*/ " if unless_there else ""
     character_set = _DATABASE_CHARACTER_SETS.get(name, _DEFAULT_CHARACTER_SET)
     text = (
@@ -394,23 +432,24 @@ NO_SUCH_PROGRAM: dict[str, Callable[[str], SqlError]] = {
     "TRIGGER": lambda _name: mysql_error(1360),
     "EVENT": lambda name: mysql_error(1539, name),
 }
-"""There are no stored programs; what MySQL says of one that does not exist."""
+"""MySQL's "does not exist" error for each kind of stored program. z4 has no stored programs."""
 
 
 def _create_view(name: str) -> ResultSet:
-    """MySQL manual: SHOW CREATE VIEW Statement."""
+    """Return the result of SHOW CREATE VIEW. See "SHOW CREATE VIEW Statement" in the MySQL manual."""
     text = f"CREATE ALGORITHM=UNDEFINED DEFINER={VIEW_DEFINER} SQL SECURITY INVOKER VIEW {quoted(name)} AS "
     columns = text_columns("View", "Create View", "character_set_client", "collation_connection")
     return result_set(columns, [(name, text + VIEWS[name].select, "utf8mb4", "utf8mb4_0900_ai_ci")])
 
 
 def quoted(name: str) -> str:
+    """Return `name` as a backtick-quoted SQL identifier."""
     doubled = name.replace("`", "``")
     return f"`{doubled}`"
 
 
 def create_table(table: TableDefinition) -> str:
-    """MySQL manual: SHOW CREATE TABLE Statement."""
+    """Return the CREATE TABLE statement for `table`, as MySQL's SHOW CREATE TABLE formats it."""
     lines = [_column(column) for column in table.columns]
     for name, unique, columns in KEYS.get(table.name, ()) if table.database == DATABASE else ():
         names = ",".join(quoted(column) for column in columns)
@@ -443,15 +482,18 @@ def _column(column: ColumnDefinition) -> str:
 
 
 def show_grants(cursor: Cursor, session: Session, users: UserDirectory) -> ResultSet:
-    """``cursor`` stands behind GRANTS.
+    """Return the result of SHOW GRANTS. `cursor` must be positioned after the keyword GRANTS.
 
-    :raises SqlError: not an administrator (1142), or no such user (1141).
+    Raises:
+        SqlError: If a non-administrator requests another user's grants (1142), or that user does not exist
+            (1141).
     """
     name = session.user
     if cursor.accept("FOR"):
         name = _account(cursor, session)
         if cursor.accept("USING"):
-            cursor.listed(lambda: _account(cursor, session))  # roles are part of the account here
+            # Ignored, because roles are part of the account in z4.
+            cursor.listed(lambda: _account(cursor, session))
     cursor.end()
     found = users.by_name(name)
     if name != session.user:
@@ -464,15 +506,18 @@ def show_grants(cursor: Cursor, session: Session, users: UserDirectory) -> Resul
     account = f"{quoted(name)}@`%`"
     lines = [(f"GRANT USAGE ON *.* TO {account}",)]
     if found is None or found.has(UserRole.READ):
-        # Metabase reads the second line to learn what it may sync.
+        # Metabase reads the second row to determine which tables it may sync.
         lines.append((f"GRANT SELECT ON `z4`.* TO {account}",))
     return result_set((ResultColumn(f"Grants for {name}@%", LONG_TEXT),), lines)
 
 
 def show_create_user(cursor: Cursor, session: Session) -> ResultSet:
-    """``cursor`` stands behind USER. MySQL manual: SHOW CREATE USER Statement.
+    """Return the result of SHOW CREATE USER. `cursor` must be positioned after the keyword USER.
 
-    :raises SqlError: an account of somebody else (1044).
+    See "SHOW CREATE USER Statement" in the MySQL manual.
+
+    Raises:
+        SqlError: If the account is not the session's own (1044).
     """
     name = _account(cursor, session)
     cursor.end()
@@ -487,7 +532,7 @@ def show_create_user(cursor: Cursor, session: Session) -> ResultSet:
 
 
 def _account(cursor: Cursor, session: Session) -> str:
-    """``'name'[@'host']`` or CURRENT_USER[()]; hosts do not matter here."""
+    """Parse ``'name'[@'host']`` or ``CURRENT_USER[()]``, and return the user name. The host is ignored."""
     if cursor.accept("CURRENT_USER"):
         if cursor.symbol("(") and not cursor.symbol(")"):
             raise cursor.problem()
@@ -503,6 +548,8 @@ def _name(cursor: Cursor) -> str:
 
 
 class PlanFormat(Enum):
+    """An output format of EXPLAIN."""
+
     TRADITIONAL = "TRADITIONAL"
     JSON = "JSON"
     TREE = "TREE"
@@ -510,6 +557,8 @@ class PlanFormat(Enum):
 
 @dataclass(slots=True, frozen=True)
 class Explain:
+    """A parsed EXPLAIN statement: the query, the output format, and whether ANALYZE was specified."""
+
     query: Statement
     format: PlanFormat
     analyze: bool
@@ -523,9 +572,11 @@ _TYPES = {"id": INT, "rows": INT, "filtered": SqlType(Kind.DOUBLE), "Extra": LON
 
 
 def read_explain(source: Statement) -> Explain | None:
-    """What to explain; None when it is DESCRIBE of a table.
+    """Parse an EXPLAIN or DESCRIBE statement. Return None if it describes a table instead of a query.
 
-    :raises ReadOnly: EXPLAIN of a write (1290); :raises SyntaxProblem: (1064).
+    Raises:
+        ReadOnly: If the statement to explain is a write (1290).
+        SyntaxProblem: If the statement is malformed (1064).
     """
     cursor = Cursor(source, 1)
     chosen, analyze = None, False
@@ -560,12 +611,18 @@ def _format(name: str) -> PlanFormat:
 
 
 def rewritten(query: exp.Expression) -> RaisedCondition:
-    """The note with the statement as it was understood. MySQL manual: Extended EXPLAIN Output Format."""
+    """Return the EXPLAIN note (1003) that shows the query as it was parsed.
+
+    See "Extended EXPLAIN Output Format" in the MySQL manual.
+    """
     return RaisedCondition(1003, "/* select#1 */ " + query.sql("mysql", identify=True), "Note")
 
 
 def shown_plan(steps: Sequence[tuple[str, str]], asked: PlanFormat) -> ResultSet:
-    """The plan as the format wants it. The classic table has steps as tables, details as Extra."""
+    """Return the result of EXPLAIN for the plan's (step, detail) pairs, in the format `asked`.
+
+    The traditional format has one row per table and per other step, with the details in the Extra column.
+    """
     explain = (ResultColumn("EXPLAIN", LONG_TEXT),)
     match asked:
         case PlanFormat.JSON:
@@ -581,7 +638,9 @@ def shown_plan(steps: Sequence[tuple[str, str]], asked: PlanFormat) -> ResultSet
 
 
 def _classic(steps: Sequence[tuple[str, str]]) -> list[tuple[object, ...]]:
-    """One row for each table that is scanned or filtered, then one for each other step."""
+    """Return the rows of a traditional EXPLAIN: one per scanned or filtered table, then one per other
+    step.
+    """
     tables: dict[str, list[str]] = {}
     others: list[str] = []
     for step, detail in steps:

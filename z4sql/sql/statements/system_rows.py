@@ -1,4 +1,4 @@
-"""Rows of the system tables, generated from the definitions and the running server."""
+"""Generates the rows of the system tables from the catalog and the state of the running server."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from z4sql.sql.statements.session import SSL_CIPHER, SSL_VERSION, Session
 from z4sql.sql.values.types import Collation, ColumnDefinition, Kind, TableDefinition, arrow_type
 
 Row = Sequence[object]
-"""Values of the leading columns; columns without one are NULL."""
+"""The values of a row's leading columns. The remaining columns are NULL."""
 
 _CREATED = datetime(2025, 1, 1)
 _SYSTEM_COLLATION = "utf8mb3_general_ci"
@@ -31,9 +31,13 @@ _CATALOG = Z4Catalog()
 
 
 def static_rows(definition: TableDefinition, view: ServerState) -> pa.Table:
-    """The rows of a system table, columns typed as `z4sql.sql.values.types` says.
+    """Return the rows of a system table, with the Arrow types that `z4sql.sql.values.types` defines.
 
-    :raises KeyError: for tables of database `z4`: their rows come from the store.
+    Args:
+        view: The server state visible to the session, for tables such as the process list.
+
+    Raises:
+        KeyError: If the table is in the `z4` database, whose rows come from the store.
     """
     if definition.database == DATABASE:
         raise KeyError(definition.name)
@@ -60,7 +64,7 @@ def _rows(definition: TableDefinition, view: ServerState | None) -> pa.Table:
 
 
 def collation_of(column: ColumnDefinition, table: TableDefinition) -> str | None:
-    """The collation DESCRIBE shows; None for what is no text."""
+    """Return the collation that DESCRIBE shows for a column, or None if it is not a string column."""
     if column.type.kind is not Kind.STRING:
         return None
     return column.type.collation.value if table.database in _WITH_UTF8MB4 else _SYSTEM_COLLATION
@@ -99,7 +103,7 @@ def _tables() -> Iterator[Row]:
 
 
 def _partitions() -> Iterator[Row]:
-    """MySQL manual: The INFORMATION_SCHEMA PARTITIONS Table; a table without partitions has one row."""
+    """Yield the rows of INFORMATION_SCHEMA.PARTITIONS. As in MySQL, an unpartitioned table has one row."""
     for table in _every_table():
         if not table.view:
             times = (_CREATED, None, None)
@@ -203,7 +207,7 @@ def _sys_processlist(view: ServerState) -> Iterator[Row]:
 
 
 def grantee(user: str) -> str:
-    """The account as privilege tables spell it."""
+    """Return `user` in the ``'user'@'%'`` form that the privilege tables use."""
     doubled = user.replace("'", "''")
     return f"'{doubled}'@'%'"
 
@@ -278,7 +282,7 @@ _OF_THE_SERVER: dict[tuple[str, str], Callable[[ServerState], Iterable[Row]]] = 
     ("performance_schema", "global_status"): lambda view: view.status(of_session=False),
     ("sys", "processlist"): _sys_processlist,
 }
-"""Tables by who asks and when; all others never change."""
+"""Row generators for the tables that depend on the session or server state. All others are constant."""
 
 
 _NEVER_COUNTED: Final = (
@@ -289,7 +293,13 @@ _NEVER_COUNTED: Final = (
 
 @dataclass(frozen=True, slots=True)
 class ServerState:
-    """The server as one session sees it. ``everything``: also the connections of other users."""
+    """The server state that is visible to one session.
+
+    Attributes:
+        everything: Whether the session may also see the connections of other users.
+        uptime_s: The time since the SQL server started, in seconds.
+        statements: The number of statements that the server has executed.
+    """
 
     session: Session
     connections: ProcessList
@@ -304,9 +314,11 @@ class ServerState:
         return self.session.user
 
     def processes(self) -> Sequence[ConnectionInfo]:
+        """Return the connections that the session is permitted to see."""
         return [one for one in self.connections.list() if self.everything or one.user == self.session.user]
 
     def variables(self, *, of_session: bool) -> Sequence[tuple[str, str]]:
+        """Return the (name, value) rows of SHOW SESSION VARIABLES or SHOW GLOBAL VARIABLES."""
         if of_session:
             return self.session.shown_variables()
         return [
@@ -316,6 +328,7 @@ class ServerState:
         ]
 
     def status(self, *, of_session: bool) -> Sequence[tuple[str, str]]:
+        """Return the (name, value) rows of SHOW SESSION STATUS or SHOW GLOBAL STATUS."""
         known = self.processes() if self.is_restricted else self.connections.list()
         running = sum(one.info is not None for one in known)
         own = self.session.attributes if of_session else {}

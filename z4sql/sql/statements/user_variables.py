@@ -15,20 +15,27 @@ from z4sql.sql.values.types import Kind, ResultColumn, Scalar
 from z4sql.sql.values.warnings import RaisedCondition
 
 BYTES_MAX: Final = 16 << 20
-"""Of the names and values of one session. MySQL has no such limit; here one process serves everybody."""
+"""The maximum total size of one session's user variable names and values, in bytes.
+
+MySQL has no such limit. z4 needs one because all sessions share the memory of one process.
+"""
 _NUMBER_BYTES: Final = 32
 _VARIABLE_BYTES: Final = 100
 
 
 class UserVariables(UserDict[str, Scalar]):
-    """The user variables of one session, by name in lower case."""
+    """The user variables of one session, keyed by lowercase name and limited to `BYTES_MAX` in total."""
 
     def __init__(self) -> None:
         super().__init__()
         self._bytes = 0
 
     def __setitem__(self, name: str, value: Scalar) -> None:
-        """:raises SqlError: there would be too much of them (3170); what was set stays"""
+        """Set a user variable.
+
+        Raises:
+            SqlError: If the total size would exceed `BYTES_MAX` (3170). The variables are left unchanged.
+        """
         added = _size(name, value) - (_size(name, self.data[name]) if name in self.data else 0)
         if added > 0 and self._bytes + added > BYTES_MAX:
             raise mysql_error(3170, BYTES_MAX, name)
@@ -41,7 +48,7 @@ class UserVariables(UserDict[str, Scalar]):
 
 
 def _size(name: str, value: Scalar) -> int:
-    # A text takes up to four bytes a character, as the interpreter keeps it.
+    # Python stores a non-ASCII string with up to four bytes per character.
     held = _NUMBER_BYTES if not isinstance(value, str) else len(value) if value.isascii() else 4 * len(value)
     return _VARIABLE_BYTES + len(name) + held
 
@@ -50,7 +57,7 @@ _TEMPORAL: Final = frozenset({Kind.DATE, Kind.DATETIME, Kind.TIMESTAMP, Kind.TIM
 
 
 def cell_value(column: pa.Array, shown: ResultColumn) -> Scalar:
-    """The last cell of a column as a variable keeps it: a number, or text."""
+    """Return the last value of `column` as a user variable stores it: a number, a string or None."""
     cell = column[-1].as_py()
     if cell is not None and shown.type.kind in _TEMPORAL:
         return bytes(render_text(column.slice(len(column) - 1), shown.type)[0].as_py()).decode()
@@ -69,9 +76,12 @@ _NO_ROW: Final = RaisedCondition(1329, "No data - zero rows fetched, selected, o
 
 
 async def assign_row(variables: UserVariables, names: tuple[str, ...], result: ResultSet) -> None:
-    """Take the row of ``result``; without one, the variables stay and there is a warning.
+    """Assign the single row of `result` to the variables in `names`, as SELECT ... INTO does.
 
-    :raises SqlError: another number of columns (1222), or more rows (1172)
+    If there is no row, the variables are left unchanged and a warning is added to `result`.
+
+    Raises:
+        SqlError: If the numbers of columns and names differ (1222), or there is more than one row (1172).
     """
     if len(result.columns) != len(names):
         raise mysql_error(1222)

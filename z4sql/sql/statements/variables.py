@@ -1,6 +1,6 @@
-"""Which values system variables take: modes, character sets, time zones, words and ranges.
+"""Validates values for system variables: SQL modes, character sets, time zones, enums and ranges.
 
-MySQL manual: Server System Variables; Server SQL Modes; MySQL Server Time Zone Support.
+See "Server System Variables", "Server SQL Modes" and "MySQL Server Time Zone Support" in the MySQL manual.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ _MODES = (
     *("ALLOW_INVALID_DATES", "ERROR_FOR_DIVISION_BY_ZERO", "TRADITIONAL", "NO_AUTO_CREATE_USER"),
     *("HIGH_NOT_PRECEDENCE", "NO_ENGINE_SUBSTITUTION", "PAD_CHAR_TO_FULL_LENGTH", "TIME_TRUNCATE_FRACTIONAL"),
 )
-"""In the order of the bits that mean them."""
+"""The `sql_mode` flags, indexed by their bit position in the numeric form."""
 _REFUSED_MODES = frozenset(
     {
         *("NO_BACKSLASH_ESCAPES", "HIGH_NOT_PRECEDENCE", "ALLOW_INVALID_DATES", "NO_UNSIGNED_SUBTRACTION"),
         "TIME_TRUNCATE_FRACTIONAL",
     }
 )
-"""They change what an expression means, and answers would not follow."""
+"""The modes that are rejected because they change expression semantics in ways z4 does not implement."""
 _COMBINED = {
     "ANSI": ("REAL_AS_FLOAT", "PIPES_AS_CONCAT", "ANSI_QUOTES", "IGNORE_SPACE", "ONLY_FULL_GROUP_BY"),
     "TRADITIONAL": (
@@ -40,16 +40,19 @@ _COMBINED = {
         *("ERROR_FOR_DIVISION_BY_ZERO", "NO_ENGINE_SUBSTITUTION"),
     ),
 }
-"""Modes that bring others with them."""
+"""The combination modes, and the modes that each of them implies."""
 _FIXED = frozenset({"default_week_format", "div_precision_increment"})
-"""Numbers that results would depend on; they are computed with the default."""
+"""The variables that accept only their default value, because z4 always computes results with it."""
 
 
 def checked(variable: Variable, value: Scalar) -> Value:
-    """``value`` as the variable keeps it.
+    """Validate `value` for a system variable, and return it in the form in which it is stored.
 
-    :raises SqlError: wrong value (1231) or type (1232), unknown time zone (1298), character set (1115) or
-        collation (1273).
+    A number outside the variable's range is clamped.
+
+    Raises:
+        SqlError: If the value (1231) or its type (1232) is invalid, or it names an unknown time zone (1298),
+            character set (1115) or collation (1273).
     """
     name = variable.name
     if variable.boolean:
@@ -70,14 +73,14 @@ def checked(variable: Variable, value: Scalar) -> Value:
         case "timestamp":
             return _timestamp(value)
         case "lc_time_names" if not str(value).startswith("en_"):
-            # Names of months and days are English.
+            # Only English month and day names are supported.
             raise mysql_error(1649, value)
         case _:
             return _by_default(variable, value)
 
 
 def brought_in(variable: Variable, asked: Scalar, kept: Value) -> list[RaisedCondition]:
-    """The warning of a number that was out of its range."""
+    """Return a truncation warning if the requested number `asked` was clamped to `kept`, or an empty list."""
     if not isinstance(asked, (int, float, Decimal)) or not isinstance(kept, (int, float)):
         return []
     if asked == kept or variable.boolean:
@@ -146,7 +149,11 @@ def _time_zone(value: Scalar) -> Value:
 
 
 def known_character_set(value: Scalar) -> str:
-    """:raises SqlError: unknown (1115)."""
+    """Return the canonical name of the character set called `value`.
+
+    Raises:
+        SqlError: If the character set is unknown (1115).
+    """
     known = character_set(str(value))
     if known is None:
         raise mysql_error(1115, value)
@@ -154,7 +161,11 @@ def known_character_set(value: Scalar) -> str:
 
 
 def known_collation(value: Scalar) -> tuple[str, str]:
-    """A collation and its character set. :raises SqlError: unknown (1273)."""
+    """Return the canonical name of the collation called `value`, and the name of its character set.
+
+    Raises:
+        SqlError: If the collation is unknown (1273).
+    """
     known = collation(str(value))
     if known is None:
         raise mysql_error(1273, value)
@@ -176,7 +187,10 @@ def _collation(name: str, value: Scalar) -> Value:
 
 
 def _sql_mode(value: Scalar) -> Value:
-    """MySQL manual: Server SQL Modes; shown in the order of their bits."""
+    """Validate a `sql_mode` string or bit mask, and return its modes comma-separated in bit order.
+
+    See "Server SQL Modes" in the MySQL manual.
+    """
     if isinstance(value, int):
         wanted = [mode or "?" for bit, mode in enumerate(_MODES) if value >> bit & 1]
         if value >> len(_MODES):
@@ -195,7 +209,11 @@ def _sql_mode(value: Scalar) -> Value:
 
 
 def time_zone(name: str) -> tzinfo:
-    """The zone called ``name``. :raises SqlError: unknown (1298)"""
+    """Return the time zone called `name`.
+
+    Raises:
+        SqlError: If the time zone is unknown (1298).
+    """
     zone = zone_of(name)
     if zone is None:
         raise mysql_error(1298, name)

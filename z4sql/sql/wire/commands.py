@@ -1,6 +1,7 @@
-"""Carries out one command of a logged-in client. Replies go to the stream's buffer; the caller flushes.
+"""Executes the commands of an authenticated client.
 
-The caller may cancel `Commands.run` at any await: packets are put whole, so an ERR packet can follow.
+Responses are written to the stream's buffer, and the caller flushes it. The caller may cancel `Commands.run`
+at any await. Packets are always buffered whole, so an ERR packet can safely follow.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _SET_OPTIONS: Final = (0, 1)  # MYSQL_OPTION_MULTI_STATEMENTS_ON and _OFF
 
 
 class Commands:
-    """The commands of one logged-in client, its prepared statements among them."""
+    """The command handler for one authenticated client, which also holds its prepared statements."""
 
     def __init__(
         self,
@@ -44,22 +45,33 @@ class Commands:
         codec: str,
         prepared_statements_max: int,
     ) -> None:
-        """``capabilities`` and ``codec``: how the client wants to be spoken to."""
+        """Create a command handler for `session`.
+
+        Args:
+            capabilities: The protocol capabilities negotiated with the client.
+            codec: The Python codec for the client's character set.
+            prepared_statements_max: The maximum number of open prepared statements.
+        """
         self.session = session
         self.capabilities = capabilities
         self.codec = codec
         self.text: str | None = None
-        """Of the statement that runs, or ran last; None of another command."""
+        """The SQL text of the current or most recent command, or None if that command has no SQL text."""
         self.replies = Replies(stream, capabilities, session)
         self._front = front
         self._connections = connections
         self._statements = Statements(prepared_statements_max)
 
     async def close(self) -> None:
+        """Close all prepared statements and their cursors."""
         await self._statements.close_all()
 
     def run_at_once(self, payload: bytes) -> bool:
-        """Carry out a query that is short work; False where it takes `run`, and nothing was done."""
+        """Try to execute the command `payload` synchronously, which is possible for some small queries.
+
+        Returns:
+            True if the response was written. False if nothing was executed and the caller must use `run`.
+        """
         self.text = None
         if payload[:1] != _QUERY:
             return False
@@ -74,7 +86,12 @@ class Commands:
         return True
 
     async def run(self, payload: bytes) -> None:
-        """:raises SqlError: to be sent as the reply, or as the end of a reply already begun."""
+        """Execute the command in `payload` and write its response to the stream.
+
+        Raises:
+            SqlError: If the command fails. The caller must send the error, which may terminate a partial
+                response.
+        """
         command, body = payload[:1], payload[1:]
         match command[0] if command else None:
             case Command.COM_QUERY:
@@ -174,7 +191,7 @@ class Commands:
         self.replies.end(warnings=cursor.warnings, status=CURSOR_EXISTS if sent == wanted else LAST_ROW_SENT)
 
     def _send_long_data(self, body: bytes) -> None:
-        """No reply, whatever happens (MySQL manual: COM_STMT_SEND_LONG_DATA)."""
+        """Handle COM_STMT_SEND_LONG_DATA. The MySQL protocol allows no response to it, even on error."""
         if len(body) < 6:
             return
         statement_id, parameter = struct.unpack_from("<IH", body)
@@ -188,10 +205,11 @@ class Commands:
 
 
 def read_query(payload: bytes, capabilities: Capabilities, codec: str) -> str:
-    """The text of COM_QUERY; query attributes before it are read over.
+    """Return the SQL text from the body of a COM_QUERY packet, skipping any query attributes.
 
-    :raises MalformedPacket: a field does not fit.
-    :raises BadCharacters: the text is not in the client's character set.
+    Raises:
+        MalformedPacket: If a field is invalid or extends past the end of the packet.
+        BadCharacters: If the text is not valid in the client's character set.
     """
     reader = PacketReader(payload)
     if capabilities & Capabilities.CLIENT_QUERY_ATTRIBUTES:

@@ -1,4 +1,4 @@
-"""One client's connection: login, then commands one after the other, each in a task that can be cancelled."""
+"""Serves one client connection: the login, and then each command in turn in a cancelable task."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ _request_numbers = itertools.count(1)
 
 
 class _Ending(Enum):
-    """Why a command was cancelled, or the connection must end."""
+    """The reason why a command was canceled or the connection must close."""
 
     NONE = auto()
     QUERY = auto()
@@ -66,7 +66,10 @@ class _Ending(Enum):
 
 
 def internal_error(error: BaseException, connection_id: int) -> SqlError:
-    """What the client is told of a bug; the log gets its place but not its text, which may hold SQL."""
+    """Log an unexpected exception, and return the generic error to send to the client.
+
+    The log entry has the exception's type and traceback but not its message, which may contain SQL text.
+    """
     request = next(_request_numbers)
     log.error(
         "internal_error",
@@ -82,7 +85,7 @@ def internal_error(error: BaseException, connection_id: int) -> SqlError:
 
 
 class Connection:
-    """``run`` serves the client until one of the two has enough."""
+    """One MySQL client connection, which `run` serves until the client or the server closes it."""
 
     def __init__(
         self,
@@ -117,10 +120,11 @@ class Connection:
 
     @property
     def user(self) -> str | None:
-        """None before the login is complete."""
+        """The name of the authenticated user, or None until the login is complete."""
         return self._commands.session.user if self._commands else None
 
     def describe(self) -> ConnectionInfo:
+        """Return this connection's row for SHOW PROCESSLIST."""
         commands = self._commands
         session = commands.session if commands else None
         return ConnectionInfo(
@@ -135,12 +139,15 @@ class Connection:
         )
 
     def kill(self, *, query_only: bool) -> None:
-        """KILL [QUERY]. A connection without a running command loses nothing by KILL QUERY.
+        """Cancel the running command, and also close the connection unless `query_only` is True.
 
-        :raises Interrupted: the command that asks is the one to end
+        This implements KILL and KILL QUERY. KILL QUERY has no effect on an idle connection.
+
+        Raises:
+            Interrupted: If the caller is this connection's own running command.
         """
         if self._running is not None and self._running is asyncio.current_task():
-            # Not cancelled: it would tell of its success first.
+            # Raise instead of canceling, or the KILL would report success before the cancellation arrived.
             if not query_only:
                 self._ending = _Ending.CONNECTION
             raise Interrupted
@@ -151,7 +158,10 @@ class Connection:
             self.abort()
 
     def begin_shutdown(self) -> None:
-        """Say goodbye when idle, otherwise after the command that runs."""
+        """Close the connection for a server shutdown, now if it is idle or after the running command.
+
+        An authenticated client is sent error 1053 first.
+        """
         self._draining = True
         if self._running is not None:
             return
@@ -161,15 +171,16 @@ class Connection:
             self.abort()
 
     def end_command(self) -> None:
-        """The patience of a shutdown is over."""
+        """Cancel the running command because the shutdown grace period has expired."""
         self._cancel(_Ending.SHUTDOWN)
 
     def abort(self) -> None:
-        """Drop the client without a word."""
+        """Disconnect the client immediately, without sending an error."""
         if self._stream is not None:
             self._stream.abort()
         else:
-            # Not closed here: the loop still watches it, and would miss that its number is given away.
+            # Do not close the socket here. The event loop is still watching its file descriptor and would not
+            # notice if the number were reused.
             with contextlib.suppress(OSError):
                 self._accepted.shutdown(socket.SHUT_RDWR)
 
@@ -188,7 +199,10 @@ class Connection:
             self._running.cancel()
 
     async def run(self) -> None:
-        """Never raises but for cancellation; the socket is closed afterwards."""
+        """Authenticate the client, serve its commands, and finally close the socket.
+
+        This raises no exception unless it is canceled.
+        """
         try:
             async with asyncio.timeout(self._settings.login_timeout_s):
                 stream = await self._log_in()
@@ -196,7 +210,8 @@ class Connection:
         except SqlError as refusal:
             await self._refuse(refusal)
         except (ClientLost, OSError):
-            pass  # gone, too slow, or broke TLS (ssl.SSLError and TimeoutError are OSErrors)
+            # The client disconnected, timed out or failed TLS (ssl.SSLError and TimeoutError are OSErrors).
+            pass
         except Exception as error:
             await self._refuse(internal_error(error, self.connection_id))
         finally:
@@ -313,7 +328,7 @@ class Connection:
         if error is not None and payload[:1] not in _NO_REPLY:
             commands.replies.error(error)
         if self._ending in (_Ending.CONNECTION, _Ending.SHUTDOWN):
-            # Whoever ends the connection does not wait for a client that does not read.
+            # Limit the flush, so that a client that is not reading cannot delay a KILL or a shutdown.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._settings.linger_s):
                     await stream.flush()
@@ -323,13 +338,14 @@ class Connection:
         await stream.flush()
 
     def _error_of(self, task: asyncio.Task[None]) -> SqlError | None:
-        """What the client must be told of a finished command.
+        """Return the error to send to the client for a finished command, or None if it succeeded.
 
-        :raises ClientLost: nobody is there to be told.
+        Raises:
+            ClientLost: If the client has disconnected.
         """
         if self._ending is _Ending.GONE:
             if not task.cancelled():
-                task.exception()  # else asyncio complains that nobody looked
+                task.exception()  # Retrieve the exception, so that asyncio does not log it as unhandled.
             raise ClientLost
         if task.cancelled():
             return mysql_error(1053) if self._ending is _Ending.SHUTDOWN else Interrupted()
@@ -344,7 +360,12 @@ class Connection:
                 return internal_error(unexpected, self.connection_id)
 
     async def _change_user(self, stream: PacketStream, body: bytes) -> None:
-        """:raises SqlError: the connection ends with it (MySQL manual: COM_CHANGE_USER)."""
+        """Handle COM_CHANGE_USER by authenticating again and starting a new session.
+
+        Raises:
+            SqlError: If the login fails. The connection is then closed (see COM_CHANGE_USER in the MySQL
+                manual).
+        """
         if self._commands is None:
             return
         request = read_change_user(body, self._commands.capabilities, self._commands.codec)
@@ -367,7 +388,7 @@ class Connection:
             self._front.close_session(commands.session)
 
     async def _refuse(self, error: SqlError) -> None:
-        """Tell the client why and let the words arrive; the session ends at once."""
+        """Send `error` to the client, close the session, and wait briefly so that the error is delivered."""
         stream = self._stream
         with contextlib.suppress(ClientLost, OSError):
             async with asyncio.timeout(self._settings.linger_s):
@@ -389,7 +410,7 @@ class Connection:
 
 
 def _own_attributes(opened: OpenedStream, login: LoginRequest) -> dict[str, str]:
-    """What the front end learns of the connection itself."""
+    """Return the session attributes that the server sets: TLS cipher and version, and interactive mode."""
     attributes = {}
     if opened.cipher is not None:
         attributes[SSL_CIPHER], attributes[SSL_VERSION] = opened.cipher

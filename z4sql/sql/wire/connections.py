@@ -1,4 +1,4 @@
-"""The connections of this server, for SHOW PROCESSLIST and KILL."""
+"""Tracks the server's connections for SHOW PROCESSLIST and KILL."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ _ID_MAX = 0xFFFFFFFF
 
 
 class Listed(Protocol):
-    """What SHOW PROCESSLIST and KILL need: a connection, or a query that came without one, over HTTP."""
+    """An entry that SHOW PROCESSLIST can list and KILL can stop: a MySQL connection or an HTTP query."""
 
     connection_id: int
 
     @property
     def user(self) -> str | None:
-        """None before the login is complete."""
+        """The name of the authenticated user, or None until the login is complete."""
         ...
 
     def describe(self) -> ConnectionInfo: ...
@@ -28,7 +28,7 @@ class Listed(Protocol):
 
 
 class LiveConnection(Listed, Protocol):
-    """What the registry needs of a connection."""
+    """A registered MySQL connection, with the methods that the server calls during shutdown."""
 
     def begin_shutdown(self) -> None: ...
 
@@ -38,9 +38,10 @@ class LiveConnection(Listed, Protocol):
 
 
 class ConnectionRegistry:
-    """All connections by id, from their acceptance on. Made first, given to front end and server alike.
+    """A registry of all accepted connections by ID, including those that have not logged in yet.
 
-    Queries that came over HTTP are listed with them, and count for no limit of connections.
+    Create it first and pass it to both the front end and the wire server. Queries received over HTTP are
+    listed as well, but do not count toward any connection limit.
     """
 
     def __init__(self) -> None:
@@ -55,7 +56,7 @@ class ConnectionRegistry:
         return iter(tuple(self._live.values()))
 
     def new_id(self) -> int:
-        """An id that no live connection has; never 0."""
+        """Return a nonzero ID that no open connection or running HTTP query is using."""
         while True:
             self._last_id = self._last_id % _ID_MAX + 1
             if self._last_id not in self._live and self._last_id not in self._queries:
@@ -69,7 +70,7 @@ class ConnectionRegistry:
 
     @contextmanager
     def listed(self, query: Listed) -> Iterator[None]:
-        """List a query while it runs."""
+        """Include an HTTP query in the process list for the duration of the `with` block."""
         self._queries[query.connection_id] = query
         try:
             yield
@@ -77,17 +78,25 @@ class ConnectionRegistry:
             del self._queries[query.connection_id]
 
     def count_of(self, user: str) -> int:
+        """Return the number of MySQL connections that are authenticated as `user`."""
         return sum(connection.user == user for connection in self._live.values())
 
     def list(self) -> list[ConnectionInfo]:
-        """Logged-in connections, by id. Whom to show which is the caller's rule."""
+        """Return all authenticated connections and running HTTP queries, ordered by ID.
+
+        The caller is responsible for filtering them by the requesting user's permissions.
+        """
         known = (one for one in (*self._live.values(), *self._queries.values()) if one.user is not None)
         return [connection.describe() for connection in sorted(known, key=lambda c: c.connection_id)]
 
     def kill(self, connection_id: int, *, query_only: bool, by_user: str | None) -> None:
-        """End a statement or a connection; ``by_user`` None: an administrator, who may end anyone's.
+        """Close a connection, or cancel only its running statement if `query_only` is True.
 
-        :raises SqlError: there is none (1094), or another user's (1095)
+        Args:
+            by_user: The requesting user, or None for an administrator, who may kill any user's connection.
+
+        Raises:
+            SqlError: If the connection does not exist (1094) or belongs to another user (1095).
         """
         connection = self._live.get(connection_id) or self._queries.get(connection_id)
         if connection is None or connection.user is None:

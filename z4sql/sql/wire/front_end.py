@@ -12,12 +12,19 @@ from z4sql.sql.values.types import ResultColumn
 
 
 class FrontEnd(Protocol):
-    """Runs statements for the wire. Cancelling the task that awaits ``execute`` cancels the query."""
+    """The interface through which the wire protocol manages sessions and executes statements.
+
+    Canceling the task that awaits `execute` cancels the query.
+    """
 
     def open_session(
         self, connection_id: int, user: str, host: str, database: str | None, attributes: dict[str, str]
     ) -> SessionView:
-        """:raises UnknownDatabase: (1049)"""
+        """Create the session for a new connection.
+
+        Raises:
+            UnknownDatabase: If `database` does not exist (1049).
+        """
         ...
 
     def reset_session(self, session: SessionView) -> None: ...
@@ -27,7 +34,7 @@ class FrontEnd(Protocol):
     def use_database(self, session: SessionView, name: str) -> None: ...
 
     def execute_at_once(self, session: SessionView, sql: str) -> BriefResult | None:
-        """The result of a query that is known to be short work; None where it takes `execute`."""
+        """Run a query synchronously if it is known to be small. Return None if it requires `execute`."""
         ...
 
     async def execute(self, session: SessionView, sql: str) -> Result: ...

@@ -1,8 +1,8 @@
-"""Answers queries in JSON on a Unix socket, one for each connection: those of the peer's ``POST /v1/sql``.
+"""Serves the queries of the peer's ``POST /v1/sql`` endpoint as JSON over a Unix socket.
 
-They are run as those of MySQL clients are, in a session of the caller's user. A connection carries one line,
-``[user, host, bytes of the request]``, and the request; back come a line,
-``HTTP-status bytes``, and the answer.
+Each query runs in a session of the calling user, like a query from a MySQL client. A connection carries a
+single query. The peer sends the JSON line ``[user, host, request size in bytes]`` followed by the request
+body. The reply is a line with the HTTP status and the response size in bytes, followed by the response body.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ _SESSIONS_MAX: Final = 64
 _AGE_MAX_MS: Final = 60_000
 _KEPT_MAX: Final = 256
 _KEPT_BYTES_MAX: Final = 256 << 10
-"""Larger answers are not kept."""
+"""The maximum size of a response that is cached, in bytes."""
 _EXACT_MAX: Final = 1 << 53
-"""Up to here readers of JSON keep every whole number."""
+"""The magnitude up to which JSON parsers that use doubles represent every integer exactly."""
 _EXACT_DIGITS: Final = 15
 _BOUNDS: Final = {"max_rows": (1, ROWS_MAX), "timeout_ms": (1, _TIMEOUT_MS), "max_age_ms": (0, _AGE_MAX_MS)}
 _CONSISTENCIES: Final = ("local", "linearizable")
@@ -70,12 +70,16 @@ _FIELDS: Final = tuple(field.name for field in fields(_Request))
 
 
 def _wrong(field: str, problem: str) -> SqlError:
-    """MySQL's error for wrong arguments."""
+    """Return MySQL's "incorrect arguments" error (1210) for an invalid request field."""
     return SqlError(f"{field}: {problem}", code=1210)
 
 
 def _read(body: bytes) -> _Request:
-    """:raises SqlError: the message begins with the field that is wrong."""
+    """Parse and validate the JSON body of a request.
+
+    Raises:
+        SqlError: If the request is invalid. The message starts with the name of the invalid field.
+    """
     try:
         given = json.loads(body)
     except (ValueError, RecursionError):
@@ -107,7 +111,7 @@ class _Kept(NamedTuple):
 
 
 class _Query:
-    """A query that runs, as SHOW PROCESSLIST and KILL know it."""
+    """A running HTTP query, registered so that SHOW PROCESSLIST and KILL can find it."""
 
     def __init__(self, connection_id: int, user: str, host: str, text: str) -> None:
         self.connection_id = connection_id
@@ -125,7 +129,11 @@ class _Query:
         )
 
     def kill(self, *, query_only: bool) -> None:
-        """:raises Interrupted: it is the one that asks"""
+        """Cancel the query.
+
+        Raises:
+            Interrupted: If the query is killing itself.
+        """
         if self._task is None or self._task is asyncio.current_task():
             raise Interrupted
         self.killed = True
@@ -133,7 +141,10 @@ class _Query:
 
 
 class JsonQueries:
-    """Listens from `start` to `stop`. Who may connect is a matter of the socket's directory."""
+    """A server that runs JSON-encoded queries from a Unix socket between `start` and `stop`.
+
+    It does not authenticate callers. The permissions of the socket's directory control access.
+    """
 
     def __init__(
         self,
@@ -142,9 +153,12 @@ class JsonQueries:
         position: CopyPosition,
         book: AccessBook | None = None,
     ) -> None:
-        """``connections`` gives the sessions their ids. ``position`` reports the age of the data.
+        """Create the server.
 
-        ``book`` holds the users, or is None if authentication is disabled.
+        Args:
+            connections: The registry that assigns session IDs and lists running queries.
+            position: The source of the replication lag that each response reports.
+            book: The user accounts, or None if authentication is disabled.
         """
         self._book = book
         self._access_log = AccessLog("service")
@@ -155,15 +169,19 @@ class JsonQueries:
         self._running: set[asyncio.Task[None]] = set()
         self._sessions: Counter[str] = Counter()
         self._kept: dict[tuple[str, bytes], _Kept] = {}
-        """Answers by user and request, for those who take older ones; the oldest first."""
+        """Cached responses by user and request body, oldest first, for requests that set `max_age_ms`."""
 
     async def start(self, path: Path) -> None:
-        """:raises OSError: ``path`` cannot be listened on."""
+        """Start listening on the Unix socket at `path`.
+
+        Raises:
+            OSError: If the socket cannot be bound.
+        """
         with socket_name(path) as name:
             self._server = await asyncio.start_unix_server(self._serve, name)
 
     async def stop(self) -> None:
-        """Cancels what runs."""
+        """Stop listening, cancel all running queries and wait for them to exit."""
         if self._server is not None:
             self._server.close()
         running = [*self._running, *(kept.answer for kept in self._kept.values())]
@@ -189,18 +207,19 @@ class JsonQueries:
                     writer.write(answer)
                     await writer.drain()
             finally:
-                # The query ends with whoever asked it.
+                # Cancel the query if the caller has disconnected.
                 leaving.cancel()
                 answering.cancel()
                 await asyncio.wait((answering,))
         except (OSError, ValueError, asyncio.IncompleteReadError, asyncio.CancelledError):
-            pass  # the peer left, or this process stops: asyncio would write that to the log
+            # The peer disconnected or this process is stopping. Keep asyncio from logging that as an error.
+            pass
         finally:
             self._running.discard(task)
             writer.close()
 
     async def _answer(self, user: str, host: str, body: bytes) -> tuple[int, bytes]:
-        """HTTP status and JSON."""
+        """Run the request `body` as `user`, and return the HTTP status and the JSON response."""
         connection_id = self._connections.new_id()
         try:
             request = _read(body)
@@ -217,7 +236,11 @@ class JsonQueries:
     async def _shared(
         self, key: tuple[str, bytes], request: _Request, connection_id: int, host: str
     ) -> bytes:
-        """Many who ask the same cost what one does. The query goes on when one of them leaves."""
+        """Return the response to `request`, sharing one execution among a user's identical requests.
+
+        A query that started at most `max_age_ms` ago is reused. It keeps running if one of its callers
+        disconnects.
+        """
         now_s = time.monotonic()
         kept = self._kept.get(key)
         if kept is None or (now_s - kept.begun_s) * 1000 > request.max_age_ms:
@@ -230,7 +253,7 @@ class JsonQueries:
         return await asyncio.shield(kept.answer)
 
     def _keep(self, key: tuple[str, bytes], answer: asyncio.Task[bytes]) -> None:
-        """Only what succeeded, and is small."""
+        """Evict a finished query from the cache if it failed or its response is too large."""
         failed = answer.cancelled() or answer.exception() is not None
         kept = self._kept.get(key)
         if kept and kept.answer is answer and (failed or len(answer.result()) > _KEPT_BYTES_MAX):
@@ -290,7 +313,7 @@ class JsonQueries:
 
 
 async def _rows(result: Result, rows_max: int) -> tuple[list[list[object]], bool]:
-    """The first rows, and whether there are more."""
+    """Return up to `rows_max` rows as JSON values, and whether the row or size limit truncated them."""
     rows: list[list[object]] = []
     if isinstance(result, ResultSet):
         types = [column.type for column in result.columns]
@@ -319,7 +342,11 @@ def _of_batch(batch: pa.RecordBatch, types: Sequence[SqlType]) -> list[list[obje
 
 
 def _cells(column: pa.Array, sql_type: SqlType) -> list[object]:
-    """As JSON has them: instants as MySQL writes them, bytes in base64, long numbers as text."""
+    """Convert a column to JSON values.
+
+    Dates and times use MySQL's text format, and binary values use base64. Numbers that a double cannot
+    represent exactly become strings.
+    """
     match sql_type.kind:
         case Kind.BOOL | Kind.INT | Kind.UINT | Kind.DOUBLE:
             return [_shown(value) for value in column.to_pylist()]

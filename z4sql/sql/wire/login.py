@@ -1,7 +1,8 @@
-"""The connection phase of the MySQL protocol: greeting, TLS, login packet, proof of the password.
+"""Implements the connection phase of the MySQL protocol: greeting, TLS, login and authentication.
 
-Only hashes of hashes are stored. With SHA256(SHA256(password)) at hand every caching_sha2 login takes its
-"fast" path: no RSA exchange, no need of TLS (MySQL manual: Caching SHA-2 Pluggable Authentication).
+Only double hashes of passwords are stored. Because the server always has SHA256(SHA256(password)), every
+caching_sha2_password login uses fast authentication, which needs neither an RSA exchange nor TLS. See
+"Caching SHA-2 Pluggable Authentication" in the MySQL manual.
 """
 
 from __future__ import annotations
@@ -44,22 +45,27 @@ _FAST_AUTH_SUCCESS: Final = b"\x01\x03"
 
 
 class AccessDenied(SqlError):
-    """The same words for an unknown user and a wrong password."""
+    """The login error (1045). Its message is the same for an unknown user and a wrong password."""
 
     code, state = 1045, "28000"
     text = "Access denied for user '{}'@'{}' (using password: {})"
 
 
 Users = Callable[[str], User | None]
-"""Everybody who has an account, by name."""
+"""A function that returns the user with the given name, or None if there is no such user."""
 
 _NOBODY: Final = User("", frozenset(), passwords=(PasswordHashes(token_bytes(32), token_bytes(20)),))
-"""Stands in for an unknown user, whose login takes the same steps as one with a wrong password."""
+"""A dummy user, so that a login with an unknown name takes the same steps as one with a wrong password."""
 
 
 @dataclass(slots=True, frozen=True)
 class Credentials:
-    """What a client said of itself; ``plugin`` is None for clients that know no plugins."""
+    """The credentials that a client sent.
+
+    Attributes:
+        plugin: The client's authentication plugin, or None if it does not support plugins.
+        answer: The client's response to the password challenge.
+    """
 
     user: str
     plugin: str | None
@@ -67,14 +73,17 @@ class Credentials:
 
 
 class LoginThrottled(SqlError):
-    """The password was not checked. The code is the one that MySQL uses for a temporarily locked account."""
+    """The error for a login that was rejected, without a password check, after too many failures.
+
+    It uses MySQL's error code for a temporarily locked account.
+    """
 
     code, state = 3955, "HY000"
     text = "Access denied for user '{}'@'{}': too many failed logins from this address. Retry later"
 
 
 class Accounts:
-    """Checks the passwords of the SQL port, throttles failures, and writes the audit log."""
+    """The password checker of the SQL port, which also throttles failures and writes the audit log."""
 
     def __init__(self, users: Users, first_delay_s: float) -> None:
         """Create the accounts. `first_delay_s` is the delay after the first failure; see `LoginThrottle`."""
@@ -119,13 +128,22 @@ async def authenticate(
     nonce: bytes,
     ask_again: bool = False,
 ) -> User | None:
-    """Finish the exchange that the greeting began; who it is, or None where anyone may log in.
+    """Complete the challenge-response exchange that the greeting started.
 
-    ``accounts``: None lets in everybody, with any password; else who may read and has a password.
-    ``ask_again`` sends a new challenge also to a client that named the greeting's plugin (COM_CHANGE_USER).
+    Args:
+        accounts: The accounts to check against. The user must have a password and read permission. If this is
+            None, any user name and password are accepted.
+        nonce: The challenge that was sent in the greeting.
+        ask_again: Whether to send a new challenge even if the client uses the greeting's plugin. This is set
+            for COM_CHANGE_USER.
 
-    :raises AccessDenied: in the same words and after the same steps for unknown users and wrong passwords.
-    :raises LoginThrottled: if the password was not checked because of earlier failures.
+    Returns:
+        The authenticated user, or None if authentication is disabled.
+
+    Raises:
+        AccessDenied: If the user is unknown or the password is wrong. Both cases take the same steps and
+            produce the same message.
+        LoginThrottled: If the password was not checked because of earlier failures.
     """
     answer = credentials.answer
     plugin = NATIVE_PLUGIN
@@ -137,7 +155,7 @@ async def authenticate(
             await stream.flush()
             answer = await stream.read(LOGIN_PACKET_BYTES_MAX)
     if answer == b"\0":
-        answer = b""  # how some clients say "no password"
+        answer = b""  # Some clients send a single NUL to mean "no password".
     user = None if accounts is None else await accounts.verify(credentials.user, host, answer, plugin, nonce)
     if plugin == SHA2_PLUGIN and answer:
         stream.put(_FAST_AUTH_SUCCESS)
@@ -145,7 +163,7 @@ async def authenticate(
 
 
 def _proves(answer: bytes, password: PasswordHashes, plugin: str, nonce: bytes) -> bool:
-    """Whether ``answer`` proves the password for the challenge ``nonce``."""
+    """Return True if `answer` is the correct response to the challenge `nonce` for this password."""
     if plugin == SHA2_PLUGIN:
         hashed = _xor(answer, _sha256(password.sha2 + nonce), 32)
         return hmac.compare_digest(_sha256(hashed), password.sha2)
@@ -162,12 +180,15 @@ def _sha1(data: bytes) -> bytes:
 
 
 def _xor(answer: bytes, mask: bytes, length: int) -> bytes:
-    """Answers of a wrong length match nothing but take the same time."""
+    """Return `answer` XOR `mask`.
+
+    An `answer` of the wrong length is replaced by zeros, so that it fails the check but takes the same time.
+    """
     padded = answer[:length].ljust(length, b"\0") if len(answer) == length else bytes(length)
     return bytes(a ^ b for a, b in zip(padded, mask, strict=True))
 
 
-# Login packets. Every field is read within its packet.
+# Parsing of login packets. Every field is checked against the bounds of its packet.
 
 SSL_REQUEST_BYTES: Final = 32
 _ATTRIBUTES_MAX: Final = 256
@@ -191,12 +212,12 @@ OFFERED: Final = (
     | Capabilities.CLIENT_DEPRECATE_EOF
     | Capabilities.CLIENT_QUERY_ATTRIBUTES
 )
-"""Neither MULTI_STATEMENTS nor LOCAL_FILES nor compression."""
+"""The capabilities that the server offers. They exclude MULTI_STATEMENTS, LOCAL_FILES and compression."""
 
 
 @dataclass(slots=True, frozen=True)
 class LoginRequest:
-    """Of a login packet or COM_CHANGE_USER. ``codec`` is the Python codec of the client's character set."""
+    """A parsed login or COM_CHANGE_USER packet. `codec` is the Python codec for the client's charset."""
 
     capabilities: Capabilities
     codec: str
@@ -206,7 +227,7 @@ class LoginRequest:
 
 
 def is_ssl_request(packet: bytes) -> bool:
-    """The short form of a login that asks for TLS before it says more."""
+    """Return True if `packet` is an SSLRequest, which asks to start TLS before the full login is sent."""
     return (
         len(packet) == SSL_REQUEST_BYTES
         and struct.unpack_from("<I", packet)[0] & Capabilities.CLIENT_SSL.value != 0
@@ -214,7 +235,12 @@ def is_ssl_request(packet: bytes) -> bool:
 
 
 def read_login(packet: bytes, *, encrypted: bool) -> LoginRequest:
-    """:raises SqlError: (1043) for anything that is not a whole login of protocol 4.1."""
+    """Parse a client's login packet. `encrypted` is True if it was received over TLS.
+
+    Raises:
+        SqlError: If the packet is not a complete protocol 4.1 login, or claims TLS on an unencrypted
+            connection (1043).
+    """
     try:
         return _read_login(PacketReader(packet), encrypted=encrypted)
     except MalformedPacket:
@@ -249,7 +275,11 @@ def _read_login(reader: PacketReader, *, encrypted: bool) -> LoginRequest:
 
 
 def read_change_user(packet: bytes, capabilities: Capabilities, codec: str) -> LoginRequest:
-    """:raises MalformedPacket: a field does not fit."""
+    """Parse the body of a COM_CHANGE_USER packet.
+
+    Raises:
+        MalformedPacket: If a field extends past the end of the packet.
+    """
     reader = PacketReader(packet)
     user = _text(reader.bytes_null(), codec)
     if capabilities & Capabilities.CLIENT_SECURE_CONNECTION:
@@ -288,22 +318,23 @@ def _text(data: bytes, codec: str) -> str:
         return data.decode(codec, errors="replace")
 
 
-# Greeting and TLS, on the raw socket.
+# The greeting and the TLS upgrade, which use the raw socket.
 #
-# Until it is known whether TLS follows, not one byte is read ahead: a ClientHello that came in the same
-# segment as the SSLRequest stays in the kernel for the TLS layer, and so does plaintext smuggled in behind
-# it, which TLS then refuses (the STARTTLS injection of CVE-2021-38371 and its kin).
+# Nothing is read ahead until it is known whether TLS follows. A ClientHello that arrives in the same TCP
+# segment as the SSLRequest therefore stays in the kernel buffer for the TLS layer. So does any plaintext
+# injected after the SSLRequest, which TLS then rejects. This prevents STARTTLS injection attacks such as
+# CVE-2021-38371.
 
 
 @dataclass(slots=True, frozen=True)
 class OpenedStream:
-    """A stream behind whatever encryption the client asked for, and its first packet, unparsed."""
+    """A client's stream after any TLS upgrade, with its unparsed login packet and the challenge sent."""
 
     stream: PacketStream
     login_packet: bytes
     nonce: bytes
     cipher: tuple[str, str] | None
-    """(name, protocol version) under TLS."""
+    """The cipher name and TLS protocol version, or None if the connection is not encrypted."""
 
 
 async def open_stream(
@@ -312,12 +343,16 @@ async def open_stream(
     settings: WireSettings,
     on_gone: Callable[[], None],
 ) -> OpenedStream:
-    """Greet, read the login packet, upgrade to TLS when asked.
+    """Send the greeting, upgrade to TLS if the client requests it, and read the login packet.
 
-    :raises SqlError: the packet is too large, out of order, or asks for TLS that is not offered; nothing
-        was sent yet in reply and the socket is still the caller's.
-    :raises OSError: the client is gone, or broke TLS.
-    :raises ClientLost: the same, under TLS.
+    Args:
+        on_gone: A callback that is invoked as soon as the client disconnects.
+
+    Raises:
+        SqlError: If the packet is too large, is out of sequence, or requests TLS when it is not offered. No
+            response has been sent, and the caller still owns the socket.
+        OSError: If the client disconnects or the TLS handshake fails.
+        ClientLost: If the client disconnects or TLS fails after the handshake.
     """
     nonce = new_nonce()
     capabilities = OFFERED

@@ -1,8 +1,11 @@
-"""Reads and writes packets: 3 bytes of length, 1 of sequence, payload (MySQL manual: MySQL Packets).
+"""Reads and writes MySQL packets, each a 3-byte length, a 1-byte sequence number and a payload.
 
-The only module that sees mysql-mimic. Taken from it: the enumerations, the greeting, OK and EOF packets,
-length-encoded writing and the table of collations. Not taken: its readers, which loop for ever on a text
-without its NUL and believe every length; its session, connection, server and stream.
+See "MySQL Packets" in the MySQL manual.
+
+This is the only module that imports mysql-mimic. It uses that library's enumerations, greeting, OK and EOF
+packets, length-encoded writers and collation table. It avoids the library's readers, which loop forever on a
+string without a NUL terminator and trust every length field. It does not use its session, connection, server
+or stream classes either.
 """
 
 from __future__ import annotations
@@ -23,37 +26,43 @@ from mysql_mimic.utils import nonce
 from z4sql.sql.errors import SqlError
 
 __all__ = ["Capabilities", "ColumnType", "Commands", "ServerStatus", "str_len", "uint_len"]
-"""Names of mysql-mimic that others use."""
+"""The mysql-mimic names that this module re-exports."""
 
 PAYLOAD_MAX: Final = 0xFFFFFF
-"""A payload this long or longer continues in the next packet; an exact multiple ends with an empty one."""
+"""The maximum payload of one packet, in bytes.
+
+A payload of at least this size continues in the next packet. An exact multiple ends with an empty packet.
+"""
 
 Buffer = bytes | bytearray | memoryview
 
 
 class MalformedPacket(SqlError):
-    """A command whose fields do not fit its length."""
+    """The error (1835) for a packet whose fields do not match its length."""
 
     code, state = 1835, "HY000"
     text = "Malformed communication packet."
 
 
 class BadCharacters(SqlError):
-    """Text that is not in the client's character set."""
+    """The error (1300) for text that is not valid in the client's character set."""
 
     code, state = 1300, "HY000"
     text = "Invalid utf8mb4 character string"
 
 
 class Frames(NamedTuple):
-    """Whole packets, framed: writing one `Frames` or not is the only choice, else the stream loses step."""
+    """One or more complete packets with their headers, and their count.
+
+    Write `data` entirely or not at all, because a partial write desynchronizes the stream.
+    """
 
     data: Buffer
     packets: int
 
 
 def frame(payload: bytes, sequence: int) -> Frames:
-    """One payload in as many packets as it needs, the first numbered ``sequence``."""
+    """Split `payload` into as many packets as it needs, with sequence numbers starting at `sequence`."""
     if len(payload) < PAYLOAD_MAX:
         return Frames((len(payload) | sequence << 24).to_bytes(4, "little") + payload, 1)
     parts: list[Buffer] = []
@@ -71,7 +80,8 @@ def _refuse_to_evaluate(*_: object, **__: object) -> NoReturn:
     raise RuntimeError("sqlglot.executor evaluates generated Python and is never called here")
 
 
-# The executor builds Python source from the client's SQL; a quoted identifier escapes into it.
+# Disable sqlglot's executor. It generates Python source from the client's SQL, and a quoted identifier can
+# inject code into it.
 sqlglot.executor.execute = _refuse_to_evaluate  # noqa: TID251 - the ban, enforced
 mysql_mimic.session.execute = _refuse_to_evaluate
 mysql_mimic.schema.execute = _refuse_to_evaluate
@@ -88,14 +98,14 @@ _NEVER_SENT: Final = frozenset({"ucs2", "utf16", "utf16le", "utf32", "binary"})
 
 
 def new_nonce() -> bytes:
-    """20 random letters and digits: Connector/J reads the challenge as ASCII."""
+    """Return a random 20-byte challenge of letters and digits, because Connector/J decodes it as ASCII."""
     return bytes(nonce(NONCE_BYTES))
 
 
 def greeting_packet(
     capabilities: int, version: str, connection_id: int, challenge: bytes, plugin: str
 ) -> bytes:
-    """Protocol::HandshakeV10."""
+    """Return the payload of the server's initial handshake packet (Protocol::HandshakeV10)."""
     return bytes(
         make_handshake_v10(
             capabilities=Capabilities(capabilities),
@@ -111,7 +121,11 @@ def greeting_packet(
 
 @lru_cache(maxsize=64)
 def ok_packet(capabilities: Capabilities, status: int, *, warnings: int = 0, as_eof: bool = False) -> bytes:
-    """OK with no affected rows: MariaDB Connector/J reads a row count in a result's end as more columns."""
+    """Return the payload of an OK packet. With `as_eof`, it is the form that terminates a result set.
+
+    The affected row count is always 0, because MariaDB Connector/J misreads a count at the end of a result as
+    more columns.
+    """
     return bytes(
         make_ok(
             capabilities=capabilities,
@@ -130,16 +144,21 @@ def eof_packet(capabilities: Capabilities, status: int, *, warnings: int = 0) ->
 
 
 def error_packet(error: SqlError, *, with_state: bool = True) -> bytes:
-    """ERR. Without the state before the capabilities are agreed, as a client reads it then."""
+    """Return the payload of an ERR packet for `error`.
+
+    Set `with_state` to False before capabilities are negotiated, because clients do not expect the SQLSTATE
+    then.
+    """
     state = b"#" + error.state.encode("ascii") if with_state else b""
     message = error.message.encode(errors="replace")[:_MESSAGE_BYTES_MAX]
     return b"\xff" + struct.pack("<H", error.code) + state + message.decode(errors="ignore").encode()
 
 
 def text_codec(collation_id: int) -> str:
-    """The Python codec of a client's collation; UTF-8 for ids that nobody knows.
+    """Return the Python codec for a client's collation ID, or UTF-8 if the ID is unknown.
 
-    MariaDB sends the low byte of its own collations: refusing unknown ones would refuse its clients.
+    MariaDB clients send the low byte of MariaDB's own collation IDs, so rejecting unknown IDs would lock them
+    out.
     """
     try:
         name = Collation(collation_id).charset.name
@@ -154,9 +173,12 @@ def text_codec(collation_id: int) -> str:
 
 
 def decode_text(data: bytes, codec: str) -> str:
-    """A client's text. UTF-8 is tried first, but for multi-byte sets where a byte can pass for a backslash.
+    """Decode text from a client, trying UTF-8 first and then the client's `codec`.
 
-    :raises BadCharacters: when it is neither UTF-8 nor ``codec``.
+    UTF-8 is not tried for multibyte character sets, in which part of a character can look like a backslash.
+
+    Raises:
+        BadCharacters: If the text cannot be decoded.
     """
     if codec not in _MULTIBYTE:
         try:
@@ -171,9 +193,9 @@ def decode_text(data: bytes, codec: str) -> str:
 
 
 class PacketReader:
-    """Reads the fields of one packet and never past its end.
+    """A bounds-checked reader for the fields of one packet.
 
-    :raises MalformedPacket: from every method, when a field does not fit.
+    Every method raises `MalformedPacket` if a field extends past the end of the packet.
     """
 
     __slots__ = ("_data", "position")
@@ -187,6 +209,7 @@ class PacketReader:
         return len(self._data) - self.position
 
     def take(self, length: int) -> bytes:
+        """Read the next `length` bytes."""
         end = self.position + length
         if length < 0 or end > len(self._data):
             raise MalformedPacket
@@ -195,13 +218,15 @@ class PacketReader:
         return piece
 
     def uint(self, width: int) -> int:
+        """Read an unsigned little-endian integer of `width` bytes."""
         return int.from_bytes(self.take(width), "little")
 
     def sint(self, width: int) -> int:
+        """Read a signed little-endian integer of `width` bytes."""
         return int.from_bytes(self.take(width), "little", signed=True)
 
     def length(self) -> int:
-        """A length-encoded integer."""
+        """Read a length-encoded integer."""
         first = self.uint(1)
         if first < 0xFB:
             return first
@@ -214,11 +239,11 @@ class PacketReader:
         raise MalformedPacket
 
     def bytes_len(self) -> bytes:
-        """Bytes behind their length-encoded length."""
+        """Read a byte string that is prefixed with its length as a length-encoded integer."""
         return self.take(self.length())
 
     def bytes_null(self) -> bytes:
-        """Bytes up to a NUL, which is consumed."""
+        """Read a NUL-terminated byte string. The NUL is consumed but not returned."""
         end = self._data.find(b"\0", self.position)
         if end < 0:
             raise MalformedPacket
@@ -227,4 +252,5 @@ class PacketReader:
         return piece
 
     def rest(self) -> bytes:
+        """Read all remaining bytes."""
         return self.take(self.remaining)

@@ -1,4 +1,4 @@
-"""Prepared statements of one connection: their parameters, long data and cursors."""
+"""Manages a connection's binary-protocol prepared statements: parameters, long data and cursors."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ _TIMES: Final = _types("TIME TIME2")
 _UNSIGNED: Final = 0x80
 _MICROSECOND_MAX: Final = 999_999
 _DECIMAL_DIGITS_MAX: Final = 81
-"""What MySQL has room for while it reads one (DECIMAL_MAX_POSSIBLE_PRECISION)."""
+"""The maximum number of digits that MySQL can parse in a decimal (DECIMAL_MAX_POSSIBLE_PRECISION)."""
 _EXECUTE: Final = "mysqld_stmt_execute"
 
 
@@ -59,9 +59,13 @@ class ParameterType:
 
 
 def read_types(reader: PacketReader, count: int, *, named: bool) -> tuple[ParameterType, ...]:
-    """``count`` types; with names behind them when query attributes were agreed.
+    """Read `count` parameter types from a packet.
 
-    :raises SqlError: (1210) a type that no client may send.
+    Args:
+        named: Whether a name follows each type, as it does if query attributes were negotiated.
+
+    Raises:
+        SqlError: If a type code is invalid (1210) or the packet is too short (1835).
     """
     if count > reader.remaining:
         raise MalformedPacket
@@ -84,7 +88,13 @@ def read_parameters(
     long_data: Mapping[int, bytes],
     codec: str,
 ) -> list[Parameter]:
-    """Values in order; those sent before by COM_STMT_SEND_LONG_DATA stand in ``long_data`` by position."""
+    """Read one parameter value for each of `types` from a packet, and return the values in order.
+
+    Args:
+        nulls: The bitmap of the parameters that are NULL.
+        long_data: The values sent earlier with COM_STMT_SEND_LONG_DATA, by parameter index.
+        codec: The Python codec for the client's character set.
+    """
     values: list[Parameter] = []
     for place, parameter in enumerate(types):
         if place in long_data:
@@ -115,7 +125,7 @@ def _value(reader: PacketReader, parameter: ParameterType, codec: str) -> Parame
 
 
 def _shortest_double(data: bytes) -> float:
-    """The double that prints like the float: 0.1 stays 0.1 and does not become 0.10000000149011612."""
+    """Decode a 4-byte float as its shortest decimal form, so that 0.1 does not become 0.10000000149011612."""
     value = struct.unpack("<f", data)[0]
     for digits in range(6, 10):
         shorter = float(f"{value:.{digits}g}")
@@ -129,7 +139,7 @@ def _bytes_value(data: bytes, kind: ColumnType, codec: str) -> Parameter:
         try:
             return decode_text(data, codec)
         except BadCharacters:
-            return data  # drivers without a type for bytes send them as text
+            return data  # Drivers without a binary type send bytes as strings.
     if kind in (ColumnType.DECIMAL, ColumnType.NEWDECIMAL):
         return _decimal(data)
     if kind in _BLOBS:
@@ -138,7 +148,10 @@ def _bytes_value(data: bytes, kind: ColumnType, codec: str) -> Parameter:
 
 
 def _decimal(data: bytes) -> Decimal:
-    """A number of digits that can be written out: an exponent may stand for any number of them."""
+    """Parse a DECIMAL parameter, or raise error 1210 if it is invalid or has too many digits.
+
+    The limit applies to the expanded form, because a short exponent can represent any number of digits.
+    """
     try:
         value = Decimal(data.decode("ascii"))
     except (InvalidOperation, UnicodeDecodeError):
@@ -152,9 +165,10 @@ def _decimal(data: bytes) -> Decimal:
 
 
 def _instant(data: bytes, *, day_only: bool) -> Parameter:
-    """A date or datetime; as text what Python has no value for (zero dates, offsets of a zone).
+    """Decode a binary DATE or DATETIME parameter.
 
-    MySQL manual: ProtocolBinary::MYSQL_TYPE_DATETIME; 13 bytes when an offset in minutes follows.
+    A zero or invalid date, or a value with a time zone offset, is returned as a string. The value is 13 bytes
+    long if it includes an offset in minutes. See ProtocolBinary::MYSQL_TYPE_DATETIME in the MySQL manual.
     """
     if len(data) not in (0, 4, 7, 11, 13):
         raise MalformedPacket
@@ -195,7 +209,7 @@ _ID_MAX: Final = 0xFFFFFFFF
 
 
 class RowCursor:
-    """The rows of a result, given out in exactly the amounts asked for."""
+    """A server-side cursor, which returns the rows of a result in exactly the amounts requested."""
 
     def __init__(self, result: ResultSet) -> None:
         self._result = result
@@ -205,11 +219,11 @@ class RowCursor:
 
     @property
     def warnings(self) -> int:
-        """So many as there were until now."""
+        """The number of warnings that the query has raised so far."""
         return self._result.warnings.count
 
     async def fetch(self, rows: int) -> AsyncIterator[pa.RecordBatch]:
-        """Batches of ``rows`` rows in all; of fewer only when there are no more."""
+        """Yield batches with `rows` rows in total, or fewer if the result is exhausted."""
         while rows > 0:
             batch = self._rest if self._rest is not None else await anext(self._batches, None)
             self._rest = None
@@ -222,14 +236,22 @@ class RowCursor:
             yield batch
 
     async def close(self) -> None:
+        """Close the cursor, and cancel its query if it is still running."""
         async with closing_batches(self._result):
             self._rest = None
 
 
 @dataclass(slots=True)
 class OpenStatement:
-    """``long_data`` by parameter; ``long_data_error`` is told at the next execution, as SEND_LONG_DATA has
-    no reply."""
+    """The server-side state of one prepared statement.
+
+    Attributes:
+        text_bytes: The length of the SQL text, which counts toward the connection's limit.
+        types: The parameter types that the client sent most recently.
+        long_data: The data received with COM_STMT_SEND_LONG_DATA, by parameter index.
+        long_data_error: An error from that command. It has no response, so the next execution reports the
+            error.
+    """
 
     statement_id: int
     prepared: Prepared
@@ -245,13 +267,21 @@ class OpenStatement:
 
     @property
     def open_cursor(self) -> RowCursor:
-        """:raises SqlError: (1421) none is open."""
+        """The statement's open cursor.
+
+        Raises:
+            SqlError: If no cursor is open (1421).
+        """
         if self.cursor is None:
             raise mysql_error(1421, self.statement_id)
         return self.cursor
 
     def add_long_data(self, parameter: int, data: bytes, bytes_max: int) -> None:
-        """A piece of a parameter's value; ``bytes_max`` bounds all parameters together."""
+        """Append `data` to the value of the parameter with the index `parameter`.
+
+        `bytes_max` limits the total size of all parameters. An error is saved for the next execution instead
+        of being raised.
+        """
         if self.long_data_error is not None:
             return
         if parameter >= self.prepared.parameter_count:
@@ -268,7 +298,11 @@ class OpenStatement:
             await cursor.close()
 
     def take_long_data(self) -> dict[int, bytes]:
-        """The values that were sent ahead, once. :raises SqlError: what went wrong when they came"""
+        """Return the values received with COM_STMT_SEND_LONG_DATA by parameter index, and clear them.
+
+        Raises:
+            SqlError: If an error occurred while they were being received.
+        """
         taken, error = {place: bytes(data) for place, data in self.long_data.items()}, self.long_data_error
         self.long_data, self.long_data_error = {}, None
         if error is not None:
@@ -276,21 +310,24 @@ class OpenStatement:
         return taken
 
     async def reset(self) -> None:
-        """Forget long data and cursor; types of parameters stay (MySQL manual: COM_STMT_RESET)."""
+        """Discard the long data and close the cursor, but keep the parameter types.
+
+        See COM_STMT_RESET in the MySQL manual.
+        """
         self.long_data, self.long_data_error = {}, None
         await self.close_cursor()
 
 
 @dataclass(slots=True, frozen=True)
 class Execution:
-    """A COM_STMT_EXECUTE, read."""
+    """A parsed COM_STMT_EXECUTE request: its parameter values and whether it requests a cursor."""
 
     parameters: list[Parameter]
     with_cursor: bool
 
 
 class Statements:
-    """By id; never more than ``statements_max``."""
+    """The prepared statements of one connection by ID, limited to `statements_max` statements."""
 
     def __init__(self, statements_max: int) -> None:
         self._statements: dict[int, OpenStatement] = {}
@@ -301,11 +338,21 @@ class Statements:
         return iter(tuple(self._statements.values()))
 
     def require_room(self, text_bytes: int) -> None:
-        """As the function `require_room`."""
+        """Check that the connection is allowed to prepare another statement of `text_bytes` bytes.
+
+        Raises:
+            SqlError: If there would be too many statements (1461) or their total length would be too large
+                (3170).
+        """
         require_room([one.text_bytes for one in self], text_bytes, self._statements_max)
 
     def add(self, prepared: Prepared, text_bytes: int) -> OpenStatement:
-        """:raises SqlError: (1390) the reply has 16 bits for their number; as `require_room`"""
+        """Register a prepared statement under a new ID and return its state.
+
+        Raises:
+            SqlError: If the statement has too many placeholders for the response's 16-bit count (1390), or
+                `require_room` rejects it.
+        """
         self.require_room(text_bytes)
         if prepared.parameter_count > _PLACEHOLDERS_MAX:
             raise mysql_error(1390)
@@ -318,22 +365,30 @@ class Statements:
         return statement
 
     def add_long_data(self, statement: OpenStatement, parameter: int, data: bytes, bytes_max: int) -> None:
-        """As `OpenStatement.add_long_data`; ``bytes_max`` bounds what all statements hold."""
+        """Append `data` to a parameter of `statement`. `bytes_max` limits the long data of all statements.
+
+        See `OpenStatement.add_long_data`.
+        """
         others = sum(one.long_data_bytes for one in self if one is not statement)
         statement.add_long_data(parameter, data, bytes_max - others)
 
     def find(self, statement_id: int) -> OpenStatement | None:
+        """Return the statement with the given ID, or None if there is none."""
         return self._statements.get(statement_id)
 
     def get(self, statement_id: int, command: str) -> OpenStatement:
-        """:raises SqlError: (1243) (1243)"""
+        """Return the statement with the given ID.
+
+        Raises:
+            SqlError: If the ID is unknown (1243). The message mentions `command`.
+        """
         statement = self._statements.get(statement_id)
         if statement is None:
             raise mysql_error(1243, statement_id, command)
         return statement
 
     async def close(self, statement_id: int) -> None:
-        """Unknown ids are ignored: the command has no reply."""
+        """Deallocate a statement. An unknown ID is ignored, because COM_STMT_CLOSE has no response."""
         statement = self._statements.pop(statement_id, None)
         if statement is not None:
             await statement.close_cursor()
@@ -347,12 +402,13 @@ class Statements:
 def read_execution(
     reader: PacketReader, statement: OpenStatement, capabilities: Capabilities, codec: str
 ) -> Execution:
-    """The rest of COM_STMT_EXECUTE behind the statement's id; long data is used up.
+    """Parse the part of a COM_STMT_EXECUTE packet after the statement ID, consuming any long data.
 
-    Without the new-types flag the types of the execution before hold (libmysqlclient and libmariadb send
-    them once).
+    If the packet's new-types flag is not set, the types of the previous execution apply. libmysqlclient and
+    libmariadb send the types only once.
 
-    :raises SqlError: malformed, arguments missing, or long data went wrong before.
+    Raises:
+        SqlError: If the packet is malformed, parameters are missing, or sending long data failed earlier.
     """
     long_data = statement.take_long_data()
     flags = reader.uint(1)

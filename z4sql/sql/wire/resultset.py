@@ -1,4 +1,4 @@
-"""Result sets as packets: column definitions, rows of both protocols, and the reply around them."""
+"""Encodes responses as MySQL packets: column definitions, text and binary rows, and status packets."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from z4sql.sql.wire.packets import (
 )
 from z4sql.sql.wire.stream import PacketStream
 
-# Column definitions as MySQL sends them: clients choose their types by them.
+# Column definitions. They must match MySQL's, because clients choose their data types from them.
 
 _BINARY_CHARSET: Final = 63
 _UTF8MB4_0900_AI_CI: Final = 255
@@ -59,14 +59,14 @@ _VARBINARY_BYTES_MAX: Final = 65_535
 _USUAL_CHARACTERS: Final = 1_024
 _DECIMAL_DIGITS: Final = 38
 _NOT_FIXED: Final = 31
-"""Decimals of what has any number of them (NOT_FIXED_DEC)."""
+"""The `decimals` value that means a variable number of decimal places (MySQL's NOT_FIXED_DEC)."""
 _JSON_RESULT_BYTES: Final = 0xFFFFFFFC
 _NUMERIC_KINDS: Final = frozenset({Kind.BOOL, Kind.INT, Kind.UINT, Kind.DECIMAL, Kind.DOUBLE})
 
 
 @dataclass(slots=True, frozen=True)
 class WireType:
-    """``length`` in bytes, as a client would reserve them to show a value."""
+    """The type fields of a MySQL column definition. `length` is the maximum display width in bytes."""
 
     type: ColumnType
     charset: int
@@ -87,11 +87,18 @@ _WIRE_TYPES: Final = {
     Kind.TIMESTAMP: WireType(ColumnType.TIMESTAMP, _BINARY_CHARSET, 19, 0, _BINARY),
     Kind.TIME: WireType(ColumnType.TIME, _BINARY_CHARSET, 10, 0, _BINARY),
 }
-"""MySQL manual: Column Definition. Times without a fraction; all others depend on more than their kind."""
+"""The wire type of each SQL type that has no parameters, and of time types without fractional seconds.
+
+See "Column Definition" in the MySQL manual.
+"""
 
 
 def wire_type(sql_type: SqlType, *, json_as_text: bool = False) -> WireType:
-    """``json_as_text``: for libmariadb, which does not know type 245."""
+    """Return the MySQL protocol type that represents `sql_type`.
+
+    Args:
+        json_as_text: Whether to report JSON as text, for libmariadb, which does not know the JSON type (245).
+    """
     match sql_type.kind:
         case Kind.DECIMAL:
             length = (sql_type.length or _DECIMAL_DIGITS) + 2
@@ -112,8 +119,9 @@ def wire_type(sql_type: SqlType, *, json_as_text: bool = False) -> WireType:
 
 
 def _string(sql_type: SqlType) -> WireType:
-    # Texts are sent in the character set of results, and so its collation is told, not their own. MySQL flags
-    # those of binary collations besides; mysql-connector-python, when it is pure, gives such as bytes.
+    # Strings are sent in the result character set, so report its collation instead of the column's. MySQL
+    # also sets the BINARY flag for binary collations, which makes the pure-Python mysql-connector-python
+    # return such values as bytes.
     is_binary = sql_type.collation is Collation.BINARY
     charset, flags = (_BINARY_CHARSET, _BINARY) if is_binary else (_UTF8MB4_0900_AI_CI, 0)
     if sql_type.length > _VARCHAR_CHARACTERS_MAX:
@@ -122,7 +130,7 @@ def _string(sql_type: SqlType) -> WireType:
 
 
 def _worked_out(kind: Kind, wire: WireType) -> WireType:
-    """What an expression has otherwise than the column of a table."""
+    """Return `wire` adjusted for a computed expression, which MySQL describes differently from a column."""
     if kind in _NUMERIC_KINDS:
         return replace(wire, flags=wire.flags | _BINARY)
     if wire.type is ColumnType.JSON:
@@ -131,7 +139,7 @@ def _worked_out(kind: Kind, wire: WireType) -> WireType:
 
 
 def column_definition(column: ResultColumn, *, json_as_text: bool = False) -> bytes:
-    """Payload of Protocol::ColumnDefinition41."""
+    """Return the payload of the column definition packet (Protocol::ColumnDefinition41) for `column`."""
     wire = wire_type(column.type, json_as_text=json_as_text)
     if not column.original_table:
         wire = _worked_out(column.type.kind, wire)
@@ -150,34 +158,44 @@ def column_definition(column: ResultColumn, *, json_as_text: bool = False) -> by
 
 
 def column_count(count: int) -> bytes:
+    """Return the payload of the packet that starts a result set with `count` columns."""
     return bytes(uint_len(count))
 
 
 PARAMETER: Final = ResultColumn("?", SqlType(Kind.STRING, collation=Collation.BINARY))
-"""What a placeholder looks like before its type is known."""
+"""The column definition that is reported for a placeholder, whose type is unknown at prepare time."""
 
 
-# Rows: packets from columns of encoded cells, all rows of a batch at once or one by one.
+# Row packets are built from columns of encoded values, either for a whole batch at once or row by row.
 
 Lengths = npt.NDArray[np.int64]
 RowEncoder = Callable[[pa.RecordBatch, Sequence[SqlType], int], list[Frames]]
-"""(batch, types of its columns, sequence number of the first packet) -> packets, some 64 KiB at a time."""
+"""A function that encodes a batch of rows as packets, in chunks of about 64 KiB.
+
+Its arguments are the batch, the column types and the sequence number of the first packet.
+"""
 
 TEXT_NULL: Final = b"\xfb"
 BINARY_NULL: Final = b""
 
 FEW_ROWS: Final = 128
-"""So many rows are encoded faster one by one: a pass over a column costs as much as some hundred cells."""
+"""The number of rows up to which encoding row by row is faster than vectorized encoding.
+
+A vectorized pass over a column costs about as much as encoding a hundred values individually.
+"""
 
 _CELL_BYTES_MAX: Final = 65_535
-_BATCH_BYTES_MAX: Final = 1 << 30  # the offsets of a binary array have 31 bits
+_BATCH_BYTES_MAX: Final = 1 << 30  # The offsets of an Arrow binary array have 31 bits.
 _FRAMES_BYTES: Final = 64 * 1024
 _NULL_INDEX: Final = _CELL_BYTES_MAX + 1
 
 
 @cache
 def _prefixes(null: bytes) -> tuple[pa.Array, Lengths]:
-    """What stands before cells, by their length, and how long that is; the last one is ``null`` itself."""
+    """Return lookup tables of the length prefix for each value length, and of the size of each prefix.
+
+    The last entry is `null`, the encoding of a NULL value.
+    """
     short = [bytes((length,)) for length in range(251)]
     long = [b"\xfc" + length.to_bytes(2, "little") for length in range(251, _CELL_BYTES_MAX + 1)]
     lengths = np.array([1] * len(short) + [3] * len(long) + [len(null)], np.int64)
@@ -185,7 +203,7 @@ def _prefixes(null: bytes) -> tuple[pa.Array, Lengths]:
 
 
 class Parts:
-    """What the rows of a batch consist of, column after column."""
+    """A vectorized builder that assembles the row packets of a batch one column at a time."""
 
     def __init__(self, rows: int) -> None:
         self._rows = rows
@@ -193,7 +211,11 @@ class Parts:
         self._lengths: Lengths = np.zeros(rows, np.int64)
 
     def add_cells(self, cells: pa.Array, null: bytes) -> bool:
-        """A column of values behind their lengths; false when a cell is too long for this road."""
+        """Append a column of length-prefixed values, encoding NULL as the bytes `null`.
+
+        Returns:
+            False if a value is too long for vectorized encoding, in which case nothing is appended.
+        """
         cells = as_binary(cells)
         lengths = pc.binary_length(cells)
         if (pc.max(lengths).as_py() or 0) > _CELL_BYTES_MAX:
@@ -210,7 +232,9 @@ class Parts:
         return True
 
     def add_fixed(self, cells: npt.NDArray[np.uint8], lengths: Lengths) -> None:
-        """A column (rows x width) of which each row shows its first ``lengths[row]`` bytes."""
+        """Append a column from a byte matrix, using the first ``lengths[row]`` bytes of each row of
+        `cells`.
+        """
         width = cells.shape[1]
         shown = cells[np.arange(width) < lengths[:, None]]
         offsets = np.zeros(self._rows + 1, np.int32)
@@ -219,7 +243,10 @@ class Parts:
         self._lengths += lengths
 
     def frames(self, sequence: int) -> list[Frames] | None:
-        """One packet a row; none when a row needs several packets or the batch is too large."""
+        """Return one packet per row, numbered from `sequence` and grouped into chunks of about 64 KiB.
+
+        Return None if a row needs more than one packet or the batch is too large.
+        """
         if not self._rows:
             return []
         if int(self._lengths.max()) >= PAYLOAD_MAX or int(self._lengths.sum()) > _BATCH_BYTES_MAX:
@@ -243,7 +270,7 @@ def _binary_array(offsets: npt.NDArray[np.int32], data: npt.NDArray[np.generic])
 
 
 def _cut(data: memoryview, offsets: npt.NDArray[np.int32]) -> list[Frames]:
-    """Pieces of about 64 KiB that end where a row ends."""
+    """Split the encoded rows in `data` into chunks of about 64 KiB at the row boundaries in `offsets`."""
     pieces: list[Frames] = []
     row, rows = 0, len(offsets) - 1
     while row < rows:
@@ -255,7 +282,7 @@ def _cut(data: memoryview, offsets: npt.NDArray[np.int32]) -> list[Frames]:
 
 
 def frame_one_by_one(rows: Iterable[bytes], sequence: int) -> list[Frames]:
-    """Packets of rows of any length."""
+    """Frame row payloads of any length as packets numbered from `sequence`, in chunks of about 64 KiB."""
     pieces: list[Frames] = []
     data = bytearray()
     packets = 0
@@ -282,11 +309,14 @@ def _joined(payloads: Sequence[bytes], sequence: int) -> Frames:
 _VERY_FEW_ROWS: Final = 32
 _SHORT_BYTES: Final = 251
 _LENGTHS: Final = [bytes([length]) for length in range(_SHORT_BYTES)]
-"""Of cells whose length takes one byte. MySQL manual: Protocol::LengthEncodedInteger."""
+"""The one-byte prefix for each value length below 251 (Protocol::LengthEncodedInteger)."""
 
 
 def encode_text_rows(batch: pa.RecordBatch, types: Sequence[SqlType], sequence: int) -> list[Frames]:
-    """All rows of ``batch`` as packets, in one pass over its columns where the cells allow."""
+    """Encode the rows of `batch` as text protocol packets, numbered from `sequence`.
+
+    Large batches are encoded with one vectorized pass per column, unless their values are too long.
+    """
     columns = list(zip(batch.columns, types, strict=True))
     if batch.num_rows <= _VERY_FEW_ROWS:
         return frame_one_by_one(_text_rows([few_texts(*column) for column in columns]), sequence)
@@ -301,12 +331,12 @@ def encode_text_rows(batch: pa.RecordBatch, types: Sequence[SqlType], sequence: 
 
 
 def _text_rows(columns: Sequence[Sequence[bytes | None]]) -> Iterator[bytes]:
-    """Payloads of rows from the texts of their columns."""
+    """Return the payload of each text protocol row, given the values column by column."""
     return map(b"".join, zip(*map(_text_cells, columns), strict=True))
 
 
 def _text_cells(texts: Sequence[bytes | None]) -> list[bytes]:
-    """With their lengths."""
+    """Return each value with its length prefix, or the NULL marker for None."""
     return [
         TEXT_NULL
         if text is None
@@ -319,7 +349,7 @@ def _text_cells(texts: Sequence[bytes | None]) -> list[bytes]:
 
 # Rows of the binary protocol, for prepared statements (MySQL manual: Binary Protocol Resultset Row).
 #
-# A row is a NUL, a bitmap of the NULL columns (two bits spare), then the values that are not NULL.
+# A row consists of a zero byte, a NULL bitmap whose first two bits are unused, and the non-NULL values.
 
 Bytes = npt.NDArray[np.uint8]
 
@@ -331,7 +361,10 @@ _DAY_US: Final = 86_400 * _SECOND_US
 
 
 def encode_binary_rows(batch: pa.RecordBatch, types: Sequence[SqlType], sequence: int) -> list[Frames]:
-    """All rows of ``batch`` as packets, in one pass over its columns where the cells allow."""
+    """Encode the rows of `batch` as binary protocol packets, numbered from `sequence`.
+
+    Large batches are encoded with one vectorized pass per column, unless their values are too long.
+    """
     columns = [_normal(column, sql_type) for column, sql_type in zip(batch.columns, types, strict=True)]
     heads = _heads(columns, batch.num_rows)
     if batch.num_rows > FEW_ROWS:
@@ -345,12 +378,12 @@ def encode_binary_rows(batch: pa.RecordBatch, types: Sequence[SqlType], sequence
 
 
 def _normal(column: pa.Array, sql_type: SqlType) -> pa.Array:
-    """The column as it is packed: numbers, dates and times stay, all else becomes its text."""
+    """Prepare a column for the binary protocol. Types without a binary encoding are converted to text."""
     kind = sql_type.kind
     if kind is Kind.NULL:
         return pa.nulls(len(column), pa.binary())
     if kind is Kind.DOUBLE:
-        # MySQL has neither NaN nor infinity.
+        # MySQL has neither NaN nor infinity, so send them as NULL.
         return pc.if_else(pc.is_finite(column), column, pa.scalar(None, pa.float64()))
     if kind is Kind.BOOL:
         return column.cast(pa.int8())
@@ -395,7 +428,11 @@ def _values(column: pa.Array) -> npt.NDArray[Any]:
 
 
 def _instants(column: pa.Array, present: npt.NDArray[np.bool_]) -> tuple[Bytes, Lengths]:
-    """Length byte, year (2), month, day, hour, minute, second, microseconds (4): trailing zeros left out."""
+    """Encode dates or datetimes for the binary protocol. Return a byte matrix and each row's used length.
+
+    The layout is a length byte, year (2 bytes), month, day, hour, minute, second and microseconds (4 bytes).
+    The time or the microseconds are omitted if they are zero.
+    """
     if pa.types.is_date(column.type):
         days, of_day = _values(column.cast(pa.date32()).cast(pa.int32())).astype(np.int64), None
     else:
@@ -418,7 +455,11 @@ def _instants(column: pa.Array, present: npt.NDArray[np.bool_]) -> tuple[Bytes, 
 
 
 def _times(column: pa.Array, present: npt.NDArray[np.bool_]) -> tuple[Bytes, Lengths]:
-    """Length byte, sign, days (4), hour, minute, second, microseconds (4): trailing zeros left out."""
+    """Encode TIME values for the binary protocol. Return a byte matrix and each row's used length.
+
+    The layout is a length byte, sign, days (4 bytes), hour, minute, second and microseconds (4 bytes). Zero
+    microseconds are omitted, and a zero time has only the length byte.
+    """
     us = _values(column)
     size = np.abs(us)
     packed = np.zeros(len(column), _TIME)
@@ -478,41 +519,43 @@ def _instant(whole: bytes, microsecond: int) -> bytes:
     return b"\x07" + whole if any(whole[4:]) else b"\x04" + whole[:4]
 
 
-# Replies: the packets that answer a command.
+# Complete responses to commands.
 
 CURSOR_EXISTS: Final = int(ServerStatus.SERVER_STATUS_CURSOR_EXISTS)
 LAST_ROW_SENT: Final = int(ServerStatus.SERVER_STATUS_LAST_ROW_SENT)
 _MANNERS_MAX: Final = 4
-"""In so many manners a reply is kept: protocols and capabilities of clients."""
+"""The maximum number of encodings (by protocol and client capabilities) cached for one result."""
 _AUTOCOMMIT: Final = int(ServerStatus.SERVER_STATUS_AUTOCOMMIT)
 
 _SLICE_ROWS_MAX: Final = 16_384
 _SLICE_BYTES: Final = 4 << 20
 _INLINE_BYTES_MAX: Final = 64 * 1024
-"""Smaller slices are encoded on the loop: a thread would cost more than the work."""
+"""The size, in bytes, up to which rows are encoded on the event loop, as a thread would cost more."""
 
-# Not the loop's own executor: queries that wait there for their rows to be taken would leave no thread to
-# encode them.
+# Use a dedicated pool. Queries block threads of the loop's default executor until their rows are consumed,
+# which could leave no thread there to encode those rows.
 _ENCODERS: Final = ThreadPoolExecutor(max_workers=2, thread_name_prefix="sql-encode")
 
 
 class Replies:
-    """Writes replies in the manner that the client's capabilities ask for."""
+    """A writer of response packets in the format that the client's capabilities require."""
 
     def __init__(self, stream: PacketStream, capabilities: Capabilities, session: SessionView) -> None:
         self._stream = stream
         self._capabilities = capabilities
         self._session = session
         self._eof_deprecated = bool(capabilities & Capabilities.CLIENT_DEPRECATE_EOF)
-        # MariaDB's connector library does not know the type; MariaDB servers send JSON as text too.
         self._head: tuple[Sequence[ResultColumn], tuple[int, int], Frames] | None = None
+        # libmariadb does not know the JSON type. MariaDB servers also send JSON as text.
         self._json_as_text = session.attributes.get("_client_name") == "libmariadb"
 
     def ok(self, *, warnings: int = 0) -> None:
         self._stream.put(ok_packet(self._capabilities, self._status(), warnings=warnings))
 
     def end(self, *, warnings: int = 0, status: int = 0) -> None:
-        """The packet behind the last row or definition."""
+        """Write the packet that follows the last row or column definition: EOF, or OK if EOF is
+        deprecated.
+        """
         status |= self._status()
         if self._eof_deprecated:
             self._stream.put(ok_packet(self._capabilities, status, warnings=warnings, as_eof=True))
@@ -523,28 +566,36 @@ class Replies:
         self._stream.put(error_packet(error))
 
     def raw(self, payload: bytes) -> None:
+        """Write `payload` as a packet without further encoding."""
         self._stream.put(payload)
 
     def definitions(self, columns: Sequence[ResultColumn]) -> None:
-        """Definitions and, for clients that expect it, the EOF behind them; nothing when there are none."""
+        """Write column definitions, followed by EOF if the client expects it.
+
+        Write nothing if there are none.
+        """
         if columns:
             self._stream.put_frames(_joined(self._definitions(columns), self._stream.sequence))
 
     def listed_definitions(self, columns: Sequence[ResultColumn]) -> None:
-        """For COM_FIELD_LIST: each with a default value, which is NULL, in a packet of its own."""
+        """Write the response to COM_FIELD_LIST: one definition packet per column, with NULL as its
+        default.
+        """
         for column in columns:
             self._stream.put(column_definition(column, json_as_text=self._json_as_text) + b"\xfb")
         self.end()
 
     def open_cursor(self, columns: Sequence[ResultColumn]) -> None:
-        """Columns of a result whose rows are fetched later."""
+        """Write the column definitions of a result whose rows the client will fetch later through a
+        cursor.
+        """
         self._stream.put(column_count(len(columns)))
         for definition in self._defined(columns):
             self._stream.put(definition)
         self.end(status=CURSOR_EXISTS)
 
     def brief_result(self, result: BriefResult) -> None:
-        """A whole result of the text protocol."""
+        """Write a small, fully computed result set in the text protocol."""
         columns = result.columns
         head = self._framed_definitions(columns)
         texts = [value_texts(cells, column.type) for cells, column in zip(result.cells, columns, strict=True)]
@@ -556,12 +607,16 @@ class Replies:
         self.end()
 
     async def result(self, result: Result, encode: RowEncoder) -> None:
-        """A whole result; the last packets stay in the stream's buffer.
+        """Write a complete result. The last packets stay in the stream's buffer until the caller flushes it.
 
-        The first batch is awaited before the columns are sent, so that a query that fails early is a plain
-        error, and a small result is one write.
+        The first batch is awaited before the column definitions are written. A query that fails early
+        therefore produces only an error, and a small result takes a single write.
 
-        :raises SqlError: what the query raised; an ERR packet may follow whatever was written.
+        Args:
+            encode: The row encoder for the text or binary protocol.
+
+        Raises:
+            SqlError: If the query fails. An ERR packet may safely follow the packets already written.
         """
         if isinstance(result, Ok):
             self.ok(warnings=result.warnings)
@@ -573,11 +628,13 @@ class Replies:
                 await self._rows_of(result, encode)
 
     async def _repeated(self, result: ResultSet, packets: Packets, encode: RowEncoder) -> None:
-        """A result that is given more than once: the bytes that it was written as before, if it was."""
+        """Write a cached result, reusing its encoded bytes in `packets` or saving them there for next
+        time.
+        """
         manner = (encode, self._capabilities, self._json_as_text, self._status())
         known = packets.get(manner)
         if known is not None:
-            # Whoever counts rows on their way counts these too.
+            # Consume the batches anyway, so that the wrappers that count rows still see them.
             async for _ in result.batches:
                 continue
             self._stream.put_frames(Frames(*known))
@@ -594,11 +651,11 @@ class Replies:
         while batch is not None:
             await self.rows(batch, types, encode)
             batch = await anext(result.batches, None)
-        # Nothing is awaited from here on: a KILL that came now would put its error behind the end.
+        # Do not await after this point, or a KILL could append its error after the end of the result.
         self.end(warnings=result.warnings.count)
 
     async def rows(self, batch: pa.RecordBatch, types: Sequence[SqlType], encode: RowEncoder) -> None:
-        """The rows of one batch, in slices of bounded size; waits while the client does not read."""
+        """Encode and write the rows of `batch` in bounded slices, waiting while the client is not reading."""
         for piece, piece_bytes in _slices(batch):
             if piece_bytes <= _INLINE_BYTES_MAX:
                 encoded = encode(piece, types, self._stream.sequence)
@@ -614,12 +671,15 @@ class Replies:
         return [column_definition(column, json_as_text=self._json_as_text) for column in columns]
 
     def _definitions(self, columns: Sequence[ResultColumn]) -> list[bytes]:
-        """With the EOF behind them, for clients that expect it."""
+        """Return the column definition payloads, followed by EOF if the client expects it."""
         end = [] if self._eof_deprecated else [eof_packet(self._capabilities, self._status())]
         return [*self._defined(columns), *end]
 
     def _framed_definitions(self, columns: Sequence[ResultColumn]) -> Frames:
-        """All packets before the rows of a reply. Dashboards ask for the same columns again."""
+        """Return the packets that precede the rows of a result set.
+
+        The most recent value is cached, because dashboards request the same columns repeatedly.
+        """
         status, sequence = self._status(), self._stream.sequence
         known = self._head
         if known is None or known[0] != columns or known[1] != (status, sequence):
@@ -633,17 +693,17 @@ class Replies:
 
 @asynccontextmanager
 async def closing_batches(result: ResultSet) -> AsyncIterator[None]:
-    """Closes the iterator of batches, which cancels the query, however the block ends."""
+    """Close the batch iterator of `result` when the `with` block exits, which cancels a running query."""
     try:
         yield
     finally:
-        close = getattr(result.batches, "aclose", None)  # not every async iterator has one
+        close = getattr(result.batches, "aclose", None)  # Not every async iterator has `aclose`.
         if close is not None:
             await close()
 
 
 def _slices(batch: pa.RecordBatch) -> Iterator[tuple[pa.RecordBatch, int]]:
-    """Parts of bounded size, and about how many bytes each has."""
+    """Yield slices of `batch` with a bounded size, each with its approximate size in bytes."""
     rows, total_bytes = batch.num_rows, size_bytes(batch)
     if rows <= _SLICE_ROWS_MAX and total_bytes <= _SLICE_BYTES:
         yield batch, total_bytes

@@ -1,4 +1,4 @@
-"""Accepts MySQL clients, bounds how many there are, and says goodbye to them."""
+"""Accepts MySQL connections, enforces the connection limit and shuts connections down gracefully."""
 
 from __future__ import annotations
 
@@ -27,7 +27,14 @@ _LOOPBACK: Final = ("127.0.0.1", "::1", "::ffff:127.0.0.1")
 
 
 class WireServer:
-    """``connections`` is made by the caller when the front end needs it too (SHOW PROCESSLIST, KILL)."""
+    """A TCP server for the MySQL protocol.
+
+    Args:
+        front: The front end that executes statements.
+        users: The function that looks up a user by name, or None to disable authentication.
+        connections: The registry to use. Pass one if the front end needs it too, for SHOW PROCESSLIST and
+            KILL.
+    """
 
     def __init__(
         self,
@@ -44,10 +51,14 @@ class WireServer:
         self._accepting: list[asyncio.Task[None]] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._dropped: set[Connection] = set()
-        """Strangers that are on their way out."""
+        """Unauthenticated connections that were aborted to free a slot but have not closed yet."""
 
     async def start(self, host: str, port: int) -> int:
-        """Listen; the port, which the system chose when ``port`` is 0. :raises OSError: it cannot be had."""
+        """Start listening and return the bound port. If `port` is 0, the operating system chooses one.
+
+        Raises:
+            OSError: If the address cannot be bound.
+        """
         self._listeners = listening_sockets(host, port)
         self._accepting = [asyncio.create_task(self._accept(listener)) for listener in self._listeners]
         bound_port = int(self._listeners[0].getsockname()[1])
@@ -55,7 +66,11 @@ class WireServer:
         return bound_port
 
     async def stop(self, grace_s: float) -> None:
-        """Accept nobody, tell the idle (1053), give running commands ``grace_s``, then end them too."""
+        """Stop accepting connections and close the existing ones.
+
+        Idle clients receive error 1053 immediately. Running commands have `grace_s` seconds to finish before
+        they are canceled.
+        """
         for accepting in self._accepting:
             accepting.cancel()
         await asyncio.gather(*self._accepting, return_exceptions=True)
@@ -86,7 +101,7 @@ class WireServer:
             try:
                 accepted, address = await loop.sock_accept(listener)
             except OSError as error:
-                # Out of file descriptors, or the client left before it was accepted.
+                # The process is out of file descriptors, or the client disconnected before it was accepted.
                 log.warning("accept_failed", error=type(error).__name__, errno=error.errno)
                 await asyncio.sleep(_ACCEPT_PAUSE_S)
                 continue
@@ -117,7 +132,10 @@ class WireServer:
         task.add_done_callback(self._tasks.discard)
 
     def _dropped_stranger(self) -> bool:
-        """Drop the oldest unauthenticated connection of the address that has the most, if there is one."""
+        """Abort the oldest unauthenticated connection from the address that has the most of them.
+
+        Return False if there is no such connection.
+        """
         strangers = [
             one
             for one in self.connections

@@ -1,4 +1,4 @@
-"""A connection as packets: exact reads with limits, writes with back-pressure."""
+"""Packet-level I/O for a client connection, with size-limited reads and backpressure on writes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from z4sql.sql.wire.packets import PAYLOAD_MAX, Frames, frame
 
 @dataclass(slots=True, frozen=True)
 class WireSettings:
-    """Times in seconds, sizes in bytes. ``tls`` None: TLS is not offered."""
+    """The settings of the MySQL protocol server. Durations are in seconds.
+
+    If `tls` is None, the server does not offer TLS.
+    """
 
     server_version: str = str(VARIABLES["version"].default)
     tls: ssl.SSLContext | None = None
@@ -25,17 +28,17 @@ class WireSettings:
     """Whether TLS is required for connections that do not come from a loopback address."""
     connections_max: int = 512
     connections_per_user_max: int = 0
-    """0: no limit."""
+    """The maximum number of connections per user, or 0 for no limit."""
     login_timeout_s: float = 10.0
     failed_login_pause_s: float = FIRST_DELAY_S
     """Delay of the next attempt for the same user and address after a first failed login."""
     read_timeout_s: float = 30.0
-    """Within a packet that has begun."""
+    """The timeout, in seconds, for reading the rest of a packet after its header has arrived."""
     write_timeout_s: float = 600.0
-    """How long a client may leave a full buffer unread."""
+    """The time, in seconds, that a client may leave a full send buffer unread before it is disconnected."""
     linger_s: float = 0.5
     prepared_statements_max: int = 1024
-    """Of one connection."""
+    """The maximum number of prepared statements per connection."""
 
     def requires_tls(self, host: str) -> bool:
         """Return True if a client must use TLS. ``host`` is its IP address, or ``localhost``."""
@@ -50,18 +53,18 @@ _LINGER_BYTES_MAX: Final = 64 << 20
 
 
 class PacketTooLarge(SqlError):
-    """The connection closes after it: the rest of the packet was not read."""
+    """The error (1153) for an oversized packet. The connection must close, as the payload was not read."""
 
     code, state = 1153, "08S01"
     text = "Got a packet bigger than 'max_allowed_packet' bytes"
 
 
 class ClientLost(Exception):
-    """The client left, stalled or does not read: there is nobody to tell."""
+    """The client has disconnected, stalled or stopped reading, so no error can be sent to it."""
 
 
 class WatchedProtocol(asyncio.StreamReaderProtocol):
-    """Tells at once when the client is gone, also while bytes of it wait to be read."""
+    """A stream protocol that calls `on_gone` as soon as the client disconnects, even with unread data."""
 
     def __init__(self, reader: asyncio.StreamReader, on_gone: Callable[[], None]) -> None:
         super().__init__(reader)
@@ -77,7 +80,12 @@ class WatchedProtocol(asyncio.StreamReaderProtocol):
 
 
 class PacketStream:
-    """``sequence`` is the number of the next packet in either direction; a command starts again at 0."""
+    """A buffered stream of MySQL packets over one client connection.
+
+    Attributes:
+        sequence: The sequence number of the next packet in either direction. It restarts at 0 for each
+            command.
+    """
 
     def __init__(
         self,
@@ -98,12 +106,13 @@ class PacketStream:
         writer.transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
 
     async def read(self, bytes_max: int, idle_timeout_s: float | None = None) -> bytes:
-        """The next payload, joined from its packets.
+        """Read and return the next payload, reassembling it if it spans several packets.
 
-        :raises TimeoutError: nothing came for ``idle_timeout_s``.
-        :raises PacketTooLarge: before the packet that exceeds ``bytes_max`` is read.
-        :raises SqlError: (1156) the client lost count.
-        :raises ClientLost:
+        Raises:
+            TimeoutError: If no packet arrives within `idle_timeout_s` seconds.
+            PacketTooLarge: If the payload would exceed `bytes_max`. The oversized packet is not read.
+            SqlError: If a packet has the wrong sequence number (1156).
+            ClientLost: If the client disconnects, or stalls in the middle of a packet.
         """
         async with asyncio.timeout(idle_timeout_s):
             header = await self._exactly(4)
@@ -138,23 +147,25 @@ class PacketStream:
 
     @property
     def reply(self) -> bytes | None:
-        """All that was put since the last read, framed; None when a part of it is sent already."""
+        """The framed bytes written since the last read, or None if some of them have already been sent."""
         return None if self._sent else bytes(self._buffer)
 
     def put(self, payload: bytes) -> None:
-        """Frame a payload into the buffer."""
+        """Frame `payload` as one or more packets, and append them to the write buffer."""
         self.put_frames(frame(payload, self.sequence))
 
     def put_frames(self, frames: Frames) -> None:
+        """Append already framed packets to the write buffer, and advance the sequence number."""
         self._buffer += frames.data
         self.sequence = self.sequence + frames.packets & 0xFF
 
     async def write_frames(self, frames: Frames) -> None:
-        """Send packets framed elsewhere; waits while the client does not read.
+        """Write already framed packets, waiting if the buffer is full and the client is not reading.
 
-        Cancelling it leaves the stream in step: what was begun is written whole.
+        This is safe to cancel, because a packet is never written partially.
 
-        :raises ClientLost: it is gone or does not read.
+        Raises:
+            ClientLost: If the client has disconnected or does not read within the write timeout.
         """
         if len(self._buffer) + len(frames.data) < WRITE_BUFFER_BYTES:
             self.put_frames(frames)
@@ -165,15 +176,19 @@ class PacketStream:
         await self._drain()
 
     def release_soon(self) -> None:
-        """Send what is buffered in a moment, unless more comes first: rows do not wait for a slow query."""
+        """Schedule the buffered data to be sent after a short delay, unless it is sent before then.
+
+        This keeps finished rows from waiting for the rest of a slow query.
+        """
         if self._buffer and self._release_timer is None:
             loop = asyncio.get_running_loop()
             self._release_timer = loop.call_later(_RELEASE_DELAY_S, self._release)
 
     async def flush(self) -> None:
-        """Send all that is buffered.
+        """Send all buffered data, waiting if the client is not reading.
 
-        :raises ClientLost: it is gone or does not read.
+        Raises:
+            ClientLost: If the client has disconnected or does not read within the write timeout.
         """
         self._release()
         await self._drain()
@@ -191,7 +206,7 @@ class PacketStream:
             self._release_timer = None
 
     async def _drain(self) -> None:
-        await asyncio.sleep(0)  # a client that keeps up must not keep the loop from others
+        await asyncio.sleep(0)  # Yield to the event loop, so that a fast client cannot starve the others.
         try:
             async with asyncio.timeout(self._write_timeout_s):
                 await self._writer.drain()
@@ -199,7 +214,11 @@ class PacketStream:
             raise ClientLost from error
 
     async def linger(self, timeout_s: float) -> None:
-        """Throw away what the client still sends, so that closing does not destroy the error sent before."""
+        """Half-close the connection and discard incoming data for up to `timeout_s` seconds.
+
+        Closing a socket with unread data resets the connection, which could destroy an error that was just
+        sent.
+        """
         discarded = 0
         try:
             if self._writer.can_write_eof():
@@ -211,15 +230,17 @@ class PacketStream:
             return
 
     def say_last(self, payload: bytes) -> None:
-        """Send one packet to a client that waits for nothing, and close."""
+        """Send a final, unsolicited packet to an idle client, and close the connection."""
         if not self._writer.is_closing():
             self._writer.write(frame(payload, 0).data)
             self._writer.close()
 
     def close(self) -> None:
+        """Close the connection. Data in this stream's buffer that was not flushed is not sent."""
         self._stop_timer()
         self._writer.close()
 
     def abort(self) -> None:
+        """Close the connection immediately, discarding all unsent data."""
         self._stop_timer()
         self._writer.transport.abort()

@@ -496,9 +496,7 @@ class FollowerCopy:
             self._dispose_later(self._release(generation))
 
     def _dispose_later(self, unused: _Generation | None) -> None:
-        """Close and delete an unused copy in a worker thread, because closing flushes and would block
-        queries.
-        """
+        """Dispose of an unused copy in a worker thread, so that its flush does not block queries."""
         if unused is not None:
             disposal = asyncio.get_running_loop().run_in_executor(None, self._dispose, unused)
             self._disposals.add(disposal)

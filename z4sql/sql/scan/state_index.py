@@ -78,9 +78,7 @@ class StateIndex:
         self.due_within_us = NEVER
         """The initial search radius for waiting tasks, in microseconds, estimated by the previous query."""
         self._reach_us = 0
-        """The maximum shift, in microseconds, of a first attempt from `deliver_at` due to clock
-        adjustments.
-        """
+        """How far clock adjustments can shift a first attempt from `deliver_at`, in microseconds."""
         self.is_cut = False
         """Whether the index is incomplete because older tasks were evicted to limit its size."""
 

@@ -157,9 +157,7 @@ class TaskSource:
         return (min(found), max(found)) if found else None
 
     def any_moved(self, request: ScanRequest) -> bool:
-        """Return True if any requested namespace has a rescheduled task, whose key no longer matches its
-        ID.
-        """
+        """Return True if a requested namespace has a rescheduled task, whose key and ID disagree."""
         for namespace in dict.fromkeys(one.namespace for one in request.ranges):
             part = MOVED + namespace_part(namespace.encode())
             keys = self._store.keys(part, part + b"\xff" * 17)

@@ -638,9 +638,7 @@ def shown_plan(steps: Sequence[tuple[str, str]], asked: PlanFormat) -> ResultSet
 
 
 def _classic(steps: Sequence[tuple[str, str]]) -> list[tuple[object, ...]]:
-    """Return the rows of a traditional EXPLAIN: one per scanned or filtered table, then one per other
-    step.
-    """
+    """Return traditional EXPLAIN rows: one per scanned or filtered table, then one per other step."""
     tables: dict[str, list[str]] = {}
     others: list[str] = []
     for step, detail in steps:

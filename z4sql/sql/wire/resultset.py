@@ -232,9 +232,7 @@ class Parts:
         return True
 
     def add_fixed(self, cells: npt.NDArray[np.uint8], lengths: Lengths) -> None:
-        """Append a column from a byte matrix, using the first ``lengths[row]`` bytes of each row of
-        `cells`.
-        """
+        """Append a column that consists of the first ``lengths[row]`` bytes of each row of `cells`."""
         width = cells.shape[1]
         shown = cells[np.arange(width) < lengths[:, None]]
         offsets = np.zeros(self._rows + 1, np.int32)
@@ -553,9 +551,7 @@ class Replies:
         self._stream.put(ok_packet(self._capabilities, self._status(), warnings=warnings))
 
     def end(self, *, warnings: int = 0, status: int = 0) -> None:
-        """Write the packet that follows the last row or column definition: EOF, or OK if EOF is
-        deprecated.
-        """
+        """Write the EOF packet that follows rows or definitions, or OK if EOF is deprecated."""
         status |= self._status()
         if self._eof_deprecated:
             self._stream.put(ok_packet(self._capabilities, status, warnings=warnings, as_eof=True))
@@ -578,17 +574,13 @@ class Replies:
             self._stream.put_frames(_joined(self._definitions(columns), self._stream.sequence))
 
     def listed_definitions(self, columns: Sequence[ResultColumn]) -> None:
-        """Write the response to COM_FIELD_LIST: one definition packet per column, with NULL as its
-        default.
-        """
+        """Write the COM_FIELD_LIST response: one definition per column, with a NULL default."""
         for column in columns:
             self._stream.put(column_definition(column, json_as_text=self._json_as_text) + b"\xfb")
         self.end()
 
     def open_cursor(self, columns: Sequence[ResultColumn]) -> None:
-        """Write the column definitions of a result whose rows the client will fetch later through a
-        cursor.
-        """
+        """Write the column definitions of a result whose rows will be fetched through a cursor."""
         self._stream.put(column_count(len(columns)))
         for definition in self._defined(columns):
             self._stream.put(definition)
@@ -628,9 +620,7 @@ class Replies:
                 await self._rows_of(result, encode)
 
     async def _repeated(self, result: ResultSet, packets: Packets, encode: RowEncoder) -> None:
-        """Write a cached result, reusing its encoded bytes in `packets` or saving them there for next
-        time.
-        """
+        """Write a cached result, reusing its encoded bytes from `packets` or saving them there."""
         manner = (encode, self._capabilities, self._json_as_text, self._status())
         known = packets.get(manner)
         if known is not None:

@@ -1,4 +1,7 @@
-"""Lets a host join that asks the leader: as a new member, or in the place of the replica that it has lost."""
+"""Handles join requests on the leader.
+
+A host joins either as a new member or as the replacement for a replica whose data it has lost.
+"""
 
 from __future__ import annotations
 
@@ -17,30 +20,34 @@ from raftcore.transport.grpc_transport import Reminders
 log = structlog.get_logger()
 
 _ANSWER_S = 5.0
-"""How long a host waits for the first word; what goes on longer goes on without it."""
+"""How long a join request waits for its result, in seconds. Admission then continues in the background."""
 _PROBE_S = 2.0
 _STANDSTILL_S = 60.0
-"""A newcomer that gets no nearer for so long is given up, until it asks again."""
+"""The seconds without progress after which an admission is abandoned. The host may then retry."""
 _AT_ONCE_MAX = 16
 _NAMESAKES_MAX = 1_000
 
 
 class HostAdmission:
-    """Each host that asks has one task, however often it asks."""
+    """The leader's handler of join requests. Repeated requests from one process share one asyncio task."""
 
     def __init__(self, context: HostContext, members: Members) -> None:
         self._context = context
         self._members = members
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        """By the process that asks."""
+        """The admissions in progress, by the process ID in the request."""
         self._namesakes: set[str] = set()
-        """Processes that asked to be a member that answered."""
+        """The process IDs of hosts that requested the name of a member that was still responding."""
         self._reminders = Reminders()
 
     async def requested(self, request: JoinRequest) -> None:
-        """Make the host that asks a voter, or a listener; that may still go on when this returns.
+        """Add the requesting host to the cluster as a voter or a learner.
 
-        :raises PeerRefused: saying why not, or why not now.
+        This method waits at most `_ANSWER_S` seconds. The admission may still be in progress when it returns.
+
+        Raises:
+            PeerRefused: If the request is not authenticated, too many hosts are joining, or the admission
+                fails. The message gives the reason.
         """
         proofs = [request.signed(secret).proof for secret in self._context.config.secrets()]
         if not any(hmac.compare_digest(proof, request.proof) for proof in proofs):
@@ -59,26 +66,30 @@ class HostAdmission:
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
-            # Retrieved here: perhaps nobody awaits the task any more, and asyncio would log that.
+            # Retrieve the exception. The task may have no waiter left, and asyncio would log that.
             task.exception()
         self._tasks = {process: other for process, other in self._tasks.items() if other is not task}
 
     async def stop(self) -> None:
-        """Leave newcomers as they are: they ask the next leader."""
+        """Cancel all admissions in progress. The joining hosts will retry with the next leader."""
         tasks = list(self._tasks.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _admit(self, request: JoinRequest) -> None:
-        """:raises RaftError: the host was not let in."""
+        """Add or promote the requesting host, after removing a lost replica with the same name.
+
+        Raises:
+            RaftError: If the host was not admitted.
+        """
         members, name = self._members, request.name
         try:
             former = self._member(name)
             found = await self._check_reached(request)
             if former is not None and former.id != request.node:
                 await self._check_gone(former, request, found)
-                # It holds nothing of what it promised as that replica, and must never vote as it again.
+                # The host has lost that replica's votes and log, so it must never vote with that ID again.
                 await members.remove(name, _STANDSTILL_S)
                 former = None
             enough_vote = self._context.policy.has_enough_voters()
@@ -93,14 +104,22 @@ class HostAdmission:
             raise
 
     def _member(self, name: str) -> Member | None:
-        """:raises NotLeader: ask another one."""
+        """Return the member with the given name, or None if there is none.
+
+        Raises:
+            NotLeader: If this host is not the leader.
+        """
         status = self._context.status()
         if status is None or status.leader != status.node:
             raise NotLeader
         return next((member for member in status.membership.members if member.name == name), None)
 
     async def _check_reached(self, request: JoinRequest) -> HostInfo:
-        """Who asks. :raises MembershipError: the members would not find the host where it says that it is."""
+        """Verify that the requesting host is reachable at its advertised address, and return its info.
+
+        Raises:
+            MembershipError: If the address is unreachable, or a different process responds there.
+        """
         try:
             found = await self._context.transport.hello(request.address, _PROBE_S)
         except (Unreachable, PeerRefused) as error:
@@ -113,11 +132,15 @@ class HostAdmission:
         return found
 
     async def _check_gone(self, former: Member, request: JoinRequest, found: HostInfo) -> None:
-        """:raises MembershipError: the member that has this name is still there."""
+        """Verify that the member ``former``, whose name the requesting host uses, is no longer running.
+
+        Raises:
+            MembershipError: If the member is still responding at another address, or may only be restarting.
+        """
         if former.address == request.address:
             return
         is_heard = self._members.hears(former.id)
-        # The member may have led: then only the host itself knows that it asked.
+        # If that member was the leader then, only the requesting host knows of the earlier name conflict.
         asked_before = found.has_namesake or request.process in self._namesakes
         if is_heard and await self._answers(former, request):
             if len(self._namesakes) >= _NAMESAKES_MAX:
@@ -131,7 +154,11 @@ class HostAdmission:
             )
 
     async def _answers(self, member: Member, request: JoinRequest) -> bool:
-        """Whether it does now: who was heard of late may have died since, and who asks be where it was."""
+        """Return True if ``member`` responds at its address now.
+
+        Recent contact is not enough. The member may have died since, and the requesting host may have taken
+        over its address.
+        """
         try:
             found = await self._context.transport.hello(member.address, _PROBE_S)
         except (Unreachable, PeerRefused):

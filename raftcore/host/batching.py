@@ -1,8 +1,8 @@
-"""Batching: how long a command waits for others, so that they share one entry and one round of replication.
+"""Delays commands briefly so that they share one log entry and one round of replication.
 
 A round costs every member about the same whether it carries one command or hundreds. An idle leader should
-start it at once. A busy one loses nothing by waiting, because it has other calls to work on meanwhile; but
-nobody waits for callers that are all there.
+start a round immediately. A busy leader loses nothing by waiting, because it has other calls to process in
+the meantime. The wait ends early once all active callers have submitted a command.
 """
 
 from __future__ import annotations
@@ -19,19 +19,27 @@ from raftcore.replica import Done
 DELAY_S_MAX: Final = 0.01
 SAMPLE_S: Final = 0.05
 IDLE_SHARE: Final = 0.3
-"""Below this share of a processor nothing waits. A lone caller in a loop stays below it."""
+"""The CPU utilization (0 to 1) below which commands are not delayed. A single caller stays below it."""
 BUSY_SHARE: Final = 0.6
-"""From this share on commands wait for `DELAY_S_MAX`."""
+"""The CPU utilization (0 to 1) at and above which commands are delayed by `DELAY_S_MAX`."""
 DELAY_S_MIN: Final = 0.001
-"""A delay shorter than this is none: a timer costs more than it saves."""
+"""The shortest delay, in seconds.
+
+A shorter one becomes zero, because the timer would cost more than it saves.
+"""
 PIPELINED_FACTOR: Final = 3
-"""Who sends on without waiting for answers loses nothing by a longer wait, and rounds get fewer."""
+"""The delay multiplier for pipelined senders.
+
+They do not wait for responses, so a longer delay costs them nothing and saves rounds.
+"""
 
 
 class BatchDelay:
-    """The delay that suits how busy this thread is: the share of the time that it spends on a processor.
+    """A batching delay that grows with the CPU utilization of the current thread.
 
-    Both clocks are in seconds and never run backwards.
+    Args:
+        now_s: Returns the monotonic time, in seconds.
+        processor_s: Returns the CPU time of the thread, in seconds. It must never decrease.
     """
 
     __slots__ = ("_delay_s", "_now_s", "_processor_s", "_sampled")
@@ -47,7 +55,7 @@ class BatchDelay:
         self._delay_s = 0.0
 
     def wait_s(self) -> float:
-        """How long the first command of a batch waits for others; 0.0: not at all."""
+        """Return how long the first command of a batch should wait for others, in seconds (0 for no wait)."""
         now_s = self._now_s()
         sampled_s, sampled_processor_s = self._sampled
         if now_s - sampled_s >= SAMPLE_S:
@@ -59,10 +67,16 @@ class BatchDelay:
 
 
 class OpenBatch:
-    """The batch that still takes commands: ``propose`` is called when it is complete.
+    """A timer that decides when a batch of commands is complete and should be proposed.
 
-    That is when its time is over; or earlier, when as many commands are unanswered as ever were lately: then
-    nobody else is to come. Up to half of them may be under way already, so that two batches take turns.
+    The caller stores the commands. It calls `add` for each new command, and `answered` when a command has its
+    result. The batch is complete when its delay expires. It completes earlier if the number of outstanding
+    commands reaches its recent peak, because no more commands are expected then. Up to half of the
+    outstanding commands may belong to earlier batches, so that two batches can alternate.
+
+    Args:
+        propose: Called on the event loop each time a batch is complete.
+        delay: Computes the delay of each batch. By default it depends on the thread's CPU utilization.
     """
 
     def __init__(self, propose: Callable[[], None], delay: BatchDelay | None = None) -> None:
@@ -70,23 +84,28 @@ class OpenBatch:
         self._delay = delay or BatchDelay()
         self._gathered = 0
         self._unanswered = 0
-        """The gathered ones, and those of earlier batches."""
+        """The number of commands without a result, in this batch and in earlier ones."""
         self._most = self._most_before = 0
-        """So many were unanswered at once, in this period and the one before."""
+        """The peak number of outstanding commands in the current sampling period and in the previous one."""
         self._period_from_s = 0.0
         self._wait_s = 0.0
-        """What a command may wait here whose sender waits for it."""
+        """The maximum delay, in seconds, for a command of this batch whose sender waits for the result."""
         self._is_patient = False
-        """All senders so far send on, and the batch waits longer."""
+        """Whether all commands of this batch are pipelined, so that the longer delay applies."""
         self._ending: asyncio.Handle | None = None
 
     @property
     def is_complete(self) -> bool:
-        """It waits for nobody who does not come within this turn of the loop."""
+        """Whether the batch has no delay left, and waits only for the current event loop iteration."""
         return not self._wait_s
 
     def add(self, *, pipelined: bool = False) -> None:
-        """One more command is there. ``pipelined``: its sender sends on before it is answered."""
+        """Count one more command in the batch, and start a new batch if none is open.
+
+        Args:
+            pipelined: Whether the sender submits further commands without waiting for the result. A batch
+                that has only such commands waits `PIPELINED_FACTOR` times as long.
+        """
         self._gathered += 1
         self._unanswered += 1
         self._most = max(self._most, self._unanswered)
@@ -101,11 +120,15 @@ class OpenBatch:
             self._end_in(0.0)
 
     def answered(self, count: int = 1) -> None:
-        """So many of the commands that were added have ended."""
+        """Record that commands counted by `add` have succeeded or failed.
+
+        Args:
+            count: The number of commands that are no longer outstanding.
+        """
         self._unanswered -= count
 
     def end(self) -> None:
-        """The batch is complete."""
+        """Complete the open batch now and call ``propose``. Do nothing if no batch is open."""
         if self._ending is not None:
             self._ending.cancel()
             self._ending = None
@@ -122,7 +145,7 @@ class OpenBatch:
         self._end_in(self._wait_s * (PIPELINED_FACTOR if pipelined else 1))
 
     def _end_in(self, seconds: float) -> None:
-        """0: with this turn of the loop, so that what comes in it shares the batch."""
+        """Schedule the end of the batch. With 0 seconds, it ends after the current event loop iteration."""
         loop = asyncio.get_running_loop()
         if self._ending is not None:
             self._ending.cancel()
@@ -130,7 +153,7 @@ class OpenBatch:
 
 
 class CommandBatcher:
-    """Proposes the commands of one `OpenBatch` together."""
+    """Collects commands and proposes them together when their `OpenBatch` is complete."""
 
     def __init__(
         self, propose: Callable[[bytes, Done, ShardId], None], delay: BatchDelay | None = None
@@ -139,14 +162,15 @@ class CommandBatcher:
         self._batch = OpenBatch(self._propose_all, delay)
         self._waiting: list[tuple[bytes, Done, ShardId]] = []
         self.answered = self._batch.answered
-        """To be called for each command, once its caller waits no longer."""
+        """A callback that must be called once per command, when its caller stops waiting."""
 
     def add(self, command: bytes, done: Done, shard: ShardId) -> None:
-        """``done`` is called exactly once, with `NotAccepted` too."""
+        """Add a command to the batch. ``done`` is called exactly once, even if the error is `NotAccepted`."""
         self._waiting.append((command, done, shard))
         self._batch.add()
         if self._batch.is_complete:
-            self._batch.end()  # the host's turn begins later, and takes what others add until then
+            # The host's next turn runs later, and also includes the commands that are added until then.
+            self._batch.end()
 
     def _propose_all(self) -> None:
         waiting, self._waiting = self._waiting, []

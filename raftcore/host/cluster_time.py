@@ -1,9 +1,12 @@
-"""A monotonic clock that all hosts of a cluster keep together, whatever their wall clocks show.
+"""Maintains cluster time, a monotonic clock that all hosts share regardless of their wall clocks.
 
-Each host counts by a clock that nobody sets. Whoever leads tells the others its count, so that the next
-leader goes on from there; every count is a lower bound of the time that passed, so the largest is right. An
-application stamps its commands with it, and reckons delays and leases by it. What people call the time is the
-count and an offset, which the application replicates: `agree` tells it when most wall clocks were set.
+Each host advances its cluster time with a local monotonic clock. The leader sends its value to the other
+hosts, so that the next leader continues from there. Every host's value is a lower bound of the elapsed time,
+so the largest value is the most accurate. Identifiers in this module call this value ``count``.
+
+An application timestamps its commands with cluster time, and measures delays and leases in it. Wall-clock
+time is cluster time plus an offset, which the application replicates. `agree` computes the change of that
+offset when a majority of the wall clocks have been stepped.
 """
 
 from __future__ import annotations
@@ -15,33 +18,41 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 STEP_US: Final = 50_000
-"""A clock that differs by more was set; by less, it differs as clocks do."""
+"""The clock difference, in microseconds, above which a clock counts as stepped. Less is normal clock skew."""
 _APART_US_MAX: Final = 1_000
-"""Two clocks are read together: what took longer was a busy machine."""
+"""The maximum duration of one sample of both clocks, in microseconds. A longer one was descheduled."""
 _TRIES: Final = 5
 _SLEWED: Final = 10_000
-"""What is made up slowly takes so many times as long: clocks that nobody sets differ by as much."""
+"""Slewing adds 1 microsecond per this many microseconds, which is within the normal drift of clocks."""
 
 
 def passed_us() -> int:
-    """Microseconds since the machine was started, its sleep included."""
+    """Return the microseconds since the machine booted, including time spent suspended."""
     return time.clock_gettime_ns(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) // 1000
 
 
 def wall_clock_us() -> int:
-    """Microseconds since the epoch, as the machine shows them."""
+    """Return the machine's wall-clock time, in microseconds since the Unix epoch."""
     return time.time_ns() // 1000
 
 
 @dataclass(slots=True, frozen=True)
 class HostClocks:
-    """``passed_us`` only goes on, and nobody sets it; ``wall_us`` is what the machine shows."""
+    """The two local clocks from which a host derives cluster time. Tests can replace them.
+
+    Attributes:
+        passed_us: Returns a monotonic time in microseconds. This clock is never stepped.
+        wall_us: Returns the wall-clock time, in microseconds since the Unix epoch.
+    """
 
     passed_us: Callable[[], int] = passed_us
     wall_us: Callable[[], int] = wall_clock_us
 
     def wall_ahead_us(self) -> int:
-        """What the wall clock is ahead of the other; it changes when somebody sets it."""
+        """Return the wall clock minus the monotonic clock, in microseconds.
+
+        The result changes when the wall clock is stepped.
+        """
         readings = []
         for _ in range(_TRIES):
             before_us, wall_us, after_us = self.passed_us(), self.wall_us(), self.passed_us()
@@ -52,19 +63,27 @@ class HostClocks:
 
 
 class ClockAnswer(NamedTuple):
-    """What one host says of the time, as seen from the host that asked. Microseconds."""
+    """One host's clock readings, relative to the cluster time of the host that requested them."""
 
     count_ahead_us: int
-    """At least so much its count is ahead of the asker's."""
+    """A lower bound of the responder's cluster time minus the requester's, in microseconds."""
     clock_ahead_us: int
-    """So much its wall clock is ahead of the asker's count..."""
+    """The responder's wall-clock time minus the requester's cluster time, in microseconds."""
     doubt_us: int = 0
-    """...or up to so much more or less: the answer was on its way."""
+    """The maximum error of ``clock_ahead_us`` in either direction: half the round trip, in microseconds."""
     told: bool = True
-    """A leader has told it the count since it started."""
+    """Whether the responder's cluster time has been synchronized since it started."""
 
     def differs_us(self, clock_us: int) -> int:
-        """What its wall clock is ahead of one that is ahead of the count by ``clock_us``, at least."""
+        """Return how far the responder's wall clock is ahead of a reference clock.
+
+        Args:
+            clock_us: The reference clock minus the requester's cluster time, in microseconds.
+
+        Returns:
+            The difference in microseconds, moved toward zero by the measurement error ``doubt_us``. It is
+            negative if the responder's clock is behind.
+        """
         ahead_us = self.clock_ahead_us - clock_us
         if ahead_us > 0:
             return max(ahead_us - self.doubt_us, 0)
@@ -72,19 +91,33 @@ class ClockAnswer(NamedTuple):
 
 
 class Agreed(NamedTuple):
-    """``count_us`` is to be added to the count, ``offset_us`` to what the clock is ahead of it."""
+    """The corrections that `agree` computes, in microseconds.
+
+    Attributes:
+        count_us: The amount to add to cluster time.
+        offset_us: The amount to add to the offset between cluster time and wall-clock time.
+    """
 
     count_us: int
     offset_us: int
 
 
 def agree(answers: Collection[ClockAnswer], silent: int, offset_us: int) -> Agreed:
-    """What the clocks of all voters come to; ``answers``: the asker's own, too.
+    """Compute corrections to cluster time and to its wall-clock offset from the voters' clocks.
 
-    The middle clock wins, so that a few wrong ones have no say. The ``silent`` count as agreeing with the
-    present clock, which is ahead of the count by ``offset_us``: else two wrong clocks of five would win while
-    two right ones are away. When nobody knows the count, all were stopped: what the middle clock is ahead has
-    passed then.
+    Cluster time advances to the largest value of any voter. The offset follows the median wall clock, so a
+    minority of wrong clocks has no effect. If no voter's cluster time is synchronized, the whole cluster was
+    down. The amount by which the median clock is ahead then counts as elapsed time, as does any amount up to
+    `STEP_US`.
+
+    Args:
+        answers: The clock readings of the voters that responded, including the caller's own.
+        silent: The number of voters that did not respond. They count as agreeing with the current offset.
+            Otherwise two wrong clocks out of five would prevail while two correct ones are unreachable.
+        offset_us: The current offset (wall-clock time minus cluster time), in microseconds.
+
+    Returns:
+        The amounts to add to cluster time and to the offset.
     """
     gained_us = max(0, *(answer.count_ahead_us for answer in answers))
     shown_us = offset_us + gained_us
@@ -97,67 +130,74 @@ def agree(answers: Collection[ClockAnswer], silent: int, offset_us: int) -> Agre
 
 
 class ClusterTime:
-    """The count of one host."""
+    """One host's view of the monotonic cluster time, which is measured in microseconds."""
 
     def __init__(self, clocks: HostClocks) -> None:
         self.clocks = clocks
         self.is_told = False
-        """A leader has told the count since the start; or this host, leading, has found it out."""
+        """Whether the time was synchronized since startup, either from a leader or by this host as leader."""
         self.differing: Mapping[str, int] = {}
-        """Members whose wall clocks differ from the cluster's, as the leader said last, by how much (us)."""
+        """The wall-clock skew (microseconds) of each deviating member, as last reported by the leader."""
         self._base_us = -clocks.passed_us()
         self._owed_us = self._owed_from_us = 0
         self._wall_ahead_us = 0
 
     def count_us(self) -> int:
-        """Microseconds; never runs backwards."""
+        """Return the cluster time, in microseconds. The value never decreases."""
         passed_us = self.clocks.passed_us()
         if not self._owed_us:
             return self._base_us + passed_us
         return self._base_us + passed_us + min(self._owed_us, (passed_us - self._owed_from_us) // _SLEWED)
 
     def ahead_us(self) -> int:
-        """What the count is ahead of this host's own clock; more when it is told that time has passed."""
+        """Return cluster time minus the local monotonic clock, in microseconds.
+
+        The result grows when this host learns that more time has elapsed than it had measured.
+        """
         return self.count_us() - self.clocks.passed_us()
 
     def at_least(self, count_us: int) -> None:
-        """So much is known to have passed."""
+        """Advance cluster time to ``count_us``, unless it is already later."""
         if count_us > self.count_us():
             self._base_us, self._owed_us = count_us - self.clocks.passed_us(), 0
 
     def make_up(self, missed_us: int) -> None:
-        """Count what has passed besides, so slowly that no delay is cut short."""
+        """Add ``missed_us`` to cluster time gradually (slewing), so that no delay is cut short."""
         count_us, passed_us = self.count_us(), self.clocks.passed_us()
         self._base_us, self._owed_us, self._owed_from_us = count_us - passed_us, missed_us, passed_us
 
     def told(self, count_us: int, differing: Mapping[str, int]) -> None:
-        """The leader's count, and who differs."""
+        """Adopt the leader's cluster time and its report of the members with skewed wall clocks."""
         self.at_least(count_us)
         self.differing = differing
         self.confirm()
 
     def confirm(self) -> None:
-        """The count is right now."""
+        """Mark the current cluster time as synchronized."""
         self.is_told = True
         self._wall_ahead_us = self.clocks.wall_ahead_us()
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether nobody told the count, or one of the two clocks stood still or was set since."""
+        """Whether cluster time was never synchronized, or a local clock has paused or jumped since then."""
         return not self.is_told or abs(self.clocks.wall_ahead_us() - self._wall_ahead_us) > STEP_US
 
     def own(self) -> ClockAnswer:
-        """This host's own answer to itself."""
+        """Return this host's own clock readings, for use as one of the inputs of `agree`."""
         ahead_us = self.clocks.wall_ahead_us() + self.clocks.passed_us() - self.count_us()
         return ClockAnswer(0, ahead_us, told=self.is_told)
 
     def question(self, *, telling: bool) -> bytes:
-        """What to ask another host; ``telling``: and to tell it the count."""
+        """Encode a request for another host's clocks. If ``telling`` is true, include this host's time."""
         told = {"count_us": self.count_us(), "differing": dict(self.differing)} if telling else {}
         return json.dumps(told).encode()
 
     def answer(self, question: bytes) -> bytes:
-        """To another host's question. :raises ValueError: it is none."""
+        """Return the encoded response to another host's clock request, and adopt any time that it includes.
+
+        Raises:
+            ValueError: If the request is malformed.
+        """
         asked = json.loads(question)
         try:
             count_us = int(asked["count_us"]) if "count_us" in asked else None
@@ -175,7 +215,11 @@ class ClusterTime:
         return json.dumps(answer).encode()
 
     def understood(self, answer: bytes, asked_us: int) -> ClockAnswer:
-        """Another host's answer to what was asked when the count was ``asked_us``. :raises ValueError:"""
+        """Decode another host's response to a clock request that was sent at cluster time ``asked_us``.
+
+        Raises:
+            ValueError: If the response is malformed.
+        """
         told, now_us = json.loads(answer), self.count_us()
         try:
             count_us, clock_us, is_told = int(told["count_us"]), int(told["clock_us"]), bool(told["told"])

@@ -1,4 +1,6 @@
-"""Log compaction: makes states durable, so that a restart replays little, and drops the entries they hold.
+"""Compacts the logs: syncs each state machine to disk, and drops the entries that it has applied.
+
+Syncing also limits how much of the log a restart has to replay.
 
 Deleted data stays in RocksDB's files until they are merged, which may never happen in an idle store. A
 periodic rewrite of the log and of the states bounds that time.
@@ -29,11 +31,11 @@ _TICK_S = 1.0
 _SAVING_RECLAIM_S = 5.0
 _REWRITE_RETRY_S = 600.0
 _PRESENT_ELECTION_TIMEOUTS = 10
-"""A follower that was heard so recently is worth keeping entries for."""
+"""Log entries are retained for a follower that has responded within this many election timeouts."""
 
 
 class Compactor:
-    """Syncs the states, compacts the logs, gives their space back, and lets old snapshots go."""
+    """A background task that syncs states, compacts logs, reclaims disk space and expires snapshots."""
 
     def __init__(self, context: HostContext, loop: TurnLoop, snapshots: Snapshots) -> None:
         self._context = context
@@ -46,7 +48,7 @@ class Compactor:
         self._rewrite_targets: dict[ShardId, Index] = {}
         """During a rewrite, the last entry of each log that must be dropped."""
         self.is_saving = False
-        """Whether space counts more than work: what no member lacks goes, and its space comes back soon."""
+        """Whether to minimize disk usage: drop every entry that no member needs, and reclaim space early."""
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -55,6 +57,7 @@ class Compactor:
         return self._context.config.snapshots / "rewritten"
 
     def start(self) -> None:
+        """Start the background task, and schedule the next rewrite of the files."""
         if interval_s := self._context.config.rewrite_interval_s:
             try:
                 age_s = abs(time.time() - self._rewrite_marker.stat().st_mtime)
@@ -65,7 +68,7 @@ class Compactor:
         self._task = asyncio.create_task(self._run(), name="raft compaction")
 
     async def stop(self) -> None:
-        """End, once the disk work under way is done."""
+        """Stop the background task, after any disk operation in progress has finished."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
@@ -97,7 +100,7 @@ class Compactor:
                 synced_s = time.monotonic()
 
     def _note(self, event: str, error: Stalled, **about: int) -> None:
-        """Log it once a minute: a disk may be full for long, and hold this log, too."""
+        """Log a stall at most once a minute. The disk may stay full, and may also hold the log output."""
         if self._reminders.is_due(f"{event} {about}"):
             log.info(event, error=str(error), **about)
 
@@ -111,7 +114,7 @@ class Compactor:
         self._loop.wake_applier()
 
     def _compact(self, runner: ReplicaRunner) -> None:
-        """Cut the log below what the state holds durably and nobody needs."""
+        """Drop the log entries that the state has applied durably and that no follower still needs."""
         if not runner.durable or runner.stopped or runner.suspended or runner.is_halted:
             return
         replica, sizes = runner.replica, runner.log_sizes
@@ -132,7 +135,7 @@ class Compactor:
         log.info("log_compacted", shard=runner.shard, first_index=first, dropped=first - former)
 
     def _is_worth_it(self, dropped: int, dropped_bytes: int) -> bool:
-        """Small cuts cost as much as large ones, and free nothing."""
+        """Return True if enough would be dropped. A small compaction costs as much as a large one."""
         config = self._context.config
         return (
             self.is_saving
@@ -148,7 +151,7 @@ class Compactor:
         present_us = _PRESENT_ELECTION_TIMEOUTS * raft.config.election_timeout_us
         names = self._context.policy.readers()
         readers = {member.id for member in raft.membership.members if member.name in names}
-        # A snapshot that only they pull is worth the log behind it, unless space is.
+        # The log after a snapshot is retained even if only readers pull it, unless disk space is short.
         held = self._snapshots.outgoing.log_in_use(runner.shard, readers if self.is_saving else ())
         for node, progress in raft.progress.items():
             is_present = raft.now - progress.contact < present_us

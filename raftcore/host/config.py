@@ -13,7 +13,7 @@ from raftcore.host.cluster_time import HostClocks
 from raftcore.replica import ReplicaLimits
 
 FORMATION_WAIT_S = 1.0
-"""Longer than a member waits before it dials again."""
+"""The default of `HostConfig.formation_wait_s`, in seconds. It exceeds the members' reconnect interval."""
 
 
 class MemberPolicy(Protocol):
@@ -44,12 +44,19 @@ class DefaultPolicy:
 
 @dataclass(slots=True, frozen=True)
 class HostConfig:
-    """``address`` is the host:port at which other hosts reach this one; ``listen`` is what it binds.
+    """The settings of a `Host`.
 
-    ``data_dir`` holds the log store. ``core`` is used for every shard, with its own shard id. Calls wait
-    three election timeouts for their fate once leadership is lost, whatever ``limits`` says.
+    Attributes:
+        name: The name of this host, unique within its cluster.
+        address: The ``host:port`` at which other hosts reach this one.
+        listen: The ``host:port`` to bind.
+        data_dir: The directory of the log store.
+        core: The Raft settings. Every shard uses them, with its own shard ID.
+        limits: The limits of each replica's queues. ``undecided_wait_us`` is ignored: after a loss of
+            leadership, calls always wait three election timeouts for their outcome.
 
-    :raises ValueError: naming every field that is out of range.
+    Raises:
+        ValueError: If any field is out of range. The message names all such fields.
     """
 
     name: str
@@ -59,72 +66,89 @@ class HostConfig:
     core: CoreConfig = field(default_factory=CoreConfig)
     limits: ReplicaLimits = field(default_factory=ReplicaLimits)
     apply_slice_ms: float = 4.0
-    """How long entries are applied before the loop may do something else."""
+    """How long entries are applied before yielding to the event loop, in milliseconds."""
     apply_chunk_bytes: int = 64 << 10
-    """How much is given to the state machine at once; the slice can overrun by one chunk."""
+    """The bytes of entries per call of the state machine. A time slice can overrun by one call."""
     state_sync_interval_s: float = 60.0
-    """How often an applied state is made durable, so that a restart replays little."""
+    """The interval between syncs of a state to disk, in seconds. It limits the log replay after a restart."""
     state_sync_bytes: int = 256 << 20
     join: tuple[str, ...] = ()
-    """Addresses of the hosts, the same on each of them, that form a cluster together or have one to join.
-    This one is among them as it is written in ``address``, or joins and never forms one."""
+    """The addresses of the hosts that form a cluster together, or that belong to the cluster to join.
+
+    Every host must have the same list. A host can form the cluster only if the list contains its ``address``
+    as it is written there. Otherwise it can only join.
+    """
     is_reader: bool = False
-    """Whether this host listens for ever: it joins, forms no cluster, and is never given a vote."""
+    """Whether this host is a permanent learner, which joins a cluster but never forms one and never votes."""
     secrets: Callable[[], Sequence[str]] = lambda: ("",)
     """The secrets with which hosts authenticate each other. An empty string disables authentication."""
     version: int = 0
-    """The newest of the application's versions that this host's state machines know..."""
+    """The newest application version that this host's state machines support."""
     version_needed: Callable[[], int] = lambda: 0
-    """...and the one that a host has to know to become a member."""
+    """A function that returns the application version that a host must support to become a member."""
     formation_wait_s: float = FORMATION_WAIT_S
-    """How long a fresh host listens, before it forms a cluster, for members of one that count on its name."""
+    """The seconds that a new host waits before forming a cluster, in case an existing cluster contacts it."""
     stop_timeout_s: float = 2.0
-    """How long a clean stop waits for leadership to move."""
+    """How long a graceful shutdown waits for the transfer of leadership, in seconds."""
     write_retry_ms: float = 20.0
-    """How long to wait when the log store refuses a write to protect itself."""
+    """The delay before retrying an operation that a stalled store has rejected, in milliseconds."""
     snapshot_dir: Path | None = None
-    """Where snapshots are made and received, on the file system of the states. None: beside ``data_dir``."""
+    """The directory in which snapshots are created and received. The default is next to ``data_dir``.
+
+    It must be on the same file system as the states.
+    """
     watermark_file: Path | None = None
     """The file that records how much of the log is synced, best on the file system of the states. The default
     is next to ``data_dir``. See `raftcore.storage.watermark`."""
     trailing_entries: int = 10_000
-    """How many entries the log keeps below what the state has made durable, for followers and feeds..."""
+    """The number of entries retained before the state's durable index, for followers and change feeds."""
     trailing_bytes: int = 256 << 20
-    """...but no more bytes than these."""
+    """The maximum total size of the entries that ``trailing_entries`` retains, in bytes."""
     held_bytes_max: int = 1 << 30
-    """How much log is kept beyond that for a follower that is there but behind, or installs a snapshot."""
+    """The additional bytes of log retained for a reachable follower that lags or installs a snapshot."""
     reclaim_bytes: int = 512 << 20
-    """How much is dropped from the log before its store is rewritten to give the space back."""
+    """The bytes that must be dropped from the log before its files are rewritten to reclaim the space."""
     snapshot_bytes_per_s: int = 128 << 20
-    """How fast all snapshots together are sent."""
+    """The rate limit for all outgoing snapshots together, in bytes per second."""
     snapshot_idle_s: float = 30.0
-    """After how long a snapshot that nobody pulls is given up and removed."""
+    """The time after which a snapshot that no host is pulling is deleted, in seconds."""
     scrub_interval_s: float = 24 * 3600.0
     """How often the checksums of each state are verified, in addition to once after startup. 0 is never."""
     rewrite_interval_s: float = 0.0
     """How often the log and the states are rewritten without deleted data. 0 is never."""
     clocks: HostClocks = field(default_factory=HostClocks)
-    """What `raftcore.host.cluster_time` counts by; elections and timeouts go by the machine's own."""
+    """The clocks for `raftcore.host.cluster_time`. Elections and timeouts always use the system clock."""
     server_tls: SSLContext | None = None
-    """For whoever connects, members too; None is plain text."""
+    """The TLS context for all incoming connections, including those of members. None disables TLS."""
     client_tls: Callable[[], SSLContext] | None = None
-    """Makes the context of each connection to another member."""
+    """A function that returns the TLS context for each connection to another host. None disables TLS."""
     services: tuple[Any, ...] = ()
-    """Generic gRPC handlers of the application's, served at ``listen`` too: its clients then find the leader
-    at the address that the membership names. They come with the certificates that members come with."""
+    """The application's generic gRPC handlers, which are also served at ``listen``.
+
+    The application's clients can then reach the leader at its address in the membership. The same certificate
+    requirements apply to them as to members.
+    """
 
     @property
     def snapshots(self) -> Path:
-        """``snapshot_dir``, or what stands for it."""
+        """The snapshot directory: ``snapshot_dir``, or its default."""
         return self.snapshot_dir or self.data_dir.with_name(self.data_dir.name + "-snapshots")
 
     @property
     def watermark_path(self) -> Path:
-        """``watermark_file``, or its default."""
+        """The path of the watermark file: ``watermark_file``, or its default."""
         return self.watermark_file or self.data_dir.with_name(self.data_dir.name + "-watermark")
 
     def on_disk(self, disk_bytes: int) -> HostConfig:
-        """The same, but that on a disk of this size the log takes no more than a part of it."""
+        """Return a copy of these settings with the log's size limits reduced to fit a small disk.
+
+        Args:
+            disk_bytes: The total size of the disk that holds the log.
+
+        Returns:
+            Settings in which ``trailing_bytes`` and ``state_sync_bytes`` are at most 1/16 of the disk, and
+            ``held_bytes_max`` and ``reclaim_bytes`` at most 1/8.
+        """
         return replace(
             self,
             trailing_bytes=min(self.trailing_bytes, disk_bytes // 16),

@@ -1,11 +1,12 @@
-"""Finds members that moved to another address, and has a host that was removed learn it.
+"""Finds members that have changed their address, and detects that this host has been removed.
 
-A follower that hears no leader, and a leader that does not hear a member, ask who is at the addresses that
-they know: those of the membership, those of `HostConfig.join`, and those that callers gave as their own. So
+A follower without a leader, and a leader that cannot reach a member, probe all addresses that they know:
+those in the membership, those in `HostConfig.join`, and those that incoming callers have advertised. This has
+two effects:
 
-- a member that came up at another address is found there, also when all of them moved and ``join`` has
-  their new addresses; the leader then puts the address into the log, where the others read it;
-- a host that was removed while it was away learns it, and ends its replica.
+- A member that restarted at another address is found there. This also works if all members have moved and
+  ``join`` lists their new addresses. The leader then commits the address to the log for the other members.
+- A host that was removed while it was down learns of its removal and stops its replicas.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ _LOOKS_MAX: Final = 10
 
 
 class Contacts:
-    """Looks once a second whether anybody is missed; costs nothing while nobody is."""
+    """A background task that checks for unreachable members once a second, and searches for them.
+
+    It sends nothing while all members are in contact.
+    """
 
     def __init__(self, context: HostContext, loop: TurnLoop, replicas: Replicas, members: Members) -> None:
         self._context = context
@@ -46,7 +50,7 @@ class Contacts:
         self._looking: asyncio.Task[None] | None = None
         self._led_term = Term(0)
         self._looks_left = 0
-        """How often a leader still asks the others where they found it."""
+        """How many more times in this term the leader will query the others for its own address."""
 
     def start(self) -> None:
         self._looking = asyncio.create_task(self._run(), name="looking for members")
@@ -78,13 +82,13 @@ class Contacts:
                 log.debug("members_not_found", name=self._context.config.name, reason=str(error))
 
     async def _leave_shards(self) -> None:
-        """End replicas whose shards go on without them, while their host stays in the cluster."""
+        """Delete the replicas that were removed from their shards while this host remains in the cluster."""
         for runner in list(self._context.runners.values()):
             if runner.shard != FIRST_SHARD and is_left_out(runner.replica.state):
                 await self._replicas.give_up(runner)
 
     def _silent(self, raft: RaftState) -> list[Member]:
-        """Those whom the leader does not hear, and who may be elsewhere."""
+        """Return the members that the leader cannot reach and that may be at another address."""
         known = {member.address for member in raft.membership.members}
         silent = [member for member in raft.membership.members if not self._members.hears(member.id)]
         strange = set(self._context.config.join) - known
@@ -94,7 +98,7 @@ class Contacts:
         return self._context.met.get(member.name, "")
 
     async def _look_for_all(self, runner: ReplicaRunner) -> None:
-        """What a replica does that hears no leader."""
+        """Search for all members on behalf of a leaderless replica. Leave the cluster if it was removed."""
         raft = runner.replica.state
         found = await self._look_for(
             runner, [member for member in raft.membership.members if member.id != runner.node]
@@ -106,7 +110,11 @@ class Contacts:
             await self._replicas.leave()
 
     async def _look_for(self, runner: ReplicaRunner, missed: Sequence[Member]) -> list[HostInfo]:
-        """Ask who is at every address where one of ``missed`` may be; returns the members that answered."""
+        """Probe every possible address of the ``missed`` members, and update the routes to them.
+
+        Returns:
+            The hosts of this cluster that responded.
+        """
         if not missed:
             return []
         places = {runner.routes.get(member.id, member.address) for member in missed}
@@ -123,7 +131,7 @@ class Contacts:
         return list(found.values())
 
     async def _hosts_at(self, addresses: Iterable[str]) -> dict[str, HostInfo]:
-        """Who of this cluster answers there."""
+        """Probe ``addresses``, and return the hosts of this cluster that responded, by address."""
         answers = await ask_who_is_there(self._context.transport, addresses)
         cluster_id = self._context.cluster_id
         return {
@@ -131,7 +139,7 @@ class Contacts:
         }
 
     async def _log_addresses(self, runner: ReplicaRunner) -> None:
-        """Put into the log where members are, once they have answered there."""
+        """Commit the new address of each member that has moved and is responding there."""
         raft = runner.replica.state
         for member in raft.membership.members:
             address = runner.routes.get(member.id, member.address)
@@ -141,9 +149,11 @@ class Contacts:
                 await self._members.relocate(member.id, address, _RELOCATE_TIMEOUT_S)
 
     async def _find_own(self, runner: ReplicaRunner, own: Member) -> str:
-        """Where this host is reached: elsewhere than the membership says when a member had to look for it.
+        """Return the address at which the other members reach this host, which is the leader.
 
-        What it says of itself does not prove that the others reach it there. Who has no others may be right.
+        The result differs from the address in the membership if another member has found this host elsewhere.
+        The configured address does not prove that the others can reach it, so it is trusted only in a cluster
+        of one.
         """
         raft, address = runner.replica.state, self._context.config.address
         if own.address == address:
@@ -161,9 +171,10 @@ class Contacts:
 
 
 def is_left_out(raft: RaftState) -> bool:
-    """Whether a replica knows that its shard goes on without it.
+    """Return True if the replica knows that it has been removed from its shard.
 
-    Ids are indexes of entries: a membership from before it was added does not have it yet.
+    A replica's ID is the index of the entry that added it. A membership with a lower index predates the
+    replica, so its absence from that membership does not indicate a removal.
     """
     is_settled = raft.node <= raft.membership_index <= raft.commit
     return raft.is_removed or (is_settled and raft.node not in everybody(raft.membership))

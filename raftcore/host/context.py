@@ -1,4 +1,4 @@
-"""What the parts of a host share: settings, the log store, the way to other hosts, the clock, and failure."""
+"""The state that a host's components share: settings, log store, transport, clock and fatal error."""
 
 from __future__ import annotations
 
@@ -27,18 +27,21 @@ log = structlog.get_logger()
 FIRST_SHARD = ShardId(1)
 
 BACK_WITHIN_US = 600_000_000
-"""So long may a member be away whose name another host has: it may only be started anew."""
+"""How long an unreachable member keeps its name if another host has requested it, in microseconds.
+
+The member may only be restarting.
+"""
 _MET_MAX = 256
 _HEADS_BYTES = 1 << 20
-"""More than whatever a message has beside its entries."""
+"""An upper bound of the size of a message without its entries, in bytes."""
 
 
 class HostContext:
-    """The shared parts of one host. What it holds belongs to the host's loop."""
+    """The state that the components of one host share. Use it only on the host's event loop."""
 
     store: RocksLogStore
     fatal: asyncio.Future[None]
-    """Ends, with the error, when storage or a state machine failed: the process must exit."""
+    """A future that raises the error when storage or a state machine fails. The process must then exit."""
 
     def __init__(self, config: HostConfig) -> None:
         self.config = config
@@ -60,22 +63,22 @@ class HostContext:
         self.watermark_file = WatermarkFile(config.watermark_path)
         self.time = ClusterTime(config.clocks)
         self.identity: HostIdentity | None = None
-        """Who the host is; None until it belongs to a cluster."""
+        """The host's persistent identity, or None until it belongs to a cluster."""
         self.runners: dict[ShardId, ReplicaRunner] = {}
         self.process = secrets.token_hex(8)
-        """Names this life of the host."""
+        """A random ID that is different each time the host starts."""
         self.met: dict[str, str] = {}
-        """By name: where members that called say that they are reached."""
+        """The addresses that other hosts of the cluster advertised in their requests, by host name."""
         self.handlers: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
-        """What answers other hosts for the application, by method."""
+        """The handlers of calls from other hosts, by method name. See `Host.serve`."""
         self.is_joining = False
-        """It asks to be let in, until it votes."""
+        """Whether the host is still trying to join a cluster, or is waiting to be promoted to a voter."""
         self.namesake_met_at: Instant | None = None
-        """When a member answered last that has the name of this host, which wants to join."""
+        """When this host, while trying to join, last found a running member with the same name."""
         self.running = False
-        """From the end of its start to the beginning of its stop."""
+        """Whether the host has started and has not begun to shut down."""
         self.changing = asyncio.Lock()
-        """Held by whoever lets replicas come or go, or ends the host."""
+        """The lock that must be held to add or remove replicas, or to stop the host."""
 
     def open(self) -> None:
         """Open the log store, and start the repair of synced writes that it has lost.
@@ -91,11 +94,11 @@ class HostContext:
 
     @property
     def cluster_id(self) -> str:
-        """The cluster's id; empty while this host belongs to none."""
+        """The ID of the cluster, or an empty string if this host belongs to none."""
         return self.identity.cluster_id if self.identity is not None else ""
 
     def hello(self) -> HostInfo:
-        """What this host tells whoever asks who listens here."""
+        """Return the description of this host that is sent in response to a ``Hello`` request."""
         status, identity = self.status(), self.identity
         leader = None if status is None else status.leader_member
         is_known = status is not None and status.membership_index <= status.commit
@@ -123,31 +126,41 @@ class HostContext:
         )
 
     async def called(self, method: str, request: bytes) -> bytes:
-        """:raises PeerRefused: nothing here answers that, or it says no."""
+        """Pass a call from another host to the handler of ``method``, and return the response.
+
+        Raises:
+            PeerRefused: If there is no such handler, the host is not running, or the handler rejects the
+                call.
+        """
         handler = self.handlers.get(method)
         if handler is None or not self.is_live:
             raise PeerRefused(f"{self.config.name} does not answer {method!r} now")
         return await handler(request)
 
     def note_met(self, name: str, address: str) -> None:
-        """A host of this cluster has called, and says that it is reached there."""
+        """Record the address that another host of this cluster advertised in a request."""
         if len(self.met) >= _MET_MAX:
             self.met.clear()
         self.met[name] = address
 
     @property
     def is_live(self) -> bool:
+        """Whether the host is running and has had no fatal error."""
         return self.running and not self.fatal.done()
 
     def runner(self, shard: ShardId = FIRST_SHARD) -> ReplicaRunner:
-        """The replica of a shard. :raises NotLeader: while this host has none, or does not run."""
+        """Return the runner of this host's replica of ``shard``.
+
+        Raises:
+            NotLeader: If this host has no replica of the shard, or is not running.
+        """
         runner = self.runners.get(shard)
         if runner is None or not self.is_live:
             raise NotLeader
         return runner
 
     def status(self, shard: ShardId = FIRST_SHARD) -> ReplicaStatus | None:
-        """The replica seen from outside; None while this host is not a member of anything."""
+        """Return the status of this host's replica of ``shard``, or None if it has none."""
         runner = self.runners.get(shard)
         return None if runner is None else runner.replica.status()
 
@@ -162,7 +175,7 @@ class HostContext:
                     raise runner.damage
 
     def fail(self, error: BaseException) -> None:
-        """End every call; answer, acknowledge and send nothing any more."""
+        """Record a fatal error, fail all pending calls, and stop sending responses and messages."""
         if self.fatal.done():
             return
         log.critical("host_failed", name=self.config.name, error=f"{type(error).__name__}: {error}")
@@ -176,5 +189,5 @@ class HostContext:
 
 
 def now() -> Instant:
-    """The host's monotonic clock."""
+    """Return the time of the host's monotonic clock, in microseconds."""
     return Instant(time.monotonic_ns() // 1000)

@@ -1,8 +1,8 @@
-"""A host: runs the replicas of its shards, and is what an application calls.
+"""Defines `Host`, the interface through which an application uses raftcore.
 
-`Host.apply` and `Host.barrier` are awaited and have a timeout. `Host.propose` and `Host.read` take a callback
-instead, for whoever calls ten thousand times a second. The parts of a host share a `HostContext`; its work is
-done in turns of the `TurnLoop`.
+`Host.apply` and `Host.barrier` are coroutines with a timeout. `Host.propose` and `Host.read` take a callback
+instead, which is cheaper for callers that make thousands of calls per second. The components of a host share
+a `HostContext`, and the `TurnLoop` drives its replicas.
 """
 
 from __future__ import annotations
@@ -41,11 +41,19 @@ __all__ = ["Host", "HostConfig"]
 log = structlog.get_logger()
 
 _LAST_CLOCKS_S = 0.1
-"""For the clocks of a minority, when somebody waits for the time."""
+"""How long an urgent clock request waits for each further voter once a majority has responded, in seconds."""
 
 
 class Host:
-    """Runs replicas of shards. Every method belongs to its loop."""
+    """One process of a Raft cluster, which runs at most one replica of each shard.
+
+    Call all methods on the event loop that runs `start`. The ``shard`` argument of every method defaults to
+    `FIRST_SHARD`, whose membership defines the cluster.
+
+    Args:
+        config: The settings of the host.
+        machine_factory: Takes a shard ID and a replica ID, and returns that replica's unopened state machine.
+    """
 
     def __init__(self, config: HostConfig, machine_factory: MachineFactory) -> None:
         self.config = config
@@ -66,6 +74,9 @@ class Host:
         """Replace the default policy, under which every host votes and may become the leader.
 
         The policy is not part of `HostConfig`, because it usually reads a state machine of this host.
+
+        Args:
+            policy: The application's rules for votes and leadership.
         """
         self._context.policy = policy
 
@@ -73,18 +84,25 @@ class Host:
 
     @property
     def fatal(self) -> asyncio.Future[None]:
-        """Ends, with the error, when storage or a state machine failed: the process must exit."""
+        """A future that raises the error if the host fails, for example in storage or a state machine.
+
+        The process must then exit. The future exists only after `start` has been called.
+        """
         return self._context.fatal
 
     async def start(self, bootstrap: bool = False) -> None:
-        """Open the log, listen, and run this host's replicas.
+        """Open the log, start listening, and run this host's replicas.
 
-        A host that belongs to no cluster joins or forms one with those of ``config.join``. Without these it
-        soon forms a cluster of one with ``bootstrap``, or with a state that came from elsewhere. Otherwise it
-        waits to be invited. See `raftcore.host.joining`.
+        A host that belongs to no cluster joins or forms one with the hosts in ``config.join``. If that list
+        is empty, it forms a cluster of one if ``bootstrap`` is true or if it holds a restored state.
+        Otherwise it waits to be added. All of this happens in the background. See `raftcore.host.joining`.
 
-        :raises StorageError: when log or state cannot be opened, or do not fit each other.
-        :raises OSError: when the address cannot be bound.
+        Args:
+            bootstrap: Whether to form a new cluster if the host has none and ``config.join`` is empty.
+
+        Raises:
+            StorageError: If the log or a state cannot be opened, or they do not match.
+            OSError: If the listen address cannot be bound.
         """
         context = self._context
         context.open()
@@ -107,7 +125,7 @@ class Host:
         log.info("host_started", name=self.config.name, cluster=self.cluster_id, address=self.config.address)
 
     async def stop(self) -> None:
-        """Hand leadership over, end every call, make state and log durable, and close them."""
+        """Shut down gracefully: transfer leadership, fail pending calls, and sync and close all stores."""
         async with self._context.changing:
             if not self._context.running:
                 return
@@ -132,7 +150,10 @@ class Host:
         self._context.store.close()
 
     async def hand_over(self) -> None:
-        """Before a stop: leave leadership to somebody who is there, if anybody is."""
+        """Transfer the leadership of every shard to another voter, in preparation for a shutdown.
+
+        This is a best effort that takes at most ``config.stop_timeout_s`` seconds. `stop` calls it too.
+        """
         if self._context.is_live:
             members = [self._members(shard) for shard in self._context.runners]
             await asyncio.gather(*(each.hand_over(self.config.stop_timeout_s) for each in members))
@@ -140,9 +161,18 @@ class Host:
     # -- commands and reads
 
     def propose(self, command: bytes, done: Done, shard: ShardId = FIRST_SHARD) -> None:
-        """Replicate ``command``; ``done`` is called exactly once.
+        """Submit a command for replication, and report its outcome to a callback.
 
-        :raises NotAccepted: at once; ``done`` is then never called.
+        Args:
+            command: The command for the state machine.
+            done: Called exactly once, with the state machine's result, with `NotAccepted` if the command will
+                never be applied, or with `OutcomeUnknown`. It is not called if this method raises.
+            shard: The shard that applies the command.
+
+        Raises:
+            NotLeader: If this host is not the leader of the shard, or its replica is halted.
+            Busy: If the queue of commands is full.
+            PayloadTooLarge: If the command exceeds the size limit.
         """
         try:
             runner = self._context.runner(shard)
@@ -155,11 +185,24 @@ class Host:
         self._loop.wake(runner)
 
     async def apply(self, command: bytes, timeout_s: float, shard: ShardId = FIRST_SHARD) -> bytes:
-        """Replicate ``command``; the machine's result for it, once it is applied here.
+        """Replicate a command, and wait until this host has applied it.
 
-        While the loop is busy, commands gather for some milliseconds to share a round.
+        While the event loop is busy, commands are delayed by a few milliseconds so that they share a round of
+        replication.
 
-        :raises NotAccepted: it is in no log. :raises OutcomeUnknown: it may be applied, or be so later.
+        Args:
+            command: The command for the state machine.
+            timeout_s: How long to wait, in seconds.
+            shard: The shard that applies the command.
+
+        Returns:
+            The state machine's result for the command.
+
+        Raises:
+            NotAccepted: If the command will never be applied, for example because this host is not the
+                leader. A retry is safe.
+            OutcomeUnknown: If the call timed out or leadership was lost. The command may have been applied,
+                or may be applied later.
         """
         applied: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self._batcher.add(command, resolver(applied), shard)
@@ -174,12 +217,39 @@ class Host:
     async def create_shard(
         self, command: Callable[[Membership], bytes], shard: ShardId = FIRST_SHARD
     ) -> bytes:
-        """On the leader: replicate the command that names a new shard. See `Members.propose`."""
+        """Replicate a command that creates a new shard on the members of an existing one.
+
+        The membership does not change until the outcome is known. There is no timeout, but the call fails
+        within a bounded time after a loss of leadership.
+
+        Args:
+            command: Builds the command from the committed membership. When the state machine applies the
+                command, it must add a `CreatedShard` to its ``created_shards``.
+            shard: The existing (parent) shard.
+
+        Returns:
+            The state machine's result for the command.
+
+        Raises:
+            NotAccepted: If the command will never be applied, for example because this host is not the
+                leader.
+            OutcomeUnknown: If the command may have been applied, or may be applied later.
+        """
         return await self._members(shard).propose(command)
 
     def read(self, done: ReadDone, shard: ShardId = FIRST_SHARD) -> None:
-        """``done`` is called exactly once, with an index that is applied here and covers all that was
-        acknowledged before this call. :raises NotAccepted: at once.
+        """Request a linearizable read, and call ``done`` when the local state is ready for it.
+
+        Args:
+            done: Called exactly once, with an error or with a log index that this host has applied. The index
+                covers every command that was acknowledged before this call. ``done`` is not called if this
+                method raises.
+            shard: The shard to read.
+
+        Raises:
+            NotLeader: If this host has no replica of the shard, or the replica is halted.
+            Busy: If too many reads are pending.
+            ReadFailed: If the replica has stopped.
         """
         runner = self._context.runner(shard)
         if runner.is_halted:
@@ -188,9 +258,21 @@ class Host:
         self._loop.wake(runner)
 
     async def barrier(self, timeout_s: float, shard: ShardId = FIRST_SHARD) -> Index:
-        """Wait for a linearizable read index to be applied here.
+        """Wait until the local state includes every command that was acknowledged before this call.
 
-        :raises ReadFailed: nothing was confirmed in time. :raises NotLeader: nobody leads.
+        A read of `machine` afterward is linearizable. This also works on a follower.
+
+        Args:
+            timeout_s: How long to wait, in seconds.
+            shard: The shard to read.
+
+        Returns:
+            The read index, which this host has applied.
+
+        Raises:
+            ReadFailed: If no read index was confirmed in time, or leadership changed.
+            NotLeader: If there is no leader, or this host has no usable replica of the shard.
+            Busy: If too many reads are pending.
         """
         read: asyncio.Future[Index] = asyncio.get_running_loop().create_future()
         self.read(resolver(read), shard)
@@ -201,18 +283,34 @@ class Host:
             raise ReadFailed(f"no read index was confirmed within {timeout_s} s") from None
 
     async def until_applied(self, index: Index, timeout_s: float, shard: ShardId = FIRST_SHARD) -> bool:
-        """Wait until ``index`` is applied here; False after ``timeout_s``.
+        """Wait until this host has applied a given log entry.
 
-        :raises NotLeader: this host has no replica, or not that one any more.
+        Args:
+            index: The index of the entry.
+            timeout_s: How long to wait, in seconds.
+            shard: The shard whose log contains the entry.
+
+        Returns:
+            True if the entry has been applied, or False if the wait timed out.
+
+        Raises:
+            NotLeader: If this host has no replica of the shard, or the replica stops during the wait.
         """
         return await self._context.runner(shard).until_applied(index, timeout_s)
 
     # -- the state and the log
 
     def machine(self, shard: ShardId = FIRST_SHARD) -> StateMachine:
-        """The state machine, to be read while nothing is awaited.
+        """Return the local state machine of a shard for reading.
 
-        :raises NotLeader: this host has no replica. :raises ReadFailed: a snapshot is replacing the state.
+        Do not use the result across an ``await``, because a snapshot may replace the state in the meantime.
+
+        Args:
+            shard: The shard to read.
+
+        Raises:
+            NotLeader: If this host has no replica of the shard, or is not running.
+            ReadFailed: If a snapshot is replacing the state, or the replica is halted because of damage.
         """
         runner = self._context.runner(shard)
         if runner.suspended:
@@ -235,16 +333,43 @@ class Host:
         return runner is not None and runner.is_halted
 
     def created_shards(self, shard: ShardId = FIRST_SHARD) -> Sequence[CreatedShard]:
-        """The shards that the state names here. :raises NotLeader: this host has no replica."""
+        """Return the shards that were created from a parent shard, according to its local state.
+
+        Args:
+            shard: The parent shard.
+
+        Raises:
+            NotLeader: If this host has no replica of the parent shard.
+        """
         return created_shards_in(self._context.runner(shard).machine)
 
     def entries(self, lo: Index, bytes_max: int, shard: ShardId = FIRST_SHARD) -> list[Entry] | None:
-        """Applied entries from ``lo`` on, up to ``bytes_max``; None when they are compacted away."""
+        """Read applied entries from the local log.
+
+        Args:
+            lo: The index of the first entry to read.
+            bytes_max: The maximum total size of the entries. The first entry may exceed it.
+            shard: The shard whose log is read.
+
+        Returns:
+            Consecutive entries starting at ``lo``, or None if that entry has been compacted.
+
+        Raises:
+            NotLeader: If this host has no replica of the shard.
+            StorageError: If the entries cannot be read.
+        """
         runner = self._context.runner(shard)
         return self._context.store.entries(shard, runner.node, lo, Index(runner.applied + 1), bytes_max)
 
     async def checkpoint(self, path: Path, shard: ShardId = FIRST_SHARD) -> Index:
-        """Copy the state to the new directory ``path``, verify the copy, and return its applied index.
+        """Copy the state of a shard to a new directory, and verify the copy.
+
+        Args:
+            path: The directory to create. The copy uses hard links, so it must be on the state's file system.
+            shard: The shard whose state is copied.
+
+        Returns:
+            The index of the last entry that the copy includes.
 
         Raises:
             NotLeader: If this host has no replica of the shard.
@@ -261,12 +386,17 @@ class Host:
         return index
 
     def save_space(self, *, saving: bool) -> None:
-        """While ``saving``: keep no more log than members lack, and give back at once what was deleted."""
+        """Enable or disable the mode that minimizes disk usage.
+
+        Args:
+            saving: If true, retain only the log entries that members still need, and reclaim the space of
+                deleted data promptly.
+        """
         self._compactor.is_saving = saving
 
     @property
     def lacks_room(self) -> bool:
-        """Whether the log, or a state, waits for room on its disk."""
+        """Whether the log or a state machine is stalled because its disk is full."""
         runners = self._context.runners.values()
         return self._loop.writer.lacks_room or any(runner.lacks_room for runner in runners)
 
@@ -287,33 +417,63 @@ class Host:
         )
 
     def hold_log(self, *, held: bool) -> None:
-        """While ``held``: write no entries. Then this host is no part of the majorities that commit them."""
+        """Pause or resume the writing of log entries on this host.
+
+        Args:
+            held: If true, write no entries, so that this host does not count toward the quorum that commits
+                them. True has no effect if a snapshot is being installed.
+        """
         runners = self._context.runners.values()
-        # What waits to be written would hold up the snapshot that may give room.
+        # Unwritten entries would block the installation of a snapshot, which may free disk space.
         self._loop.writer.hold(held=held and not any(each.replica.state.installing for each in runners))
 
     async def end_replica(self, shard: ShardId, node: NodeId) -> None:
-        """End a replica that its shard goes on without, and delete what it held."""
+        """Stop a replica that has been removed from its shard, and delete its log and state.
+
+        Args:
+            shard: The shard of the replica.
+            node: The ID of the replica. Nothing happens if this host does not run that replica.
+        """
         runner = self._context.runners.get(shard)
         if runner is not None and runner.node == node:
             await self._replicas.give_up(runner)
 
-    # -- listeners
+    # -- callbacks
 
     def on_role_change(self, callback: Callable[[ReplicaStatus], None], shard: ShardId = FIRST_SHARD) -> None:
-        """Call ``callback`` on the loop whenever role, term or leader changed."""
+        """Register a callback for changes of the local replica's role, term or leader.
+
+        Args:
+            callback: Called on the event loop with the new status.
+            shard: The shard to watch.
+        """
         self._loop.listeners(shard).role.append(callback)
 
     def on_apply(self, callback: Callable[[Sequence[Entry]], None], shard: ShardId = FIRST_SHARD) -> None:
-        """Call ``callback`` on the loop with entries, in order, after they are applied."""
+        """Register a callback for entries that the local replica has applied.
+
+        Args:
+            callback: Called on the event loop with the entries, in log order, after they are applied.
+            shard: The shard to watch.
+        """
         self._loop.listeners(shard).apply.append(callback)
 
     def on_install(self, callback: Callable[[Index], None], shard: ShardId = FIRST_SHARD) -> None:
-        """Call ``callback`` on the loop with the applied index when a snapshot has replaced the state."""
+        """Register a callback for when a snapshot has replaced the local state.
+
+        Args:
+            callback: Called on the event loop with the new applied index.
+            shard: The shard to watch.
+        """
         self._loop.listeners(shard).install.append(callback)
 
     def on_reclaim(self, callback: Callable[[], None], shard: ShardId = FIRST_SHARD) -> None:
-        """Call ``callback`` on the loop when the state gave back the space of what was deleted."""
+        """Register a callback for when the local state has reclaimed the disk space of deleted data.
+
+        Args:
+            callback: Called on the event loop, without arguments.
+            shard: The shard to watch.
+        """
         self._loop.listeners(shard).reclaim.append(callback)
 
     # -- members
@@ -329,7 +489,28 @@ class Host:
         based_on: Index | None = None,
         shard: ShardId = FIRST_SHARD,
     ) -> Member:
-        """On the leader: add a voter; returns when it has caught up and votes. See `Members.add`."""
+        """Add a host as a learner, and promote it to a voter once it has caught up.
+
+        A host that is configured as a reader remains a learner. If a step fails, the learner is removed
+        again.
+
+        Args:
+            name: The name of the new host.
+            address: The ``host:port`` of the new host.
+            timeout_s: How long to wait without progress, in seconds.
+            based_on: If given, the call fails unless `ReplicaStatus.membership_index` has this value.
+            shard: The shard to change.
+
+        Returns:
+            The new member.
+
+        Raises:
+            NotLeader: If this host is not the leader.
+            MembershipError: If the host is unreachable, incompatible or already a member, if it makes no
+                progress, or if ``based_on`` is outdated. The membership is unchanged.
+            OutcomeUnknown: If leadership was lost, or a change was not committed in time. Check the
+                membership.
+        """
         return await self._members(shard).add(name, address, timeout_s, based_on, voter=True)
 
     async def add_learner(
@@ -340,17 +521,60 @@ class Host:
         based_on: Index | None = None,
         shard: ShardId = FIRST_SHARD,
     ) -> Member:
-        """On the leader: add a member that does not vote. See `Members.add`."""
+        """Add a host as a learner (a non-voting member), without waiting for it to catch up.
+
+        Args:
+            name: The name of the new host.
+            address: The ``host:port`` of the new host.
+            timeout_s: How long to wait, in seconds.
+            based_on: If given, the call fails unless `ReplicaStatus.membership_index` has this value.
+            shard: The shard to change.
+
+        Returns:
+            The new member.
+
+        Raises:
+            NotLeader: If this host is not the leader.
+            MembershipError: If the host is unreachable, incompatible or already a member, or if ``based_on``
+                is outdated. The membership is unchanged.
+            OutcomeUnknown: If leadership was lost, or a change was not committed in time. Check the
+                membership.
+        """
         return await self._members(shard).add(name, address, timeout_s, based_on, voter=False)
 
     async def promote_member(
         self, name: str, timeout_s: float, based_on: Index | None = None, shard: ShardId = FIRST_SHARD
     ) -> None:
-        """On the leader: make the learner called ``name`` a voter. See `Members.promote`."""
+        """Wait until a learner has caught up, and promote it to a voter. Do nothing if it already votes.
+
+        Args:
+            name: The name of the learner.
+            timeout_s: How long to wait, in seconds.
+            based_on: If given, the call fails unless `ReplicaStatus.membership_index` has this value.
+            shard: The shard to change.
+
+        Raises:
+            NotLeader: If this host is not the leader.
+            UnknownMember: If there is no member with that name.
+            MembershipError: If the learner is unreachable or a reader, or if ``based_on`` is outdated.
+            OutcomeUnknown: If the change was not committed in time.
+        """
         await self._members(shard).promote(name, timeout_s, based_on)
 
     async def demote_member(self, name: str, timeout_s: float, shard: ShardId = FIRST_SHARD) -> None:
-        """On the leader: let the voter called ``name`` listen from now on. See `Members.demote`."""
+        """Demote a voter to a learner.
+
+        Args:
+            name: The name of the voter.
+            timeout_s: How long to wait for the change to be committed, in seconds.
+            shard: The shard to change.
+
+        Raises:
+            NotLeader: If this host is not the leader.
+            UnknownMember: If there is no voter with that name.
+            MembershipError: If the remaining voters would have no reachable quorum.
+            OutcomeUnknown: If the change was not committed in time.
+        """
         await self._members(shard).demote(name, timeout_s)
 
     async def remove_member(
@@ -362,48 +586,154 @@ class Host:
         *,
         force: bool = False,
     ) -> None:
-        """On the leader: remove the member called ``name``. See `Members.remove`."""
+        """Remove a member from a shard, and wait until the change is committed.
+
+        Args:
+            name: The name of the member.
+            timeout_s: How long to wait for the change to be committed, in seconds.
+            based_on: If given, the call fails unless `ReplicaStatus.membership_index` has this value.
+            shard: The shard to change.
+            force: Whether to skip the quorum check of `check_removal`.
+
+        Raises:
+            NotLeader: If this host is not the leader.
+            UnknownMember: If there is no member with that name.
+            MembershipError: If the remaining voters would have no reachable quorum, or if ``based_on`` is
+                outdated.
+            OutcomeUnknown: If the change was not committed in time.
+        """
         await self._members(shard).remove(name, timeout_s, based_on, force=force)
 
     async def check_removal(self, name: str, shard: ShardId = FIRST_SHARD) -> None:
-        """On the leader: whether the shard goes on without a member. See `Members.check_removal`."""
+        """Verify that a shard would still have a reachable quorum without one of its members.
+
+        The call waits up to three election timeouts for responses from the remaining voters.
+
+        Args:
+            name: The name of the member.
+            shard: The shard to check.
+
+        Raises:
+            NotLeader: If this host is not the leader.
+            UnknownMember: If there is no member with that name.
+            MembershipError: If no majority of the remaining voters responds.
+        """
         await self._members(shard).check_removal(name)
 
     async def relocate_member(
         self, node: NodeId, address: str, timeout_s: float, shard: ShardId = FIRST_SHARD
     ) -> None:
-        """On the leader: have it in the log that a member is reached elsewhere. See `Members.relocate`."""
+        """Commit a new address for a member.
+
+        Args:
+            node: The replica ID of the member.
+            address: The new ``host:port``.
+            timeout_s: How long to wait for the change to be committed, in seconds.
+            shard: The shard to change.
+
+        Raises:
+            NotLeader: If this host is not the leader.
+            UnknownMember: If the replica is not a member.
+            OutcomeUnknown: If the change was not committed in time.
+        """
         await self._members(shard).relocate(node, address, timeout_s)
 
     def hears(self, node: NodeId, shard: ShardId = FIRST_SHARD) -> bool:
-        """On the leader: whether a member has answered of late."""
+        """Return True if a member has responded to this leader within the last three election timeouts.
+
+        The result is meaningful only on the leader, and is always True for the leader itself.
+
+        Args:
+            node: The replica ID of the member.
+            shard: The shard of the member.
+
+        Raises:
+            NotLeader: If this host has no replica of the shard.
+        """
         return self._members(shard).hears(node)
 
     def member_silence_us(self, node: NodeId, shard: ShardId = FIRST_SHARD) -> int:
-        """On the leader: for how long a member has not answered. See `Members.silence_us`."""
+        """Return the time since a member last responded to this leader.
+
+        Args:
+            node: The replica ID of the member.
+            shard: The shard of the member.
+
+        Returns:
+            Microseconds since the last response, or since this host became the leader if there was none. The
+            result is 0 for the leader itself, and on a host that is not the leader.
+
+        Raises:
+            NotLeader: If this host has no replica of the shard.
+        """
         return self._members(shard).silence_us(node)
 
     async def transfer_leadership(
         self, name: str | None, timeout_s: float, shard: ShardId = FIRST_SHARD
     ) -> Member:
-        """On the leader: make ``name``, or whoever is furthest, the leader. See `Members.transfer`."""
+        """Transfer the leadership of a shard to another voter, and wait for it to take over.
+
+        Args:
+            name: The name of the voter. None selects the one with the most complete log, and prefers voters
+                that are reachable and not draining.
+            timeout_s: How long to wait, in seconds.
+            shard: The shard whose leadership is transferred.
+
+        Returns:
+            The new leader.
+
+        Raises:
+            NotLeader: If this host is not the leader.
+            MembershipError: If there is no such voter, the transfer times out, or a member other than
+                ``name`` becomes the leader.
+        """
         return await self._members(shard).transfer(name, timeout_s)
 
     # -- other hosts
 
     def serve(self, method: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """Let ``handler`` answer `call`; it may raise `PeerRefused`."""
+        """Register the handler for requests that other hosts send with `call`.
+
+        Args:
+            method: The name of the method. A previous handler with this name is replaced.
+            handler: Takes the request and returns the response. It may raise `PeerRefused` to reject the
+                call.
+        """
         self._context.handlers[method] = handler
 
     async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
-        """Ask the host of the cluster that listens at ``address``. :raises Unreachable: nothing was asked.
+        """Call a method that another host of the cluster has registered with `serve`.
 
-        :raises PeerRefused: it said no. :raises OutcomeUnknown: it may have done what was asked.
+        Args:
+            address: The ``host:port`` of the other host.
+            method: The name of the method.
+            request: The encoded request.
+            timeout_s: How long to wait for the response, in seconds.
+
+        Returns:
+            The response of the handler.
+
+        Raises:
+            Unreachable: If no connection could be established. The request was not sent.
+            PeerRefused: If the other host rejected the request.
+            OutcomeUnknown: If no response arrived. The request may have been executed.
         """
         return await self._context.transport.call(address, method, request, timeout_s)
 
     async def hello(self, address: str, timeout_s: float) -> HostInfo:
-        """Who listens there. :raises Unreachable: nobody does, or not in time."""
+        """Request the description of the host at an address. It need not belong to this cluster.
+
+        Args:
+            address: The ``host:port`` to probe.
+            timeout_s: How long to keep trying, in seconds.
+
+        Returns:
+            The host's name, cluster, replicas and other details.
+
+        Raises:
+            Unreachable: If no host responds in time.
+            PeerRefused: If the host rejects the request.
+        """
         return await self._context.transport.hello(address, timeout_s)
 
     @property
@@ -413,23 +743,32 @@ class Host:
 
     @property
     def faults(self) -> LinkFaults:
-        """What goes wrong between this host and others because somebody wants it to."""
+        """The network faults that are injected between this host and others, for testing."""
         return self._context.transport.faults
 
-    # -- the time
+    # -- cluster time
 
     @property
     def time(self) -> ClusterTime:
-        """What this host knows of the time that passes."""
+        """This host's view of the monotonic cluster time."""
         return self._context.time
 
     async def ask_clocks(
         self, timeout_s: float, *, telling: bool, urgent: bool = False, shard: ShardId = FIRST_SHARD
     ) -> dict[str, ClockAnswer]:
-        """Ask all other voters for count and wall clock; what those said that answered in time, by name.
+        """Request the cluster time and the wall-clock time of all other voters.
 
-        ``telling``: and tell them this host's count, which is right where it leads. ``urgent``: once there is
-        a majority, and one of it was told the count, the others have little time left.
+        Args:
+            timeout_s: How long to wait for each voter, in seconds. The requests run concurrently.
+            telling: Whether to also send this host's cluster time for the voters to adopt. Only the leader's
+                time is authoritative.
+            urgent: Whether to wait only briefly for the remaining voters once a majority has responded and
+                one of the responses has a synchronized time.
+            shard: The shard whose voters are queried.
+
+        Returns:
+            The readings of the voters that responded in time, by name. The result is empty if this host has
+            no replica of the shard.
         """
         status = self.status(shard)
         if status is None:
@@ -476,23 +815,23 @@ class Host:
 
     @property
     def cluster_id(self) -> str:
-        """The cluster's id; empty while this host belongs to none."""
+        """The ID of the cluster, or an empty string if this host belongs to none."""
         return self._context.cluster_id
 
     @property
     def former_cluster_ids(self) -> tuple[str, ...]:
-        """The clusters whose state the cluster goes on with."""
+        """The IDs of the earlier clusters from whose state this cluster was restored or recovered."""
         identity = self._context.identity
         return () if identity is None else identity.former_cluster_ids
 
     @property
     def is_removed(self) -> bool:
-        """Whether the cluster of this host goes on without it."""
+        """Whether this host has been removed from its cluster."""
         return self._context.identity is not None and self._context.identity.is_removed
 
     @property
     def absence(self) -> str:
-        """Why this host is a member of nothing now; empty while it is one."""
+        """The reason why this host is not a member of a cluster, or an empty string if it is a member."""
         if FIRST_SHARD in self._context.runners:
             return ""
         if self.is_removed:
@@ -504,18 +843,23 @@ class Host:
         return self._joining.obstacle
 
     def status(self, shard: ShardId = FIRST_SHARD) -> ReplicaStatus | None:
-        """The replica seen from outside; None while this host is not a member of anything."""
+        """Return the status of this host's replica of ``shard``, or None if it has none."""
         return self._context.status(shard)
 
     def leader(self, shard: ShardId = FIRST_SHARD) -> Member | None:
-        """The leader as far as is known here."""
+        """Return the leader of ``shard``, or None if this host knows of no leader."""
         status = self.status(shard)
         return None if status is None else status.leader_member
 
     def silence_us(self, shard: ShardId = FIRST_SHARD) -> int | None:
-        """For how long the replica has heard no leader or, leading, no quorum; 0 for up to two heartbeats.
+        """Return the time since the local replica last had contact with its leader or, as leader, a quorum.
 
-        None while it has heard none since its start, and where this host is not a member of anything.
+        Args:
+            shard: The shard of the replica.
+
+        Returns:
+            The time in microseconds, or 0 if it is at most two heartbeat intervals. The result is None if the
+            replica has had no contact since it started, or if this host has no replica of the shard.
         """
         runner = self._context.runners.get(shard)
         if runner is None or not runner.replica.state.contact:
@@ -525,19 +869,27 @@ class Host:
         return silence_us if silence_us > 2 * raft.config.heartbeat_interval_us else 0
 
     def counts(self) -> TransportCounts:
+        """Return the transport's traffic and error counters since startup."""
         return self._context.transport.counts
 
     def shares(self) -> Shares:
-        """How busy the loop, the applier and the flusher were since the last call."""
+        """Return the host's utilization and event counts since the previous call, and reset them."""
         return self._context.saturation.shares(self._loop.writer.take_syncs_s())
 
     async def report(self, shard: ShardId = FIRST_SHARD) -> HostReport:
-        """Lag, snapshots and disk. :raises NotLeader: while this host is not a member of anything."""
+        """Return the replication lag, the snapshot transfers and the disk usage of the local replica.
+
+        Args:
+            shard: The shard of the replica.
+
+        Raises:
+            NotLeader: If this host has no replica of the shard.
+        """
         return await report_on(self._context.runner(shard), self._snapshots.progress(shard), self.config)
 
 
 class _Receiver:
-    """A `raftcore.transport.base.Receiver`: who takes what other hosts send."""
+    """A `raftcore.transport.base.Receiver` that routes incoming requests to the host's components."""
 
     def __init__(
         self,

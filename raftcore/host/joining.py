@@ -1,21 +1,22 @@
-"""How a host without a cluster comes to one: it joins the one that is there, or forms it with others.
+"""Cluster discovery: a host without a cluster joins an existing one, or forms one with other hosts.
 
-Every host is given the same addresses (`HostConfig.join`), and asks who is there, again and again:
+Every host has the same list of addresses (`HostConfig.join`) and probes them periodically:
 
-- somebody belongs to a cluster: this host asks that cluster's leader to let it in;
-- all are there, and none of them belongs to any: the one with the lowest address forms a cluster of one,
-  and the others find it there; readers, which never vote, form none;
-- anything else: nobody forms one. Whoever is silent may have what this host has lost.
+- If one of the hosts belongs to a cluster, this host sends a join request to that cluster's leader.
+- If all hosts respond and none belongs to a cluster, the one with the lowest address forms a cluster of one,
+  and the others then join it. Readers never vote, so they never form a cluster.
+- Otherwise no host forms a cluster, because an unreachable host may hold data that this host has lost.
 
-So one cluster comes of it, or none, in whatever order the hosts start. A host that brings data of another
-cluster, in which it is alone, ends. Without addresses a host waits to be invited, or forms a cluster alone
-when it is told to.
+At most one cluster results, regardless of the order in which the hosts start. A host that is the only member
+of a different cluster stops with an error. A host without a list waits for an invitation, or forms a cluster
+of one if it is started with ``bootstrap``.
 
-A cluster may have been given up for one that a survivor formed out of its data. Whoever belongs to the former
-one ends when it meets the survivor, with or without addresses. A copy of a cluster's data replaces nothing.
+After a loss of quorum, a surviving host may have replaced its cluster with a new one that has the same data.
+A member of the old cluster stops when it reaches the survivor, whether or not it has a list. A cluster that
+was restored from a backup does not replace the original in this way.
 
-Before a host forms one it listens for a while: a host whose disk was lost looks like a fresh one, but the
-members of its old cluster still dial it, and name it.
+A host waits briefly before it forms a cluster. A host that has lost its disk looks like a new one, but the
+members of its old cluster still connect to it and address it by name.
 """
 
 from __future__ import annotations
@@ -38,7 +39,10 @@ from raftcore.transport.grpc_transport import GrpcTransport, Reminders
 log = structlog.get_logger()
 
 _INVITED_WITHIN_S: Final = 2.0
-"""A member that is being added is named too, until its invitation arrives."""
+"""How long to wait for an invitation before a membership claim is logged as an error, in seconds.
+
+The leader also addresses a host by name while it is adding that host, before the invitation arrives.
+"""
 _CLAIMS_MAX: Final = 16
 _HELLO_TIMEOUT_S: Final = 1.0
 _REQUEST_TIMEOUT_S: Final = 8.0
@@ -48,7 +52,7 @@ _POLL_S: Final = 10.0
 
 @dataclass(slots=True, frozen=True)
 class AddressAnswer:
-    """Who is there at an address; without a ``host`` nobody is, as ``problem`` says."""
+    """The result of probing one address. If ``host`` is None, ``problem`` explains the failure."""
 
     address: str
     host: HostInfo | None
@@ -59,18 +63,23 @@ class AddressAnswer:
 
 @dataclass(slots=True, frozen=True)
 class Form:
-    """Form a cluster of one."""
+    """The decision to form a cluster of one."""
 
 
 @dataclass(slots=True, frozen=True)
 class Ask:
-    """Ask a leader to be let in. There may be more than one address: members differ while it changes."""
+    """The decision to send a join request to the leader.
+
+    ``leaders`` can contain several addresses, because members disagree while leadership is changing.
+    """
 
     leaders: tuple[str, ...]
 
 
 @dataclass(slots=True, frozen=True)
 class Wait:
+    """The decision to wait and probe again later, with the reason to report."""
+
     reason: str
 
 
@@ -78,7 +87,10 @@ Step = Form | Ask | Wait
 
 
 def next_step(own: HostInfo, answers: Sequence[AddressAnswer]) -> Step:
-    """What the host ``own`` does after it has asked everybody. Pure: hosts that see the same agree."""
+    """Decide whether the host ``own`` should form a cluster, join one or wait, given its probe results.
+
+    The function is pure, so hosts with the same results reach consistent decisions.
+    """
     hosts = [answer.host for answer in answers if answer.host is not None]
     members = [
         host for host in hosts if host.cluster_id and not host.is_removed and host.process != own.process
@@ -120,7 +132,7 @@ def _step_to_cluster(members: Sequence[HostInfo]) -> Step:
 
 
 def has_namesake(own: HostInfo, answers: Sequence[AddressAnswer]) -> bool:
-    """Whether a member that is there has the name of ``own``, which belongs to no cluster yet."""
+    """Return True if ``own`` belongs to no cluster and a member at another address has the same name."""
     members = [each.host for each in answers if each.host and each.host.cluster_id]
     return not own.cluster_id and any(
         host.name == own.name and host.address != own.address and not host.is_removed for host in members
@@ -128,11 +140,14 @@ def has_namesake(own: HostInfo, answers: Sequence[AddressAnswer]) -> bool:
 
 
 def conflict(own: HostInfo, other: HostInfo, *, is_listed: bool = True) -> str:
-    """Why ``own`` ends, which looked for its cluster where ``other`` is; empty when it goes on.
+    """Return why the host ``own`` must stop if ``other`` is in a different cluster, or an empty string.
 
-    A cluster that was recovered goes on in the place of the former one. Otherwise, and only where ``own`` was
-    told to look, who is alone gives way; of two of these, the one that did less. A copy of the other's state
-    ends nobody, and gives way only where the original has a leader: that may be dead for good.
+    A host must stop if its cluster was replaced by a recovered one. Otherwise it stops only if it is the sole
+    member of its cluster and ``other`` is on its join list (``is_listed``). If both hosts are sole members,
+    the one with the lower commit index stops.
+
+    A cluster that was restored from a backup never stops the original here. The restored cluster stops only
+    if the original has a leader, because the original may be permanently lost.
     """
     if own.cluster_id in other.replaced_cluster_ids:
         return (
@@ -145,7 +160,7 @@ def conflict(own: HostInfo, other: HostInfo, *, is_listed: bool = True) -> str:
     if len(own.members) != 1 or not is_listed:
         return ""
     if other.cluster_id in own.former_cluster_ids:
-        # Who was led from where the copy is now has yet to notice.
+        # If the original's leader was at this host's address, `other` has not yet noticed that it is gone.
         if other.leader in ("", own.address):
             return ""
     elif len(other.members) == 1 and (other.commit, other.address) < (own.commit, own.address):
@@ -157,9 +172,11 @@ def conflict(own: HostInfo, other: HostInfo, *, is_listed: bool = True) -> str:
 
 
 def duplicated(own: HostInfo, other: HostInfo) -> str:
-    """Why ``own`` ends, which found ``other`` where the membership has itself; empty when it goes on.
+    """Return why the host ``own`` must stop if it duplicates ``other``, or an empty string.
 
-    With a copy of a member's data it would vote in its place. Who is alone in its cluster harms nobody.
+    ``other`` is the host that responded at the address that the membership lists for ``own``. If that is
+    another process with the same replica, ``own`` runs on a copy of its data and would vote in its place.
+    This is harmless in a cluster of one.
     """
     is_same = (other.cluster_id, other.replica) == (own.cluster_id, own.replica)
     if not is_same or other.process == own.process or len(own.members) < 2:
@@ -171,11 +188,18 @@ def duplicated(own: HostInfo, other: HostInfo) -> str:
 
 
 def superseded(own: HostInfo, hosts: Sequence[HostInfo], places: Container[str] = ()) -> str:
-    """Why ``own`` ends, which has just started with old data; empty when it goes on.
+    """Return why the host ``own`` must stop if a restored cluster replaced its own, or an empty string.
 
-    A copy of its cluster was put in the place of that, and has a leader; of ``hosts`` none knows one of the
-    cluster itself. Once both have one, see `conflict`. The copy is on its list, and either at one of
-    ``places``, where members are, or told to look for ``own``, too. Others are there for a drill.
+    This check runs once at startup. It applies if a cluster that was restored from a backup has a leader, and
+    none of ``hosts`` knows a leader of the original. If both have a leader, `conflict` applies.
+
+    The restored host must be on the join list of ``own``. It must also be at a member's address or have
+    ``own`` on its own list. Any other restored cluster is assumed to be a recovery drill.
+
+    Args:
+        own: This host, as it was at startup.
+        hosts: The hosts that responded to a probe.
+        places: The addresses of the members of this host's cluster.
     """
     leading = [host for host in hosts if host.leader]
     if not own.cluster_id or own.leader or any(host.cluster_id == own.cluster_id for host in leading):
@@ -193,7 +217,7 @@ def superseded(own: HostInfo, hosts: Sequence[HostInfo], places: Container[str] 
 
 
 def _disagreement(own: HostInfo, answers: Sequence[AddressAnswer]) -> str:
-    """Why hosts that are all new might still form two clusters; empty when they cannot."""
+    """Return the misconfiguration that could make new hosts form two clusters, or an empty string."""
     reached: dict[str, str] = {}
     names: Counter[str] = Counter()
     for answer in answers:
@@ -228,7 +252,7 @@ def _step_to_formation(own: HostInfo, hosts: Sequence[HostInfo]) -> Step:
         names = " and ".join(sorted(host.name for host in seeded or hosts))
         holding = "holds the restored state, and never votes" if seeded else "never vote"
         return Wait(f"{names} {holding}: a cluster is formed by a host that does")
-    # A name that leads to many hosts is the address of none of them.
+    # A DNS name that resolves to several hosts is not the address of any of them.
     candidates = seeded or [
         host for host in hosts if host.address.lower() in _listed(own) and not host.is_reader
     ]
@@ -246,7 +270,7 @@ def _listed(host: HostInfo) -> frozenset[str]:
 
 
 async def ask_who_is_there(transport: GrpcTransport, addresses: Iterable[str]) -> list[AddressAnswer]:
-    """An answer for each address, in their order."""
+    """Probe all ``addresses`` concurrently, and return one result for each, in the same order."""
 
     async def ask(address: str) -> AddressAnswer:
         try:
@@ -258,21 +282,24 @@ async def ask_who_is_there(transport: GrpcTransport, addresses: Iterable[str]) -
 
 
 class Joining:
-    """Brings a host into a cluster, and says meanwhile what it waits for."""
+    """A background task that joins or forms a cluster, and then watches for conflicting clusters."""
 
     def __init__(self, context: HostContext, replicas: Replicas) -> None:
         self.obstacle = "it waits to be added to a cluster"
-        """Why this host does not vote in a cluster yet; means nothing once it does."""
+        """The reason why this host is not yet a voter. The value is meaningless once it has joined."""
         self._context = context
         self._replicas = replicas
         self._claims: dict[str, MembershipClaim] = {}
-        """By the address of the host that says so."""
+        """The membership claims that other clusters have made on this host, by the address of the sender."""
         self._joining: asyncio.Task[None] | None = None
         self._complaint: asyncio.TimerHandle | None = None
         self._reminders = Reminders()
 
     def start(self, bootstrap: bool) -> None:
-        """Find a cluster where there are addresses to ask; otherwise form one, if told to."""
+        """Start to search for a cluster if there is a join list. Otherwise form one if ``bootstrap`` is set.
+
+        A host with a restored state and no join list forms a cluster even without ``bootstrap``.
+        """
         context = self._context
         if context.identity is not None and context.identity.is_removed:
             return
@@ -291,7 +318,7 @@ class Joining:
         self._joining = asyncio.create_task(self._supervise(begin), name="joining a cluster")
 
     async def stop(self) -> None:
-        """Neither form nor join any more."""
+        """Stop the background task, so that the host no longer joins or forms a cluster."""
         if self._complaint is not None:
             self._complaint.cancel()
         if self._joining is not None:
@@ -299,11 +326,11 @@ class Joining:
             await asyncio.wait([self._joining])
 
     def claimed(self, claim: MembershipClaim) -> None:
-        """A member of another cluster takes this host, by its name, for a member of that cluster.
+        """Handle a claim by another cluster that this host is one of its members.
 
-        If this host is alone in a cluster of its own, it ends: it has lost what it held in the other one.
-        Where its cluster has other members, they know better. What a cluster says whose state this one
-        began with is of no account.
+        If this host is the only member of its own cluster, it stops, because it has lost the data that it
+        held in the other cluster. The claim does not stop a host whose cluster has other members. It is
+        ignored if it comes from a cluster from whose state this one was restored.
         """
         context = self._context
         if claim.cluster_id in self._former_cluster_ids():
@@ -351,12 +378,15 @@ class Joining:
         await self._look_for_other_clusters()
 
     async def _join(self) -> None:
-        """Until this host votes, or need not: who was removed does not come again by itself."""
+        """Probe and send join requests until this host is a voter or need not become one.
+
+        This runs only once, so a host that is removed later does not rejoin automatically.
+        """
         context, has_listened = self._context, False
         context.is_joining = True
         while not self._has_joined():
             pause_s = _ASK_AGAIN_S
-            # Hosts that take this one for a member know of a cluster, too.
+            # Also probe the hosts that claim this one as a member, because they belong to a cluster.
             places = dict.fromkeys((*context.config.join, *self._claims))
             answers = await ask_who_is_there(context.transport, places)
             if has_namesake(context.hello(), answers):
@@ -381,7 +411,10 @@ class Joining:
         await self._look_for_other_clusters()
 
     async def _look_for_other_clusters(self) -> None:
-        """A list leads to one cluster, and so do the members: no host leads a life of its own beside it."""
+        """Probe the join list and the members periodically, and stop this host if it finds a conflict.
+
+        All of these addresses must lead to one cluster.
+        """
         context, listed = self._context, self._context.config.join
         started: HostInfo | None = context.hello()
         while True:
@@ -415,7 +448,7 @@ class Joining:
         return config.is_reader or policy.has_enough_voters() or status.node not in status.membership.learners
 
     async def _request(self, leaders: Sequence[str]) -> str:
-        """Ask to be let in; returns what is waited for now."""
+        """Send a join request to each of ``leaders`` until one accepts it, and return a status message."""
         context, status = self._context, self._context.status()
         node = NO_NODE if status is None else status.node
         config = context.config
@@ -431,7 +464,7 @@ class Joining:
         return "; ".join(problems)
 
     def _tell(self, reason: str) -> None:
-        """Say what is waited for."""
+        """Record why the host has not joined yet, and log the same reason at most once a minute."""
         self.obstacle = reason
         if self._reminders.is_due(reason):
             log.info("cluster_awaited", name=self._context.config.name, reason=reason)

@@ -1,4 +1,4 @@
-"""Writes the log: one batch and one fsync for all shards, then the messages that had to wait for it."""
+"""Writes the logs of all shards with one batch and one fsync, then releases the messages that waited."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _WATERMARK_SYNC_INTERVAL_S: Final = 1.0
 
 @dataclass(slots=True)
 class _Round:
-    """One batch: what each replica wrote, and the messages that wait until it is durable."""
+    """One write batch: each replica's changes, and the messages to send once they are durable."""
 
     parts: list[tuple[ReplicaRunner, WriteSet | None, list[Message]]] = field(default_factory=list)
     must_sync: bool = False
@@ -88,14 +88,14 @@ class LogWriter:
         self._is_stalled = False
         self._is_held = False
         self.lacks_room = False
-        """What is to be written waits for room on the disk."""
+        """Whether pending writes are stalled because the disk is full."""
         self._failure: StorageError | None = None
 
     def start(self) -> None:
         self._flusher.start()
 
     async def stop(self) -> None:
-        """Let the sync under way end; nothing is finished afterwards."""
+        """Wait for the fsync in progress and stop the writer. Remaining calls of `durable` fail."""
         if self._retry is not None:
             self._retry.cancel()
         await self._flusher.stop()
@@ -103,9 +103,10 @@ class LogWriter:
         self._give_up(StorageError("the log is closed"))
 
     async def durable(self) -> None:
-        """Wait until everything that is in the store by now is durable.
+        """Wait until everything that has been written to the store so far is durable.
 
-        :raises StorageError: a sync failed, or the writer was stopped.
+        Raises:
+            StorageError: If a sync failed, or the writer was stopped.
         """
         if self._failure is not None:
             raise self._failure
@@ -122,29 +123,30 @@ class LogWriter:
         self._recorder.record(self._store.watermarks())
 
     def has_unwritten(self, runner: ReplicaRunner) -> bool:
-        """Whether something of ``runner`` is gathered and not written yet."""
+        """Return True if changes of ``runner`` have been added but not yet written to the store."""
         return any(each is runner for each, _, _ in self._gathered.parts)
 
     def add(self, runner: ReplicaRunner, write: WriteSet | None, after_persist: list[Message]) -> None:
-        """Gather what one replica asks for in this turn."""
+        """Add one replica's changes to the next batch, with the messages to send once they are durable."""
         self._gathered.parts.append((runner, write, after_persist))
         if write is not None:
             self._gathered.must_sync |= write.must_sync
             self._gathered.has_entries |= bool(write.entries)
 
     def hold(self, *, held: bool) -> None:
-        """While ``held``, entries are not written, nor what comes behind them: they wait as in a stall."""
+        """Pause or resume writes. While paused, log entries and all later changes stay queued."""
         if held != self._is_held:
             self._is_held = held
             log.info("log_held" if held else "log_resumed")
             self._listener.on_log_advanced()
 
     def write(self) -> None:
-        """Write what was gathered, as one batch.
+        """Write the changes from `add` to the store as one batch, and start a sync if one is needed.
 
-        When the store takes nothing for now, it is kept and tried again soon, with what is added meanwhile.
+        If the store is stalled, the batch is retained and retried soon, together with later changes.
 
-        :raises StorageError: stop the process.
+        Raises:
+            StorageError: If the write fails. The process must stop.
         """
         gathered = self._gathered
         if not gathered.parts or (self._is_held and gathered.has_entries):
@@ -189,12 +191,12 @@ class LogWriter:
         self._listener.on_log_advanced()
 
     def take_syncs_s(self) -> tuple[float, ...]:
-        """How long each sync took that ended since the last call."""
+        """Return the duration in seconds of each sync that has finished since the previous call."""
         took_s = self._flusher.took_s
         return tuple(took_s.popleft() for _ in range(len(took_s)))
 
     def _advance(self) -> None:
-        """Finish the rounds that wait for no disk; let the flusher start on the others."""
+        """Complete the leading batches that need no fsync, and request one fsync for the rest."""
         if self._syncing:
             return
         rounds = self._rounds
@@ -210,9 +212,12 @@ class LogWriter:
             self._flusher.request()
 
     def _synced(self, error: BaseException | None) -> None:
-        """On the loop: everything written before the flusher's request is durable, or nothing is known."""
+        """Handle the result of an fsync on the event loop.
+
+        Without an error, everything written before the request is durable. With one, its state is unknown.
+        """
         if isinstance(error, DiskFull):
-            # What was written before stays written, and waits until the store is mended.
+            # The earlier batches stay written, and wait until the store has recovered.
             self._syncing = 0
             self._put_off(error)
             return
@@ -299,13 +304,14 @@ class WatermarkRecorder:
 
 
 class Flusher:
-    """The one thread that waits for the disk, so that the loop never does.
+    """A dedicated thread that runs fsync, so that the event loop never blocks on it.
 
-    It runs ``sync`` once per `request`, and reports each end to the loop in one call.
+    It calls ``sync`` once per `request`, and then calls ``done`` on the event loop. A sync covers everything
+    that was written before its request.
 
-    A sync covers what was written before its request. After a failure it never syncs again: the kernel may
-    have dropped the pages, and a second fsync would report success (PostgreSQL's fsync gate, 2018). Only for
-    want of room it waits for the next request, which comes once what was written is written anew.
+    After a failure it never syncs again, because the kernel may have dropped the dirty pages and a second
+    fsync would report success (PostgreSQL's "fsyncgate", 2018). The exception is `DiskFull`. The thread then
+    waits for the next request, which comes after the data has been written again.
     """
 
     def __init__(
@@ -317,18 +323,18 @@ class Flusher:
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._loop: asyncio.AbstractEventLoop
         self.took_s: deque[float] = deque(maxlen=_TIMES_KEPT)
-        """How long each ``sync`` took since somebody cleared it; for saturation."""
+        """The durations of recent syncs in seconds, for metrics. The reader removes them."""
 
     def start(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._thread.start()
 
     def request(self) -> None:
-        """Sync once; ``done`` is called on the loop with None, or with what went wrong."""
+        """Request one sync. ``done`` is then called on the event loop with None or with the exception."""
         self._requests.put(True)
 
     async def stop(self) -> None:
-        """Let the sync under way end, and the thread with it."""
+        """Wait for the sync in progress, and stop the thread."""
         self._requests.put(False)
         if self._thread.is_alive():
             await asyncio.to_thread(self._thread.join)
@@ -345,6 +351,6 @@ class Flusher:
             try:
                 self._loop.call_soon_threadsafe(self._done, error)
             except RuntimeError:
-                return  # The loop is closed: nobody waits for this answer.
+                return  # The event loop is closed, so the result is no longer needed.
             if error is not None and not isinstance(error, DiskFull):
                 return

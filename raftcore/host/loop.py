@@ -1,9 +1,11 @@
-"""The loop of a host: one turn for all its replicas, one write, one timer.
+"""Drives all replicas of a host, with one log write per iteration and one shared timer.
 
-A turn tells the replicas the time, hands in what arrived, fires timers, and carries out what the replicas
-then ask for. It writes once for all shards; messages that wait for the write leave when that is durable.
-Entries are applied between turns, in slices of bounded time. Nothing here costs anything per command, and a
-shard that rests costs others nothing.
+An iteration is called a *turn*. It updates the replicas' clocks, delivers incoming messages, fires expired
+timers, and executes the actions that the replicas request. It writes one batch for all shards. Messages that
+depend on the write are sent once it is durable.
+
+Entries are applied between turns, in time slices of bounded length. This module does no work per command, and
+an idle shard does not slow down the others.
 """
 
 from __future__ import annotations
@@ -30,26 +32,29 @@ log = structlog.get_logger()
 
 @dataclass(slots=True)
 class Listeners:
-    """Callbacks for what happens to the replica of one shard. All are called on the loop."""
+    """The callbacks for events of one shard's replica. All of them run on the event loop."""
 
     role: list[Callable[[ReplicaStatus], None]] = field(default_factory=list)
-    """Role, term or leader changed."""
+    """The callbacks for a change of the role, the term or the leader."""
     apply: list[Callable[[Sequence[Entry]], None]] = field(default_factory=list)
-    """Entries were applied."""
+    """The callbacks that receive entries after they are applied."""
     install: list[Callable[[Index], None]] = field(default_factory=list)
-    """A snapshot has replaced the state, up to an index."""
+    """The callbacks that receive the applied index after a snapshot has replaced the state."""
     reclaim: list[Callable[[], None]] = field(default_factory=list)
-    """The state gave back the space of what was deleted."""
+    """The callbacks for when the state has reclaimed the disk space of deleted data."""
 
 
 class TurnLoop:
-    """Runs the replicas of a `HostContext`. Every method belongs to the asyncio loop that started it."""
+    """The scheduler that drives the replicas of a `HostContext` in iterations called turns.
+
+    Call all methods on the asyncio event loop that called `start`.
+    """
 
     writer: LogWriter
     snapshot_wanted: Callable[[ReplicaRunner, SnapshotWanted | InstallSnapshot], None]
-    """Has a snapshot made or installed; set by whoever does that."""
+    """The callback that creates or installs a snapshot for a replica. `Snapshots` sets it."""
     shards_created: Callable[[], None]
-    """A state names other shards than before; set by whoever runs their replicas."""
+    """The callback for when a state's list of created shards has changed. `Replicas` sets it."""
 
     def __init__(self, context: HostContext) -> None:
         self._listeners: dict[ShardId, Listeners] = {}
@@ -62,11 +67,11 @@ class TurnLoop:
         self._timer_at: Instant = Instant(0)
 
     def listeners(self, shard: ShardId) -> Listeners:
-        """Those of a shard, whether a replica of it runs here or not."""
+        """Return the event callbacks of ``shard``, whether or not this host has a replica of it."""
         return self._listeners.setdefault(shard, Listeners())
 
     def start(self) -> None:
-        """Let the log be written; turns begin once the host is ``running``."""
+        """Start the log writer. The replicas are not driven until `HostContext.running` is set."""
         context = self._context
         self._asyncio_loop = asyncio.get_running_loop()
         self.writer = LogWriter(
@@ -79,13 +84,13 @@ class TurnLoop:
         self.writer.start()
 
     async def stop(self) -> None:
-        """Take no turn any more, and let the sync under way end."""
+        """Cancel the timer and stop the log writer, after the fsync in progress has finished."""
         if self._timer is not None:
             self._timer.cancel()
         await self.writer.stop()
 
     def wake(self, runner: ReplicaRunner | None = None) -> None:
-        """Take a turn soon: a replica was given something; perhaps any of them, when it is not said which."""
+        """Schedule a turn to process new input of ``runner``, or of all replicas if it is None."""
         for woken in self._context.runners.values() if runner is None else (runner,):
             woken.is_awake = True
         self._turn_soon()
@@ -96,15 +101,15 @@ class TurnLoop:
             self._asyncio_loop.call_soon(self._take_turn)
 
     def wake_applier(self) -> None:
-        """Apply soon what can be applied: there are entries, or a state machine is free again."""
+        """Schedule the application of committed entries, if any replica is able to apply some."""
         if not self._apply_pending and any(runner.can_apply for runner in self._context.runners.values()):
             self._apply_pending = True
             self._asyncio_loop.call_soon(self._apply)
 
-    # -- what other hosts send
+    # -- input from other hosts
 
     def receive(self, messages: Sequence[Message], source: str) -> None:
-        """Take messages of a frame from another host."""
+        """Queue messages from the host at ``source`` for the next turn. Drop those for unknown replicas."""
         for message in messages:
             runner = self._context.runners.get(message.shard)
             if runner is None or message.dst != runner.node:
@@ -116,14 +121,18 @@ class TurnLoop:
         self._turn_soon()
 
     def unreachable(self, address: str) -> None:
-        """Note that something sent to ``address`` was lost."""
+        """Record that a message to ``address`` was lost. The replicas are notified in the next turn."""
         self._lost.add(address)
         self.wake()
 
     # -- suspending a replica
 
     async def suspend(self, runner: ReplicaRunner) -> bool:
-        """Carry out all that the replica asks for, then suspend it; False when the host stops."""
+        """Flush a replica's pending actions and log writes, and then suspend it.
+
+        Returns:
+            True if the replica is suspended, or False if the host stopped first.
+        """
         while self._context.is_live:
             runner.is_awake = True
             self._take_turn()
@@ -134,26 +143,26 @@ class TurnLoop:
         return False
 
     def resume(self, runner: ReplicaRunner) -> None:
-        """Go on with a suspended replica, and with what has arrived for it."""
+        """Resume a suspended replica, and deliver the messages that were deferred for it."""
         runner.suspended = False
         self._inbox[:0] = runner.deferred
         runner.deferred.clear()
         self.wake()
 
     def state_replaced(self, runner: ReplicaRunner) -> None:
-        """Tell the listeners that a snapshot has replaced the state of a replica."""
+        """Notify the callbacks that a snapshot has replaced the state of a replica."""
         self._look_for_created_shards(runner)
         for listener in self.listeners(runner.shard).install:
             listener(runner.applied)
         self.wake_applier()
 
     def follow_membership(self, runner: ReplicaRunner) -> None:
-        """Keep in touch with the members, and with nobody else."""
+        """Update the routes from a replica's membership, and retain only the connections to members."""
         runner.set_membership(runner.replica.state.membership)
         runners = self._context.runners.values()
         first = self._context.runners.get(FIRST_SHARD)
         if first is not None and len(runners) > 1:
-            # Where hosts are that have moved is found out for the first shard: see `raftcore.host.contacts`.
+            # Moved hosts are discovered only for the first shard. See `raftcore.host.contacts`.
             members = first.replica.state.membership.members
             places = {member.name: first.routes.get(member.id, member.address) for member in members}
             for other in runners:
@@ -182,7 +191,7 @@ class TurnLoop:
             runner.is_awake = False
             runner.replica.observe(time_us)
             if runner.shard == FIRST_SHARD and not runner.suspended:
-                # Of one shard: a host that is silent is so in all of them.
+                # Measure only one shard, because an unreachable host is unreachable in all of them.
                 context.saturation.note_silence(runner.replica.state)
         if self._inbox:
             self._step_inbox()
@@ -211,7 +220,7 @@ class TurnLoop:
                 self._load(runner, request)
             if turn.snapshot is not None:
                 self.snapshot_wanted(runner, turn.snapshot)
-                # There may be more: a turn carries one.
+                # A turn carries only one snapshot request, and there may be more.
                 self.wake()
             if turn.role_changed:
                 self._note_role(runner)
@@ -253,7 +262,7 @@ class TurnLoop:
             if address is None:
                 transport.counts.messages_dropped += 1
             else:
-                # An empty Append only tells that the commit index moved: alone it would double the frames.
+                # An empty Append only advances the commit index. Sending it alone would double the frames.
                 urgent = type(message) is not Append or bool(message.entries)
                 transport.send(address, message, urgent=urgent)
 
@@ -269,7 +278,7 @@ class TurnLoop:
         self.wake()
 
     def _load_again(self, runner: ReplicaRunner, request: LoadEntries) -> None:
-        """Answers that come too late are ignored."""
+        """Retry a stalled read of log entries. The replica ignores the result if it no longer needs it."""
         if runner.stopped or not self._context.is_live:
             return
         try:
@@ -314,7 +323,7 @@ class TurnLoop:
         if self._timer is not None:
             self._timer.cancel()
         self._timer_at = deadline
-        # At least a millisecond: some loops round timers down, and a turn too early does nothing.
+        # Wait at least 1 ms, because some event loops round timers down and an early turn does nothing.
         self._timer = self._asyncio_loop.call_later(max((deadline - time_us) / 1e6, 0.001), self._on_timer)
 
     def _on_timer(self) -> None:
@@ -330,7 +339,7 @@ class TurnLoop:
             self._take_turn()
 
     def _gather_heartbeats(self, time_us: Instant) -> None:
-        """Let the heartbeats of all shards that this host leads leave together: one frame for each peer."""
+        """Align the heartbeats of all shards that this host leads, so that each peer receives one frame."""
         runners = self._context.runners.values()
         leading = [runner for runner in runners if runner.replica.state.role is Role.LEADER]
         if len(leading) > 1 and any(runner.due_at <= time_us for runner in leading):

@@ -1,4 +1,4 @@
-"""What an application gives to raftcore: its state machine."""
+"""The state machine interface that an application implements, and a base class that uses a table."""
 
 from __future__ import annotations
 
@@ -15,44 +15,75 @@ from raftcore.storage.tables import RocksTable
 
 
 class StateMachine(Protocol):
-    """A deterministic machine whose state after any crash is an exact prefix of the log.
+    """The deterministic state machine to which a replica applies its log.
 
-    Calls are serialized, but for `syncs_while_applying`; ``apply`` is given bounded slices and stores the
-    last applied index in the same batch as the effects. Every entry is passed in, NOOP and CONFIG too: they
-    only move the applied index.
+    After any crash, the state must reflect exactly a prefix of the log. `apply` must therefore store the last
+    applied index in the same atomic write as the effects of the entries. It receives the entries in batches
+    of bounded size. They include NOOP and CONFIG entries, which only advance the applied index.
+
+    The host serializes all calls, with the exception that `syncs_while_applying` describes.
     """
 
     def open(self) -> Index:
-        """Open the state and return its applied index (0 when empty)."""
+        """Open the state.
+
+        Returns:
+            The index of the last applied entry, or 0 if the state is empty.
+        """
         ...
 
     def apply(self, entries: Sequence[Entry]) -> Sequence[Sequence[bytes]]:
-        """Apply entries in order; for each, one result per command (empty for NOOP and CONFIG).
+        """Apply committed entries in order.
 
-        A machine whose store refuses to take more for now answers those that it has applied, and is given the
-        others again.
+        If the store stalls partway, return the results of the entries that were applied. The host passes the
+        remaining entries again later.
 
-        :raises Stalled: when it has applied none. Anything else ends the host.
+        Args:
+            entries: Consecutive entries, starting after the last applied one.
+
+        Returns:
+            For each applied entry, one result per command. NOOP and CONFIG entries have no results.
+
+        Raises:
+            Stalled: If no entry could be applied for now. `Corrupt` and `DataLost` halt the replica until its
+                state is restored, and any other exception stops the host.
         """
         ...
 
     def sync(self) -> Index:
-        """Make the state durable and return the applied index that is. May block; called off the loop.
+        """Make the state durable. This method runs in a worker thread and may block.
 
-        :raises Stalled: when nothing became durable that was not; it is called again later.
+        Returns:
+            The index of the last entry whose effects are durable.
+
+        Raises:
+            Stalled: If nothing more could be made durable for now. The host retries later.
         """
         ...
 
     def checkpoint(self, path: Path) -> Index:
-        """Write a copy of the durable state to a new directory by hard links; returns its applied index."""
+        """Copy the durable state to a new directory, using hard links.
+
+        Args:
+            path: The directory to create.
+
+        Returns:
+            The index of the last entry that the copy includes.
+        """
         ...
 
     def install(self, path: Path) -> Index:
-        """Replace the state by the checkpoint at ``path``, durably; returns its applied index.
+        """Replace the state durably with a checkpoint. This method runs in a worker thread and may block.
 
-        The machine is open before and after, and may take the files over: ``path`` is on the file system of
-        the states, and is removed afterwards. A crash leaves the old state or the new one, for ``open`` to
-        find; the files are gone only once it is the new one. May block; called off the loop.
+        The machine is open before and after the call. After a crash, `open` must find either the old state or
+        the new one. The checkpoint's files may disappear only once the new state is in place.
+
+        Args:
+            path: The directory of the checkpoint, on the same file system as the state. The machine may move
+                its files. The host removes the directory afterward.
+
+        Returns:
+            The applied index of the new state.
         """
         ...
 
@@ -60,19 +91,20 @@ class StateMachine(Protocol):
 
 
 def syncs_while_applying(machine: StateMachine) -> bool:
-    """Whether ``sync`` may run in its thread while entries are applied.
+    """Return True if the machine's ``sync`` may run in its thread while entries are being applied.
 
-    A machine says so by a true attribute of this name. Its ``sync`` makes durable at least what was applied
-    when it was called, and returns that index.
+    A machine opts in by setting an attribute of this name to True. Its ``sync`` must then make durable at
+    least the entries that were applied when it was called, and return that index.
     """
     return getattr(machine, "syncs_while_applying", False) is True
 
 
 @runtime_checkable
 class DirectoryMachine(Protocol):
-    """A `StateMachine` that keeps its state in a `raftcore.host.states.state_directory`.
+    """A `StateMachine` that stores its state in a `raftcore.host.states.state_directory`.
 
-    The host removes what former replicas left beside it, and begins nothing anew beside another host's.
+    The host deletes the sibling directories of the shard's former replicas. It does not start with an empty
+    state next to the state of another host.
     """
 
     @property
@@ -81,16 +113,19 @@ class DirectoryMachine(Protocol):
 
 @runtime_checkable
 class ReclaimingMachine(Protocol):
-    """A `StateMachine` that can give disk space back."""
+    """A `StateMachine` that can reclaim the disk space of deleted data."""
 
     def mend(self) -> None:
-        """Let the store go on as before, should it have run out of room. All that was applied is durable."""
+        """Let the store accept writes again after its disk was full. The host syncs the state first."""
         ...
 
     def reclaim(self) -> bool:
-        """Give back the space of deleted rows if it is worth it; whether that was so.
+        """Reclaim the space of deleted rows if that is worthwhile, and return True if it was done.
 
-        Called off the loop, while entries are applied. :raises Stalled: there is no room to do it in.
+        This method runs in a worker thread, concurrently with the application of entries.
+
+        Raises:
+            Stalled: If the disk has too little free space for the operation.
         """
         ...
 
@@ -122,60 +157,91 @@ class CostedMachine(Protocol):
 
 @runtime_checkable
 class NewShardMachine(Protocol):
-    """A `StateMachine` for shards that are created from another one: its log begins behind that one's."""
+    """A `StateMachine` for a shard that is created from a parent shard.
+
+    The log of such a shard starts after the parent's entry that created it, not at index 1.
+    """
 
     def begin(self, index: Index) -> None:
-        """Take the state, which is empty, for that of a shard in which ``index`` was applied last."""
+        """Set the applied index of the empty state to ``index``, the entry after which its log starts."""
         ...
 
 
 class TableMachine(ABC):
-    """A `StateMachine` that keeps its state in a table. The application says what a command does.
+    """A base class for a `StateMachine` that stores its state in a table.
 
-    What the commands of a slice put is committed together with ``applied``, all or nothing. Entries without
-    commands change nothing that is worth a write: the log has them.
+    A subclass implements `command`, `save` and `load`. The writes of one call of `apply` are committed
+    atomically, together with ``applied``. A batch without commands causes no write, because the log can
+    replay it.
+
+    Args:
+        table: The unopened table, either a `RocksTable` or a `MemoryTable`.
     """
 
     def __init__(self, table: RocksTable) -> None:
         self.table = table
         self.applied = Index(0)
-        """The entry that was applied last, or is being applied."""
+        """The index of the entry that is being applied, or that was applied last."""
         self._saved = Index(0)
-        """What the table has of it."""
+        """The applied index that was last committed to the table."""
 
     @property
     def directory(self) -> Path:
-        """See `DirectoryMachine`."""
+        """The directory that holds the table's files."""
         return self.table.directory
 
     @property
     def open_store(self) -> Store | None:
-        """See `StoreMachine`."""
+        """The table's store, or None if it is closed or has not been created."""
         return self.table.open_store
 
     @abstractmethod
     def command(self, data: bytes) -> bytes:
-        """Do one command of the entry ``applied``; its result. It may ask no clock and no random number."""
+        """Execute one command of the entry at index ``applied``.
+
+        The implementation must be deterministic, so it must not use clocks or random numbers.
+
+        Args:
+            data: The command, as it was proposed.
+
+        Returns:
+            The result for the caller that proposed the command.
+        """
 
     @abstractmethod
     def save(self) -> None:
-        """Put ``applied`` into the table, with whatever else the machine remembers."""
+        """Write ``applied`` and any other in-memory state to the table. This is called before each commit."""
 
     @abstractmethod
     def load(self) -> Index:
-        """Remember again what `save` has put; returns its ``applied``, 0 when there is none."""
+        """Restore the in-memory state from the values that `save` has written to the table.
+
+        Returns:
+            The saved value of ``applied``, or 0 if the table is empty.
+        """
 
     def open(self) -> Index:
+        """Open the table, call `load`, and return the applied index."""
         self.table.open()
         return self._reload()
 
     def begin(self, index: Index) -> None:
+        """Set the applied index of a new shard's empty state to ``index``, after which its log starts."""
         self.applied = index
 
     def apply(self, entries: Sequence[Entry]) -> list[list[bytes]]:
-        """Apply entries in order; for each, one result per command.
+        """Execute the commands of committed entries in order, and commit their writes atomically.
 
-        :raises Stalled: the store takes nothing for now; none is applied. What `command` raises is raised.
+        Exceptions from `command` are propagated.
+
+        Args:
+            entries: Consecutive entries, starting after the last applied one.
+
+        Returns:
+            For each entry, one result per command.
+
+        Raises:
+            Stalled: If the store accepts no writes for now. None of the entries has been applied.
         """
         former, results = self.applied, []
         for entry in entries:
@@ -197,17 +263,21 @@ class TableMachine(ABC):
         self._saved = self.applied
 
     def sync(self) -> Index:
+        """Make the table durable, and return the applied index that it contains."""
         index = self._saved
         self.table.sync()
         return index
 
     def mend(self) -> None:
+        """Let the table accept writes again after its disk was full."""
         self.table.mend()
 
     def reclaim(self) -> bool:
+        """Reclaim the space of deleted rows if that is worthwhile, and return True if it was done."""
         return self.table.reclaim()
 
     def checkpoint(self, path: Path) -> Index:
+        """Copy the table to the new directory ``path``, and return the applied index of the copy."""
         if self._saved != self.applied:
             self._commit()
             self.table.sync()
@@ -215,6 +285,7 @@ class TableMachine(ABC):
         return self.applied
 
     def install(self, path: Path) -> Index:
+        """Replace the table with the checkpoint at ``path``, call `load`, and return the applied index."""
         self.table.install(path)
         return self._reload()
 
@@ -222,7 +293,7 @@ class TableMachine(ABC):
         self.table.close()
 
     def discard(self) -> None:
-        """Delete the state, which is closed."""
+        """Delete the state from disk. The machine must be closed."""
         self.table.discard()
 
     def _reload(self) -> Index:

@@ -1,4 +1,4 @@
-"""Membership changes: a leader's host adds, promotes and removes members, and hands leadership over."""
+"""Membership changes on the leader: adding, promoting and removing members, and transferring leadership."""
 
 from __future__ import annotations
 
@@ -48,17 +48,20 @@ _PROBE_TIMEOUT_S = 3.0
 _RETRY_S = 0.02
 _UNDO_TIMEOUT_S = 5.0
 _SILENT_ELECTION_TIMEOUTS = 3
-"""Whoever has not answered for so long is taken for dead."""
+"""A member that has not responded for this many election timeouts is considered unreachable."""
 _ROUNDS_MAX = 10
-"""Thesis §4.2.1: in a round a newcomer reaches what the leader had when the round began."""
+"""The maximum number of catch-up rounds for a new member (Raft thesis §4.2.1).
+
+In each round, the member replicates the entries that the leader had when the round started.
+"""
 
 
 class Members:
-    """Adds, removes and promotes members of one shard, and moves its leadership.
+    """The leader's operations on the membership and the leadership of one shard.
 
-    ``based_on`` is the `ReplicaStatus.membership_index` that a change was decided on. When the membership has
-    changed since, the change is refused, so that two operators do not undo each other's work. Without it the
-    change is made to whatever membership there is.
+    The ``based_on`` argument of a change is the `ReplicaStatus.membership_index` that the caller has seen. If
+    the membership has changed since, the change is rejected, so that two operators cannot undo each other's
+    work. If it is None, the change applies to the current membership.
     """
 
     def __init__(
@@ -72,16 +75,20 @@ class Members:
     async def add(
         self, name: str, address: str, timeout_s: float, based_on: Index | None = None, *, voter: bool
     ) -> Member:
-        """Add a learner; as a ``voter``, promote it as soon as it has caught up, and return only then.
+        """Add a host as a learner and return it. If ``voter`` is true, also wait for its promotion.
 
-        A host that is never to vote stays a learner.
+        The leader verifies the name of the host at ``address``, commits the change, and sends the host its
+        replica ID. The host votes only after it has caught up, so that it never blocks writes (Raft thesis
+        §4.2.1). A reader remains a learner.
 
-        The host at the address is asked for its name first, and told its id afterwards. It votes only once it
-        has caught up, so that a newcomer never stops writes (thesis §4.2.1). It is removed again when
-        anything fails, and when it makes no progress for ``timeout_s``. While it does there is no limit.
+        The learner is removed again if a step fails, or if it makes no progress for ``timeout_s`` seconds.
+        There is no time limit while it makes progress.
 
-        :raises NotLeader: ask the leader. :raises MembershipError: the membership is as it was; says why.
-        :raises OutcomeUnknown: leadership was lost on the way; look at the membership.
+        Raises:
+            NotLeader: If this host is not the leader.
+            MembershipError: If the host cannot be added. The membership is unchanged.
+            OutcomeUnknown: If leadership was lost, or a change was not committed in time. Check the
+                membership.
         """
         status = self._leader_status()
         for member in status.membership.members:
@@ -116,10 +123,13 @@ class Members:
         return Member(node, name, address)
 
     async def promote(self, name: str, timeout_s: float, based_on: Index | None = None) -> None:
-        """Make the learner called ``name`` a voter, when it has caught up; a voter stays one.
+        """Wait until the learner ``name`` has caught up, and promote it. Do nothing if it already votes.
 
-        :raises NotLeader: ask the leader. :raises UnknownMember: nobody has that name.
-        :raises MembershipError: the membership is as it was. :raises OutcomeUnknown: not committed in time.
+        Raises:
+            NotLeader: If this host is not the leader.
+            UnknownMember: If there is no member with that name.
+            MembershipError: If the learner is unreachable or a reader, or if ``based_on`` is outdated.
+            OutcomeUnknown: If the change was not committed within ``timeout_s`` seconds.
         """
         status = self._leader_status()
         member = _named(status, name)
@@ -133,7 +143,7 @@ class Members:
         log.info("member_promoted", member=name, node=member.id)
 
     async def demote(self, name: str, timeout_s: float, based_on: Index | None = None) -> None:
-        """Let the voter called ``name`` listen from now on. Raises what `remove` does."""
+        """Demote the voter ``name`` to a learner. The errors are those of `remove`."""
         member = _named(self._leader_status(), name)
         await self.check_removal(name)
         async with _within(timeout_s, f"{name} did not give its vote back"):
@@ -141,10 +151,12 @@ class Members:
         log.info("member_demoted", member=name, node=member.id)
 
     async def relocate(self, node: NodeId, address: str, timeout_s: float) -> None:
-        """Have it in the log that a member is reached at another address.
+        """Commit a new address for the member ``node``.
 
-        :raises NotLeader: ask the leader. :raises UnknownMember: it was removed.
-        :raises OutcomeUnknown: not committed in time.
+        Raises:
+            NotLeader: If this host is not the leader.
+            UnknownMember: If the replica is not a member.
+            OutcomeUnknown: If the change was not committed within ``timeout_s`` seconds.
         """
         async with _within(timeout_s, f"the address {address} was not committed"):
             await self._change(Relocate(node, address))
@@ -153,12 +165,15 @@ class Members:
     async def remove(
         self, name: str, timeout_s: float, based_on: Index | None = None, *, force: bool = False
     ) -> None:
-        """Remove a member; returns when the membership without it is committed.
+        """Remove the member ``name``, and wait until the change is committed.
 
-        Unless ``force`` it is refused as `check_removal` does.
+        Unless ``force`` is true, the removal must first pass `check_removal`.
 
-        :raises NotLeader: ask the leader. :raises UnknownMember: nobody has that name.
-        :raises MembershipError: the membership is as it was. :raises OutcomeUnknown: not committed in time.
+        Raises:
+            NotLeader: If this host is not the leader.
+            UnknownMember: If there is no member with that name.
+            MembershipError: If the change was rejected. The membership is unchanged.
+            OutcomeUnknown: If the change was not committed within ``timeout_s`` seconds.
         """
         member = _named(self._leader_status(), name)
         if not force:
@@ -168,12 +183,15 @@ class Members:
         log.info("member_removed", member=name, node=member.id)
 
     async def check_removal(self, name: str) -> None:
-        """Return once a majority of those who would be left has answered since the call.
+        """Verify that the shard would still have a reachable quorum without the member ``name``.
 
-        Whoever answered a moment ago may have died since.
+        Only responses that arrive after this call count, because a voter may have just failed.
 
-        :raises MembershipError: they do not: the shard would stand still, and nobody could be added any more.
-        :raises NotLeader: ask the leader. :raises UnknownMember: nobody has that name.
+        Raises:
+            MembershipError: If no majority of the remaining voters responds. After the removal, the shard
+                could commit nothing, not even the addition of a member.
+            NotLeader: If this host is not the leader.
+            UnknownMember: If there is no member with that name.
         """
         asked_at = now()
         while True:
@@ -196,10 +214,12 @@ class Members:
             await asyncio.sleep(_RETRY_S)
 
     async def transfer(self, name: str | None, timeout_s: float) -> Member:
-        """Move leadership to ``name``, or to the voter whose log is furthest; returns the new leader.
+        """Transfer leadership to ``name``, or to the best voter if it is None, and return the new leader.
 
-        :raises NotLeader: ask the leader.
-        :raises MembershipError: nobody who may lead did in time, or another one than ``name`` does.
+        Raises:
+            NotLeader: If this host is not the leader.
+            MembershipError: If there is no such voter, the transfer times out, or a member other than
+                ``name`` becomes the leader.
         """
         status = self._leader_status()
         if name is None:
@@ -225,11 +245,14 @@ class Members:
         return leader
 
     async def propose(self, command: Callable[[Membership], bytes]) -> bytes:
-        """Replicate a command that is made of the membership, which stays so until the outcome is known.
+        """Build a command from the committed membership, replicate it, and return its result.
 
-        To be waited for: it ends, at the latest, some time after leadership was lost.
+        The membership does not change until the outcome is known, so the caller should not cancel the call.
+        It finishes within a bounded time after a loss of leadership.
 
-        :raises NotLeader: it is in no log. :raises OutcomeUnknown: it may be applied, or be so later.
+        Raises:
+            NotLeader: If this host is not the leader. The command will never be applied.
+            OutcomeUnknown: If the command may have been applied, or may be applied later.
         """
         async with self._context.runner(self._shard).changing_members:
             status = self._leader_status()
@@ -241,7 +264,7 @@ class Members:
             return await applied
 
     async def hand_over(self, timeout_s: float) -> None:
-        """Before a stop: leave leadership to somebody else, if there is anybody."""
+        """Try for ``timeout_s`` seconds to transfer leadership to any other voter before a shutdown."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
         attempt_s = 2 * self._context.config.core.election_timeout_us / 1e6
@@ -252,23 +275,23 @@ class Members:
             try:
                 await self.transfer(None, min(left_s, attempt_s))
             except RaftError as error:
-                # Whoever was asked may have died just now; there may be another.
+                # The chosen voter may have just failed, so try again with another one.
                 log.debug("leadership_not_handed_over", reason=str(error))
                 await asyncio.sleep(_RETRY_S)
 
     def hears(self, node: NodeId) -> bool:
-        """Of the leader: whether a member has answered of late; itself it always hears."""
+        """Return True if ``node`` has responded to this leader recently, or is the leader itself."""
         raft = self._context.runner(self._shard).replica.state
         return self.silence_us(node) <= _SILENT_ELECTION_TIMEOUTS * raft.config.election_timeout_us
 
     def silence_us(self, node: NodeId) -> int:
-        """Of the leader: how long ago a member answered last, or this host came to lead."""
+        """Return the microseconds since ``node`` last responded, or since this host became the leader."""
         raft = self._context.runner(self._shard).replica.state
         progress = raft.progress.get(node)
         return 0 if progress is None else max(0, raft.now - progress.contact)
 
     def _replica(self) -> Replica:
-        """The host's own, and a turn soon after something is asked of it."""
+        """Return the local replica, and schedule a turn to process the request that the caller will make."""
         self._loop.wake()
         return self._context.runner(self._shard).replica
 
@@ -285,7 +308,10 @@ class Members:
         return status
 
     def _furthest_voter(self, status: ReplicaStatus) -> NodeId | None:
-        """The voter that can take over soonest: one that is there, and may lead, and lacks least."""
+        """Return the best successor to the leader, or None if there is no other voter.
+
+        Voters are ranked first by recent contact, then by not draining, and then by the length of their log.
+        """
         raft, avoided = self._replica().state, self._context.policy.draining()
         unwanted = {member.id for member in status.membership.members if member.name in avoided}
         voters = [(node, each) for node, each in raft.progress.items() if node in status.membership.voters]
@@ -298,7 +324,12 @@ class Members:
         return max(voters, key=fitness)[0] if voters else None
 
     async def _probe(self, name: str, address: str, timeout_s: float) -> HostInfo:
-        """Who is there. :raises MembershipError: nobody, or somebody who cannot be a member as ``name``."""
+        """Verify that the host at ``address`` can be the member ``name``, and return its description.
+
+        Raises:
+            MembershipError: If the host is unreachable, has another name, runs a release that is too old, or
+                belongs to another cluster.
+        """
         try:
             hello = await self._context.transport.hello(address, timeout_s)
         except (Unreachable, PeerRefused) as error:
@@ -319,9 +350,10 @@ class Members:
         return hello
 
     async def _change(self, change: ConfigChange, based_on: Index | None = None) -> Index:
-        """Propose ``change`` until it is committed, waiting while another change is under way.
+        """Commit a membership change and return its index. Retry while another change is in progress.
 
-        :raises ConfigMoved: the membership is not the one of ``based_on`` any more.
+        Raises:
+            ConfigMoved: If the index of the current membership differs from ``based_on``.
         """
         while True:
             async with self._context.runner(self._shard).changing_members:
@@ -340,7 +372,7 @@ class Members:
             await asyncio.sleep(_RETRY_S)
 
     async def _invite(self, name: str, address: str, node: NodeId) -> None:
-        """Tell the newcomer who it is, again and again until it answers."""
+        """Send a new member its cluster ID and replica ID, and retry until it responds."""
         own = self._context.hello()
         invitation = Invitation(
             own.cluster_id, self._shard, node, name, own.former_cluster_ids, own.replaced_cluster_ids
@@ -358,9 +390,9 @@ class Members:
         waiting: Callable[[], None] = lambda: None,
         based_on: Index | None = None,
     ) -> None:
-        """Wait until the learner holds all but a few of the leader's entries, then make it vote.
+        """Wait until the learner ``node`` has nearly caught up with the leader, and then promote it.
 
-        ``waiting`` is called again and again until then.
+        ``waiting`` is called on every poll during the wait.
         """
         lag_max = self._context.config.core.promote_lag_max
         while True:
@@ -373,7 +405,7 @@ class Members:
         try:
             await self._change(Promote(node), based_on)
         except UnknownMember:
-            # Two may have asked for it at once.
+            # A concurrent call may have promoted it already.
             if node not in self._leader_status().membership.voters:
                 raise
 
@@ -389,11 +421,11 @@ class Members:
 
 
 class _CatchingUp:
-    """Extends a timeout for as long as a new member makes progress.
+    """A progress tracker that extends a timeout for as long as a new member is catching up.
 
-    Progress is: bytes of a snapshot that were not sent before; entries of the first rounds; that the first
-    snapshot is being made. After those rounds a member that lags is slower than the writes: it gets one more
-    timeout.
+    Each of these counts as progress: snapshot bytes that were not sent before, entries replicated in the
+    first `_ROUNDS_MAX` rounds, and the creation of the first snapshot. A member that still lags after these
+    rounds is slower than the write rate, so its timeout is not extended again.
     """
 
     def __init__(
@@ -409,6 +441,7 @@ class _CatchingUp:
         self._first_made = 0
 
     def prolong(self, timeout: asyncio.Timeout, timeout_s: float) -> None:
+        """Reset ``timeout`` to ``timeout_s`` seconds if the member has made progress since the last call."""
         if self._is_nearer():
             timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
 
@@ -433,7 +466,7 @@ class _CatchingUp:
 
 
 def resolver(future: asyncio.Future[T]) -> Callable[[T | RaftError], None]:
-    """A callback that ends ``future`` with its result or its error."""
+    """Return a callback that completes ``future`` with a result, or fails it with a `RaftError`."""
 
     def done(outcome: T | RaftError) -> None:
         if future.done():
@@ -448,7 +481,7 @@ def resolver(future: asyncio.Future[T]) -> Callable[[T | RaftError], None]:
 
 @asynccontextmanager
 async def _within(timeout_s: float, failure: str) -> AsyncIterator[None]:
-    """:raises OutcomeUnknown: the block did not end in time"""
+    """Run the block with a timeout, and raise `OutcomeUnknown` with the text ``failure`` if it expires."""
     try:
         async with asyncio.timeout(timeout_s):
             yield

@@ -1,6 +1,7 @@
-"""Metrics of a host: how busy loop, applier and log are, how far followers are behind, what the disk holds.
+"""The metrics of a host: utilization, replication lag and disk usage.
 
-Busy times are shares of the wall time, as in hashicorp/raft's saturation metric: what runs out first shows.
+Utilization is the busy fraction of the elapsed time, as in the saturation metric of hashicorp/raft. It shows
+which component is the bottleneck.
 """
 
 from __future__ import annotations
@@ -23,30 +24,40 @@ _SNAPSHOTS_KEPT = 1_000
 
 @dataclass(slots=True, frozen=True)
 class Shares:
-    """How busy the host was since the last reading: parts of the wall time, 0..1 each, and what came late."""
+    """A host's utilization and event counts since the previous call of `Host.shares`.
+
+    Attributes:
+        turns: The fraction of the elapsed time (0 to 1) spent processing Raft messages and timers.
+        applying: The fraction spent applying entries.
+        flushing: The fraction spent syncing the log.
+    """
 
     turns: float
     applying: float
     flushing: float
     stalls: int
-    """How often the loop came late by more than a heartbeat."""
+    """The number of times that the host's timer fired more than one heartbeat interval late."""
     silences: int
-    """How often a follower heard nothing of its leader for longer than two heartbeats."""
+    """The number of times that this follower had no contact with its leader for over two heartbeats."""
     silence_us: int
-    """For how long at most."""
+    """The longest time without contact with the leader, in microseconds."""
     syncs_s: tuple[float, ...]
-    """How long each fsync of the log took."""
+    """The duration of each fsync of the log, in seconds."""
     snapshots_s: tuple[float, ...]
-    """How long each snapshot took to be made for a peer."""
+    """The time that it took to create each outgoing snapshot, in seconds."""
     refused: Mapping[str, int]
-    """How many commands were not accepted, by the name of the error."""
+    """The number of rejected commands, by the class name of the error."""
     restores: int = 0
-    """How many damaged states were restored."""
+    """The number of damaged states that were restored."""
 
 
 @dataclass(slots=True, frozen=True)
 class FollowerLag:
-    """What the leader knows of one peer. ``silent_ms`` is since it was last heard, or became known."""
+    """The replication lag of one follower, as seen by the leader.
+
+    ``entries`` is the number of entries that the follower lacks. ``silent_ms`` is the time since its last
+    response, or since the leader started to track it.
+    """
 
     node: NodeId
     name: str
@@ -57,9 +68,14 @@ class FollowerLag:
 
 @dataclass(slots=True, frozen=True)
 class SnapshotProgress:
-    """A snapshot of everything up to ``index`` on its way to (``outgoing``) or from replica ``node``.
+    """The progress of one snapshot transfer.
 
-    ``total_bytes`` is 0 while it is not known.
+    Attributes:
+        node: The replica at the other end of the transfer.
+        index: The last log entry that the snapshot includes.
+        outgoing: Whether this host is the sender.
+        done_bytes: The bytes transferred so far.
+        total_bytes: The size of the snapshot, or 0 if it is not known yet.
     """
 
     node: NodeId
@@ -71,10 +87,16 @@ class SnapshotProgress:
 
 @dataclass(slots=True, frozen=True)
 class HostReport:
-    """How one replica stands. ``followers`` is empty but on the leader.
+    """The replication progress and disk usage of one replica, as returned by `Host.report`.
 
-    ``unapplied`` entries are committed and wait for the state machine, which is ``stalled`` while its store
-    takes no more.
+    Attributes:
+        first_index: The index of the first entry in the log.
+        last_index: The index of the last entry in the log.
+        unapplied: The number of committed entries that have not been applied yet.
+        stalled: Whether the state machine's store is rejecting writes.
+        followers: The lag of each follower. It is empty unless this replica is the leader.
+        snapshots: The snapshot transfers in progress.
+        log_bytes: The size on disk of the log store, which all shards share.
     """
 
     first_index: Index
@@ -85,13 +107,13 @@ class HostReport:
     snapshots: tuple[SnapshotProgress, ...]
     log_bytes: int
     snapshot_bytes: int
-    """On the disk; files that a state and its snapshot share count in both."""
+    """The size of the snapshot directory, including files that are hard-linked with a state."""
 
 
 async def report_on(
     runner: ReplicaRunner, snapshots: Sequence[SnapshotProgress], config: HostConfig
 ) -> HostReport:
-    """What can be seen of a replica and its disk now."""
+    """Build a `HostReport` from the current state of a replica and the sizes of its directories."""
     log_bytes, snapshot_bytes = await asyncio.to_thread(
         lambda: (directory_bytes(config.data_dir), directory_bytes(config.snapshots))
     )
@@ -124,7 +146,7 @@ def _follower_lags(raft: RaftState) -> tuple[FollowerLag, ...]:
 
 
 class Saturation:
-    """Adds up busy time and watches how regularly leaders are heard; `shares` reads and resets it."""
+    """An accumulator of a host's busy time and event counts. `shares` reads and resets it."""
 
     __slots__ = (
         "_missed_since",
@@ -149,11 +171,11 @@ class Saturation:
         self.snapshots_s: deque[float] = deque(maxlen=_SNAPSHOTS_KEPT)
         self.silence_us = 0
         self._missed_since = Instant(0)
-        """The contact after which a silence was counted."""
+        """The start of the last counted gap in leader contact. It prevents counting a gap twice."""
         self._since_s = time.perf_counter()
 
     def note_silence(self, raft: RaftState) -> None:
-        """Note how long the leader was silent; before the core is given what has arrived meanwhile."""
+        """Record the time since the last leader contact. Call this before delivering new messages."""
         if raft.role is not Role.FOLLOWER or raft.leader == NO_NODE:
             return
         silence_us = raft.now - raft.leader_contact
@@ -163,7 +185,11 @@ class Saturation:
             self.silences += 1
 
     def shares(self, syncs_s: tuple[float, ...]) -> Shares:
-        """Of the time since the last call; ``syncs_s``: how long each sync of the log took in it."""
+        """Return the metrics since the previous call, and reset them.
+
+        Args:
+            syncs_s: The duration of each log sync in that period, in seconds.
+        """
         now_s = time.perf_counter()
         wall_s = max(now_s - self._since_s, 1e-9)
         shares = Shares(

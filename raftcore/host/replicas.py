@@ -1,7 +1,7 @@
-"""The replicas that a host runs: recovered when it starts, formed, or joined when it is invited.
+"""Manages the lifecycle of a host's replicas: recovery at startup, creation, replacement and removal.
 
-Anybody who reaches a host can learn its cluster and send it an invitation. So an invitation proves nothing:
-what ends a replica is what that replica knows itself.
+Any caller that can reach a host can learn its cluster ID and send it an invitation. An invitation is
+therefore not trusted. It replaces a replica only if that replica's own state shows that it has been removed.
 """
 
 from __future__ import annotations
@@ -51,12 +51,18 @@ from raftcore.transport.base import Invitation, PeerRefused
 log = structlog.get_logger()
 
 FIRST_NODE = NodeId(1)
-"""The replica that a cluster is formed with."""
+"""The ID of the first replica of a new cluster."""
 _AHEAD_MAX = 1 << 32
-"""Ids are indexes of entries: the next one is not further from what the replica has than logs grow."""
+"""The maximum distance between an invitation's replica ID and the end of the local log.
+
+A replica ID is a log index, so a valid ID cannot be further ahead than a log can plausibly grow.
+"""
 _SILENT_ELECTION_TIMEOUTS = 2
 _REMOVED_ELECTION_TIMEOUTS = 4
-"""A voter campaigns within two, and is then told that it is removed."""
+"""How many election timeouts an invitation waits for the old replica to learn of its removal.
+
+A voter starts an election within two timeouts, and the responses notify it of the removal.
+"""
 _REMOVED_POLL_S = 0.02
 _CREATE_RETRY_S = 1.0
 
@@ -64,7 +70,10 @@ MachineFactory = Callable[[ShardId, NodeId], StateMachine]
 
 
 class Replicas:
-    """Starts, replaces and stops the replicas of this host: `HostContext.runners` and ``identity``."""
+    """The component that starts, replaces and stops this host's replicas.
+
+    It maintains `HostContext.runners` and `HostContext.identity`.
+    """
 
     def __init__(
         self, context: HostContext, loop: TurnLoop, snapshots: Snapshots, machine_factory: MachineFactory
@@ -77,9 +86,11 @@ class Replicas:
         loop.shards_created = self.look_for_created_shards
 
     async def recover(self) -> None:
-        """Run what the log store names.
+        """Start the replicas that are recorded in the log store.
 
-        :raises StorageError: when log or state cannot be opened, do not fit each other, or belong elsewhere.
+        Raises:
+            StorageError: If a log or a state cannot be opened, they do not match, or they belong to another
+                host.
         """
         config, store = self._context.config, self._context.store
         self._context.identity = identity = store.identity()
@@ -98,9 +109,10 @@ class Replicas:
         self._context.require_repairable()
 
     async def form(self) -> None:
-        """Form a cluster of this host, unless it belongs to one or stops; durable on return.
+        """Durably form a cluster of one. Do nothing if this host already has a cluster or is stopping.
 
-        :raises StorageError: when log or state cannot be opened, or there is a state of another host.
+        Raises:
+            StorageError: If the log or the state cannot be opened, or the state of another host is present.
         """
         context, config = self._context, self._context.config
         async with context.changing:
@@ -111,15 +123,16 @@ class Replicas:
             log.info("cluster_formed", cluster=identity.cluster_id, name=config.name)
             for shard, node in identity.replicas:
                 runner = await self._run(shard, node)
-                # Nobody else could be disturbed by an election: there is nothing to wait for.
+                # There are no other members to disrupt, so start the election without waiting for a timeout.
                 runner.replica.step(TimeoutNow(shard, node, node, runner.replica.state.term))
         self._loop.wake()
 
     async def join(self, invitation: Invitation) -> None:
-        """Become the replica that another cluster member invites this host to be; durable on return.
+        """Accept an invitation from a leader, and durably create the replica that it specifies.
 
-        :raises PeerRefused: when this host belongs elsewhere, has another name, a newer replica, or one that
-            does not know that it is removed.
+        Raises:
+            PeerRefused: If this host is stopping, belongs to another cluster or has another name. It is also
+                raised if the host's current replica of the shard is newer or has not learned of its removal.
         """
         await self._until_removed(invitation)
         context, name = self._context, self._context.config.name
@@ -131,9 +144,10 @@ class Replicas:
         self._loop.wake()
 
     async def _until_removed(self, invitation: Invitation) -> None:
-        """Wait until the replica that is to be replaced, if any, finds out that it is removed, or has ended.
+        """Wait until the replica that the invitation would replace has learned of its removal or stopped.
 
-        :raises PeerRefused: when it does not, and as `join`.
+        Raises:
+            PeerRefused: If that does not happen in time, or for the reasons that `join` lists.
         """
         context = self._context
         former = context.runners.get(invitation.shard)
@@ -143,7 +157,7 @@ class Replicas:
         check_plausible(invitation, raft)
         loop = asyncio.get_running_loop()
         until_s = loop.time() + _REMOVED_ELECTION_TIMEOUTS * raft.config.election_timeout_us / 1e6
-        # A replica that `leave` or `give_up` ends meanwhile says for ever what it said last.
+        # If `leave` or `give_up` stops the replica during the wait, its Raft state never changes again.
         while context.runners.get(invitation.shard) is former:
             try:
                 check_removed(invitation.name, raft)
@@ -154,7 +168,7 @@ class Replicas:
             await asyncio.sleep(_REMOVED_POLL_S)
 
     async def _replace(self, invitation: Invitation) -> None:
-        """Run the replica that the invitation names, in the place of the shard's former one."""
+        """Start the replica that the invitation specifies, and discard the shard's previous replica."""
         context, name = self._context, self._context.config.name
         if (running := context.runners.get(invitation.shard)) is not None:
             check_plausible(invitation, running.replica.state)
@@ -183,14 +197,14 @@ class Replicas:
         log.info("host_joined", name=name, cluster=invitation.cluster_id, node=invitation.node)
 
     def look_for_created_shards(self) -> None:
-        """Create this host's replica of every new shard that one of its states names, if that is due."""
+        """Start to create the local replicas of any new shards that this host's states list."""
         if self._due() is not None:
             creating = asyncio.create_task(self._create_all(), name="creation of shards")
             self._creating.add(creating)
             creating.add_done_callback(self._creating.discard)
 
     def _due(self) -> tuple[CreatedShard, ReplicaRunner] | None:
-        """A new shard, and the replica whose state names it."""
+        """Return a new shard that still needs a local replica, together with its parent, or None."""
         identity = self._context.identity
         if identity is None or not self._context.is_live:
             return None
@@ -213,13 +227,14 @@ class Replicas:
         self._loop.wake()
 
     async def _create(self, created: CreatedShard, parent: ReplicaRunner) -> None:
-        """Begin a replica of the new shard; it takes part in nothing before that is durable.
+        """Create the local replica of a new shard. It starts only after its creation is durable.
 
-        :raises Stalled: the log store takes nothing for now, or there is no room for a state.
+        Raises:
+            Stalled: If the log store accepts no writes for now, or the disk has no space for the state.
         """
         context, shard, node = self._context, created.shard, parent.node
         assert context.identity is not None
-        # Others may join while the state is being opened.
+        # Decide this first, because other hosts may join while the state is being opened.
         is_alone = everybody(created.membership) == {node} or _is_alone(parent.replica.state)
         machine = self._machine_factory(shard, node)
         try:
@@ -230,8 +245,8 @@ class Replicas:
             raise
         behind = created.behind
         if is_alone:
-            # A backup may have brought the state of this shard, too; it names no host. Else the log begins
-            # behind all ids: those of later members are indexes of its entries.
+            # A restored backup may include the state of this shard, which lists no host. Otherwise the log
+            # must start after all existing replica IDs, because later members get log indexes as IDs.
             index = Index(max(applied, created.index, 0 if applied else node))
             own = Member(node, context.config.name, context.config.address)
             membership = Membership(frozenset((node,)), members=(own,))
@@ -248,7 +263,8 @@ class Replicas:
         runner = await self._start(shard, node, machine, applied or begun(machine, identity, shard))
         log.info("shard_created", name=context.config.name, shard=shard, node=node, index=behind.index)
         if parent.replica.state.role is Role.LEADER:
-            # Whoever leads the one shard leads the other, too, once the others have their replicas.
+            # The parent's leader also campaigns in the new shard, once the others have created their
+            # replicas.
             others = everybody(behind.membership) - {node}
             delay_us = 2 * context.config.core.heartbeat_interval_us if others else 0
             asyncio.get_running_loop().call_later(delay_us / 1e6, self._campaign, runner)
@@ -260,7 +276,7 @@ class Replicas:
             self._loop.wake()
 
     async def give_up(self, runner: ReplicaRunner) -> None:
-        """End a replica that its shard goes on without, while the host stays in the cluster; delete it."""
+        """Stop and delete a replica that was removed from its shard. The host remains in the cluster."""
         context = self._context
         async with context.changing:
             if not context.is_live or context.runners.get(runner.shard) is not runner:
@@ -282,9 +298,9 @@ class Replicas:
                 raise
 
     async def leave(self) -> None:
-        """End the replicas of a host that was removed from its cluster; they do not run again.
+        """Permanently stop all replicas, because this host has been removed from its cluster.
 
-        What they held stays on the disk until the host is added again.
+        Their data stays on disk until the host is added again.
         """
         context = self._context
         async with context.changing:
@@ -304,7 +320,7 @@ class Replicas:
         context.transport.retain(())
 
     async def close(self, *, sync: bool) -> None:
-        """End every call, and close every state, durable when ``sync``."""
+        """Fail all pending calls and close every state, after syncing it if ``sync`` is true."""
         for runner in self._context.runners.values():
             try:
                 await runner.stop(sync=sync)
@@ -330,7 +346,7 @@ class Replicas:
         return await self._start(shard, node, machine, applied or begun(machine, context.identity, shard))
 
     def _check_state(self, shard: ShardId, node: NodeId) -> StateMachine:
-        """The machine of a replica, to be opened. Raises what `check_state` does."""
+        """Create a replica's state machine, validate it with `check_state`, and return it unopened."""
         machine = self._machine_factory(shard, node)
         check_state(machine, self._context.store, self._context.identity, shard, node)
         return machine
@@ -338,7 +354,7 @@ class Replicas:
     async def _start(
         self, shard: ShardId, node: NodeId, machine: StateMachine, applied: Index
     ) -> ReplicaRunner:
-        """Run a replica whose state is open."""
+        """Recover a replica's log and register its runner. ``machine`` must already be open."""
         config, store = self._context.config, self._context.store
         applied = await self._snapshots.incoming.finish(shard, node, machine, applied)
         core_config = replace(config.core, shard=shard)
@@ -354,7 +370,11 @@ class Replicas:
 
 
 def begun(machine: StateMachine, identity: HostIdentity, shard: ShardId) -> Index:
-    """Let an empty state stand where its log begins. :raises StorageError: the machine cannot."""
+    """Set the applied index of an empty state to the entry after which its log starts, and return it.
+
+    Raises:
+        StorageError: If that index is not 0 and the machine is not a `NewShardMachine`.
+    """
     behind = dict(identity.begun).get(shard, Index(0))
     if behind:
         if not isinstance(machine, NewShardMachine):
@@ -364,15 +384,16 @@ def begun(machine: StateMachine, identity: HostIdentity, shard: ShardId) -> Inde
 
 
 def _is_alone(raft: RaftState) -> bool:
-    """Whether the membership, which is committed, has this replica alone."""
+    """Return True if the membership is committed and this replica is its only member."""
     is_settled = raft.membership_index <= raft.commit and not raft.is_repairing
     return is_settled and everybody(raft.membership) == {raft.node}
 
 
 def form_cluster(store: RocksLogStore, name: str, address: str) -> HostIdentity:
-    """Form a cluster of one, out of the store's seed if it has one; durable on return.
+    """Durably initialize ``store`` as a cluster of one, and return the host's new identity.
 
-    The identity is written last: without it, an earlier attempt that was cut off took part in nothing.
+    If the store has a seed (a restored state), the cluster starts from it. The identity is written last, so
+    an interrupted attempt has never participated in a cluster and can safely be repeated.
     """
     member = Member(FIRST_NODE, name, address)
     membership = Membership(voters=frozenset((member.id,)), members=(member,))
@@ -380,7 +401,7 @@ def form_cluster(store: RocksLogStore, name: str, address: str) -> HostIdentity:
     store.discard(FIRST_SHARD, member.id)
     store.bootstrap(FIRST_SHARD, member.id, membership if seed is None else None)
     if seed is not None:
-        # The log begins behind the state, as if a snapshot had brought it.
+        # The log starts after the restored state, as if that had been installed from a snapshot.
         store.install(
             FIRST_SHARD, member.id, SnapshotMeta(seed.index, seed.term, membership, seed.index, "seed")
         )
@@ -393,12 +414,21 @@ def form_cluster(store: RocksLogStore, name: str, address: str) -> HostIdentity:
 def leave_others(
     store: RocksLogStore, applied: Callable[[ShardId, NodeId], Index], address: str
 ) -> HostIdentity:
-    """Make a host that runs no more the only member of a new cluster, with all that its logs have.
+    """Durably make a stopped host the only member of a new cluster, and commit all entries in its logs.
 
-    Whoever was a member beside it belongs to the former cluster, and is refused. ``applied``: by the state of
-    a replica. Durable on return.
+    The other members remain in the old cluster, and the new cluster rejects them.
 
-    :raises StorageError: it belongs to no cluster, or was receiving a snapshot. :raises Corrupt:
+    Args:
+        store: The host's log store.
+        applied: Returns the applied index of a replica's state, given its shard ID and replica ID.
+        address: The address of the host in the new cluster.
+
+    Returns:
+        The host's new identity.
+
+    Raises:
+        StorageError: If the host belongs to no cluster, or was installing a snapshot.
+        Corrupt: If the log is damaged.
     """
     former = store.identity()
     if former is None:
@@ -428,7 +458,7 @@ def leave_others(
         former.replicas,
         clusters,
         replaced_cluster_ids=replaced,
-        # Shards that this host has no replica of begin anew, and empty.
+        # Shards of which this host has no replica are created again, with an empty state.
         begun=tuple(each for each in former.begun if each[0] in dict(former.replicas)),
     )
     store.set_identity(identity, writes)
@@ -436,9 +466,13 @@ def leave_others(
 
 
 def is_new(invitation: Invitation, name: str, identity: HostIdentity | None) -> bool:
-    """Whether there is anything to do: an invitation is repeated until it is answered.
+    """Return False if the host has already accepted this invitation, and True if it is a new one.
 
-    :raises PeerRefused: when the host belongs elsewhere, has another name, or a newer replica of the shard.
+    The leader repeats an invitation until it receives a response.
+
+    Raises:
+        PeerRefused: If the host is not in that cluster, has another name, or has a newer replica of the
+            shard.
     """
     if identity is not None and identity.cluster_id != invitation.cluster_id:
         raise PeerRefused(f"{name} belongs to cluster {identity.cluster_id}")
@@ -453,23 +487,28 @@ def is_new(invitation: Invitation, name: str, identity: HostIdentity | None) -> 
 
 
 def check_plausible(invitation: Invitation, raft: RaftState) -> None:
-    """Refuse an id that no replica can have yet: once taken, it would make this host refuse all later ones.
+    """Reject an invitation whose replica ID is implausibly large.
 
-    :raises PeerRefused: none can.
+    If the host accepted such an ID, it would reject all later valid invitations as outdated.
+
+    Raises:
+        PeerRefused: If the ID is too far beyond the end of the local log.
     """
-    # A replica that was sent nothing yet has an id from far behind the beginning.
+    # A replica that has received no entries yet has an ID far beyond the end of its log.
     if invitation.node > max(raft.last_index, raft.node) + _AHEAD_MAX:
         ends = f"the log of {invitation.name} ends at {raft.last_index}"
         raise PeerRefused(f"no replica has id {invitation.node}: {ends}")
 
 
 def check_removed(name: str, raft: RaftState) -> None:
-    """Refuse to replace a replica that does not know that its cluster goes on without it.
+    """Verify that an existing replica has been removed from its shard, so that it may be replaced.
 
-    A voter knows when it finds itself out of a membership, or is told when it campaigns (thesis §4.2.3). A
-    learner that was removed while it was away is told nothing: it hears nobody, and nobody counts on it.
+    A voter learns of its removal from a committed membership, or from the responses when it campaigns (Raft
+    thesis §4.2.3). A learner that was removed while it was down is never notified. It may be replaced once it
+    has no contact with a leader, because no quorum depends on it.
 
-    :raises PeerRefused: it leads, or hears a leader, or votes.
+    Raises:
+        PeerRefused: If the replica is the leader, is in contact with a leader, or is still a voter.
     """
     if raft.role is Role.LEADER:
         raise PeerRefused(f"{name} still leads, as replica {raft.node}: remove it first")
@@ -496,11 +535,13 @@ def accept(
     identity: HostIdentity | None,
     created_shards: Sequence[CreatedShard],
 ) -> HostIdentity:
-    """Become the replica that the invitation names, with an empty log; durable once the store is synced.
+    """Record the invited replica in ``store`` with an empty log, and return the host's new identity.
 
-    A former replica of the same shard has left the cluster, for ids are never used again. Its log is to be
-    discarded once it has stopped. Of a shard that ``created_shards`` name the beginning is known: a snapshot
-    of it need not be sent.
+    The change is durable once the store is synced. IDs are never reused, so any previous replica of the shard
+    has left the cluster. The caller must discard that replica's log after stopping it.
+
+    If the shard is in ``created_shards``, the new log starts at the shard's creation, so that the leader need
+    not send a snapshot of the empty state.
     """
     shard, node = invitation.shard, invitation.node
     if identity is None or identity.is_removed:

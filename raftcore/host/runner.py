@@ -1,4 +1,4 @@
-"""One replica on a host: its state machine, its queue of entries to apply, and where its peers are."""
+"""Connects one replica to its state machine, its queue of committed entries and its peers' addresses."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ T = TypeVar("T")
 
 _LEARNED_MAX = 256
 DEFERRED_MAX = 256
-"""How many messages wait for a suspended replica; more are dropped, and their senders repeat them."""
+"""The maximum number of messages queued for a suspended replica. More are dropped, and later resent."""
 
 _MARK_BYTES = 1 << 20
 _MAX_CHUNK_COST_US = 20_000
@@ -54,9 +54,9 @@ _MAX_CHUNK_COST_US = 20_000
 
 
 class LogSizes:
-    """How many bytes of entries lie above an index, from marks at every megabyte that was applied.
+    """An estimate of the log's size after any index, based on one mark per MiB of applied entries.
 
-    What was applied in an earlier life is not known, and counts as nothing.
+    Entries that were applied before the process started count as zero bytes.
     """
 
     def __init__(self) -> None:
@@ -64,20 +64,20 @@ class LogSizes:
         self._total_bytes = 0
 
     def note(self, index: Index, total_bytes: int) -> None:
-        """Entries up to ``index``, ``total_bytes`` since the start, are applied."""
+        """Record that the entries up to ``index`` are applied, with ``total_bytes`` in all since startup."""
         if not self._marks or total_bytes - self._marks[-1][1] >= _MARK_BYTES:
             self._marks.append((index, total_bytes))
         self._total_bytes = total_bytes
 
     def above(self, index: Index) -> int:
-        """Bytes of the entries above ``index``, to a megabyte."""
+        """Return the size in bytes of the applied entries after ``index``, accurate to about 1 MiB."""
         for marked, total_bytes in self._marks:
             if marked >= index:
                 return self._total_bytes - total_bytes
         return 0
 
     def reaching(self, size_bytes: int) -> Index:
-        """The lowest index above which no more than ``size_bytes`` lie; 0 when all that is known fits."""
+        """Return the index after which the log has about ``size_bytes``, or 0 if the known log is smaller."""
         floor = Index(0)
         for index, total_bytes in self._marks:
             if self._total_bytes - total_bytes <= size_bytes:
@@ -86,7 +86,7 @@ class LogSizes:
         return floor
 
     def forget(self, below: Index) -> None:
-        """Drop marks below an index that is compacted."""
+        """Discard the marks before the index ``below``, after the log has been compacted up to it."""
         while len(self._marks) > 1 and self._marks[1][0] < below:
             self._marks.popleft()
 
@@ -107,19 +107,19 @@ class ReplicaRunner:
         self.applied = applied
         self.stopped = False
         self.suspended = False
-        """Its log and state are being replaced: the replica is given nothing meanwhile."""
+        """Whether the replica receives no input because a snapshot is replacing its log and state."""
         self.deferred: list[Message] = []
-        """Messages that have arrived since it is suspended."""
+        """The messages that have arrived while the replica is suspended."""
         self.is_awake = True
-        """It was given something, and is to take part in the next turn..."""
+        """Whether the replica has new input and must be processed in the next turn."""
         self.due_at = Instant(0)
-        """...as it is from this time on."""
+        """The replica's next timer deadline, at which it is processed even without new input."""
         self.stalled = False
-        """The machine's store has refused to take more: nothing is applied until somebody sets it back."""
+        """Whether applying is paused because the store rejected a write. `TurnLoop` resets it to retry."""
         self.is_repairing = False
         """Whether the start of a log repair has been logged, and its end has not."""
         self.lacks_room = False
-        """The machine waits for room on the disk."""
+        """Whether the state machine is stalled because its disk is full."""
         self.damage: StorageError | None = None
         """The error that showed that the state is damaged. See `raftcore.host.repair`."""
         self.is_halted = False
@@ -129,26 +129,26 @@ class ReplicaRunner:
         self.scrubbed_s = -math.inf if applied else time.monotonic()
         """When the state was last verified, by `time.monotonic`. A state found on disk is due immediately."""
         self.created_shards: Sequence[CreatedShard] = ()
-        """The shards that the state named when it was last looked at."""
+        """The shards that the state listed as created when it was last checked."""
         self.routes: dict[NodeId, str] = {}
         self.applied_bytes = 0
-        """Since the state was last made durable."""
+        """The bytes of entries that have been applied since the state was last synced."""
         self.durable = Index(0)
-        """What the state is known to hold durably."""
+        """The highest applied index that is known to be durable in the state."""
         self.log_sizes = LogSizes()
         self._total_bytes = 0
         self._waiting: list[tuple[Index, asyncio.Future[None]]] = []
         self._learned: dict[NodeId, str] = {}
         self._moved: dict[NodeId, tuple[str, str]] = {}
-        """Where the membership has a member that was found elsewhere, and where that is."""
+        """For each member that has moved, its address in the membership and its actual address."""
         self._queue: deque[Entry] = deque()
         self._paused = False
         self._is_told = False
-        """The log says that the machine stalls: it is tried many times a second."""
+        """Whether the current stall has been logged. Applying is retried many times per second."""
         self.changing_members = asyncio.Lock()
-        """Held by who leads while a membership, or a command that is made of it, is on its way."""
+        """The leader's lock for committing a membership change, or a command built from the membership."""
         self._maintenance = asyncio.Lock()
-        # Of its own: nothing is applied while a sync waits for a thread that somebody else holds.
+        # Use a dedicated thread, because applying would be paused while a sync waited for a shared one.
         self._thread = ThreadPoolExecutor(1, thread_name_prefix=f"state of shard {shard}")
 
     @property
@@ -190,15 +190,22 @@ class ReplicaRunner:
         return StateDamaged(f"this peer's replica of shard {self.shard} is damaged: {self.damage}")
 
     def enqueue(self, entries: Sequence[Entry]) -> None:
-        """Queue committed entries, which are durable here."""
+        """Queue entries to be applied. They must be committed, and durable in the local log."""
         self._queue.extend(entries)
 
     def apply(self, until_s: float, chunk_bytes: int) -> list[Entry]:
-        """Apply queued entries until ``until_s`` of `time.perf_counter`, at least one; tell the replica.
+        """Apply queued entries for one time slice, notify the replica, and return the applied entries.
 
-        When the machine's store stalls, those that it did not take stay queued, and ``stalled`` is set.
+        At least one chunk is attempted. If the store stalls, the remaining entries stay queued and
+        ``stalled`` is set.
 
-        :raises Exception: whatever the machine raises: the state is not to be trusted further.
+        Args:
+            until_s: The end of the time slice, as a value of `time.perf_counter`.
+            chunk_bytes: The size limit of the entries for one call of the state machine.
+
+        Raises:
+            Exception: If the state machine raises an unexpected error. The state can then no longer be
+                trusted.
         """
         done: list[Entry] = []
         results: list[tuple[Index, Sequence[bytes]]] = []
@@ -216,9 +223,10 @@ class ReplicaRunner:
         return done
 
     async def until_applied(self, index: Index, timeout_s: float) -> bool:
-        """Wait until ``index`` is applied; False after ``timeout_s``.
+        """Wait until ``index`` is applied and return True, or return False after ``timeout_s`` seconds.
 
-        :raises NotLeader: the replica was stopped.
+        Raises:
+            NotLeader: If the replica stops during the wait.
         """
         if self.applied >= index:
             return True
@@ -239,7 +247,10 @@ class ReplicaRunner:
                 reached.set_result(None)
 
     def set_membership(self, membership: Membership) -> None:
-        """Remember where the members are. Where one was found is of account until it is said to move."""
+        """Rebuild ``routes``, the addresses of the other members, from ``membership``.
+
+        An address recorded by `find` takes precedence until the member's address in the membership changes.
+        """
         self.routes = {}
         for member in membership.members:
             if member.id != self.node:
@@ -247,18 +258,18 @@ class ReplicaRunner:
                 self.routes[member.id] = found if left == member.address else member.address
 
     def follow(self, places: Mapping[str, str]) -> None:
-        """Reach members where another shard has found their hosts; ``places``: addresses by name."""
+        """Update the routes with the addresses, by host name, that were discovered for another shard."""
         for member in self.replica.state.membership.members:
             if (address := places.get(member.name, member.address)) != member.address:
                 self.find(member, address)
         self.set_membership(self.replica.state.membership)
 
     def find(self, member: Member, address: str) -> None:
-        """A member is at another address than the membership says; known from `set_membership` on."""
+        """Record that ``member`` has moved to ``address``, effective from the next `set_membership`."""
         self._moved[member.id] = member.address, address
 
     def found(self) -> list[tuple[NodeId, str]]:
-        """Members that are not where the membership says, and where they are."""
+        """Return the ID and the actual address of each member whose address in the membership is outdated."""
         members = self.replica.state.membership.members
         return [
             (member.id, address)
@@ -267,16 +278,19 @@ class ReplicaRunner:
         ]
 
     def learn(self, message: Message, source: str) -> None:
-        """Remember where a replica is that no membership known here names: a newcomer knows nobody."""
+        """Record ``source`` as the address of the message's sender if the local membership lacks it.
+
+        A new replica needs this to respond to the leader, because it has no membership yet.
+        """
         if message.src not in self.routes:
             if len(self._learned) >= _LEARNED_MAX:
                 self._learned.clear()
             self._learned[message.src] = source
 
     def defer(self, message: Message) -> bool:
-        """Keep a message while the replica is suspended; whether it was kept.
+        """Queue a message for a suspended replica, and return False if it was dropped instead.
 
-        Entries are not: the log that they are to follow is being replaced.
+        `Append` messages are always dropped, because the log that they extend is being replaced.
         """
         kept = len(self.deferred) < DEFERRED_MAX and type(message) is not Append
         if kept:
@@ -284,12 +298,13 @@ class ReplicaRunner:
         return kept
 
     def address_of(self, node: NodeId) -> str | None:
+        """Return the address of the replica ``node``, or None if it is unknown."""
         return self.routes.get(node) or self._learned.get(node)
 
     async def sync(self) -> Index:
-        """Make the state durable; the applied index that is.
+        """Make the state durable, and return the applied index that is now durable.
 
-        Nothing is applied meanwhile, unless the machine allows it: its calls are serialized.
+        Applying is paused during the sync, unless `syncs_while_applying` is true for the machine.
         """
         async with self._maintenance:
             self._paused = not syncs_while_applying(self.machine)
@@ -350,7 +365,7 @@ class ReplicaRunner:
             if self.stopped:
                 raise Stalled(f"the replica of shard {self.shard} has stopped")
             if syncs_while_applying(self.machine):
-                # What is left to sync while nothing is applied is then little.
+                # Sync once beforehand, so that little is left to sync while applying is paused.
                 await self.sync_held()
             self._paused = True
             try:
@@ -364,7 +379,7 @@ class ReplicaRunner:
 
     @asynccontextmanager
     async def held(self) -> AsyncIterator[None]:
-        """While this is open, nothing else uses the machine: nothing is applied, synced or closed."""
+        """Lock the state machine for the caller, which blocks applying, syncing and closing."""
         async with self._maintenance:
             self._paused = True
             try:
@@ -373,7 +388,7 @@ class ReplicaRunner:
                 self._paused = False
 
     async def sync_held(self) -> Index:
-        """As `sync`, for whoever holds the machine."""
+        """Make the state durable and return its durable index. The caller must hold the lock; see `held`."""
         if self.is_halted:
             raise self._damage_error()
         applied_bytes = self.applied_bytes
@@ -386,16 +401,17 @@ class ReplicaRunner:
         return index
 
     async def reclaim(self) -> bool:
-        """Have a machine that can do so give back the space of what was deleted; whether it did.
+        """Reclaim the disk space of deleted data if the machine supports that. Return True if it was done.
 
-        :raises Stalled: there is no room to do it in.
+        Raises:
+            Stalled: If the disk has too little free space, or the state is damaged.
         """
         machine = self.machine
         if not isinstance(machine, ReclaimingMachine) or self.stopped:
             return False
         async with self.held():
             await self.sync_held()
-            # On the loop, where others use the store too.
+            # This must run on the event loop, because other code uses the store there.
             machine.mend()
         async with self._maintenance:
             return not self.stopped and await self._compact_files(machine.reclaim)
@@ -424,12 +440,12 @@ class ReplicaRunner:
         try:
             return await asyncio.shield(working)
         except asyncio.CancelledError:
-            # The thread goes on whoever lost interest, and until it is done nothing may be applied.
+            # Cancellation does not stop the thread, and nothing may be applied until it has finished.
             await asyncio.wait([working])
             raise
 
     def installed(self, meta: SnapshotMeta) -> None:
-        """A snapshot has replaced the machine's state and the log."""
+        """Reset the runner and notify the replica after a snapshot has replaced the state and the log."""
         self._reset_state(meta.index)
         self.log_sizes = LogSizes()
         self.replica.snapshot_installed(meta)
@@ -453,7 +469,7 @@ class ReplicaRunner:
         self.scrubbed_s = time.monotonic()
 
     async def stop(self, *, sync: bool) -> None:
-        """End every call, and close the state, durable when ``sync`` and there is room."""
+        """Fail all pending calls and close the state. If ``sync`` is true, try to make it durable first."""
         if self.stopped:
             return
         self.stopped = True
@@ -490,7 +506,7 @@ class ReplicaRunner:
         return sum([self.estimate_cost_us(bytes(command)) for command in commands])
 
     def _apply_chunk(self, chunk: list[Entry]) -> list[tuple[Entry, Sequence[bytes]]]:
-        """What of ``chunk`` the machine took; the rest goes back."""
+        """Apply ``chunk``, and return the applied entries with their results. Requeue the other entries."""
         results: Sequence[Sequence[bytes]] = ()
         try:
             results = self.machine.apply(chunk)

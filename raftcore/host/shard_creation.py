@@ -1,15 +1,16 @@
-"""Creates a shard from another one: every replica of the parent shard makes its own replica of the new one.
+"""Creates a shard from a parent shard. Each replica of the parent creates its own replica of the new one.
 
-One entry of the parent's log names the new shard, and the parent's state keeps what it said: a
-`CreatedShard`. Hosts ask the state and not the entries, so that whoever was sent a snapshot from behind the
-entry finds the new shard, too. A new replica has the id of its parent, an empty state, and an empty log that
-begins behind that entry. So all begin alike, however late, and nobody is sent anything.
+One entry in the parent's log creates the shard, and the parent's state records it as a `CreatedShard`. Hosts
+read the state instead of the log, so that a host that skipped the entry by installing a snapshot also finds
+the new shard. A new replica has the ID of its parent replica, an empty state, and an empty log that starts
+after that entry. All replicas therefore start identically, however late, and no data is transferred.
 
-A state that another cluster is formed with names the founder's replica alone, and no host: nobody knows yet
-where the founder will be. Whoever joins later finds it as in any shard, by the messages that come from it.
+If the state is used to form another cluster, it lists only the founder's replica ID and no address, because
+the founder's address is not known yet. Hosts that join later learn the address from the founder's messages,
+as in any shard.
 
-A host gets its replica of a new shard at most once: what that has promised is never forgotten. One that has
-lost its disk comes back under another id, which no earlier entry names.
+A host creates its replica of a new shard at most once, so that the replica's votes and acknowledgments are
+never lost. A host that has lost its disk rejoins with a new ID, which no earlier entry contains.
 """
 
 from __future__ import annotations
@@ -25,12 +26,19 @@ from raftcore.storage.base import HostIdentity
 
 _HEAD = struct.Struct("<QQQ")
 _SNAPSHOT_ID = "birth"
-"""Written to disk."""
+"""The snapshot ID at the start of a new shard's log. It is stored on disk, so it must not change."""
 
 
 @dataclass(slots=True, frozen=True)
 class CreatedShard:
-    """A shard that begins behind the entry ``index`` of another one, with the members that this had there."""
+    """The record of a shard that was created by an entry in the log of a parent shard.
+
+    Attributes:
+        shard: The ID of the new shard.
+        index: The index of the parent's entry that created it. The new shard's log starts after this index.
+        term: The term of that entry.
+        membership: The parent's membership at that entry, which is the new shard's initial membership.
+    """
 
     shard: ShardId
     index: Index
@@ -39,38 +47,54 @@ class CreatedShard:
 
     @property
     def behind(self) -> SnapshotMeta:
-        """What the log of each replica begins behind."""
+        """The metadata of the empty snapshot after which each replica's log starts."""
         return SnapshotMeta(self.index, self.term, self.membership, self.index, _SNAPSHOT_ID)
 
     def encode(self) -> bytes:
-        """For the state that keeps it."""
+        """Serialize this record for storage in the parent's state."""
         return _HEAD.pack(self.shard, self.index, self.term) + encode_membership(self.membership)
 
     @classmethod
     def decode(cls, data: bytes) -> CreatedShard:
-        """The reverse of `encode`. :raises BadFrame:"""
+        """Deserialize a record.
+
+        Args:
+            data: The output of `encode`.
+
+        Raises:
+            BadFrame: If the membership is malformed.
+            struct.error: If ``data`` is shorter than the header.
+        """
         shard, index, term = _HEAD.unpack_from(data)
         return cls(ShardId(shard), Index(index), Term(term), decode_membership(data[_HEAD.size :]))
 
 
 def created_shards_in(machine: StateMachine) -> Sequence[CreatedShard]:
-    """The shards that a state names: a machine that can create any has an attribute ``created_shards``."""
+    """Return the machine's ``created_shards`` attribute, or an empty sequence if it has none."""
     created_shards: Sequence[CreatedShard] = getattr(machine, "created_shards", ())
     return created_shards
 
 
 def is_due(created: CreatedShard, parent: NodeId, identity: HostIdentity, *, alone: bool = False) -> bool:
-    """Whether the host whose replica ``parent`` has the new shard in its state is to create its replica.
+    """Return True if this host should create a replica of the shard ``created`` and never had one.
 
-    ``alone``: it has no others, whomever the entry names: it goes on with a state that came from a backup, or
-    without hosts that are lost for good.
+    Args:
+        created: The new shard, as recorded in the parent's state.
+        parent: The ID of this host's replica of the parent shard.
+        identity: The identity of this host.
+        alone: Whether this host is the parent's only member, for example after a restore from a backup or the
+            permanent loss of the other hosts. It then creates the replica even if the shard's initial
+            membership does not list it.
     """
     known = {shard for shard, _ in (*identity.replicas, *identity.begun)}
     return (alone or parent in everybody(created.membership)) and created.shard not in known
 
 
 def with_replica(identity: HostIdentity, shard: ShardId, node: NodeId, behind: Index) -> HostIdentity:
-    """The host with a new replica of a shard, whose log begins behind an entry; a former one is gone."""
+    """Return a copy of ``identity`` with ``node`` as its replica of ``shard``, replacing any other.
+
+    ``behind`` is the index after which the new replica's log starts.
+    """
     replicas = tuple(each for each in identity.replicas if each[0] != shard)
     begun = tuple(each for each in identity.begun if each[0] != shard)
     return replace(identity, replicas=(*replicas, (shard, node)), begun=(*begun, (shard, behind)))

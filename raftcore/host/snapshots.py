@@ -1,7 +1,8 @@
-"""Snapshots: made for peers whose entries are compacted away, and pulled from peers and installed.
+"""Transfers snapshots to replicas that need entries that have been compacted.
 
-`OutgoingSnapshots` makes and serves them, `IncomingSnapshots` pulls and installs them. A `Manifest` lists the
-files of a snapshot. How they travel is in `raftcore.transport.snapshot_stream`.
+`OutgoingSnapshots` creates and serves snapshots, and `IncomingSnapshots` pulls and installs them. A
+`Manifest` lists the files of a snapshot. `raftcore.transport.snapshot_stream` implements the network
+protocol.
 """
 
 from __future__ import annotations
@@ -40,14 +41,14 @@ _FILE_READ_BYTES = 1 << 20
 
 _PAUSE_LEAST_S = 0.005
 _MAKING_BYTES = 1 << 30
-"""How much log is kept for a snapshot that is being made and whose size is not known yet."""
+"""The bytes of log retained for a snapshot that is still being created, so that its size is unknown."""
 
 _RETRY_FIRST_S = 0.1
 _RETRY_MAX_S = 2.0
 _SYNC_AFTER_BYTES = 16 << 20
-"""How much is written before it is synced: one big sync would hold up those of the log."""
+"""The bytes of a received file that are written between syncs. One large sync would delay the log's syncs."""
 _FREE_SHARE = 1.05
-"""How much must be free on the disk, as a share of what is still to come."""
+"""The free disk space required to receive a snapshot, as a multiple of the bytes still to be received."""
 _FILES = "files"
 _MAX_RESTORE_FAILURES = 3
 """After this many failed transfers, a restore gives up its source so that another one can be tried."""
@@ -56,7 +57,7 @@ _Result = TypeVar("_Result")
 
 
 class Snapshots:
-    """Carries out what the replicas of a host ask for in the way of snapshots."""
+    """The handler of the replicas' requests to create or install snapshots."""
 
     def __init__(self, context: HostContext, loop: TurnLoop) -> None:
         directory = context.config.snapshots
@@ -65,16 +66,20 @@ class Snapshots:
         loop.snapshot_wanted = self.carry_out
 
     def start(self) -> None:
-        """Remove what an earlier life left and nobody asks for. :raises OSError:"""
+        """Create the snapshot directories, and delete the outgoing snapshots of a previous run.
+
+        Raises:
+            OSError: If a directory cannot be created.
+        """
         self.outgoing.start()
         self.incoming.start()
 
     async def stop(self) -> None:
-        """Send, make and pull nothing any more; an installation under way comes to its end."""
+        """Stop creating and pulling snapshots. An installation in progress is allowed to finish."""
         await asyncio.gather(self.outgoing.stop(), self.incoming.stop())
 
     def carry_out(self, runner: ReplicaRunner, request: SnapshotWanted | InstallSnapshot) -> None:
-        """Make or install a snapshot; the replica is told when that is done."""
+        """Start to create or install a snapshot. The replica is notified when the work is done."""
         match request:
             case SnapshotWanted():
                 self.outgoing.provide(runner, request.peer)
@@ -84,23 +89,23 @@ class Snapshots:
                 assert_never(request)
 
     async def drop(self, runner: ReplicaRunner) -> None:
-        """Forget a replica that leaves this host, and its snapshots."""
+        """Cancel the transfers of a replica that is leaving this host, and delete its outgoing snapshots."""
         await self.incoming.abandon(runner.shard)
         await self.outgoing.drop(runner)
 
     async def expire(self) -> None:
-        """Give up transfers without progress, and remove what nobody wants any more."""
+        """Abandon idle transfers, and delete the snapshots that are no longer needed."""
         await self.outgoing.expire()
         await self.incoming.expire()
 
     def progress(self, shard: ShardId) -> list[SnapshotProgress]:
-        """Every transfer of a shard that is under way."""
+        """Return the progress of all incoming and outgoing transfers of ``shard``."""
         return [*self.outgoing.progress(shard), *self.incoming.progress(shard)]
 
 
 @dataclass(slots=True, frozen=True)
 class SnapshotFile:
-    """``path`` is relative to the snapshot's directory, with slashes."""
+    """One file of a snapshot. ``path`` is relative to the snapshot's directory, with forward slashes."""
 
     path: str
     size_bytes: int
@@ -109,7 +114,7 @@ class SnapshotFile:
 
 @dataclass(slots=True, frozen=True)
 class Manifest:
-    """What a snapshot consists of: its files with sizes and checksums, in the order of their paths."""
+    """The list of a snapshot's files with their sizes and checksums, sorted by path."""
 
     files: tuple[SnapshotFile, ...]
 
@@ -118,12 +123,16 @@ class Manifest:
         return sum(file.size_bytes for file in self.files)
 
     def file(self, path: str) -> SnapshotFile | None:
-        """The file at ``path``, None when the snapshot has none there."""
+        """Return the file with the relative path ``path``, or None if the snapshot has no such file."""
         return next((file for file in self.files if file.path == path), None)
 
     @classmethod
     def of(cls, directory: Path) -> Self:
-        """Read every file below ``directory``. For a thread. :raises OSError:"""
+        """Build a manifest by reading every file under ``directory``. This blocks the calling thread.
+
+        Raises:
+            OSError: If a file cannot be read.
+        """
         files = []
         for path in sorted(_files_below(directory)):
             size_bytes, crc = checksum(path)
@@ -131,12 +140,16 @@ class Manifest:
         return cls(tuple(files))
 
     def encode(self) -> bytes:
-        """As JSON."""
+        """Serialize the manifest as JSON."""
         return json.dumps({"files": [[file.path, file.size_bytes, file.crc] for file in self.files]}).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
-        """The reverse of `encode`. :raises BadFrame: it is none, or a path leads out of the directory."""
+        """Parse a manifest that was serialized by `encode`.
+
+        Raises:
+            BadFrame: If the data is malformed, or a path points outside the snapshot's directory.
+        """
         try:
             files = tuple(
                 SnapshotFile(_checked_path(path), int(size), int(crc))
@@ -150,7 +163,11 @@ class Manifest:
 
 
 def checksum(path: Path) -> tuple[int, int]:
-    """Size and crc32 of a file. For a thread. :raises OSError:"""
+    """Return the size in bytes and the CRC-32 of a file. This blocks the calling thread.
+
+    Raises:
+        OSError: If the file cannot be read.
+    """
     size_bytes = crc = 0
     with path.open("rb") as file:
         while data := file.read(_FILE_READ_BYTES):
@@ -166,7 +183,7 @@ def _files_below(directory: Path) -> Iterator[Path]:
 
 
 def _checked_path(path: object) -> str:
-    """A path that stays below the directory it is joined to."""
+    """Return ``path`` if it is a normalized relative path without "..", or raise `ValueError`."""
     if not isinstance(path, str) or not path or "\0" in path:
         raise ValueError(f"{path!r} is no path")
     parts = PurePosixPath(path).parts
@@ -177,7 +194,7 @@ def _checked_path(path: object) -> str:
 
 @dataclass(slots=True)
 class _Transfer:
-    """How far a peer has pulled a snapshot that it was offered."""
+    """The progress of one peer in pulling a snapshot that it was offered."""
 
     touched_s: float
     sent_bytes: int = 0
@@ -185,7 +202,7 @@ class _Transfer:
 
 @dataclass(slots=True, eq=False)
 class _Checkpoint:
-    """A copy of the state on disk, for peers to pull."""
+    """A copy of the state on disk that peers can pull as a snapshot."""
 
     runner: ReplicaRunner
     meta: SnapshotMeta
@@ -197,20 +214,20 @@ class _Checkpoint:
 
 @dataclass(slots=True)
 class _Making:
-    """A checkpoint that is being made, and the peers that wait for it."""
+    """A checkpoint that is being created, and the peers that are waiting for it."""
 
     number: int
     index: Index
-    """What was applied when it began: the checkpoint holds that at least."""
+    """The applied index when the creation started. The checkpoint includes at least this entry."""
     peers: set[NodeId] = field(default_factory=set)
     task: asyncio.Task[None] | None = None
 
 
 class OutgoingSnapshots:
-    """Snapshots that peers pull from this host; a `SnapshotSource`.
+    """The `SnapshotSource` that creates snapshots and serves them to peers.
 
-    Peers that need a snapshot of one shard at one time share a checkpoint. One that is not pulled from for a
-    while is removed: its hard links keep files on the disk.
+    Peers that need a snapshot of the same shard at the same time share one checkpoint. An idle checkpoint is
+    deleted, because its hard links prevent disk space from being freed.
     """
 
     def __init__(self, context: HostContext, loop: TurnLoop, directory: Path) -> None:
@@ -223,17 +240,24 @@ class OutgoingSnapshots:
         self._free_at_s = 0.0
 
     def start(self) -> None:
-        """Remove what an earlier life left: nobody asks for it any more. :raises OSError:"""
+        """Create the directory, and delete the snapshots of a previous run, which are no longer offered.
+
+        Raises:
+            OSError: If the directory cannot be created.
+        """
         shutil.rmtree(self._directory, ignore_errors=True)
         self._directory.mkdir(parents=True, exist_ok=True)
 
     async def stop(self) -> None:
-        """Make nothing any more."""
+        """Cancel the creation of all snapshots."""
         for shard in list(self._making):
             await self._cancel_making(shard)
 
     def provide(self, runner: ReplicaRunner, peer: NodeId) -> None:
-        """Find or make a snapshot for ``peer``, and tell the replica."""
+        """Offer ``peer`` an existing snapshot or start to create one.
+
+        The replica is notified when it is ready.
+        """
         if self.offer(runner, peer, Index(runner.replica.state.first_index - 1)) is None:
             self.start_making(runner).peers.add(peer)
 
@@ -257,10 +281,14 @@ class OutgoingSnapshots:
         return making
 
     def log_in_use(self, shard: ShardId, but_for: Collection[NodeId] = ()) -> list[tuple[Index, int]]:
-        """For each snapshot on its way: its index, and how many bytes of log to keep behind that.
+        """Return the index and the bytes of log to retain after it, for each active snapshot of ``shard``.
 
-        As many as the snapshot has: a peer that pulls faster than the log grows then finds its entries.
-        ``but_for``: peers that nothing is kept for.
+        The byte limit equals the size of the snapshot. A peer that pulls faster than the log grows can then
+        continue from the log.
+
+        Args:
+            shard: The shard whose log is about to be compacted.
+            but_for: The peers whose transfers are ignored.
         """
         in_use = [
             (made.meta.index, made.manifest.size_bytes)
@@ -272,7 +300,7 @@ class OutgoingSnapshots:
         return in_use
 
     def progress(self, shard: ShardId) -> list[SnapshotProgress]:
-        """Every transfer of a shard that is under way."""
+        """Return the progress of every outgoing transfer of ``shard``."""
         return [
             SnapshotProgress(
                 peer,
@@ -287,16 +315,16 @@ class OutgoingSnapshots:
         ]
 
     def being_made(self, shard: ShardId) -> int:
-        """The number of the snapshot that is being made now; 0 when none is."""
+        """Return the sequence number of the snapshot being created for ``shard``, or 0 if there is none."""
         making = self._making.get(shard)
         return 0 if making is None else making.number
 
     def sent_bytes(self, shard: ShardId, peer: NodeId) -> int:
-        """How much of the snapshot that ``peer`` pulls now it was sent."""
+        """Return the bytes sent so far of the snapshot that ``peer`` is currently pulling."""
         return sum(each.done_bytes for each in self.progress(shard) if each.node == peer)
 
     async def drop(self, runner: ReplicaRunner) -> None:
-        """Remove the snapshots of a replica that leaves or is damaged."""
+        """Delete the snapshots of a replica that is damaged or is leaving this host."""
         await self._cancel_making(runner.shard)
         for made in [made for made in self._made if made.runner is runner]:
             for peer in list(made.transfers):
@@ -304,7 +332,7 @@ class OutgoingSnapshots:
             await self._remove(made)
 
     async def expire(self) -> None:
-        """Give up peers that pull no more, and remove what nobody pulls."""
+        """Fail the transfers that have been idle for ``snapshot_idle_s``, and delete idle snapshots."""
         now_s = time.monotonic()
         idle_s = self._context.config.snapshot_idle_s
         for made in list(self._made):
@@ -315,7 +343,7 @@ class OutgoingSnapshots:
             if not made.transfers and now_s - made.touched_s > idle_s:
                 await self._remove(made)
 
-    # -- as a source
+    # -- the SnapshotSource protocol
 
     def manifest(self, id: str, node: NodeId) -> bytes:
         return self._find(id, node).manifest.encode()
@@ -345,7 +373,7 @@ class OutgoingSnapshots:
                 self._loop.wake()
                 log.info("snapshot_pulled", id=id, peer=node, ok=ok)
 
-    # -- making
+    # -- creating snapshots
 
     async def _make(self, runner: ReplicaRunner, making: _Making) -> None:
         id = f"{runner.node}-{runner.applied}-{secrets.token_hex(8)}"
@@ -355,7 +383,7 @@ class OutgoingSnapshots:
         try:
             index = await runner.link_state(directory)
             self._loop.wake_applier()
-            # At once: what is compacted while the files are summed up could not be described any more.
+            # Do this first, because the entry may be compacted while the checksums are computed.
             meta = self._context.store.describe(runner.shard, runner.node, index, id)
             manifest = await asyncio.to_thread(Manifest.of, directory)
             await runner.verify(directory)
@@ -364,7 +392,7 @@ class OutgoingSnapshots:
             self._made.append(made)
             log.info("snapshot_made", id=id, index=index, bytes=manifest.size_bytes)
         except (OSError, DiskFull, Stalled) as error:
-            # The log is still whole: the peer waits, and asks again with its next sign of life.
+            # The log is unaffected. The peer's next response triggers another attempt.
             log.warning("snapshot_not_made", shard=runner.shard, error=f"{type(error).__name__}: {error}")
         except Exception as error:
             self._context.fail(error)
@@ -384,7 +412,7 @@ class OutgoingSnapshots:
         if making is not None and making.task is not None:
             making.task.cancel()
             await asyncio.wait([making.task])
-        # A task that was cancelled before it began has not done this itself.
+        # A task that was canceled before it started has not removed its own entry.
         self._making.pop(shard, None)
 
     def _offer(self, made: _Checkpoint, peer: NodeId) -> None:
@@ -406,7 +434,7 @@ class OutgoingSnapshots:
         raise PeerRefused(f"snapshot {id} is not offered to replica {node}")
 
     async def _throttle(self, size_bytes: int) -> None:
-        """Keep all transfers together below the host's limit."""
+        """Sleep as long as needed to hold all transfers together to `HostConfig.snapshot_bytes_per_s`."""
         now_s = time.monotonic()
         self._free_at_s = max(now_s, self._free_at_s) + size_bytes / self._context.config.snapshot_bytes_per_s
         if self._free_at_s - now_s > _PAUSE_LEAST_S:
@@ -414,14 +442,15 @@ class OutgoingSnapshots:
 
 
 class IncomingSnapshots:
-    """Snapshots that this host pulls, and installs in the place of its state and its log.
+    """The component that pulls snapshots and installs them in place of a replica's state and log.
 
-    One pull per shard: a newer request of its replica ends an older one. A crash at any step is safe:
+    Each shard has at most one pull, and a new request cancels the previous one. An installation has four
+    steps, and a crash during any of them is safe:
 
-    1. All files are here, checked and durable.
-    2. The log store notes the installation, durably. From now on `finish` ends it after a crash.
+    1. All files are received, verified and synced.
+    2. The log store durably records the pending installation. After a crash, `finish` completes it.
     3. The state is replaced.
-    4. The log begins behind the snapshot, and the note is gone, in one durable batch.
+    4. One durable batch makes the log start after the snapshot, and deletes the record from step 2.
     """
 
     def __init__(self, context: HostContext, loop: TurnLoop, directory: Path) -> None:
@@ -432,16 +461,20 @@ class IncomingSnapshots:
         self._unwanted_since_s: dict[ShardId, float] = {}
 
     def start(self) -> None:
-        """:raises OSError:"""
+        """Create the directory for incoming snapshots.
+
+        Raises:
+            OSError: If the directory cannot be created.
+        """
         self._directory.mkdir(parents=True, exist_ok=True)
 
     async def stop(self) -> None:
-        """Pull nothing any more; what is here stays, to go on from."""
+        """Stop all pulls. The files received so far stay on disk, so that a pull can resume later."""
         for shard in list(self._pulls):
             await self.abandon(shard)
 
     def install(self, runner: ReplicaRunner, request: InstallSnapshot) -> None:
-        """Pull and install, for as long as the replica wants it."""
+        """Start to pull and install a snapshot, and retry for as long as the replica needs it."""
         former = self._pulls.get(runner.shard)
         self._pulls[runner.shard] = _Pull(
             self._context, self._loop, runner, request, self._place(runner.shard, runner.node), former=former
@@ -456,15 +489,16 @@ class IncomingSnapshots:
         return restore
 
     async def abandon(self, shard: ShardId) -> None:
-        """End the pull of a shard; an installation under way comes to its end first."""
+        """Cancel the pull for ``shard``, or wait for it if its installation has already started."""
         pull = self._pulls.pop(shard, None)
         if pull is not None:
             await pull.stop()
 
     async def finish(self, shard: ShardId, node: NodeId, machine: StateMachine, applied: Index) -> Index:
-        """After a restart: end the installation that was under way, if any; returns the applied index.
+        """Complete any installation that a restart has interrupted, and return the applied index.
 
-        :raises DataLost: neither the state nor the snapshot reaches as far as the note says.
+        Raises:
+            DataLost: If the state is older than the pending snapshot and the snapshot's files are missing.
         """
         place = self._place(shard, node)
         for other in self._directory.glob(f"{shard}-*"):
@@ -491,7 +525,7 @@ class IncomingSnapshots:
         return applied
 
     async def expire(self) -> None:
-        """Remove what was received of snapshots that nobody wants installed any more."""
+        """Delete the received files of snapshots that have not been needed for ``snapshot_idle_s``."""
         now_s, idle_s = time.monotonic(), self._context.config.snapshot_idle_s
         for shard, runner in list(self._context.runners.items()):
             pull, place = self._pulls.get(shard), self._place(shard, runner.node)
@@ -501,7 +535,7 @@ class IncomingSnapshots:
                 await asyncio.to_thread(shutil.rmtree, place, ignore_errors=True)
 
     def progress(self, shard: ShardId) -> list[SnapshotProgress]:
-        """The transfer of a shard, while it is under way."""
+        """Return a list with the progress of the incoming transfer of ``shard``, or an empty list."""
         pull = self._pulls.get(shard)
         return [] if pull is None or pull.done else [pull.progress()]
 
@@ -510,7 +544,10 @@ class IncomingSnapshots:
 
 
 class _Pull:
-    """One snapshot on its way: ``place/<id>/files``, kept over a restart and gone on with."""
+    """The download and installation of one snapshot.
+
+    The files are stored in ``place/<id>/files``, so that the download can resume after a restart.
+    """
 
     def __init__(
         self,
@@ -544,6 +581,7 @@ class _Pull:
         return SnapshotProgress(self._source, self._meta.index, False, self._received_bytes, total_bytes)
 
     async def stop(self) -> None:
+        """Cancel the download, or wait for the installation if it has already started."""
         if not self._installing:
             self._task.cancel()
         await asyncio.wait([self._task])
@@ -584,12 +622,15 @@ class _Pull:
             retry_s = min(retry_s * 2, _RETRY_MAX_S)
 
     async def _pull_all(self, pull: SnapshotPull) -> None:
-        """Have every file here, checked and durable. :raises Unreachable: and kin: go on later."""
+        """Download, verify and sync all files of the snapshot.
+
+        The caller retries after `Unreachable`, `PeerRefused`, `BadFrame` and `OSError`.
+        """
         id, node = self._meta.id, self._runner.node
         try:
             self._manifest = manifest = Manifest.decode(await pull.manifest(id, node))
         except PeerRefused:
-            # The replica that offered it is told, and offers another one.
+            # Notify the source replica, so that it offers another snapshot.
             await pull.pulled(id, node, ok=False)
             raise
         self._received_bytes = 0
@@ -611,7 +652,11 @@ class _Pull:
             raise BadFrame(f"snapshot {self._meta.id} is damaged: {error}") from error
 
     def _prepare(self, manifest: Manifest) -> None:
-        """Make room. :raises OSError: there is none."""
+        """Create the target directory, and delete any files in it that the manifest does not list.
+
+        Raises:
+            OSError: If the disk has too little free space for the snapshot.
+        """
         self._files.mkdir(parents=True, exist_ok=True)
         wanted_bytes = (manifest.size_bytes - directory_bytes(self._files)) * _FREE_SHARE
         free_bytes = shutil.disk_usage(self._files).free
@@ -641,10 +686,10 @@ class _Pull:
             raise BadFrame(f"{file.path} of snapshot {self._meta.id} fails its checksum: it is pulled again")
 
     async def _install(self) -> None:
-        """Replace state and log, while the replica is suspended."""
+        """Suspend the replica, and replace its state and its log with the received snapshot."""
         runner, meta, store = self._runner, self._meta, self._context.store
         async with runner.held():
-            # Closing flushes: it is quick when there is nothing left to flush.
+            # The installation closes the store, which is faster if there is nothing left to flush.
             with suppress(Stalled):
                 await runner.sync_held()
             await self._write(lambda: store.begin_install(runner.shard, runner.node, meta))
@@ -669,7 +714,10 @@ class _Pull:
             await self._tell_installed()
 
     async def _tell_installed(self) -> None:
-        """The reply to the leader says it too: this one frees the snapshot sooner."""
+        """Report the installation to the source, so that it can release the snapshot sooner.
+
+        This is a best effort, because the Raft response to the leader reports it too.
+        """
         address = self._runner.address_of(self._source)
         if address is None:
             return
@@ -680,7 +728,7 @@ class _Pull:
             log.debug("snapshot_end_not_told", id=self._meta.id, error=str(error))
 
     async def _write(self, write: Callable[[], _Result]) -> _Result:
-        """Write to the log store, durably, as soon as it takes it."""
+        """Call ``write`` until the log store no longer stalls, wait for the sync, and return the result."""
         while True:
             try:
                 written = write()
@@ -734,7 +782,7 @@ class _Restore(_Pull):
 
 
 def _append(file: BinaryIO, data: bytes, crc: int, *, sync: bool) -> int:
-    """Write a chunk; the crc32 of the file with it."""
+    """Append ``data`` to ``file``, optionally fsync it, and return the updated CRC-32 of the file."""
     file.write(data)
     if sync:
         file.flush()
@@ -743,7 +791,7 @@ def _append(file: BinaryIO, data: bytes, crc: int, *, sync: bool) -> int:
 
 
 def _remove_others(place: Path, id: str) -> None:
-    """Only one snapshot is received at a time: the disk holds no more."""
+    """Delete every snapshot in ``place`` except ``id``, because the disk may have space for only one."""
     if place.exists():
         for other in place.iterdir():
             if other.name != id:

@@ -1,7 +1,7 @@
-"""Where replicas keep their states, and whether a log and the states beside it are those of one host.
+"""Locates the replicas' state directories, and verifies that a log and a state belong to the same host.
 
-The log lies elsewhere, often on a disk of its own: the wrong one may be mounted, or none. So what other
-replicas left is removed only once it is known that log and state belong together.
+The log is stored separately, often on a dedicated disk, and that disk may be missing or the wrong one. The
+states of former replicas are therefore deleted only after the log and the state are known to match.
 """
 
 from __future__ import annotations
@@ -19,9 +19,18 @@ from raftcore.storage.log_store import RocksLogStore
 
 
 def state_directory(place: Path, shard: ShardId, node: NodeId) -> Path:
-    """Where the state of a replica lies below ``place``.
+    """Return the directory in which a replica should store its state.
 
-    A replica that was removed and is added again is another one: it must never find what it was.
+    The name includes the replica ID. A host that is removed and added again gets a new ID, and must never
+    reuse its previous state.
+
+    Args:
+        place: The parent directory of all states of the host.
+        shard: The shard of the replica.
+        node: The ID of the replica.
+
+    Returns:
+        The path ``place/state-<shard>-<node>``. The directory is not created.
     """
     return place / f"state-{shard}-{node}"
 
@@ -29,18 +38,21 @@ def state_directory(place: Path, shard: ShardId, node: NodeId) -> Path:
 def check_state(
     machine: StateMachine, log: RocksLogStore, identity: HostIdentity | None, shard: ShardId, node: NodeId
 ) -> None:
-    """Refuse to begin with an empty state where there must be one, or beside those of other hosts.
+    """Verify that a replica's state directory is present, or that the replica may start without one.
 
-    ``identity``: of the host; None while it belongs to no cluster, so that no state can be its own.
+    ``identity`` is None if the host belongs to no cluster yet, in which case no existing state is its own.
 
-    :raises DataLost: the state is not there. :raises StorageError: there are those of other hosts.
+    Raises:
+        DataLost: If the log has been compacted and there is no state at all, which suggests an unmounted
+            disk.
+        StorageError: If the state is missing and the state of another host is present instead.
     """
     if not isinstance(machine, DirectoryMachine):
         return
     others, has_state = _states(machine, shard, node)
     first_index, last_index = log.bounds(shard, node)
     begun = Index(0) if identity is None else dict(identity.begun).get(shard, Index(0))
-    # A replica without entries is new: its host may have died before there was a state.
+    # A replica without entries is new. Its host may have crashed before it created the state.
     if has_state or (identity is not None and last_index <= begun):
         return
     own = "no replica" if identity is None else f"replica {node} of {identity.name}"
@@ -99,7 +111,10 @@ def open_state(machine: StateMachine, min_applied: Index, scratch: Path) -> Inde
 
 
 def remove_former_states(machine: StateMachine, shard: ShardId, node: NodeId) -> None:
-    """Remove what former replicas of a shard left, durably: this one's state fits its log. For a thread."""
+    """Durably delete the states of a shard's former replicas. This blocks the calling thread.
+
+    Call it only after verifying that the current replica's state matches its log.
+    """
     others, _ = _states(machine, shard, node)
     for former in others:
         shutil.rmtree(former, ignore_errors=True)
@@ -108,14 +123,14 @@ def remove_former_states(machine: StateMachine, shard: ShardId, node: NodeId) ->
 
 
 def _states(machine: StateMachine, shard: ShardId, node: NodeId) -> tuple[list[Path], bool]:
-    """What lies beside a machine's state of that of other replicas, and whether it has one itself.
+    """Return the state directories of the shard's other replicas, and whether this replica has one.
 
-    Where an application names directories otherwise, nothing is known of others, nor missed.
+    If the application does not use `state_directory`, the result is ``([], True)``.
     """
     own = f"state-{shard}-{node}"
     if not isinstance(machine, DirectoryMachine) or machine.directory.name != own:
         return [], True
     found = sorted(machine.directory.parent.glob(f"state-{shard}-*"))
-    # Beside a state there may be what it replaces: "state-1-2.former".
+    # A directory that is being replaced, such as "state-1-2.former", belongs to the same replica.
     others = [path for path in found if path.name.partition(".")[0] != own]
     return others, len(others) < len(found)

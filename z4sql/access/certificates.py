@@ -1,4 +1,4 @@
-"""A development set of certificates: an authority, and a certificate for each peer and client."""
+"""Generates a certificate authority (CA) and peer and client certificates for development."""
 
 from __future__ import annotations
 
@@ -23,14 +23,20 @@ _SKEW: Final = datetime.timedelta(hours=1)
 def make_set(
     directory: Path, names: Sequence[str], hosts: Sequence[str], *, for_clients: bool = False
 ) -> list[Path]:
-    """Write a certificate for each of ``names``, valid for ``hosts``, into ``directory``.
+    """Create a certificate and private key for each name, and return the paths of the new files.
 
-    The authority that is there signs them, or a new one. For development and tests: its key lies beside them.
-    Returns the files written. With ``for_clients``, a separate CA (``client-ca.crt``) signs certificates that
-    are valid only for client authentication.
+    The CA in `directory` signs them, and is created if it is missing. Use this only for development and
+    tests, because the CA's key is stored next to the certificates.
 
-    :raises FileExistsError: a certificate, or a part of an authority, is there already.
-    :raises OSError: the authority that is there cannot sign.
+    Args:
+        directory: The directory for the files. It is created if necessary.
+        names: The common names, which are also the file names.
+        hosts: The host names and IP addresses for which every certificate is valid.
+        for_clients: Sign with a separate CA (``client-ca.crt``), and allow only client authentication.
+
+    Raises:
+        FileExistsError: If a certificate or key already exists, or only one of the CA's two files does.
+        OSError: If the existing CA cannot be used for signing, or a file cannot be written.
     """
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     stem, purposes = "client-ca", [ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -84,8 +90,12 @@ def _make_authority(certificate_file: Path, key_file: Path, name: str) -> list[P
 def _read_authority(
     certificate_file: Path, key_file: Path
 ) -> tuple[x509.Name, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey]:
-    """Its name and its key. :raises OSError: that is none, or not of the certificate beside it."""
-    # An encrypted one is a TypeError.
+    """Load a CA's subject name and private key.
+
+    Raises:
+        OSError: If the key is not an unencrypted RSA or EC key that matches the certificate.
+    """
+    # Loading an encrypted key raises TypeError.
     with suppress(TypeError, ValueError):
         certificate = x509.load_pem_x509_certificate(certificate_file.read_bytes())
         key = serialization.load_pem_private_key(key_file.read_bytes(), password=None)

@@ -1,4 +1,4 @@
-"""TLS of the listeners, from files that are read again when they are replaced."""
+"""TLS contexts for listeners and clients, which reload the certificate files when they change."""
 
 from __future__ import annotations
 
@@ -15,11 +15,16 @@ import structlog
 
 _RECORD_HEAD_BYTES: Final = 5
 _IDLE_RECORDS_MAX: Final = 32
-"""Records without data that a connection may have, beside one for each megabyte of data: lawful clients
-change their keys after gigabytes."""
+"""Number of TLS records without application data allowed per connection.
+
+One more is allowed per MiB of data. Legitimate clients update their keys only after gigabytes.
+"""
 _SMALL_BYTES: Final = 64
 _SMALL_RECORDS_MAX: Final = 4_096
-"""Records with less data than that, of all connections in `_WINDOW_S`: they take a fifth of it."""
+"""Maximum number of records smaller than `_SMALL_BYTES` on all connections within `_WINDOW_S`.
+
+Processing that many takes about a fifth of the window.
+"""
 _SMALL_RECORDS_PER_LOOK: Final = 512
 _WINDOW_S: Final = 0.1
 
@@ -36,14 +41,23 @@ class TlsFiles:
     client_authority: Path | None = None
 
     def mark(self) -> tuple[tuple[int, int, int], ...]:
-        """Another one after a file, or who may read it, was changed. :raises OSError: a file is not there."""
+        """Return a fingerprint that changes when a file's content or permissions change.
+
+        Raises:
+            OSError: If a file is missing.
+        """
         files = (self.certificate, self.key, self.authority, self.client_authority)
         found = [path.stat() for path in files if path is not None]
         return tuple((one.st_ino, one.st_ctime_ns, one.st_size) for one in found)
 
     def ends_us(self) -> int:
-        """When the certificate ends, since the epoch. :raises OSError: :raises ValueError:"""
-        # Slow to import, and not needed by the SQL process.
+        """Return the certificate's expiry time in microseconds since the Unix epoch.
+
+        Raises:
+            OSError: If the file cannot be read.
+            ValueError: If the file contains no certificate.
+        """
+        # Imported lazily, because it is slow to import and the SQL process does not need it.
         from cryptography import x509
 
         return (
@@ -67,7 +81,7 @@ class TlsFiles:
         return all(of_peers.isdisjoint((ca.subject, ca.issuer)) for ca in of_clients)
 
     def check(self) -> None:
-        """Log whether a listener can use what the files hold now."""
+        """Try to load the current files into a server context, and log the result."""
         try:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.load_cert_chain(self.certificate, self.key)
@@ -79,15 +93,22 @@ class TlsFiles:
 
 
 TLS_CLIENTS: Final = {"none": ssl.CERT_NONE, "optional": ssl.CERT_OPTIONAL, "required": ssl.CERT_REQUIRED}
-"""Whether callers must present a certificate."""
+"""The `ssl` verification mode for each client certificate policy."""
 
 
 def server_context(files: TlsFiles, *, clients: str = "none", alpn: Sequence[str] = ()) -> ssl.SSLContext:
-    """A server's TLS, which shows and trusts what the files hold when a connection is made.
+    """Create a server TLS context that uses the current certificate files for each new connection.
 
-    ``clients``: one of `TLS_CLIENTS`. New files that cannot be used leave the former ones in force.
+    If changed files cannot be loaded, the previous ones stay in use.
 
-    :raises OSError: :raises ssl.SSLError: a file cannot be used now.
+    Args:
+        files: The certificate, key and CAs.
+        clients: The client certificate policy, a key of `TLS_CLIENTS`.
+        alpn: The ALPN protocols to offer.
+
+    Raises:
+        OSError: If a file cannot be read initially.
+        ssl.SSLError: If a file is invalid initially.
     """
 
     def read() -> ssl.SSLContext:
@@ -108,7 +129,10 @@ def server_context(files: TlsFiles, *, clients: str = "none", alpn: Sequence[str
 
 
 def client_contexts(files: TlsFiles, *, alpn: Sequence[str]) -> Callable[[], ssl.SSLContext]:
-    """For each call to another peer: shows this peer's certificate. As `server_context`."""
+    """Return a factory of TLS contexts for connections to other peers, with this peer's certificate.
+
+    Files are reloaded and errors are raised as in `server_context`.
+    """
 
     def read() -> ssl.SSLContext:
         context = ssl.create_default_context(cafile=files.authority)
@@ -120,7 +144,10 @@ def client_contexts(files: TlsFiles, *, alpn: Sequence[str]) -> Callable[[], ssl
 
 
 def _renewed(files: TlsFiles, read: Callable[[], ssl.SSLContext]) -> Callable[[], ssl.SSLContext]:
-    """Answers what ``read`` makes of the files as they are then, or were when they could be used last."""
+    """Return a function that caches the context from `read` and rebuilds it when the files change.
+
+    If the changed files cannot be loaded, the function returns the last good context.
+    """
     mark, latest, refused = files.mark(), read(), ""
 
     def choose() -> ssl.SSLContext:
@@ -133,7 +160,7 @@ def _renewed(files: TlsFiles, read: Callable[[], ssl.SSLContext]) -> Callable[[]
                 _log.info("certificates_read", certificate=str(files.certificate))
             refused = ""
         except (OSError, ssl.SSLError) as problem:
-            # A file that is away is looked for with each connection.
+            # A missing file fails on every connection, so log only when the error changes.
             if refused != (refused := str(problem)):
                 _log.error("certificates_refused", reason=refused)
         return latest
@@ -142,9 +169,9 @@ def _renewed(files: TlsFiles, read: Callable[[], ssl.SSLContext]) -> Callable[[]
 
 
 class _ServerContext(ssl.SSLContext):
-    """Makes each connection with the context that `choose` answers then.
+    """A server context that delegates each new connection to the context that `choose` returns.
 
-    One context for all would let a client take up a session again whose authority is trusted no more.
+    With one shared context, a client could resume a session although its CA is no longer trusted.
     """
 
     choose: Callable[[], ssl.SSLContext]
@@ -165,23 +192,24 @@ class _ServerContext(ssl.SSLContext):
 
 
 class _Connection(ssl.SSLObject):
-    """Has OpenSSL read one record at a time, and ends when many of them bring little or no data.
+    """A TLS connection that feeds OpenSSL one record at a time, and aborts on floods of tiny records.
 
-    OpenSSL reads on until it finds some: 100 000 new keys of a client (RFC 8446 §4.6.3) take it seconds, in
-    which the event loop stands still. It does so, too, until all records are read that came at once.
+    OpenSSL keeps reading until it finds application data, so 100,000 key updates from a client (RFC 8446
+    §4.6.3) would block the event loop for seconds. The loop also blocks until all records that arrived
+    together have been read.
     """
 
     _small: ClassVar[Counter[_Connection]] = Counter()
-    """Records with little data since `_since_s`."""
+    """Number of small records per connection since `_since_s`."""
     _since_s: ClassVar[float] = 0.0
 
     incoming: ssl.MemoryBIO
-    """What came."""
+    """The encrypted bytes received from the network."""
     records: ssl.MemoryBIO
-    """What OpenSSL may read of it."""
+    """The bytes that have been forwarded from `incoming` to OpenSSL."""
     _head = b""
     _left_bytes = 0
-    """Of the record whose head was passed on."""
+    """Bytes remaining in the record whose header has already been forwarded."""
     _idle_records = 0
     _data_bytes = 0
 
@@ -189,7 +217,11 @@ class _Connection(ssl.SSLObject):
         self._by_record(super().do_handshake)
 
     def read(self, *args: Any, **kwargs: Any) -> Any:
-        """:raises ConnectionAbortedError: the client floods."""
+        """Read decrypted data, like `ssl.SSLObject.read`.
+
+        Raises:
+            ConnectionAbortedError: If the client sends a flood of empty or tiny records.
+        """
         data = self._by_record(partial(super().read, *args, **kwargs), self._count_idle)
         size = data if isinstance(data, int) else len(data)
         self._data_bytes += size
@@ -198,11 +230,14 @@ class _Connection(ssl.SSLObject):
         return data
 
     def unwrap(self) -> Any:
-        """Read on, to where the client says that it ends, too."""
+        """Shut down TLS, reading records until the client's close notification arrives."""
         return self._by_record(super().unwrap, self._count_idle)
 
     def _by_record(self, step: Callable[[], Any], on_idle: Callable[[], None] = lambda: None) -> Any:
-        """``on_idle`` is called after each record that was not enough for ``step``."""
+        """Retry the TLS operation `step`, forwarding one record at a time, and return its result.
+
+        `on_idle` is called after each complete record that did not allow `step` to finish.
+        """
         while True:
             is_whole = not self.pending() and self._pass_on()
             try:
@@ -214,7 +249,7 @@ class _Connection(ssl.SSLObject):
                     raise
 
     def _pass_on(self) -> bool:
-        """What has come of the present record; whether that was the last of it."""
+        """Forward the received part of the current record to OpenSSL, and return True if it is complete."""
         if not self._left_bytes:
             self._head += self.incoming.read(_RECORD_HEAD_BYTES - len(self._head))
             if len(self._head) < _RECORD_HEAD_BYTES:
@@ -240,7 +275,7 @@ class _Connection(ssl.SSLObject):
             raise ConnectionAbortedError("a flood of tiny TLS records")
 
 
-# For grpcio's channels. Who needs no gRPC, as the SQL process, does not import it.
+# Credentials for grpcio channels. grpc is imported lazily, because the SQL process does not need it.
 
 
 def channel_credentials(files: TlsFiles, pinned: frozenset[bytes] | None = None) -> Any:
@@ -256,7 +291,7 @@ def channel_credentials(files: TlsFiles, pinned: frozenset[bytes] | None = None)
     """
     import grpc
 
-    # gRPC would take what does not fit together, and fail in each call.
+    # Check that the key matches the certificate. gRPC would accept a mismatch and then fail every call.
     ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(files.certificate, files.key)
     chain = files.certificate.read_bytes()
     if pinned is None:

@@ -1,19 +1,18 @@
-"""Who may do what: users with their roles and namespaces, from the access file.
+"""Users, roles and namespace permissions, loaded from the access file.
 
-::
+The access file is TOML::
 
-    peer_token = "..."                      # the same on every peer; lets them pass calls on.
-                                            # A list while it changes: the first is shown, all are accepted
-
+    peer_token = "..."                      # Shared by all peers; authenticates forwarded calls.
+                                            # During rotation, a list: the first is sent, all are accepted.
     [users.grafana]
     roles = ["read"]                        # read, produce, consume, operate, admin
     namespaces = ["welcome_emails", "billing_*"]
-    passwords = ["<64 hex>:<40 hex>"]       # as `z4 access` prints them
+    passwords = ["<64 hex>:<40 hex>"]       # as printed by `z4 access`
     tokens = ["<64 hex>"]
     connections_max = 20
 
-The file is read again when it was replaced. Secrets are not in it, except for the peers' own: only hashes,
-made by `z4 access`. Let only the peer read it.
+The file is reloaded when it changes. User passwords and tokens are stored only as hashes, which `z4 access`
+generates. The peer token is stored in plain text, so only the peer should be able to read the file.
 """
 
 from __future__ import annotations
@@ -35,18 +34,18 @@ import structlog
 
 
 class UserRole(StrEnum):
-    """What a user may do in the namespaces that are theirs."""
+    """A set of operations that a user may perform in the namespaces granted to that user."""
 
     READ = "read"
-    """See tasks, namespaces and the cluster: over gRPC, and with SQL."""
+    """Permission to read tasks, namespaces and cluster information through gRPC and SQL."""
     PRODUCE = "produce"
-    """Create tasks, and change single ones."""
+    """Permission to create tasks and to change individual tasks."""
     CONSUME = "consume"
-    """Take due tasks and settle them."""
+    """Permission to lease due tasks and settle them."""
     OPERATE = "operate"
-    """All of the above; also change many tasks at once, pause, and set how namespaces deliver."""
+    """Permission to read, produce and consume, change tasks in bulk, and pause or configure namespaces."""
     ADMIN = "admin"
-    """Everything, in every namespace: members, backups, everybody's SQL connections."""
+    """All permissions in all namespaces, including membership, backups and other users' SQL connections."""
 
 
 _COMPRISED_BY: Final[Mapping[UserRole, frozenset[UserRole]]] = {
@@ -56,20 +55,25 @@ _COMPRISED_BY: Final[Mapping[UserRole, frozenset[UserRole]]] = {
     UserRole.OPERATE: frozenset({UserRole.ADMIN}),
     UserRole.ADMIN: frozenset(),
 }
-"""The roles that may do what a role may, and more."""
+"""For each role, the other roles that include its permissions."""
 
 
 @dataclass(slots=True, frozen=True)
 class Grant:
-    """Namespaces: exact names, and prefixes that end in ``*``; ``*`` alone is every namespace."""
+    """The namespaces that a user may access, as exact names or prefixes followed by ``*``.
+
+    The pattern ``*`` matches every namespace.
+    """
 
     patterns: tuple[str, ...] = ("*",)
 
     @property
     def everything(self) -> bool:
+        """True if the grant covers every namespace."""
         return "*" in self.patterns
 
     def allows(self, namespace: str) -> bool:
+        """Return True if one of the patterns matches `namespace`."""
         return any(
             namespace.startswith(pattern[:-1]) if pattern.endswith("*") else namespace == pattern
             for pattern in self.patterns
@@ -81,7 +85,7 @@ EVERYTHING = Grant()
 
 @dataclass(slots=True, frozen=True)
 class PasswordHashes:
-    """SHA256(SHA256(password)) and SHA1(SHA1(password)): what MySQL's two login plugins need."""
+    """A password's double SHA-256 and double SHA-1 hashes, for MySQL's two authentication plugins."""
 
     sha2: bytes = field(repr=False)
     native: bytes = field(repr=False)
@@ -89,9 +93,10 @@ class PasswordHashes:
 
 @dataclass(slots=True, frozen=True)
 class User:
-    """``passwords`` open SQL and the console, ``token_hashes`` (SHA256 of a token) gRPC.
+    """A user account with its roles, namespaces and credentials.
 
-    There are several of each, so that they can change.
+    `passwords` authenticate SQL and console logins. `token_hashes` holds the SHA-256 hashes of gRPC tokens. A
+    user can have several of each, so that credentials can be rotated.
     """
 
     name: str
@@ -100,20 +105,21 @@ class User:
     passwords: tuple[PasswordHashes, ...] = ()
     token_hashes: tuple[bytes, ...] = field(default=(), repr=False)
     connections_max: int = 0
-    """SQL connections at once; 0: no limit of its own."""
+    """Maximum number of concurrent SQL connections, or 0 for no per-user limit."""
     is_only_user: bool = False
     """True if the access file has no other user, in which case per-user shares do not apply."""
 
     def has(self, role: UserRole) -> bool:
+        """Return True if the user has `role` or a role that includes it, regardless of namespace."""
         return role in self.roles or not self.roles.isdisjoint(_COMPRISED_BY[role])
 
     def may(self, role: UserRole, namespace: str) -> bool:
-        """Whether ``role`` is theirs in ``namespace``."""
+        """Return True if the user has the permissions of `role` in `namespace`."""
         return UserRole.ADMIN in self.roles or (self.has(role) and self.grant.allows(namespace))
 
     @property
     def restricted(self) -> bool:
-        """Whether there are namespaces that are not theirs."""
+        """True if the user's access is limited to certain namespaces."""
         return UserRole.ADMIN not in self.roles and not self.grant.everything
 
 
@@ -122,17 +128,20 @@ _ROOT = User("root", frozenset({UserRole.ADMIN}))
 
 
 def without_accounts(name: str) -> User:
-    """Whoever logs in to SQL where no credentials are configured: ``root`` administers, others read."""
+    """Return the user for a SQL login when no credentials are configured.
+
+    The name ``root`` gets the admin role, and every other name gets read-only access.
+    """
     return _ROOT if name == _ROOT.name else _ANYONE
 
 
 @dataclass(slots=True, frozen=True)
 class Directory:
-    """Every user, and the secret that peers show each other when they pass calls on."""
+    """The contents of an access file: users by name, and the tokens that authenticate peers."""
 
     users: Mapping[str, User]
     peer_tokens: tuple[str, ...] = field(default=(), repr=False)
-    """The first is shown, and each is accepted, so that it can change without a gap."""
+    """Peer tokens. The first is sent and all are accepted, which allows rotation without downtime."""
 
 
 _TOKEN_BYTES: Final = 32
@@ -140,15 +149,19 @@ TOKEN_PATTERN: Final = r"z4_[A-Za-z0-9_-]{43}"  # noqa: S105
 """Matches the tokens that `new_token` generates."""
 _KEYS: Final = frozenset({"roles", "namespaces", "passwords", "tokens", "connections_max"})
 _SECRETS: Final = ("passwords", "tokens")
-"""Several at once are valid, so that they can change without a gap."""
+"""Keys that hold lists of credentials. All entries are valid, which allows rotation without downtime."""
 
 
 class AccessFileError(Exception):
-    """The file cannot be used; the message names it, the user and the key at fault."""
+    """The access file is unreadable or invalid. The message names the file and any faulty user and key."""
 
 
 def password_hashes(password: str) -> PasswordHashes:
-    """:raises ValueError: for an empty password, which would need no knowledge at all."""
+    """Compute the hashes under which a password is stored.
+
+    Raises:
+        ValueError: If the password is empty, because it would allow a login without any secret.
+    """
     if not password:
         raise ValueError("a password must not be empty")
     raw = password.encode()
@@ -159,12 +172,15 @@ def password_hashes(password: str) -> PasswordHashes:
 
 
 def password_text(hashes: PasswordHashes) -> str:
-    """As it stands in the file."""
+    """Format password hashes for the access file, as two hexadecimal strings separated by a colon."""
     return f"{hashes.sha2.hex()}:{hashes.native.hex()}"
 
 
 def new_token() -> str:
-    """A secret of 256 random bits: guessing is hopeless, so one round of hashing is enough to store it."""
+    """Generate an access token with 256 random bits.
+
+    The token cannot be guessed, so a single round of hashing is enough to store it safely.
+    """
     return "z4_" + secrets.token_urlsafe(_TOKEN_BYTES)
 
 
@@ -173,7 +189,11 @@ def token_hash(token: str) -> bytes:
 
 
 def read_directory(path: Path) -> Directory:
-    """:raises AccessFileError:"""
+    """Load and validate the access file at `path`.
+
+    Raises:
+        AccessFileError: If the file is unreadable or invalid.
+    """
     try:
         with path.open("rb") as file:
             content = tomllib.load(file)
@@ -185,13 +205,19 @@ def read_directory(path: Path) -> Directory:
 
 
 def add_to_file(path: Path, name: str, entry: Mapping[str, str | list[str]]) -> bool:
-    """Write a user's keys into the file, which may be new: tokens and passwords are added to those it has.
+    """Add or update a user in the access file, and return True if the user is new.
 
-    All else stays as it stands, comments too, and who may read it. Returns whether the user is new.
+    The file is created if necessary. Its other content, comments, owner and permissions are preserved.
 
-    :raises AccessFileError: nothing was changed.
+    Args:
+        path: The access file.
+        name: The name of the user.
+        entry: The keys to set. Tokens and passwords are appended, and other values are replaced.
+
+    Raises:
+        AccessFileError: If the file is invalid or cannot be written. It is then left unchanged.
     """
-    # Slow to import, and not needed to read the file.
+    # Imported lazily, because it is slow to import and only needed for writing.
     import tomlkit
 
     former = None
@@ -299,14 +325,14 @@ _POLL_S: Final = 1.0
 _SIGNED_IN_S: Final = 86_400.0
 _SIGNED_IN_MAX: Final = 10_000
 PEER = User("peer", frozenset({UserRole.ADMIN}))
-"""Another peer of the cluster, which has checked its caller itself."""
+"""The user that represents another peer of the cluster, which has already authorized its client."""
 
 _log = structlog.get_logger()
 
 
 @dataclass(slots=True, frozen=True)
 class _SignedIn:
-    """Who was given a token for a password, which ends with the password."""
+    """A session whose token was issued for a password. Removing the password invalidates it."""
 
     name: str
     password: PasswordHashes
@@ -314,38 +340,51 @@ class _SignedIn:
 
 
 class AccessBook:
-    """Answers who holds a token or a name. A file that became unreadable leaves the former users in force."""
+    """Looks up users by token or name, and reloads the access file when it changes.
+
+    If the file becomes unreadable or invalid, the previously loaded users stay in effect.
+    """
 
     def __init__(self, path: Path) -> None:
-        """:raises AccessFileError: the file cannot be used."""
+        """Load the access file at `path`.
+
+        Raises:
+            AccessFileError: If the file is unreadable or invalid.
+        """
         self._path = path
         self._mark = self._mark_now()
         self._looked_s = time.monotonic()
         self._version = 0
         self._signed_in: dict[bytes, _SignedIn] = {}
-        """By the hash of the token, the oldest first."""
+        """Sessions by token hash, oldest first."""
         self._learn(read_directory(path))
 
     @property
     def peer_tokens(self) -> tuple[str, ...]:
-        """The one that this peer shows, then others that it accepts."""
+        """The accepted peer tokens. This peer sends the first one."""
         self._refresh()
         return self._directory.peer_tokens
 
     @property
     def version(self) -> int:
-        """How often the file was read: rights may be others when it is another number."""
+        """The number of times that the file has been loaded. If it changes, permissions may have changed."""
         self._refresh()
         return self._version
 
     def by_token(self, token: str) -> User | None:
-        """Whose token it is. Looked up by its hash, so that the time taken says nothing of the secrets."""
+        """Return the user that owns `token`, or None if the token is unknown or has expired.
+
+        The lookup uses the token's hash, so its timing reveals nothing about valid tokens.
+        """
         self._refresh()
         digest = token_hash(token)
         return self._by_token.get(digest) or self._by_sign_in(digest)
 
     def token_for(self, name: str, password: str) -> str | None:
-        """A new token for a user who knows a password: for this peer, a day, and as long as it is valid."""
+        """Verify a password and return a new session token, or None if the credentials are wrong.
+
+        The token is valid only on this peer, for at most one day, and while the password remains valid.
+        """
         user = self.by_name(name)
         given = password_hashes(password) if password else None
         if (
@@ -385,7 +424,7 @@ class AccessBook:
             self.read_again()
 
     def read_again(self) -> None:
-        """Take up what the file says now; the log tells what came of it."""
+        """Reload the access file and log the result. Keep the current users if it is invalid or empty."""
         self._mark = self._mark_now()
         try:
             directory = read_directory(self._path)
@@ -401,7 +440,7 @@ class AccessBook:
             status = self._path.stat()
         except OSError:
             return (0, 0, 0)
-        # Changes with who may read it, too: it may have been put there first, and then given to the peer.
+        # ctime also reflects permissions, since a file may be installed first and made readable later.
         return (status.st_ino, status.st_ctime_ns, status.st_size)
 
     def _learn(self, directory: Directory) -> None:

@@ -1,18 +1,18 @@
-"""Writes finished tasks into Parquet files, by namespace and day of finishing: ``z4 archive``.
+"""Implements ``z4 archive``, which writes finished tasks to Parquet files by namespace and finish date.
 
-Each finish of a task is there exactly once, whenever this program or the cluster is killed:
+Each completion of a task is archived exactly once, even if the archiver or the cluster is killed:
 
-1. Tasks are read in the order in which they finished, and written into a file that no reader takes for one
-   of the archive: its name begins with ``_`` and ends with ``.part``.
-2. The file is made durable. Then the cluster is told: everything up to here is archived, and this is the
-   newest file. That fails when another archiver was there since.
-3. The file is given its name. If that is not reached, whoever goes on does it first.
+1. The archiver reads tasks in finish order into a temporary file. Readers ignore this file, because its name
+   starts with ``_`` and ends with ``.part``.
+2. It syncs the file, and then commits the new archive position and the file name to the cluster. The commit
+   fails if another archiver has updated the record in the meantime.
+3. It renames the file to its final name. If it stops before that, the next archiver does the rename first.
 
-Files that no step 2 knows of are deleted by whoever begins.
+When an archiver starts, it deletes the temporary files that were never committed.
 
-An archive that was ended and begins again at the same place, or that a restored cluster knows by a backup,
-goes on behind what is there. Each file says up to where its cluster was archived with it; and where others
-merged files, the tasks in them are compared.
+An archive that is restarted at the same location, or whose record was restored from a backup, resumes after
+the existing data. Each file's metadata records its cluster and archive position. If another tool has merged
+files and lost that metadata, the archiver compares the tasks in them instead.
 
 Every user with the role ``operate`` can write a namespace's `Archive` record, so the record is untrusted. The
 archiver never opens the location in it, and ignores a file name outside that namespace's folder.
@@ -44,23 +44,23 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.urls import Redactor, is_ambiguous, strip_credentials
 
 ROWS_MAX: Final = 1_000_000
-"""Of one file."""
+"""Number of rows after which the archiver starts a new file."""
 TURN_S: Final = 60.0
-"""How long one namespace is archived before the others get a turn."""
+"""Time spent on one namespace before the archiver moves to the next, in seconds."""
 _TIMEOUT_S: Final = 30.0
 _CLUSTER: Final = b"z4.cluster"
 _AFTER: Final = b"z4.after"
-"""In a file's metadata: the cluster that it is of, and the position (hex) behind its last task."""
+"""File metadata key for the archive position after the file's last task, in hexadecimal."""
 _FILE_SCHEMA: Final = pa.schema([field for field in SCHEMA if field.name != "namespace"])
-"""The namespace is in the path, as Hive, Spark, Trino and DuckDB read it."""
+"""The file schema. It omits the namespace, which Hive, Spark, Trino and DuckDB read from the path."""
 
 
 class ArchiveProblem(Exception):
-    """Nothing is lost: what is not archived stays in the cluster."""
+    """Archiving failed. No data is lost, because unarchived tasks remain in the cluster."""
 
 
 class Destination:
-    """A directory, or a part of an object store, that holds an archive."""
+    """A local directory or object store prefix that holds an archive."""
 
     def __init__(self, location: str) -> None:
         """Open a path, or a URL such as ``s3://bucket/prefix``.
@@ -84,20 +84,24 @@ class Destination:
         self._is_local = isinstance(self._files, pyarrow.fs.LocalFileSystem)
 
     def check(self) -> None:
-        """:raises OSError: nothing can be written here."""
+        """Verify that the destination is writable by creating and deleting a file.
+
+        Raises:
+            OSError: If the destination is not writable.
+        """
         path = f"_{uuid.uuid4().hex}{PART_SUFFIX}"
         self.write(path).close()
         self._files.delete_file(str(self._root / path))
 
     def write(self, path: str) -> Any:
-        """A new file to write to."""
+        """Create a file at `path`, relative to the archive's root, and return its output stream."""
         where = self._resolve(path)
         if self._is_local:
             self._files.create_dir(str(where.parent), recursive=True)
         return self._files.open_output_stream(str(where))
 
     def sync(self, path: str) -> None:
-        """Make a closed file durable; object stores have done so."""
+        """Sync a closed local file and its parent directories. Object stores need no sync."""
         if not self._is_local:
             return
         where = self._root / path
@@ -111,7 +115,11 @@ class Destination:
                 break
 
     def give_name(self, part: str) -> None:
-        """Let readers see a file; again does nothing."""
+        """Rename the temporary file `part` to its final name, which readers see. This is idempotent.
+
+        Raises:
+            ArchiveProblem: If the file exists under neither name or is not a regular file.
+        """
         source, target = str(self._resolve(part)), str(self._resolve(name_of(part)))
         found, named = self._files.get_file_info([source, target])
         if found.type is pyarrow.fs.FileType.NotFound:
@@ -124,11 +132,11 @@ class Destination:
         self.sync(name_of(part))
 
     def delete_parts(self, folder: str) -> None:
-        """Files below ``folder`` that were never finished."""
+        """Delete all temporary (``_*.part``) files below `folder`."""
         selector = pyarrow.fs.FileSelector(str(self._resolve(folder)), allow_not_found=True, recursive=True)
         for found in self._files.get_file_info(selector):
             if found.is_file and found.base_name.startswith("_") and found.base_name.endswith(PART_SUFFIX):
-                with suppress(ArchiveProblem):  # The file is behind a symbolic link.
+                with suppress(ArchiveProblem):  # The path contains a symbolic link.
                     self._files.delete_file(str(self._resolve(os.path.relpath(found.path, self._root))))
 
     def _resolve(self, path: str) -> PurePosixPath:
@@ -139,9 +147,15 @@ class Destination:
         return where
 
     def archived(self, folder: str, cluster: str, since: date) -> bytes | None:
-        """The position up to which files below ``folder`` say that they have the tasks of a cluster.
+        """Return the highest archive position that the files below `folder` record for `cluster`.
 
-        None when there are no files for the day ``since`` or later. :raises ArchiveProblem:
+        Files of days before `since` are ignored.
+
+        Returns:
+            The position, b"" if no file records one for this cluster, or None if there are no files.
+
+        Raises:
+            ArchiveProblem: If a file is not valid Parquet.
         """
         after = None
         for path, day in self._named(folder):
@@ -153,9 +167,12 @@ class Destination:
         return after
 
     def finishes(self, folder: str, day: date) -> set[tuple[str, int]]:
-        """The ids of tasks in files below ``folder`` that finished on a day, and when, in microseconds.
+        """Return (task ID, finish time in microseconds) for the archived tasks of `day` below `folder`.
 
-        :raises ArchiveProblem:
+        Files outside the day folders are included, because they may hold tasks of any day.
+
+        Raises:
+            ArchiveProblem: If a file is not valid Parquet.
         """
         found: set[tuple[str, int]] = set()
         for path, its_day in self._named(folder):
@@ -166,7 +183,7 @@ class Destination:
         return found
 
     def _named(self, folder: str) -> Iterator[tuple[str, str]]:
-        """The path of each file that readers see, and its day; empty when it was put elsewhere."""
+        """Yield the path and day of each Parquet file below `folder`. The day is "" outside a day folder."""
         selector = pyarrow.fs.FileSelector(str(self._root / folder), allow_not_found=True, recursive=True)
         for one in self._files.get_file_info(selector):
             if one.is_file and one.extension == "parquet":
@@ -181,14 +198,14 @@ class Destination:
 
 
 def _schema_of(namespace: str) -> pa.Schema:
-    """Where the path has not the whole name of the namespace, the column ``namespace_name`` has it."""
+    """Return a namespace's file schema, which adds ``namespace_name`` if the folder name is truncated."""
     if unquote(folder_of(namespace)) == f"namespace={namespace}":
         return _FILE_SCHEMA
     return _FILE_SCHEMA.append(pa.field("namespace_name", pa.string(), nullable=False))
 
 
 class Archiver:
-    """Archives namespaces, one file after another."""
+    """Copies the finished tasks of namespaces from a cluster to a `Destination`, one file at a time."""
 
     def __init__(self, connection: ClusterConnection, destination: Destination) -> None:
         self._connection = connection
@@ -223,13 +240,13 @@ class Archiver:
             if is_end or time.monotonic() >= deadline_s:
                 break
         if archive.file:
-            # It has its name. From here on it may be merged with others, moved or deleted.
+            # The file has its final name, so other tools may now merge, move or delete it.
             archive.file = ""
             await self._set(archive)
         return is_end
 
     async def namespaces(self) -> list[str]:
-        """All that there are."""
+        """Return the names of all namespaces in the cluster."""
         found: list[str] = []
         request = pb.ListNamespacesRequest()
         while True:
@@ -242,12 +259,15 @@ class Archiver:
             request.page_token = page.next_page_token
 
     async def end(self, namespace: str) -> bool:
-        """Let retention go on without the archive; whether there was one."""
+        """Stop archiving a namespace, so that retention no longer waits for the archive.
+
+        Return False if the namespace was not being archived.
+        """
         archive = await self._get(namespace)
         if not archive.revision:
             return False
         if archive.file and archive.location == self._destination.location:
-            # The directory may be gone, which may be why the archive is ended.
+            # The directory may no longer exist, which may be the reason for stopping.
             with suppress(ArchiveProblem, OSError):
                 await asyncio.to_thread(self._destination.give_name, archive.file)
         archive.location = ""
@@ -261,12 +281,12 @@ class Archiver:
                 f"{namespace!r} is archived to {archive.location!r}: go on there, or end that first (--end)"
             )
         if not archive.revision:
-            # Before the cluster is told: from then on finished tasks wait until they are written there.
+            # Check before registering the archive, because retention then waits until tasks are written.
             await asyncio.to_thread(self._destination.check)
         cluster_id = await self._cluster_id()
         is_begun = archive.cluster_id == cluster_id
         if archive.file:
-            # What a backup knows as the newest file may have been merged with others since.
+            # After a restore, the file named in the backup may since have been merged with others.
             with nullcontext() if is_begun else suppress(ArchiveProblem):
                 await asyncio.to_thread(self._destination.give_name, archive.file)
         if not is_begun:
@@ -274,14 +294,17 @@ class Archiver:
                 archive.after, await self._archived(archive, archive.cluster_id or cluster_id)
             )
         archive.location, archive.file, archive.cluster_id = self._destination.location, "", cluster_id
-        # From here on nobody else can say that a file of theirs is whole. And whatever finishes from now on
-        # has a later stamp than all that is read below.
+        # This update prevents other archivers from committing a file. It also ensures that tasks that finish
+        # later have a later timestamp than all tasks read below.
         archive = await self._set(archive)
         await asyncio.to_thread(self._destination.delete_parts, folder_of(namespace))
         return archive
 
     async def _archived(self, archive: pb.Archive, cluster_id: str) -> bytes:
-        """Up to where the files of a cluster have the tasks that are yet to be archived."""
+        """Return the position up to which existing files already hold tasks that `archive` has not recorded.
+
+        Return b"" if there are no such tasks or files.
+        """
         page = await self._read(archive.namespace, archive.after)
         if not page.tasks:
             return b""
@@ -289,7 +312,7 @@ class Archiver:
         told = await asyncio.to_thread(there.archived, folder, cluster_id, _day(page))
         if told is None:
             return b""
-        # Whatever others made of the files says nothing of itself, but the tasks are in it.
+        # Files merged by other tools record no position, so compare the tasks that they contain.
         after = behind = max(told, archive.after)
         day, known = None, set[tuple[str, int]]()
         while True:
@@ -302,7 +325,7 @@ class Archiver:
             if count:
                 to_there = await self._read(archive.namespace, behind, count)
                 if len(to_there.tasks) != count or to_there.tasks[-1].id != page.tasks[count - 1].id:
-                    continue  # One of them was removed meanwhile.
+                    continue  # A task was removed between the two reads.
                 after = to_there.after
             if page.is_end:
                 return after
@@ -314,7 +337,12 @@ class Archiver:
         return info.cluster_id
 
     async def _write(self, archive: pb.Archive, deadline_s: float) -> tuple[str, int, bytes, bool]:
-        """Write one file: its path, its tasks, the position behind them, and whether there are no more."""
+        """Write and sync one temporary file with the next finished tasks of a single day.
+
+        Returns:
+            The file's path, its number of tasks, the position after its last task, and whether all finished
+            tasks have been read. The path is "" if there were no tasks.
+        """
         page = await self._read(archive.namespace, archive.after)
         if not page.tasks:
             return "", 0, archive.after, True
@@ -335,7 +363,11 @@ class Archiver:
         return part, rows, after, is_end
 
     def _part(self, namespace: str, first: pb.Task) -> str:
-        """Named by the first task in it and by who writes: after a restore another file may begin with it."""
+        """Return the temporary path for a file whose first task is `first`.
+
+        The name includes this archiver's run ID, because after a restore two files may start with the same
+        task.
+        """
         finished_at = first.finished_at.ToDatetime(UTC)
         name = f"{finished_at:%H%M%S.%f}-{first.id}-{self._run}"
         return f"{folder_of(namespace)}/{DAY_PREFIX}{finished_at:%Y-%m-%d}/_{name}{PART_SUFFIX}"
@@ -359,7 +391,9 @@ class Archiver:
         return archive
 
     async def _read(self, namespace: str, after: bytes, count: int = 0) -> pb.ReadFinishedResponse:
-        """``count``: the tasks of the page at most; 0: as many as usual."""
+        """Read a page of at most `count` finished tasks after the position `after`. 0 uses the default
+        size.
+        """
         request = pb.ReadFinishedRequest(namespace=namespace, after=after, page_size=count)
         return await self._connection.call(Rpc.READ_FINISHED, request, pb.ReadFinishedResponse, _TIMEOUT_S)
 

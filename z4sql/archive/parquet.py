@@ -1,4 +1,4 @@
-"""Tasks in Parquet files, for other programs. Columns have the names of those of SQL's table `tasks`."""
+"""Writes tasks to Parquet files, with the same column names as the SQL table `tasks`."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ _COLUMNS: Final = (
 )
 SCHEMA: Final = pa.schema(_COLUMNS)
 ROWS_TOGETHER: Final = 20_000
-"""Of a row group: readers skip whole ones."""
+"""Target number of rows per row group. Readers can skip only whole row groups."""
 BYTES_TOGETHER: Final = 64 << 20
 
 
 def rows_of(tasks: Sequence[Task], schema: pa.Schema = SCHEMA) -> pa.RecordBatch:
-    """The tasks as rows; metadata is a JSON object."""
+    """Convert tasks to an Arrow record batch with `schema`. Metadata is encoded as a JSON object."""
     columns = []
     for field in schema:
         match field.name:
@@ -59,7 +59,7 @@ def rows_of(tasks: Sequence[Task], schema: pa.Schema = SCHEMA) -> pa.RecordBatch
 
 
 class ParquetWriter:
-    """Writes tasks into an open file, in bounded memory."""
+    """A writer that streams tasks to an open file in Parquet format, using bounded memory."""
 
     def __init__(self, file: Any, schema: pa.Schema = SCHEMA) -> None:
         self._schema = schema
@@ -67,6 +67,7 @@ class ParquetWriter:
         self._waiting: list[pa.RecordBatch] = []
 
     def write(self, tasks: Sequence[Task]) -> None:
+        """Buffer `tasks`, and write a row group once enough rows or bytes have accumulated."""
         if not tasks:
             return
         self._waiting.append(rows_of(tasks, self._schema))
@@ -77,11 +78,11 @@ class ParquetWriter:
             self._flush()
 
     def describe(self, facts: Mapping[bytes, bytes]) -> None:
-        """Put facts about the whole file into its metadata."""
+        """Add key-value pairs to the file's Parquet metadata."""
         self._writer.add_key_value_metadata(dict(facts))
 
     def close(self) -> None:
-        """Write what is left. The file itself stays open."""
+        """Write the buffered rows and the Parquet footer. The underlying file stays open."""
         self._flush()
         self._writer.close()
 

@@ -1,6 +1,7 @@
-"""Backup files: one moment of a peer's whole state, as an archive that `tar --zstd -x` unpacks too.
+"""Reads and writes backup files, which hold a point-in-time copy of a peer's whole state.
 
-First comes ``backup.json``, which says what it is; then the files of the state; then ``SHA256SUMS`` of them.
+A backup is a zstd-compressed tar archive that `tar --zstd -x` can unpack. It contains the description
+``backup.json``, then the state files, and finally ``SHA256SUMS``.
 """
 
 from __future__ import annotations
@@ -22,9 +23,12 @@ else:
 _INFO: Final = "backup.json"
 _SUMS: Final = "SHA256SUMS"
 _SMALL_BYTES_MAX: Final = 16 << 20
-"""Of the two files that are read as a whole."""
+"""Maximum bytes read from ``backup.json`` and ``SHA256SUMS``, which are loaded into memory whole."""
 _RECORD_BYTES: Final = 1 << 20
-"""The archive is read by so much, and as long as some of these: what follows its end is not read with it."""
+"""Size of each read from the archive, in bytes.
+
+The archive is padded to a multiple of this size, so that reading it consumes no trailing data.
+"""
 _COMPRESSION: Final[dict[int, int]] = {
     zstd.CompressionParameter.compression_level: 1,
     zstd.CompressionParameter.nb_workers: 2,
@@ -32,15 +36,21 @@ _COMPRESSION: Final[dict[int, int]] = {
 
 
 class BrokenBackup(Exception):
-    """The file is no backup, or not all of one, or was changed; nothing was made of it."""
+    """The file is not a backup, or is truncated or corrupt. Nothing was restored from it."""
 
 
 @dataclass(slots=True, frozen=True)
 class BackupInfo:
-    """What a backup holds: the state of ``cluster_id`` after entry ``applied_index``, as ``peer`` had it.
+    """The description of a backup, stored in ``backup.json``.
 
-    ``version``: of the z4 that made it. ``taken_at``: ISO 8601, UTC. ``cluster_version``: of the state.
-    ``former_cluster_ids``: the clusters whose state that one went on with.
+    Attributes:
+        version: The z4 release that created the backup.
+        cluster_id: The cluster whose state the backup holds.
+        peer: The peer from which it was taken.
+        applied_index: The index of the last log entry that the state includes.
+        taken_at: The time of the backup, in ISO 8601 format and UTC.
+        cluster_version: The cluster version of the state.
+        former_cluster_ids: The earlier clusters from which this cluster inherited its state.
     """
 
     version: str
@@ -53,14 +63,19 @@ class BackupInfo:
 
     @classmethod
     def decode(cls, data: bytes) -> BackupInfo:
-        """What a later release may say besides is left out. :raises ValueError: :raises TypeError:"""
+        """Parse ``backup.json``, ignoring unknown fields that a later release may have added.
+
+        Raises:
+            ValueError: If `data` is not valid JSON.
+            TypeError: If a required field is missing.
+        """
         said = json.loads(data)
         return cls(**{field.name: said[field.name] for field in fields(cls) if field.name in said})
 
 
 @dataclass(slots=True, frozen=True)
 class StateFile:
-    """A file of the state; ``chunks`` together have ``size_bytes``."""
+    """One file of a peer's state, streamed as `chunks` whose lengths add up to `size_bytes`."""
 
     name: str
     size_bytes: int
@@ -68,9 +83,13 @@ class StateFile:
 
 
 def write_backup(target: BinaryIO, info: BackupInfo, files: Iterable[StateFile]) -> int:
-    """Write a backup to ``target``; how many bytes of state it holds.
+    """Write a backup to `target`, and return the uncompressed size of the state files in bytes.
 
-    :raises BrokenBackup: a file has not the size that was told. What ``files`` raises, and OSError.
+    Exceptions raised while iterating over `files` propagate to the caller.
+
+    Raises:
+        BrokenBackup: If a file's content does not match its declared size.
+        OSError: If `target` cannot be written.
     """
     total_bytes = 0
     sums: list[str] = []
@@ -102,9 +121,15 @@ def write_backup(target: BinaryIO, info: BackupInfo, files: Iterable[StateFile])
 
 
 def read_backup(source: BinaryIO, into: Path | None = None) -> BackupInfo:
-    """Check a whole backup; with ``into``, a new directory, write the files of its state there.
+    """Verify a backup's structure and checksums, optionally extract it, and return its description.
 
-    :raises BrokenBackup: what was written until then is worthless. :raises OSError: from ``into``.
+    Args:
+        source: The backup, which is read once.
+        into: A directory to create for the state files, or None to only verify.
+
+    Raises:
+        BrokenBackup: If the backup is invalid. Any files already extracted must be discarded.
+        OSError: If `into` cannot be created or written.
     """
     if into is not None:
         into.mkdir()
@@ -149,7 +174,7 @@ def _checked(info: BackupInfo | None, sums: dict[str, str], text: str) -> Backup
 
 
 def _copied(content: IO[bytes], target: Path | None) -> str:
-    """Copy a file, or only read it; its checksum."""
+    """Return the hexadecimal SHA-256 digest of `content`, and copy it to `target` unless that is None."""
     digest = sha256()
     written = None if target is None else target.open("xb")
     try:

@@ -1,6 +1,7 @@
-"""Work on the directories of a stopped peer: a backup is put there, or the others are given up.
+"""Offline restore and disaster recovery on the data directories of a stopped peer.
 
-`restore` fills empty ones, `make_cluster_of_one` lets a survivor go on after its cluster lost its majority.
+`restore` fills empty directories from a backup. `make_cluster_of_one` turns a surviving peer into a new
+cluster after its own cluster has lost quorum.
 """
 
 from __future__ import annotations
@@ -63,21 +64,27 @@ _EXAMINED_MAX: Final = 10_000
 _NEVER_US: Final = (1 << 63) - 1
 _TAIL_BYTES_MAX: Final = 1 << 20
 _LATER_MAX: Final = 1 << 32
-"""Entries that the former cluster may have made since: task ids, made of indexes, are given once."""
+"""Upper bound on the log entries that the original cluster wrote after the backup.
+
+Task IDs are derived from log indexes, so the restored cluster skips this many to keep IDs unique.
+"""
 UNFINISHED: Final = "restored"
-"""What a restore has beside the states until it is done; one that was killed leaves it."""
+"""Name of the staging directory inside the state directory. A killed restore leaves it behind."""
 WATERMARK_FILE: Final = "log-watermark"
 """The file in the state directory that records how much of the log is synced."""
 _OF_THE_DISK: Final = "lost+found"
-"""Where a file system keeps what it has repaired."""
+"""The directory in which a file system stores recovered files. It is ignored."""
 
 
 class CannotRecover(Exception):
-    """The directories are not what is needed, or a peer runs in them; the message says what to do."""
+    """The data directories are unsuitable or in use by a running peer. The message gives the remedy."""
 
 
 def remedy(problem: BaseException | None) -> str:
-    """What to do about data that a peer cannot use, which a restart does not cure; follows what is wrong."""
+    """Return advice for a storage error that a restart cannot fix, or "" if there is none.
+
+    The text starts with punctuation, so that it can be appended to the error message.
+    """
     if isinstance(problem, OtherFormat | NewerCommand):
         return "; this peer's data is whole, and nothing of it was changed"
     if isinstance(problem, DiskFull):
@@ -107,7 +114,11 @@ def remedy(problem: BaseException | None) -> str:
 
 @contextmanager
 def owners_kept(*directories: Path) -> Iterator[None]:
-    """Give what root writes below ``directories`` to whom they belong: a peer does not run as root."""
+    """Give files that root creates under `directories` to the original owner when the block exits.
+
+    A peer does not run as root and could not use them otherwise. For a directory that does not exist yet, the
+    owner of its nearest existing parent is used. Nothing happens unless this process runs as root.
+    """
     places = []
     for directory in directories if os.geteuid() == 0 else ():
         made = there = directory.absolute()
@@ -120,7 +131,7 @@ def owners_kept(*directories: Path) -> Iterator[None]:
         for made, owner in places:
             for path in (made, *made.rglob("*")) if made.exists() else ():
                 if path.name != _OF_THE_DISK and path.lstat().st_uid == 0:
-                    # In a container root may have no right to give files away, and some disks know no owners.
+                    # In a container, root may not be allowed to chown, and some file systems have no owners.
                     with suppress(OSError):
                         os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
@@ -130,7 +141,7 @@ T = TypeVar("T")
 
 
 def _told(work: Callable[P, T]) -> Callable[P, T]:
-    """Errors of the stores as `CannotRecover`."""
+    """Wrap `work` so that a `StorageError` is raised as `CannotRecover`, with a remedy appended."""
 
     @wraps(work)
     def working(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -144,7 +155,7 @@ def _told(work: Callable[P, T]) -> Callable[P, T]:
 
 @dataclass(slots=True, frozen=True)
 class Restored:
-    """What is in the directories now. ``due``: tasks whose time has come, those of paused namespaces too."""
+    """The result of a restore. `due` is the number of due tasks, including those of paused namespaces."""
 
     info: BackupInfo
     due: int
@@ -152,30 +163,44 @@ class Restored:
 
 @dataclass(slots=True, frozen=True)
 class Survivor:
-    """What a stopped peer has. ``clock_us``: when the last of its writes was made, 0 when there is none."""
+    """A summary of a stopped peer's data, shown before recovery.
+
+    `clock_us` is the time of its last write in microseconds since the Unix epoch, or 0 if there is none.
+    """
 
     name: str
     cluster_id: str
     is_removed: bool
-    """Its cluster went on without it."""
+    """True if the peer was removed from its cluster."""
     others: tuple[str, ...]
     addresses: tuple[str, ...]
-    """Where the others were."""
+    """The peer addresses of the other members."""
     lacking: tuple[str, ...]
-    """Stores that only others had a copy of."""
+    """The names of the key-value shards of which this peer has no replica."""
     last_index: int
     clock_us: int
     has_lost_entries: bool = False
-    """Whether its log has lost synced entries."""
+    """True if the peer's log has lost synced entries."""
 
 
 def restore(file: Path, state_dir: Path, log_dir: Path, *, now_us: int, paused: bool) -> Restored:
-    """Fill the empty directories of one peer: started there, under any name, it is a cluster of its own.
+    """Restore a backup into the empty data directories of one peer.
 
-    Tasks that were leased are waiting again. ``paused``: every namespace comes up paused. What can be read
-    twice is checked before anything is written; of a pipe nothing is left once it is refused.
+    A peer started on these directories, under any name, forms a new cluster. Leased tasks are released. A
+    regular file is verified before anything is written. A pipe is verified while it is extracted, and the
+    extracted data is removed if it is invalid.
 
-    :raises BrokenBackup: :raises CannotRecover: :raises OSError:
+    Args:
+        file: The backup file or pipe.
+        state_dir: The directory for the state, which must be empty or missing.
+        log_dir: The directory for the Raft log, which must be empty or missing.
+        now_us: The current time, in microseconds since the Unix epoch.
+        paused: Whether to pause every namespace.
+
+    Raises:
+        BrokenBackup: If the backup is incomplete or damaged.
+        CannotRecover: If a directory is not empty, the backup needs a newer release, or storage fails.
+        OSError: If a file cannot be read or written.
     """
     for directory in (state_dir, log_dir):
         _check_empty(directory)
@@ -230,7 +255,7 @@ def _verify_stores(copies: Path, shards: list[ShardId]) -> None:
 
 
 def _check_empty(directory: Path) -> None:
-    """:raises CannotRecover: a peer has, or had, data there."""
+    """Raise `CannotRecover` if `directory` contains anything other than ``lost+found``."""
     if directory.exists() and any(entry.name != _OF_THE_DISK for entry in directory.iterdir()):
         raise CannotRecover(
             f"{directory} is not empty: restore into new directories, or move what is there away"
@@ -239,9 +264,9 @@ def _check_empty(directory: Path) -> None:
 
 @contextmanager
 def _new_log(directory: Path) -> Iterator[RocksLogStore]:
-    """The log of a peer to be, in an empty directory that is empty again if nothing comes of it.
+    """Create a log store in an empty directory, and delete its files if the block fails.
 
-    As long as it is open no peer starts there.
+    While the store is open, no peer can start in that directory.
     """
     _check_empty(directory)
     try:
@@ -258,7 +283,7 @@ def _new_log(directory: Path) -> Iterator[RocksLogStore]:
 
 
 def _put(source: BinaryIO, state_dir: Path, log: RocksLogStore, now_us: int, *, paused: bool) -> Restored:
-    """Put the shards of a backup in their places, and what a cluster begins with into the log."""
+    """Install a backup's shards in `state_dir`, and record the seed of the new cluster in `log`."""
     copies = state_dir / UNFINISHED
     places: list[Path] = []
     try:
@@ -278,7 +303,7 @@ def _put(source: BinaryIO, state_dir: Path, log: RocksLogStore, now_us: int, *, 
             keys.open()
             keys.install(copy)
             if shard == REGISTRY:
-                # Who was emptied in the former cluster is not meant by that name here.
+                # A peer drained in the old cluster must not affect a new peer with the same name.
                 group = encode_group([forgetting_hosts(keys)])
                 keys.apply([Entry(Term(1), Index(keys.applied + 1), EntryKind.COMMANDS, group)])
                 keys.sync()
@@ -286,7 +311,7 @@ def _put(source: BinaryIO, state_dir: Path, log: RocksLogStore, now_us: int, *, 
         sync_directory(state_dir)
         log.set_seed(seed)
     except BaseException:
-        # What is left would be in the way of the next attempt.
+        # Leftover files would block the next attempt.
         for place in places:
             shutil.rmtree(place, ignore_errors=True)
         raise
@@ -296,7 +321,7 @@ def _put(source: BinaryIO, state_dir: Path, log: RocksLogStore, now_us: int, *, 
 
 
 def _check_version(info: BackupInfo) -> None:
-    """:raises CannotRecover: a newer release made it."""
+    """Raise `CannotRecover` if the backup's cluster version is too new for this release."""
     if info.cluster_version > NEWEST:
         raise CannotRecover(
             f"the backup has cluster version {info.cluster_version}; {who_reads(info.cluster_version)}"
@@ -304,7 +329,10 @@ def _check_version(info: BackupInfo) -> None:
 
 
 def _taken_apart(copies: Path) -> list[ShardId]:
-    """Give each shard's files a directory, called by its id; the shards, that of tasks last."""
+    """Move each shard's files into a subdirectory named after its ID.
+
+    Return the shard IDs, with the task shard last.
+    """
     found = set()
     for path in [path for path in copies.iterdir() if path.is_file()]:
         shard, name = shard_of(path.name)
@@ -315,7 +343,7 @@ def _taken_apart(copies: Path) -> list[ShardId]:
 
 
 def _prepared(state: Path, info: BackupInfo, now_us: int, *, paused: bool) -> tuple[Seed, int]:
-    """Make a backup's state one to begin with: what a cluster is formed with, and how many tasks are due."""
+    """Prepare a backup's task state for a new cluster, and return its seed and the number of due tasks."""
     machine = TaskMachine(state)
     machine.open()
     try:
@@ -333,11 +361,14 @@ def _prepared(state: Path, info: BackupInfo, now_us: int, *, paused: bool) -> tu
 
 
 def _begin_anew(machine: TaskMachine, count_us: int, *, paused: bool) -> None:
-    """Give back what consumers of the former cluster held, by the commands that do so in a cluster."""
+    """Release all leases of the old cluster by applying ordinary commands.
+
+    If `paused` is set, also pause every namespace.
+    """
     builder = CommandBuilder(lambda: count_us, lambda: machine.clock_us, lambda: machine.cluster_version)
     life = LifeCommands(builder)
     if paused:
-        # A pause that was to end by itself ends no more.
+        # This also makes timed pauses indefinite.
         pause = SettingsChange(paused=True, paused_until_us=0)
         _apply(machine, [builder.set_namespace(name.decode(), pause) for name in _namespaces(machine)])
     for name in _namespaces(machine):
@@ -346,7 +377,7 @@ def _begin_anew(machine: TaskMachine, count_us: int, *, paused: bool) -> None:
 
 
 def _leased(machine: TaskMachine, namespace: bytes) -> Iterator[list[Settlement]]:
-    """What gives back every lease of a namespace, some at a time."""
+    """Yield batches of settlements that together release every lease in a namespace."""
     reader = DueReader(machine.store)
     after: bytes | None = None
     while True:
@@ -373,7 +404,11 @@ def _namespaces(machine: TaskMachine) -> list[bytes]:
 
 @_told
 def survivor(state_dir: Path, log_dir: Path) -> Survivor:
-    """What a stopped peer has to go on with. :raises CannotRecover: it has nothing, or runs."""
+    """Inspect a stopped peer's directories, and summarize the data that a recovery would preserve.
+
+    Raises:
+        CannotRecover: If the peer is running or has no usable data.
+    """
     store, machine = _opened(state_dir, log_dir)
     try:
         identity = store.identity()
@@ -399,7 +434,7 @@ def survivor(state_dir: Path, log_dir: Path) -> Survivor:
 
 
 def _created_shards(store: RocksLogStore, state_dir: Path, identity: HostIdentity) -> dict[ShardId, str]:
-    """The shards that users created, by all that the peer's log says. Nothing is written."""
+    """Return the names of user-created shards by ID, including unapplied log entries. Write nothing."""
     node = dict(identity.replicas).get(REGISTRY)
     if node is None:
         return {}
@@ -446,9 +481,15 @@ async def who_goes_on(
 
 @_told
 def make_cluster_of_one(state_dir: Path, log_dir: Path, address: str) -> None:
-    """Let a stopped peer go on without the others: they belong to another cluster from now on.
+    """Turn a stopped peer into the only member of a new cluster, which the former members cannot rejoin.
 
-    :raises CannotRecover: nothing was changed.
+    Args:
+        state_dir: The peer's state directory.
+        log_dir: The peer's log directory.
+        address: The address that the peer advertises to other peers.
+
+    Raises:
+        CannotRecover: If the peer is running or its data is unusable. Nothing was changed.
     """
     store, machine = _opened(state_dir, log_dir)
     identity = store.identity()

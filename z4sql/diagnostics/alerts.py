@@ -1,4 +1,4 @@
-"""What needs attention: the rules by which namespaces, errors and peers are called trouble."""
+"""Alert rules that detect overdue tasks, frequent errors and unhealthy peers."""
 
 from __future__ import annotations
 
@@ -11,38 +11,50 @@ from typing import Final
 from z4sql.times import format_duration, format_instant
 
 OVERDUE_MIN: Final = timedelta(seconds=60)
-"""Younger ones are about to be delivered."""
+"""Time by which a task must be overdue to trigger an alert. Newer ones are about to be delivered."""
 TASKS_MIN: Final = 10
-"""So many with one error, failing or dead within the hour."""
+"""Minimum number of tasks with the same error, retrying or dead in the last hour, for an alert."""
 _CERTIFICATE_LEFT_MIN: Final = timedelta(days=14)
 _CLOCK_AHEAD_MIN: Final = timedelta(seconds=1)
-"""Tasks go by the middle one of all clocks. Only `NOW()` in SQL goes by a single one, and is off by less."""
+"""Minimum clock skew, in either direction, that triggers an alert.
+
+Tasks use the median of all clocks. Only SQL's `NOW()` uses a single peer's clock, so less skew is harmless.
+"""
 _PIECE_MIN: Final = 3
-"""Letters of an error by which others like it are found. Any error has fewer."""
+"""Minimum length of the substring used to search for similar errors. Shorter ones match too much."""
 _SHARE_OF_ATTEMPTS: Final = 5
-"""An error is trouble when it concerns a fifth as many tasks as were tried of late."""
+"""Divisor for the alert threshold: failing tasks must reach one fifth of the recent attempts."""
 
 
 @dataclass(slots=True, frozen=True)
 class Trouble:
-    """``text`` goes on behind ``about``; instants in it are as `format_instant` has them."""
+    """An alert for the operator.
+
+    `about` is the subject, and `text` completes the sentence. Timestamps in it use `format_instant`.
+    """
 
     kind: str
-    """late, failing, dead, peer"""
+    """The category: "late", "failing", "dead" or "peer"."""
     about: str
     text: str
     tasks: int
     namespaces: Sequence[str] = ()
     error: str = ""
     search: Mapping[str, str] | None = None
-    """The parameters of the console's view of just those tasks."""
+    """Query parameters for the console view that shows the affected tasks."""
 
 
 @dataclass(slots=True, frozen=True)
 class Waiting:
-    """A namespace with overdue tasks. ``consumers``: None when not known; they would take ``credit`` more.
+    """A namespace with overdue tasks.
 
-    ``is_counted``: False where there are more than ``tasks``.
+    Attributes:
+        namespace: The name of the namespace.
+        tasks: The number of overdue tasks.
+        oldest: The due time of the oldest one.
+        consumers: The number of connected consumers, or None if it is unknown.
+        credit: The number of additional tasks that the consumers would accept.
+        is_counted: False if counting stopped early, so that there are more than `tasks`.
     """
 
     namespace: str
@@ -55,11 +67,11 @@ class Waiting:
 
 @dataclass(slots=True, frozen=True)
 class HeldUp:
-    """A group or limit key with due tasks, none of which began of late."""
+    """A group or limit key that has due tasks but has not started any recently."""
 
     namespace: str
     kind: str
-    """group, limit key"""
+    """Either "group" or "limit key"."""
     name: str
     tasks: int
     oldest: datetime
@@ -67,7 +79,7 @@ class HeldUp:
 
 @dataclass(slots=True, frozen=True)
 class ErrorGroup:
-    """Tasks whose last errors differ in numbers at most; ``example`` is one of them."""
+    """Tasks whose last error messages are identical except for numbers. `example` is one such message."""
 
     example: str
     namespaces: Sequence[str]
@@ -79,9 +91,10 @@ class ErrorGroup:
 
     @property
     def search(self) -> Mapping[str, str]:
-        """Finds them by the longest part without digits, which all of them have.
+        """The console search parameters that find these tasks.
 
-        Where that is next to nothing, as in ``503``, it finds those that are like the example.
+        The search text is the longest part of the error without digits, which all the tasks share. If that
+        part is too short, as for ``503``, the whole example is used.
         """
         piece = max(re.split("[0-9]+", self.example), key=len).strip()
         if len(piece) < _PIECE_MIN:
@@ -91,7 +104,7 @@ class ErrorGroup:
 
 @dataclass(slots=True, frozen=True)
 class PeerNow:
-    """``certificate_ends`` None: it has none, or has not said."""
+    """A peer's current health. `certificate_ends` is None if it has not reported a certificate."""
 
     name: str
     silent_since: datetime | None = None
@@ -99,28 +112,28 @@ class PeerNow:
     disk_is_low: bool = False
     certificate_ends: datetime | None = None
     clock_ahead: timedelta = timedelta(0)
-    """Of the cluster's; 0 where they agree."""
+    """The offset of the peer's clock from cluster time. It is positive if the peer is ahead."""
     faults: Sequence[str] = ()
-    """What is wrong with it because somebody wants it to be."""
+    """Descriptions of the faults that were injected into the peer."""
     disk_trouble: str = ""
-    """Why its disk is low, where that is not the free bytes."""
+    """The reason for `disk_is_low`, if it is something other than the number of free bytes."""
     state_damage: str = ""
     """The damaged shards and the first error. Empty if its state is intact."""
 
 
 def _quoted(text: str) -> str:
-    """For `Trouble.search`: just this text."""
+    """Quote `text` as an exact phrase for `Trouble.search`."""
     doubled = text.replace('"', '""')
     return f'"{doubled}"'
 
 
 def _named(namespaces: Iterable[str]) -> str:
-    """For `Trouble.search`, where commas stand between names."""
+    """Join namespace names with commas for `Trouble.search`, escaping commas and percent signs."""
     return ",".join(name.replace("%", "%25").replace(",", "%2C") for name in namespaces)
 
 
 def late(waiting: Iterable[Waiting], now: datetime) -> list[Trouble]:
-    """Namespaces whose tasks nobody takes."""
+    """Return an alert for each namespace whose oldest task is overdue by at least `OVERDUE_MIN`."""
     found = []
     for one in waiting:
         age = now - one.oldest
@@ -141,7 +154,10 @@ def late(waiting: Iterable[Waiting], now: datetime) -> list[Trouble]:
 
 
 def held_up(lanes: Iterable[HeldUp]) -> list[Trouble]:
-    """Groups and limit keys that stand still: behind a task that fails, or because somebody holds them."""
+    """Return an alert for each stalled group or limit key.
+
+    The cause may be a failing task that blocks the others, or a limit that was set deliberately.
+    """
     found = []
     for lane in lanes:
         text = (
@@ -155,14 +171,19 @@ def held_up(lanes: Iterable[HeldUp]) -> list[Trouble]:
 
 
 def late_schedule(namespace: str, name: str, lateness: timedelta, error: str) -> Trouble:
-    """Return the trouble for a schedule that is behind. ``error`` is empty if it only has a backlog."""
+    """Return the alert for a late schedule. `error` is empty if the schedule only has a backlog."""
     text = f"has a schedule, {name!r}, that is {format_duration(lateness)} late"
     search = {"ns": _named([namespace]), "from": "-6h", "to": "+0s"}
     return Trouble("late", namespace, text, 0, [namespace], error, search)
 
 
 def failing(groups: Iterable[ErrorGroup], tried: Mapping[str, int]) -> list[Trouble]:
-    """Errors that many tasks have. ``tried``: attempts of the last ten minutes by namespace."""
+    """Return alerts for errors that have caused many tasks to be retried or to become dead.
+
+    Args:
+        groups: The tasks, grouped by their last error.
+        tried: The number of attempts in the last ten minutes, by namespace.
+    """
     found = []
     for group in groups:
         names = group.namespaces
@@ -190,13 +211,21 @@ def failing(groups: Iterable[ErrorGroup], tried: Mapping[str, int]) -> list[Trou
 
 
 def leaderless(shards: Iterable[str]) -> list[Trouble]:
-    """Parts of the data that nobody leads."""
+    """Return an alert for each of `shards`, which are the names of shards without a leader."""
     text = "has no leader: nothing there is read or written until a majority of its members is back"
     return [Trouble("peer", f"the shard {name}", text, 0) for name in shards]
 
 
 def of_peers(peers: Sequence[PeerNow], voters: Collection[str], now: datetime) -> list[Trouble]:
-    """Peers that are silent, or will have to stop unless somebody helps. ``voters`` decide on every write."""
+    """Return alerts for peers that are unreachable or need an operator's attention.
+
+    The checks cover injected faults, damaged state, low disk space, clock skew and certificate expiry.
+
+    Args:
+        peers: The current health of each peer.
+        voters: The names of the voters, used to report how many more failures the quorum tolerates.
+        now: The current time.
+    """
     found = []
     there = sum(peer.silent_since is None for peer in peers if peer.name in voters)
     spare = there - (len(voters) // 2 + 1)

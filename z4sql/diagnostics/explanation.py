@@ -1,4 +1,4 @@
-"""Says in words why a task has, or has not, been delivered: for `z4t task explain`, and the console."""
+"""Explains why a task has or has not been delivered, for `z4t task explain` and the console."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ _LATE: Final = timedelta(seconds=1)
 
 
 class Explanation(NamedTuple):
-    """Sentences, the answer first. Instants in them are as `format_instant` has them."""
+    """Sentences that explain a task's state, conclusion first. Timestamps use `format_instant`."""
 
     lines: list[str]
     remedy: str = ""
-    """What to do about it in a terminal: ``To try again: z4t ...``."""
+    """A suggested command, such as ``To try again: z4t ...``, or "" if there is none."""
 
 
 def explain(
@@ -28,9 +28,13 @@ def explain(
     now: datetime,
     consumers: Sequence[ConnectedConsumer] | None = None,
 ) -> Explanation:
-    """``namespace`` None: its settings are the cluster's defaults.
+    """Explain a task's current state in plain sentences, and suggest a remedy if there is one.
 
-    ``consumers``: who is connected to the namespace; None: not known.
+    Args:
+        task: The task, including its events.
+        namespace: The settings of its namespace, or None if the cluster's defaults apply.
+        now: The current time.
+        consumers: The consumers connected to the namespace, or None if they are unknown.
     """
     redrive = f"z4t dead redrive {task.namespace} {task.id}"
     match task.state:
@@ -115,7 +119,7 @@ def _paused(namespace: Namespace, now: datetime) -> str:
 
 
 def _failures(task: Task, namespace: Namespace | None, now: datetime) -> list[str]:
-    """How the attempts before ended."""
+    """Return a sentence on why the task's latest attempt failed, or an empty list if it has had none."""
     if not task.attempts:
         return []
     of = f" of at most {namespace.attempts_max}" if namespace is not None else ""

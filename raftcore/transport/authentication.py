@@ -48,7 +48,13 @@ class SecretSource(Protocol):
 
 
 class PeerAuthenticator:
-    """Authenticates the connections of one host in both directions. Without secrets it accepts every host."""
+    """The authenticator of one host's incoming and outgoing connections to other hosts.
+
+    Args:
+        name: The name of this host.
+        secrets: Returns the shared secrets that are currently valid. If there are none, every host is
+            accepted.
+    """
 
     def __init__(self, name: str, secrets: SecretSource) -> None:
         self._name = name
@@ -70,7 +76,15 @@ class PeerAuthenticator:
         return [secret for secret in self._read_secrets() if secret]
 
     def check_request(self, connection: Http2Connection, headers: Headers) -> CallEnded | None:
-        """Return the status with which to reject an incoming request, or None if it is authenticated."""
+        """Authenticate an incoming request.
+
+        Args:
+            connection: The connection on which the request arrived.
+            headers: The headers of the request, which carry the caller's proofs.
+
+        Returns:
+            None if the request is authenticated, or the UNAUTHENTICATED status with which to reject it.
+        """
         fields = dict(headers)
         if self._accept(connection, _CALLER, fields.get(_PROOFS.encode(), b"")):
             return None
@@ -81,7 +95,17 @@ class PeerAuthenticator:
         )
 
     def serve(self, connection: Http2Connection, number: int, headers: Headers, ended: bool) -> UnaryCall:
-        """Handle ``Authenticate``: prove the secrets that the caller has proven, and no others."""
+        """Handle an ``Authenticate`` call by proving the secrets that the caller has proven, and no others.
+
+        Args:
+            connection: The connection on which the request arrived.
+            number: The HTTP/2 stream ID of the request.
+            headers: The headers of the request.
+            ended: Whether the caller has already closed its side of the stream.
+
+        Returns:
+            The call object, which responds once it has received the caller's name.
+        """
 
         def respond(name: bytes, call: UnaryCall) -> None:
             self._record_certificate(connection, name.decode(errors="replace"))
@@ -91,16 +115,31 @@ class PeerAuthenticator:
         return UnaryCall(connection, number, headers, ended, begin=respond, message_bytes_max=_MAX_NAME_BYTES)
 
     def credentials(self, connection: Http2Connection) -> Metadata:
-        """Return the metadata that authenticates an outgoing request on ``connection``."""
+        """Build the metadata that authenticates an outgoing request.
+
+        Args:
+            connection: The connection on which the request will be sent. With TLS, the proofs are valid only
+                there.
+
+        Returns:
+            One header with a proof for each secret, or no headers if there are no secrets.
+
+        Raises:
+            ConnectionError: If the TLS connection has no channel binding.
+        """
         secrets = self.secrets
         return ((_PROOFS, _proofs(connection, _CALLER, secrets)),) if secrets else ()
 
     async def check_listener(self, channel: Channel, connection: Http2Connection) -> None:
         """Authenticate the other end of a new outgoing connection.
 
+        Args:
+            channel: The channel that opened the connection.
+            connection: The new connection, on which no request has been sent yet.
+
         Raises:
-            PermissionError: The other end did not prove that it knows a secret.
-            ConnectionError: The connection was lost.
+            PermissionError: If the other end did not prove that it knows a secret.
+            ConnectionError: If the connection was lost.
         """
         name, proofs = "", b""
         if self.secrets:

@@ -1,4 +1,4 @@
-"""The interface between a host and its transport, and what hosts tell each other beside Raft's messages."""
+"""The interface between a host and its transport, and the requests that are not part of Raft itself."""
 
 from __future__ import annotations
 
@@ -14,107 +14,110 @@ from raftcore.core.types import NO_NODE, NodeId, ShardId
 
 
 class Unreachable(RaftError):
-    """Nobody answered at that address in time."""
+    """The error for a host that could not be reached at its address, or did not respond in time."""
 
 
 class PeerRefused(RaftError):
-    """The other host answered, and said no."""
+    """The error for a request that another host received and rejected. The message gives the reason."""
 
 
 @dataclass(slots=True, frozen=True)
 class HostInfo:
-    """Describes the host at an address. ``cluster_id`` is empty if the host belongs to no cluster."""
+    """A host's description of itself. ``cluster_id`` is empty if the host belongs to no cluster."""
 
     name: str
     cluster_id: str
     address: str = ""
-    """Where it says that others reach it."""
+    """The address that the host advertises to other hosts."""
     process: str = ""
-    """Another one each time that it starts."""
+    """A random ID that is different each time the host starts."""
     version: int = 0
-    """The newest of the application's versions that it knows."""
+    """The newest application version that the host supports."""
     join: tuple[str, ...] = ()
-    """Where it was told to look for a cluster."""
+    """The addresses at which the host is configured to search for a cluster."""
     has_seed: bool = False
-    """Whether it holds a state that came from elsewhere, to form a cluster with."""
+    """Whether the host holds a restored state from which it can form a cluster."""
     leader: str = ""
-    """The address of the leader, as far as it knows one."""
+    """The address of the leader, or an empty string if the host knows of none."""
     former_cluster_ids: tuple[str, ...] = ()
-    """The clusters whose state its own goes on with..."""
+    """The IDs of the earlier clusters from whose state the host's cluster was restored or recovered."""
     replaced_cluster_ids: tuple[str, ...] = ()
-    """...and those of them in whose place it does so: a copy of a cluster ends nobody."""
+    """The subset of ``former_cluster_ids`` that this cluster has replaced, as opposed to only copied.
+
+    The members of a replaced cluster stop when they reach this host.
+    """
     is_removed: bool = False
-    """Whether its cluster goes on without it."""
+    """Whether the host has been removed from its cluster."""
     commit: int = 0
-    """Up to which entry its log is committed."""
+    """The commit index of the host's replica of the first shard."""
     replica: NodeId = NO_NODE
     members: tuple[NodeId, ...] = ()
-    """The replicas of the newest membership that it knows to be committed..."""
+    """The replica IDs in the first shard's membership, or empty if that is not known to be committed."""
     members_index: int = 0
-    """...by this entry."""
+    """The log index of the membership that ``members`` describes."""
     found: tuple[tuple[NodeId, str], ...] = ()
-    """Members that it reaches elsewhere than the membership says."""
+    """The ID and the actual address of each member whose address in the membership is outdated."""
     replicas: tuple[tuple[ShardId, NodeId], ...] = ()
-    """Of all shards, those that run there."""
+    """The shard ID and the replica ID of every replica that runs on the host."""
     is_reader: bool = False
-    """Whether it is never to vote."""
+    """Whether the host is a permanent learner."""
     has_namesake: bool = False
-    """Whether it wants to join, and has met a member that has its name of late."""
+    """Whether the host is trying to join, and has recently found a running member with its own name."""
 
     def knows_removed(self, replica: NodeId) -> bool:
-        """Whether it knows that a replica of its cluster was removed.
+        """Return True if this host's committed membership proves that ``replica`` has been removed.
 
-        Ids are indexes of entries and never come again: a committed membership behind the entry that added
-        the replica has it, or it is gone for ever.
+        A replica's ID is the index of the entry that added it, and is never reused. If a later committed
+        membership does not contain the ID, the replica has been removed permanently.
         """
         return bool(self.members) and replica not in self.members and replica <= self.members_index
 
 
 @dataclass(slots=True, frozen=True)
 class JoinRequest:
-    """What a host asks a leader for: to vote in the cluster, as ``name``, reached at ``address``."""
+    """A host's request that the leader add it to the cluster with the given name and address."""
 
     name: str
     address: str
     process: str
-    """As in its `HostInfo`: who answers at the address must be who asks."""
+    """The sender's `HostInfo.process`. The leader verifies that the same process responds at ``address``."""
     node: NodeId
-    """Its replica; 0 while it has none."""
+    """The ID of the sender's replica, or 0 if it has none."""
     proof: str
-    """That it knows the cluster's secret, see `signed`."""
+    """An HMAC that proves that the sender knows the cluster's secret. See `signed`."""
 
     def signed(self, secret: str) -> JoinRequest:
-        """This request with its proof, which tells nobody the secret."""
+        """Return a copy of this request with ``proof`` set. The proof does not reveal ``secret``."""
         said = json.dumps([self.name, self.address, self.process, self.node])
         return replace(self, proof=hmac.new(secret.encode(), said.encode(), "sha256").hexdigest())
 
 
 @dataclass(slots=True, frozen=True)
 class Invitation:
-    """What a leader's host tells a newcomer before it sends it anything else."""
+    """The leader's first message to a new member, which assigns it a cluster, a shard and a replica ID."""
 
     cluster_id: str
     shard: ShardId
     node: NodeId
     name: str
     former_cluster_ids: tuple[str, ...] = ()
-    """These two as in `HostInfo`: all members are to know, for any of them may be lost."""
+    """The cluster's history, as in `HostInfo`. Every member stores it, as any member may be lost."""
     replaced_cluster_ids: tuple[str, ...] = ()
 
 
 @dataclass(slots=True, frozen=True)
 class MembershipClaim:
-    """A host of another cluster took this one, by its name, for a member of that cluster."""
+    """A record that a host of another cluster addressed this host, by name, as a member of that cluster."""
 
     cluster_id: str
     name: str
     address: str
-    """Of the host that said so, like ``name``."""
+    """The address of the host that made the claim. ``name`` is that host's name."""
 
 
 @dataclass(slots=True)
 class TransportCounts:
-    """What happened since the start; for metrics."""
+    """The transport's traffic and error counters since startup, for metrics."""
 
     frames_sent: int = 0
     bytes_sent: int = 0
@@ -126,42 +129,58 @@ class TransportCounts:
 
 
 class Receiver(Protocol):
-    """The host behind a transport. Every method is called on its loop."""
+    """The interface through which a transport calls its host. All methods run on the host's event loop."""
 
     def receive(self, messages: Sequence[Message], source: str) -> None:
-        """Messages of one frame, from the host whose advertised address is ``source``."""
+        """Handle the messages of one frame from the host whose advertised address is ``source``."""
         ...
 
     def met(self, name: str, address: str) -> None:
-        """A host of the same cluster has called, and says that it is reached at ``address``."""
+        """Record that the host ``name`` of this cluster has sent a request and advertises ``address``."""
         ...
 
     def unreachable(self, address: str) -> None:
-        """Something sent to ``address`` was lost, or nobody is there."""
+        """Handle the loss of a message to ``address``, or a failure to connect to it."""
         ...
 
     def hello(self) -> HostInfo: ...
 
     def name_of(self, address: str) -> str:
-        """What the member at ``address`` is called; empty when no membership known here has one there."""
+        """Return the name of the member at ``address``, or an empty string if no known member is there."""
         ...
 
     def claimed(self, claim: MembershipClaim) -> None:
-        """A connection was refused whose other end counts on this host for another cluster."""
+        """Handle a rejected connection from another cluster that considers this host one of its members."""
         ...
 
     def time_asked(self, question: bytes) -> bytes:
-        """The answer to a question about the time. :raises ValueError: it is none."""
+        """Return the encoded response to another host's request for this host's clocks.
+
+        Raises:
+            ValueError: If the request is malformed.
+        """
         ...
 
     async def called(self, method: str, request: bytes) -> bytes:
-        """What the application answers a host of the cluster. :raises PeerRefused: saying why not."""
+        """Handle an application call from another host of the cluster, and return the response.
+
+        Raises:
+            PeerRefused: If the call is rejected. The message gives the reason.
+        """
         ...
 
     async def invited(self, invitation: Invitation) -> None:
-        """Join a cluster; durable on return. :raises PeerRefused: saying why."""
+        """Accept an invitation to a shard, and return once the new replica is durable.
+
+        Raises:
+            PeerRefused: If the invitation is rejected. The message gives the reason.
+        """
         ...
 
     async def asked_to_join(self, request: JoinRequest) -> None:
-        """Let a host into the cluster, or go on with that. :raises PeerRefused: saying why not."""
+        """Start or continue the admission of the requesting host to the cluster.
+
+        Raises:
+            PeerRefused: If the request is rejected. The message gives the reason.
+        """
         ...

@@ -1,7 +1,6 @@
-"""Fault injection between hosts: messages are lost or come late because somebody asked for it.
+"""Injects network faults between hosts by dropping or delaying their messages.
 
-They are for tests of applications against a sick cluster. Nothing of them is stored: a host that starts again
-is well.
+This lets applications be tested against a faulty cluster. Faults are not persisted, so a restart clears them.
 """
 
 from __future__ import annotations
@@ -13,22 +12,26 @@ from dataclasses import dataclass
 
 @dataclass(slots=True, frozen=True)
 class LinkFault:
-    """What goes wrong between two hosts, in both directions."""
+    """An injected fault on the network link between two hosts. It applies in both directions.
+
+    Attributes:
+        delay_s: The delay added to each Raft message, in seconds. It is ignored if the link is cut.
+    """
 
     is_cut: bool = False
-    """All of it is lost; otherwise it comes later, by..."""
+    """Whether all traffic on the link is dropped."""
     delay_s: float = 0.0
 
 
 class LinkFaults:
-    """The faults of one host, by the address of the other end. Every method belongs to the host's loop."""
+    """The injected faults of one host, by remote address. Use it only on the host's event loop."""
 
     def __init__(self) -> None:
         self._links: dict[str, LinkFault] = {}
         self._rest: LinkFault | None = None
 
     def set(self, fault: LinkFault, address: str | None = None) -> None:
-        """From now on it is like that between here and ``address``; None: and all others."""
+        """Apply ``fault`` to the link to ``address``, or to all links if ``address`` is None."""
         if address is None:
             self._links.clear()
             self._rest = fault
@@ -36,17 +39,17 @@ class LinkFaults:
             self._links[address] = fault
 
     def clear(self) -> None:
-        """All is well again."""
+        """Remove all injected faults."""
         self._links.clear()
         self._rest = None
 
     def is_cut(self, address: str) -> bool:
-        """Whether nothing comes from there, nor gets there."""
+        """Return True if all traffic to and from ``address`` is dropped."""
         fault = self._links.get(address, self._rest)
         return fault is not None and fault.is_cut
 
     def deliver(self, address: str, act: Callable[[], None]) -> None:
-        """Do what brings something to ``address``, or from there: now, later or never."""
+        """Call ``act`` immediately, late or never, depending on the fault injected for ``address``."""
         fault = self._links.get(address, self._rest)
         if fault is None:
             act()

@@ -1,9 +1,9 @@
-"""Messages as bytes: what one host sends to another in one loop turn is one frame.
+"""The wire format of Raft messages. A frame batches the messages for one host from one loop iteration.
 
-A frame is a header, the heads of all messages, and the entries of all Appends in order. The header has
-version, count of messages, length and crc32 of the heads. A head is a type byte and fixed fields, for a
-Snapshot followed by its meta. Entries carry their own crc32 and are not summed twice. Little-endian
-throughout.
+A frame consists of a header, the heads of all messages, and the entries of all `Append` messages in order.
+The header contains the version, the number of messages, and the length and CRC-32 of the heads. A head is a
+type byte followed by fixed-size fields and, for a `Snapshot`, by its metadata. Each entry has its own CRC-32,
+so the frame's checksum does not cover entries. All integers are little-endian.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ _FIXED: dict[type[Any], tuple[int, str, tuple[str, ...]]] = {
     ReadReply: (12, "QQ", ("id", "index")),
     NotMember: (13, "Q", ("config_index",)),
 }
-"""Per class: its type byte, the formats and names of its own fields. A number is never used again."""
+"""The type byte, struct format and field names of each fixed-size message. Never reuse a type byte."""
 
 _APPEND = struct.Struct("<BQQQQQQQQI")
 _APPEND_TYPE = 5
@@ -80,7 +80,7 @@ _DECODERS = {
 
 
 def encode_frame(messages: Sequence[Message]) -> bytes:
-    """One frame of all ``messages``, in their order."""
+    """Encode ``messages`` as one frame, preserving their order."""
     heads: list[bytes] = []
     bodies: list[bytes] = []
     for message in messages:
@@ -100,10 +100,11 @@ def encode_frame(messages: Sequence[Message]) -> bytes:
 
 
 def decode_frame(data: bytes) -> list[Message]:
-    """The messages of a frame.
+    """Decode a frame and return its messages.
 
-    :raises BadFrame: when its version or a message's type is unknown, or its bytes are damaged. No message of
-        such a frame may be used.
+    Raises:
+        BadFrame: If the version or a message type is unknown, or the data is damaged. The whole frame must
+            then be discarded.
     """
     if len(data) < _HEADER_BYTES:
         raise BadFrame(f"frame of {len(data)} bytes")

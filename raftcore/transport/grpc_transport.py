@@ -1,11 +1,14 @@
-"""Frames over gRPC: two long-lived streams to every peer, so that a heartbeat never waits behind an append.
+"""Sends frames of Raft messages between hosts over gRPC.
 
-Both are simplex: each host dials each other and only writes, and reads what others dialled. Payloads are
-bytes; no message classes are generated. A stream opens with a handshake in its metadata: cluster, version,
-name and address of the sender, and whom it expects to meet. Answers go to that address. Of others nothing is
-read but invitations and requests to join, one at a time.
+A host opens two long-lived streams to every peer, so that a heartbeat never waits behind log entries. The
+streams are one-way. A host writes to the streams that it opened and reads from those that its peers opened.
+Payloads are raw bytes, so there are no generated message classes.
 
-Every request and every outgoing connection is authenticated first; see `raftcore.transport.authentication`.
+A stream starts with a handshake in its metadata, which contains the sender's cluster ID, protocol version,
+name and address, and the name that it expects the receiver to have. Responses are sent to that address. From
+hosts outside the cluster, only invitations and join requests are read, one at a time.
+
+Every request and every outgoing connection is authenticated first. See `raftcore.transport.authentication`.
 """
 
 from __future__ import annotations
@@ -76,59 +79,63 @@ _HEAD_BYTES = 96
 
 _LIMITS = ConnectionLimits(stream_unread_bytes_max=4 << 20, stream_unsent_bytes_max=1 << 20, ping_s=3.0)
 _NAME_PAUSE_S = 0.6
-"""Until a name that leads nowhere is looked up again, or who showed a bad certificate is asked."""
+"""The retry delay after a DNS, certificate or authentication failure, in seconds."""
 _CONNECT_S = 1.0
-"""For one attempt."""
+"""The timeout of one connection attempt, in seconds."""
 _CALLS_KEPT_S = 30.0
-"""How long a connection for calls is kept without one."""
+"""How long an idle connection for application calls stays open, in seconds."""
 
 _REVOCATION_CHECK_S = 1.0
 """The interval at which connections that were authenticated with a withdrawn secret are closed."""
 
 _STEADY_S = 1.0
-"""A stream that is open for so long was not refused."""
+"""The seconds for which a stream must stay open before it counts as accepted by the peer."""
 _LOG_AGAIN_S = 60.0
 
 _REQUEST_BYTES_MAX = 64 << 10
 _REQUEST_TIMEOUT_S = 2.0
-"""How long a caller may take to send one: another one waits for it."""
+"""How long a caller may take to send its request, in seconds. Other callers are blocked meanwhile."""
 
 _BULK = (Append, AppendReply, Snapshot)
 
 _NOWHERE = "127.0.0.1:0"
-"""Whoever connects there fails at once."""
+"""An address to which connections fail immediately. It is used to simulate a cut link."""
 
 
 @dataclass(slots=True, frozen=True)
 class GrpcTransportConfig:
-    """``listen`` is bound; ``address`` is what others dial. Without TLS it is plain text."""
+    """The settings of a `GrpcTransport`.
+
+    ``listen`` is the address to bind, and ``address`` is the one to which other hosts connect. Connections
+    are unencrypted unless ``server_tls`` and ``client_tls`` are set.
+    """
 
     name: str
     address: str
     listen: str
     outbox_bytes_max: int = 32 << 20
     frame_bytes_max: int = 4 << 20
-    """From how many bytes on a frame is full; the last message may be of any size up to..."""
+    """The size in bytes at which a frame is full. Its last message may extend beyond this size."""
     message_bytes_max: int = 28 << 20
-    """...these, which are also the most that anything may have that is received."""
+    """The size limit of one message, in bytes. A received frame may add ``frame_bytes_max`` to it."""
     linger_s: float = 0.005
-    """How long a message that is not urgent waits for others to the same peer."""
+    """How long a non-urgent message waits to share a frame with others to the same peer, in seconds."""
     backoff_first_s: float = 0.02
     backoff_max_s: float = 0.5
-    """A host that comes back is met again within this time and that of one attempt."""
+    """The maximum delay between attempts to reconnect to a host, in seconds."""
     retain_s: float = 10.0
     silence_s: float = 10.0
-    """How long a snapshot's files may stand still before the connection is given up."""
+    """How long a snapshot transfer may make no progress before it is aborted, in seconds."""
     server_tls: SSLContext | None = None
     client_tls: Tls | None = None
     secrets: SecretSource = tuple
     """The secrets with which hosts authenticate each other. By default there are none."""
     services: tuple[Any, ...] = ()
-    """gRPC handlers of the application's, which are served at ``listen`` too."""
+    """The application's gRPC handlers, which are also served at ``listen``."""
 
 
 class GrpcTransport:
-    """Sends messages to addresses, in no promised order, each at most once."""
+    """The network layer of a host. It delivers each Raft message at most once, in no guaranteed order."""
 
     def __init__(self, config: GrpcTransportConfig) -> None:
         self.counts = TransportCounts()
@@ -149,11 +156,15 @@ class GrpcTransport:
         self._refusals = Reminders()
 
     async def start(self, receiver: Receiver) -> None:
-        """Listen. :raises CannotListen: when the address cannot be bound."""
+        """Start listening, and pass incoming messages and requests to ``receiver``.
+
+        Raises:
+            CannotListen: If the address cannot be bound.
+        """
         self._receiver = receiver
         application = GrpcApp(self._message_bytes_max)
         handlers = {
-            # The handlers read what callers send, when it may be: a single request would be read at once.
+            # Use streaming handlers, which control when a request is read. A unary one is read immediately.
             "Hello": grpc.stream_unary_rpc_method_handler(self._serve_hello),
             "Join": grpc.stream_unary_rpc_method_handler(self._serve_invitation),
             "Time": grpc.stream_unary_rpc_method_handler(self._serve_time),
@@ -184,9 +195,10 @@ class GrpcTransport:
         self.authenticator.close_revoked()
 
     def send(self, address: str, message: Message, *, urgent: bool = True) -> None:
-        """Queue for ``address``; leaves with `flush`. Never blocks: what does not fit the outbox is dropped.
+        """Queue a message for ``address``, to be sent by the next `flush`.
 
-        What is not urgent leaves with the next urgent message to the same peer, or soon.
+        This method never blocks. If the outbox is full, the message is dropped. A message that is not
+        ``urgent`` is sent with the next urgent one on the same stream, or after ``linger_s`` seconds.
         """
         streams = self._peers.get(address)
         if streams is None:
@@ -199,7 +211,7 @@ class GrpcTransport:
             self._lingering.add(stream)
 
     def flush(self) -> None:
-        """Write what was queued since the last call: one frame for each peer and stream."""
+        """Send the messages that were queued since the last call, batched into frames per peer and stream."""
         for stream in self._urgent:
             stream.write()
         if self._lingering:
@@ -216,7 +228,10 @@ class GrpcTransport:
         self._lingering.clear()
 
     def retain(self, addresses: Iterable[str]) -> None:
-        """Close the connections to all others, after a while: who leaves still gets the last news."""
+        """Schedule the connections to all peers that are not in ``addresses`` to be closed.
+
+        They stay open for ``retain_s`` seconds, so that a removed member still receives its last messages.
+        """
         kept = set(addresses)
         loop = asyncio.get_running_loop()
         for address in self._peers:
@@ -228,9 +243,11 @@ class GrpcTransport:
                 self._closing[address] = loop.call_later(self._config.retain_s, self._hang_up, address)
 
     async def hello(self, address: str, timeout_s: float) -> HostInfo:
-        """Ask who listens there; whoever is started says who asks.
+        """Return the description of the host at ``address``. A started transport also identifies itself.
 
-        :raises Unreachable: nobody does, or not in time.
+        Raises:
+            Unreachable: If no host responds within ``timeout_s`` seconds.
+            PeerRefused: If the host rejects the request.
         """
         shown = () if self._listener is None else self.metadata(address)
         reply = await self._ask(address, "Hello", b"{}", timeout_s, shown)
@@ -240,31 +257,42 @@ class GrpcTransport:
             raise Unreachable(f"what listens at {address} is no peer: {error}") from error
 
     async def invite(self, address: str, invitation: Invitation, timeout_s: float) -> None:
-        """Hand over an invitation.
+        """Send an invitation to the host at ``address``, and wait until it is accepted.
 
-        :raises Unreachable: no answer; it may have arrived or not. :raises PeerRefused: the host said no.
+        Raises:
+            Unreachable: If there is no response. The invitation may still have arrived.
+            PeerRefused: If the host rejects the invitation.
         """
         await self._ask(address, "Join", json.dumps(asdict(invitation)).encode(), timeout_s)
 
     async def ask_to_join(self, address: str, request: JoinRequest, timeout_s: float) -> None:
-        """Ask a leader to be let in; it goes on with that when this returns.
+        """Send a join request to the leader at ``address``. The admission may continue after this returns.
 
-        :raises Unreachable: no answer; it may go on nevertheless. :raises PeerRefused: the host said no.
+        Raises:
+            Unreachable: If there is no response. The admission may still be in progress.
+            PeerRefused: If the leader rejects the request.
         """
         await self._ask(address, "AskToJoin", json.dumps(asdict(request)).encode(), timeout_s)
 
     async def ask_time(self, address: str, question: Callable[[], bytes], timeout_s: float) -> bytes:
-        """Ask another host of the cluster for the time; ``question`` is made when it is sent.
+        """Request the clocks of another host of the cluster, and return the encoded response.
 
-        :raises Unreachable: :raises PeerRefused:
+        ``question`` builds the request just before it is sent, so that its timestamp is current.
+
+        Raises:
+            Unreachable: If there is no response within ``timeout_s`` seconds.
+            PeerRefused: If the host rejects the request.
         """
         return await self._ask(address, "Time", question, timeout_s, self.metadata(address))
 
     async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
-        """Have another host of the cluster answer what the application asks.
+        """Send an application request to another host of the cluster, and return the response.
 
-        :raises Unreachable: nobody is there, and nothing was asked. :raises PeerRefused: the host said no.
-        :raises OutcomeUnknown: no answer: what was asked for may be done, or be done later.
+        Raises:
+            Unreachable: If no connection could be established. The request was not sent.
+            PeerRefused: If the host rejected the request.
+            OutcomeUnknown: If no response arrived. The request may have been executed, or may be executed
+                later.
         """
         channel, timer = self._calling.pop(address, (None, None))
         if timer is not None:
@@ -299,11 +327,14 @@ class GrpcTransport:
         channel.close()
 
     def serve_snapshots(self, source: SnapshotSource) -> None:
-        """Let other hosts of the cluster pull what ``source`` has."""
+        """Serve the snapshots of ``source`` to the other hosts of the cluster."""
         self._snapshots.source = source
 
     def pull(self, address: str) -> SnapshotPull:
-        """A connection to pull a snapshot over, to be closed; nothing is sent yet."""
+        """Return a client that pulls a snapshot from ``address``. Use it with ``async with``.
+
+        It connects on first use.
+        """
         return SnapshotPull(
             address, self.client(address), SERVICE, self.metadata(address), self._config.silence_s
         )
@@ -327,7 +358,7 @@ class GrpcTransport:
             await self._listener.stop(0)
 
     def metadata(self, address: str) -> tuple[tuple[str, str | bytes], ...]:
-        """The handshake that opens a stream to ``address``."""
+        """Return the handshake metadata that identifies this host in a request to ``address``."""
         return (
             (_CLUSTER, self._receiver.hello().cluster_id.encode()),
             (_NAME, self._config.name.encode()),
@@ -337,7 +368,10 @@ class GrpcTransport:
         )
 
     def client(self, address: str) -> Channel:
-        """With a connection of its own, to be closed."""
+        """Return a new authenticated channel to ``address`` with a dedicated connection.
+
+        The caller closes it.
+        """
         place = _NOWHERE if self.faults.is_cut(address) else address
         return AuthenticatedChannel(
             place, self._config.client_tls, _LIMITS, self._message_bytes_max, self.authenticator
@@ -378,7 +412,7 @@ class GrpcTransport:
                     try:
                         return await client.ask(f"/{SERVICE}/{method}", request, metadata)
                     except OSError as error:
-                        # It may be starting, or its name become known.
+                        # Retry, because the host may still be starting or its name may not resolve yet.
                         problem = _NOT_TLS if "WRONG_VERSION_NUMBER" in str(error) else str(error)
                         takes_time = isinstance(error, (gaierror, SSLCertVerificationError, PermissionError))
                         await asyncio.sleep(_NAME_PAUSE_S if takes_time else self._config.backoff_first_s)
@@ -393,17 +427,20 @@ class GrpcTransport:
         except TimeoutError:
             raise Unreachable(f"{address} cannot be reached: {problem}") from None
         except (ValueError, OverflowError):
-            # Some addresses are what callers said of themselves.
+            # The address may be malformed, because some addresses are supplied by callers.
             raise Unreachable(f"{address!r} is no address") from None
         finally:
             client.close()
 
     async def _admit(self, context: Any) -> None:
-        """End the call of a host that is not of this cluster."""
+        """Raise `CallEnded` unless the caller is a host of this cluster."""
         self._source(dict(context.invocation_metadata()))
 
     def _is_known(self, headers: Iterable[tuple[bytes, bytes]]) -> bool:
-        """Whether a request says that it is of this cluster; clients of the application's need not."""
+        """Return True if a request carries this cluster's ID, or if application services are configured.
+
+        The application's clients do not send a cluster ID.
+        """
         if self._config.services:
             return True
         own = self._receiver.hello().cluster_id.encode()
@@ -413,7 +450,12 @@ class GrpcTransport:
         return False
 
     def _source(self, shaken: dict[str, Any]) -> str:
-        """The advertised address of the caller. :raises CallEnded: it is not of this cluster."""
+        """Validate a caller's handshake metadata, and return its advertised address.
+
+        Raises:
+            CallEnded: If the caller is not in this cluster, uses another protocol version, or its link is
+                cut.
+        """
         source, cluster_id, name, expected = _texts(shaken, _ADDRESS, _CLUSTER, _NAME, _EXPECTED)
         own = self._receiver.hello().cluster_id
         if shaken.get(_VERSION) != str(VERSION) or not own or cluster_id != own or not source:
@@ -430,7 +472,7 @@ class GrpcTransport:
         return source
 
     def _check_link(self, source: str) -> None:
-        """:raises CallEnded: a fault has cut this host off from there."""
+        """Raise `CallEnded` if an injected fault has cut the link to ``source``."""
         if self.faults.is_cut(source):
             raise CallEnded(grpc.StatusCode.UNAVAILABLE, "a fault that was asked for cuts this host off")
 
@@ -446,7 +488,7 @@ class GrpcTransport:
         )
 
     def _receive(self, frame: bytes, source: str) -> None:
-        """:raises CallEnded: the frame is damaged."""
+        """Decode a frame and pass its messages to the receiver. Raise `CallEnded` if it is damaged."""
         self.counts.frames_received += 1
         self.counts.bytes_received += len(frame)
         try:
@@ -521,7 +563,11 @@ class GrpcTransport:
             raise
 
     async def _read_request(self, context: Any) -> bytes:
-        """:raises ValueError: what came is too large, or did not come in time."""
+        """Read the single request of a call. Only one request is read at a time.
+
+        Raises:
+            ValueError: If the request is missing or too large, or does not arrive in time.
+        """
         async with self._reading_request:
             try:
                 async with asyncio.timeout(_REQUEST_TIMEOUT_S):
@@ -536,12 +582,18 @@ class GrpcTransport:
 
 
 def _texts(shaken: dict[str, Any], *keys: str) -> tuple[str, ...]:
-    """What a caller said of itself; empty where it did not."""
+    """Return the values of ``keys`` in the handshake metadata as strings, with "" for a missing key."""
     return tuple(bytes(shaken.get(key, b"")).decode(errors="replace") for key in keys)
 
 
 def _host_info(fields: Any) -> HostInfo:
-    """:raises KeyError: :raises TypeError: it is none."""
+    """Build a `HostInfo` from decoded JSON.
+
+    Raises:
+        KeyError: If a required field is missing.
+        TypeError: If a field has the wrong type.
+        ValueError: If a field has an invalid value.
+    """
     return HostInfo(
         name=str(fields["name"]),
         cluster_id=str(fields["cluster_id"]),
@@ -568,20 +620,20 @@ def _host_info(fields: Any) -> HostInfo:
 
 
 class Reminders:
-    """Limits repeated log messages: each is logged once, and then every minute."""
+    """A rate limiter that allows each distinct log message at most once a minute."""
 
     def __init__(self) -> None:
         self._said_s: dict[str, float] = {}
 
     def is_due(self, text: str) -> bool:
-        """Whether to log ``text`` now; it is taken to be."""
+        """Return True if ``text`` should be logged now, and if so, record it as logged."""
         now_s = asyncio.get_running_loop().time()
         self._said_s = {said: at_s for said, at_s in self._said_s.items() if now_s - at_s < _LOG_AGAIN_S}
         return self._said_s.setdefault(text, now_s) == now_s
 
 
 class _Contact:
-    """What the log says of one peer: that it is lost, so once a minute, and that it is back."""
+    """The logger of one peer's connection status. It reports an outage once a minute, and the recovery."""
 
     def __init__(self, address: str) -> None:
         self.address = address
@@ -590,7 +642,7 @@ class _Contact:
         self._refused_s = -_LOG_AGAIN_S
 
     async def refused(self, error: SSLCertVerificationError) -> None:
-        """Its certificate is not accepted."""
+        """Log that the peer's certificate failed verification, at most once a minute."""
         now_s = asyncio.get_running_loop().time()
         if now_s - self._refused_s >= _LOG_AGAIN_S:
             self._refused_s = now_s
@@ -598,6 +650,7 @@ class _Contact:
             log.error("certificate_refused", address=self.address, reason=reason)
 
     def lost(self, reason: str) -> None:
+        """Log that the connection has failed, and repeat that at most once a minute."""
         now_s = asyncio.get_running_loop().time()
         if self._lost_s is None:
             self._lost_s = now_s
@@ -607,6 +660,7 @@ class _Contact:
         log.info("peer_lost", address=self.address, since_s=int(now_s - self._lost_s), reason=reason)
 
     def steady(self) -> None:
+        """Log the recovery of the connection if it had failed before."""
         if self._lost_s is not None:
             away_s = int(asyncio.get_running_loop().time() - self._lost_s)
             log.info("peer_back", address=self.address, away_s=away_s)
@@ -614,7 +668,7 @@ class _Contact:
 
 
 class _PeerStream:
-    """One stream to one peer: a bounded outbox, and the task that keeps the stream open while it is used."""
+    """One outgoing stream to a peer, with a bounded outbox and a task that reconnects on demand."""
 
     def __init__(
         self,
@@ -638,6 +692,7 @@ class _PeerStream:
         self._task = asyncio.create_task(self._run(), name=f"raft {method} to {self._address}")
 
     def push(self, message: Message) -> None:
+        """Add a message to the outbox. If that is full, drop it and report the peer as unreachable."""
         size = _HEAD_BYTES
         if isinstance(message, Append):
             for entry in message.entries:
@@ -650,7 +705,7 @@ class _PeerStream:
         self._outbox_bytes += size
 
     def write(self) -> None:
-        """Write what is queued, now if the stream is open; what it does not take yet gathers."""
+        """Write queued messages until the stream's buffer is full, or start to open a closed stream."""
         call = self._call
         if call is None:
             self._wanted.set()
@@ -688,11 +743,11 @@ class _PeerStream:
                 self._contact.lost("" if call.status is None else call.status.details)
             except SSLCertVerificationError as error:
                 self._contact.lost(error.verify_message)
-                # There may be no thread to ask whose certificate it is.
+                # The diagnosis of the certificate needs a thread, which may be unavailable.
                 with suppress(Exception):
                     await self._contact.refused(error)
             except Exception as error:
-                # Whatever went wrong, the peer is to be connected again.
+                # The stream must reconnect after any error.
                 self._contact.lost(repr(error))
             finally:
                 if steady is not None:

@@ -1,8 +1,8 @@
-"""Snapshots between hosts: files that the receiver pulls, over a connection of their own.
+"""The protocol with which a host pulls the files of a snapshot from another host.
 
-There are three calls: for the list of files, for the bytes of one file from an offset on, and to tell how it
-ended. Chunks carry a crc32. Whoever pulls sets the pace and goes on at any offset after a broken connection;
-messages between replicas never wait behind a file.
+There are three calls. They list the files, stream one file from an offset, and report the outcome. Each chunk
+carries a CRC-32. The receiver controls the pace, and can resume at any offset after a broken connection.
+Transfers use a dedicated connection, so that Raft messages never wait behind a file.
 """
 
 from __future__ import annotations
@@ -30,32 +30,40 @@ _CRC = struct.Struct("<I")
 
 
 class SnapshotSource(Protocol):
-    """What a host offers to be pulled. Every method is called on its loop."""
+    """The provider of the snapshots that other hosts pull. All methods run on the host's event loop."""
 
     def manifest(self, id: str, node: NodeId) -> bytes:
-        """What the snapshot consists of, for replica ``node``. :raises PeerRefused: it is gone."""
+        """Return the encoded list of files in the snapshot ``id``, for the replica ``node``.
+
+        Raises:
+            PeerRefused: If the snapshot is no longer offered to that replica.
+        """
         ...
 
     def chunks(self, id: str, node: NodeId, path: str, offset: int) -> AsyncIterator[bytes]:
-        """The bytes of one of its files from ``offset`` on. :raises PeerRefused: as `manifest`."""
+        """Yield the contents of the snapshot's file ``path`` in chunks, starting at byte ``offset``.
+
+        Raises:
+            PeerRefused: If the snapshot is no longer offered to the replica ``node``, or has no such file.
+        """
         ...
 
     def pulled(self, id: str, node: NodeId, ok: bool) -> None:
-        """The replica has the whole snapshot, or has given up."""
+        """Record that the replica ``node`` has received the whole snapshot (``ok``) or abandoned it."""
         ...
 
 
 class SnapshotService:
-    """The serving side; ``admit`` ends the call of a host that is not of this cluster."""
+    """The server side of the snapshot protocol. ``admit`` rejects calls from outside the cluster."""
 
     def __init__(self, admit: Callable[[Any], Any]) -> None:
         self.source: SnapshotSource | None = None
         self._admit = admit
 
     def handlers(self) -> dict[str, Any]:
-        """gRPC's method handlers, by method name."""
+        """Return the gRPC method handlers, by method name."""
         return {
-            # As streams of requests, so that nothing is read of a caller that is not admitted.
+            # Use streaming handlers, so that no request is read before the caller is admitted.
             "SnapshotManifest": grpc.stream_unary_rpc_method_handler(self._serve_manifest),
             "SnapshotChunks": grpc.stream_stream_rpc_method_handler(self._serve_chunks),
             "SnapshotPulled": grpc.stream_unary_rpc_method_handler(self._serve_pulled),
@@ -100,12 +108,12 @@ class SnapshotService:
 
 
 class SnapshotPull:
-    """The pulling side: one connection to the host at ``address``, for one snapshot."""
+    """The client side of the snapshot protocol: one connection to ``address``, for one snapshot."""
 
     def __init__(
         self, address: str, client: Channel, service: str, metadata: Metadata, silence_s: float
     ) -> None:
-        """A call that stands still for ``silence_s`` is broken off."""
+        """Create a client that aborts any call that makes no progress for ``silence_s`` seconds."""
         self._address = address
         self._client = client
         self._service = service
@@ -121,21 +129,30 @@ class SnapshotPull:
         self._client.close()
 
     async def manifest(self, id: str, node: NodeId) -> bytes:
-        """What the snapshot consists of.
+        """Fetch the encoded list of files in the snapshot ``id``, on behalf of the replica ``node``.
 
-        :raises Unreachable: no answer. :raises PeerRefused: it is not there any more.
+        Raises:
+            Unreachable: If the source does not respond.
+            PeerRefused: If the snapshot is no longer offered.
         """
         return await self._ask("SnapshotManifest", {"id": id, "node": node})
 
     async def pulled(self, id: str, node: NodeId, ok: bool) -> None:
-        """Tell how it ended. :raises Unreachable: :raises PeerRefused: as `manifest`."""
+        """Report to the source whether the transfer succeeded (``ok``) or was abandoned.
+
+        Raises:
+            Unreachable: If the source does not respond.
+            PeerRefused: If the source rejects the request.
+        """
         await self._ask("SnapshotPulled", {"id": id, "node": node, "ok": ok})
 
     async def chunks(self, id: str, node: NodeId, path: str, offset: int) -> AsyncIterator[bytes]:
-        """The bytes of file ``path`` from ``offset`` to its end.
+        """Yield the contents of the snapshot's file ``path`` in chunks, starting at byte ``offset``.
 
-        :raises Unreachable: the connection broke. :raises PeerRefused: the snapshot is not there any more.
-        :raises BadFrame: a chunk came damaged.
+        Raises:
+            Unreachable: If the connection fails or stalls.
+            PeerRefused: If the snapshot is no longer offered.
+            BadFrame: If a chunk fails its checksum.
         """
         request = json.dumps({"id": id, "node": node, "path": path, "offset": offset}).encode()
         async with self._errors():
@@ -172,12 +189,16 @@ class SnapshotPull:
 
 
 def encode_chunk(data: bytes) -> bytes:
-    """A chunk on the wire: its crc32, little-endian, and its bytes."""
+    """Return ``data`` prefixed with its little-endian CRC-32."""
     return _CRC.pack(crc32(data)) + data
 
 
 def decode_chunk(chunk: bytes) -> bytes:
-    """The bytes of a chunk. :raises BadFrame: they fail their checksum."""
+    """Verify a chunk from `encode_chunk` and return its data.
+
+    Raises:
+        BadFrame: If the checksum does not match.
+    """
     if len(chunk) < _CRC.size or _CRC.unpack_from(chunk)[0] != crc32(data := chunk[_CRC.size :]):
         raise BadFrame("snapshot chunk fails its checksum")
     return data

@@ -1,7 +1,7 @@
-"""Commands to, and queries of, any shard from any host of the cluster: bytes in, bytes out.
+"""Routes commands and queries from any host of the cluster to any shard.
 
-A command goes to the shard's leader, whichever host that is; a query to the replica here, if there is one.
-What the bytes mean is a matter of the shard's own state machine.
+A command goes to the shard's leader, on whichever host that is. A query goes to the local replica if there is
+one. Requests and responses are opaque bytes that only the shard's state machine interprets.
 """
 
 from __future__ import annotations
@@ -28,33 +28,38 @@ from raftcore import (
 
 _METHOD: Final = "bus"
 _HEAD: Final = struct.Struct("<BQd")
-"""What is asked, of which shard, and for how many seconds the caller waits."""
+"""The request header: the kind of request, the shard ID, and the caller's timeout in seconds."""
 _PAUSE_S: Final = 0.05
 
 
 @runtime_checkable
 class QueriedMachine(Protocol):
-    """A `StateMachine` that answers queries, too."""
+    """A `StateMachine` that also supports read-only queries."""
 
     def query(self, data: bytes) -> bytes:
-        """Read the state as it is now, and change nothing."""
+        """Execute the query ``data`` on the current state and return the result. It must change nothing."""
         ...
 
 
 class ServedShard(Protocol):
-    """Takes the commands and queries of a shard, and checks them before its machine gets them."""
+    """A handler that validates a shard's commands and queries before they reach its state machine."""
 
     async def propose(self, command: bytes, timeout_s: float) -> bytes:
-        """:raises NotAccepted: ask its leader. :raises RaftError: it is wrong, and not to be repeated."""
+        """Validate and replicate ``command`` within ``timeout_s`` seconds, and return its result.
+
+        Raises:
+            NotAccepted: If this host cannot accept the command. The bus retries it at the leader.
+            RaftError: If the command is invalid. The bus does not retry it.
+        """
         ...
 
     async def query(self, question: bytes, timeout_s: float, *, linearizable: bool) -> bytes:
-        """As `propose`."""
+        """Validate and execute the query ``question``, and return its result. It raises like `propose`."""
         ...
 
 
 class CommandRefused(NotAccepted):
-    """The shard says no: to ask again does not help."""
+    """The error for a request that the shard has rejected permanently. A retry will not succeed."""
 
 
 class _Asked(IntEnum):
@@ -66,13 +71,16 @@ class _Asked(IntEnum):
 class _Outcome(IntEnum):
     DONE = 0
     ELSEWHERE = 1
-    """Nothing was done here; an address follows of who may know more, or nothing."""
+    """The host did not execute the request. The payload is the address to try next, or is empty."""
     UNKNOWN = 2
     REFUSED = 3
 
 
 class Bus:
-    """Sends commands and queries to shards, by their id or name. Every method belongs to the host's loop."""
+    """A router that sends commands and queries to shards, which are identified by ID or by name.
+
+    Call all methods on the host's event loop.
+    """
 
     def __init__(
         self,
@@ -100,26 +108,49 @@ class Bus:
         self._served[shard] = handler
 
     async def propose(self, shard: ShardId | str, command: bytes, timeout_s: float) -> bytes:
-        """Have the shard's machine carry out ``command``; its result.
+        """Replicate a command through the shard's leader.
 
-        :raises NotAccepted: it was not, and never will be; `CommandRefused`: nor will the same command be.
-        :raises OutcomeUnknown: it may be, now or later.
+        Args:
+            shard: The ID or the name of the shard.
+            command: The command for the shard's state machine.
+            timeout_s: How long to keep trying, in seconds.
+
+        Returns:
+            The state machine's result for the command.
+
+        Raises:
+            CommandRefused: If the shard rejected the command. A retry will not succeed.
+            NotAccepted: If the shard is unknown, or no leader accepted the command in time. The command will
+                never be applied.
+            OutcomeUnknown: If the command may have been applied, or may be applied later.
         """
         return await self._ask(_Asked.COMMAND, shard, command, timeout_s)
 
     async def query(
         self, shard: ShardId | str, question: bytes, timeout_s: float, *, linearizable: bool = True
     ) -> bytes:
-        """What the shard's machine answers. Unless ``linearizable`` it may be of a moment that is over.
+        """Run a read-only query on a replica of a shard, preferably the local one.
 
-        :raises NotAccepted: nobody answered in time.
+        Args:
+            shard: The ID or the name of the shard.
+            question: The query for the shard's state machine.
+            timeout_s: How long to keep trying, in seconds.
+            linearizable: If false, the result may be stale.
+
+        Returns:
+            The state machine's result for the query.
+
+        Raises:
+            CommandRefused: If the shard rejected the query, or does not support queries.
+            NotAccepted: If the shard is unknown, or no replica accepted the query in time.
+            OutcomeUnknown: If a remote host received the query and did not respond.
         """
         return await self._ask(
             _Asked.QUERY if linearizable else _Asked.STALE_QUERY, shard, question, timeout_s
         )
 
     async def _ask(self, asked: _Asked, place: ShardId | str, data: bytes, timeout_s: float) -> bytes:
-        """Ask this host, then whom it names, and so on; all others when nobody can be named."""
+        """Try this host first and follow its redirects. Without a redirect, try every member in order."""
         shard = self._names.get(place) if isinstance(place, str) else place
         if shard is None:
             known = ", ".join(sorted(self._names)) or "no names"
@@ -157,7 +188,7 @@ class Bus:
         raise NotAccepted(f"shard {place} did not answer within {timeout_s} s: {problem}")
 
     def _addresses(self) -> Iterable[str]:
-        """Of all members of the cluster that this host knows."""
+        """Return the addresses of all members of the cluster that this host knows."""
         status = self._host.status(FIRST_SHARD)
         return () if status is None else [member.address for member in status.membership.members]
 

@@ -1,7 +1,7 @@
-"""Finds shards that only some hosts have, and has their leaders add, move and remove copies.
+"""Observes and changes the replicas of partial shards, which are the shards that only some hosts have.
 
-Hosts are asked for their replicas. Who leads a shard knows its members; a step is taken there, and only if
-these are still the ones that it was decided on.
+Each host is queried for its replicas, and a shard's leader also reports its membership. A placement step runs
+on that leader, and only if the membership has not changed since the step was planned.
 """
 
 from __future__ import annotations
@@ -40,36 +40,40 @@ from raftcore.cluster.placement import (
 )
 
 ReplicaWork = ReplicaStep | MoveLeader | EndReplica
-"""What a host does to a shard that it has."""
+"""The placement steps that run on a host that has a replica of the shard."""
 _KINDS: Final = {kind.__name__: kind for kind in get_args(ReplicaWork)}
-"""By the names that hosts tell each other."""
+"""The step classes, by the name that identifies them in requests between hosts."""
 _REPLICAS: Final = "replicas"
 _TAKE: Final = "take a step"
 _ANSWER_S: Final = 1.0
 STEP_S: Final = 20.0
 PROMOTE_S: Final = 3.0
-"""Whoever is ready votes by then; a host that has lost its disk seems to be, for a moment."""
+"""The timeout of a promotion, in seconds.
+
+It is short because a learner that has caught up is promoted quickly, and a host that has lost its disk can
+briefly appear to have caught up.
+"""
 LEAD_S: Final = 5.0
 BEHIND_MAX: Final = 1_000
-"""Entries that whoever is to lead, or to vote, may lack."""
+"""The maximum number of entries by which a member may lag and still become a voter or the leader."""
 
 
 @dataclass(slots=True, frozen=True)
 class LedShard:
-    """A shard as its leader knows it."""
+    """The status of a shard, as reported by its leader."""
 
     term: int
     index: int
-    """Of the entry that has the membership."""
+    """The log index of the entry that contains ``membership``."""
     is_committed: bool
     membership: Membership
     unready: frozenset[str]
-    """See `raftcore.cluster.placement.ObservedState`."""
+    """The names of the members that lag by more than `BEHIND_MAX` entries or are unreachable."""
 
 
 @dataclass(slots=True, frozen=True)
 class HostReplicas:
-    """What a host has, by shard: the ids of its replicas, and what it leads."""
+    """One host's report of its replica ID in each shard, and of the status of the shards that it leads."""
 
     nodes: Mapping[ShardId, NodeId]
     led: Mapping[ShardId, LedShard]
@@ -103,7 +107,10 @@ class HostReplicas:
 
 @dataclass(slots=True, frozen=True)
 class Copies:
-    """How the shards stand that only some hosts have; see `raftcore.cluster.placement.ObservedState`."""
+    """The observed state of the shards that only some hosts have.
+
+    ``led`` holds each leader's report. `raftcore.cluster.placement.ObservedState` describes the other fields.
+    """
 
     led: Mapping[ShardId, LedShard] = field(default_factory=dict)
     leaders: Mapping[ShardId, str] = field(default_factory=dict)
@@ -113,7 +120,10 @@ class Copies:
 
 @dataclass(slots=True, frozen=True)
 class ShardPlace:
-    """Who has a shard, as it was seen last. ``leader`` is empty when there has been none for a while."""
+    """The last known placement of a shard, as the names of its leader, voters and learners.
+
+    ``listeners`` holds the learners. ``leader`` is empty if the shard has had no leader for several seconds.
+    """
 
     leader: str = ""
     voters: tuple[str, ...] = ()
@@ -121,7 +131,7 @@ class ShardPlace:
 
 
 def place_of(membership: Membership, leader: str = "") -> ShardPlace:
-    """Where a shard with these members is."""
+    """Return the `ShardPlace` that lists the voters and learners of ``membership`` by name."""
     voters = sorted(each.name for each in membership.members if each.id in membership.voters)
     return ShardPlace(
         leader, tuple(voters), tuple(sorted({each.name for each in membership.members} - set(voters)))
@@ -134,9 +144,13 @@ def gathered(
     deleted: Collection[ShardId],
     first: Membership,
 ) -> Copies:
-    """What hosts say of ``created_shards``, by their names, as one. Pure.
+    """Combine the hosts' reports into one view of the shards. This function is pure.
 
-    ``first``: the members of the first shard, whose replicas create those of a new one.
+    Args:
+        answers: The report of each host that responded, by host name.
+        created_shards: The shards to include.
+        deleted: The deleted shards. All of their replicas count as strays.
+        first: The membership of the first shard, whose replicas create those of a new shard.
     """
     led: dict[ShardId, LedShard] = {}
     leaders: dict[ShardId, str] = {}
@@ -162,19 +176,22 @@ def gathered(
             for member in (known.membership.members if known else ())
             if member.name in answers
             and running.get(member.name) != member.id
-            # The host is about to create it.
+            # A founding member is not lost, because its host is about to create the replica.
             and not (member.id in founders and member.id == parents.get(member.name))
         }
     return Copies(led, leaders, strays, lost)
 
 
 def _goes_on_without(led: LedShard, node: NodeId) -> bool:
-    """Whether a replica was removed. Ids are indexes of entries: a membership has no later ones yet."""
+    """Return True if the leader's committed membership proves that the replica ``node`` was removed.
+
+    A replica ID is a log index, so a membership provides no evidence about IDs above its own index.
+    """
     return led.is_committed and node <= led.index and all(each.id != node for each in led.membership.members)
 
 
 def unready(host: Host, shard: ShardId) -> set[str]:
-    """Members of a shard that ``host`` leads which lack much, or do not answer."""
+    """Return the names of the members that are unreachable or lag far behind. ``host`` must be the leader."""
     status = host.status(shard)
     if status is None:
         return set()
@@ -187,7 +204,11 @@ def unready(host: Host, shard: ShardId) -> set[str]:
 
 
 async def carry_out(host: Host, step: ReplicaWork) -> None:
-    """Take a step on the host that leads the shard, or has the replica that is to end. :raises RaftError:"""
+    """Execute a step on ``host``, which must lead the shard or, for `EndReplica`, have the replica.
+
+    Raises:
+        RaftError: If the step fails, or its outcome is unknown.
+    """
     match step:
         case AddReplica(shard, member, voter):
             add = host.add_member if voter else host.add_learner
@@ -209,7 +230,7 @@ async def carry_out(host: Host, step: ReplicaWork) -> None:
 
 
 class RemoteHosts:
-    """What this host asks of the others, and answers them. Every method belongs to the host's loop."""
+    """The client and server of the placement requests between hosts. Use it only on the host's event loop."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -219,7 +240,11 @@ class RemoteHosts:
     async def replicas(
         self, shards: Collection[ShardId], members: Iterable[Member]
     ) -> dict[str, HostReplicas]:
-        """What each of ``members`` has of ``shards``, by name; nothing of who does not answer in time."""
+        """Query ``members`` concurrently for their replicas of ``shards``.
+
+        Returns:
+            The reports by host name. Hosts that do not respond in time are omitted.
+        """
 
         async def ask(member: Member) -> HostReplicas | None:
             request = json.dumps(sorted(shards)).encode()
@@ -237,9 +262,13 @@ class RemoteHosts:
         return {member.name: each for member, each in zip(asked, answers, strict=True) if each is not None}
 
     async def take(self, step: ReplicaWork, at: Member, based_on: int) -> None:
-        """Have the host ``at`` carry a step out. ``based_on``: the membership that it was decided on.
+        """Execute a placement step on the host ``at``, which may be the local one.
 
-        :raises RaftError: it did not, or it is not known.
+        ``based_on`` is the index of the membership for which the step was planned. The step is rejected if
+        the membership has changed since.
+
+        Raises:
+            RaftError: If the step fails, or its outcome is unknown.
         """
         if at.name == self._host.config.name:
             await self._carry_out(step, based_on)
@@ -272,7 +301,11 @@ class RemoteHosts:
         return b""
 
     async def _carry_out(self, step: ReplicaWork, based_on: int) -> None:
-        """:raises RaftError: it was not carried out, or the members are others than it was decided on"""
+        """Execute a step locally, after verifying that the shard's membership index is still ``based_on``.
+
+        Raises:
+            RaftError: If this host is not the leader, the membership has changed, or the step fails.
+        """
         status = self._host.status(step.shard)
         if not isinstance(step, EndReplica):
             if status is None or status.role is not Role.LEADER:

@@ -1,9 +1,12 @@
-"""Plans which hosts have a shard, vote and lead there: the next step to the desired state. Pure.
+"""A pure planner that computes the next step from the observed placement of shards to the desired one.
 
-Every host has the first shard. Some hosts vote there; the others listen, and can take a vote over at any
-time. Other shards are made like it, with the same members and the same voters, or they have as many copies
-as somebody wants, on some of the hosts. A vote is given before one is taken back, and none is taken back that
-a majority needs.
+Placement is the choice of the hosts that have a replica of a shard, vote in it and lead it. Every host has
+the first shard. Some hosts vote in it, and the others are learners that can replace a voter at any time.
+
+Every other shard is either *global* or *partial*. A global shard has the same members and voters as the first
+shard. A partial shard has a configured number of replicas, on a subset of the hosts.
+
+A replacement is promoted before a voter is demoted, and a voter that the quorum depends on is never demoted.
 """
 
 from __future__ import annotations
@@ -16,18 +19,18 @@ from typing import Final, assert_never
 from raftcore import FIRST_SHARD, Member, Membership, NodeId, ShardId
 
 READER: Final = "reader"
-"""The tag of hosts that never vote."""
+"""The tag of hosts that are permanent learners."""
 ZONE: Final = "zone"
-"""Votes are spread over hosts whose tags of this name differ, such as ``zone=a`` and ``zone=b``."""
+"""The name of the tag across whose values voters are spread, as in ``zone=a`` and ``zone=b``."""
 REPLACE_AFTER_US: Final = 600_000_000
 COPIES_MAX: Final = 16
-"""How many shards a host is given that are not everywhere."""
+"""The maximum number of partial shards (those that only some hosts have) to place on one host."""
 _STEPS_MAX: Final = 100
 
 
 @dataclass(slots=True, frozen=True)
 class AddReplica:
-    """A host gets a shard, to vote there or to listen."""
+    """A step that adds a replica of a shard on a host, as a voter or as a learner."""
 
     shard: ShardId
     member: Member
@@ -36,25 +39,31 @@ class AddReplica:
 
 @dataclass(slots=True, frozen=True)
 class PromoteReplica:
+    """A step that promotes the learner on the host ``name`` to a voter."""
+
     shard: ShardId
     name: str
 
 
 @dataclass(slots=True, frozen=True)
 class DemoteReplica:
+    """A step that demotes the voter on the host ``name`` to a learner."""
+
     shard: ShardId
     name: str
 
 
 @dataclass(slots=True, frozen=True)
 class RemoveReplica:
+    """A step that removes the host ``name`` from a shard's membership."""
+
     shard: ShardId
     name: str
 
 
 @dataclass(slots=True, frozen=True)
 class RelocateReplica:
-    """``member`` has the address where it is now."""
+    """A step that updates a member's address in a shard. ``member`` contains the new address."""
 
     shard: ShardId
     member: Member
@@ -62,7 +71,10 @@ class RelocateReplica:
 
 @dataclass(slots=True, frozen=True)
 class MoveLeader:
-    """Another host leads a shard. Who leads the first one then comes to lead all that are made like it."""
+    """A step that transfers the leadership of a shard to the host ``name``.
+
+    The new leader of the first shard then also takes over the shards that every host has.
+    """
 
     name: str
     shard: ShardId = FIRST_SHARD
@@ -70,7 +82,10 @@ class MoveLeader:
 
 @dataclass(slots=True, frozen=True)
 class CreateShard:
-    """A shard begins on the hosts ``names``, which all vote there; none: with the first one's members."""
+    """A step that creates a shard with the hosts ``names`` as its voters.
+
+    If ``names`` is empty, the shard starts with the membership of the first shard.
+    """
 
     shard: ShardId
     names: tuple[str, ...] = ()
@@ -78,7 +93,7 @@ class CreateShard:
 
 @dataclass(slots=True, frozen=True)
 class EndReplica:
-    """The host ``name`` still runs a replica that its shard goes on without."""
+    """A step that deletes a replica that the host ``name`` still runs after its removal from the shard."""
 
     shard: ShardId
     name: str
@@ -91,7 +106,7 @@ Step = ReplicaStep | MoveLeader | CreateShard | EndReplica
 
 @dataclass(slots=True, frozen=True)
 class DesiredHost:
-    """``is_draining``: the host is to lead nothing, and to give its vote to another one."""
+    """The tags of a host and its drain status. A draining host hands its leadership and votes to others."""
 
     tags: frozenset[str] = frozenset()
     is_draining: bool = False
@@ -99,91 +114,94 @@ class DesiredHost:
 
 @dataclass(slots=True, frozen=True)
 class DesiredShard:
-    """Where a shard is to be: everywhere, made like the first one, or on some hosts."""
+    """The desired placement of a shard: on every host like the first shard, or on a subset of the hosts."""
 
     name: str = ""
     copies: int = 0
-    """How many hosts have it and vote there; 0: it is everywhere."""
+    """The number of voting replicas, or 0 if every host has the shard."""
     spread: str = ZONE
-    """They are hosts whose tags of this name differ, as far as there are any."""
+    """The name of the tag across whose values the voters are spread, as far as possible."""
     tags: frozenset[str] = frozenset()
-    """They have all of these."""
+    """The tags that a host must have, all of them, to be chosen as a voter."""
     voters: frozenset[str] = frozenset()
-    """Hosts that are to be among them, whatever their tags."""
+    """The names of the hosts that should be among the voters, regardless of their tags."""
     readers: frozenset[str] = frozenset()
-    """Hosts that have a copy besides, and do not vote."""
+    """The names of the hosts that have an additional, non-voting replica."""
     avoided: frozenset[str] = frozenset()
-    """Hosts that somebody took a copy from: they have none while enough others can."""
+    """The hosts from which an operator removed a replica. They are used only if too few others qualify."""
     is_deleted: bool = False
 
 
 @dataclass(slots=True, frozen=True)
 class DesiredState:
-    """How hosts are to be used. By default nothing moves."""
+    """The desired roles of the hosts and placement of the shards. The default value causes no changes."""
 
     hosts: Mapping[str, DesiredHost] = field(default_factory=dict)
-    """By name. A host that has not said what it is keeps its vote, and is given none."""
+    """The hosts by name. A host that is not listed keeps its vote, but is never promoted."""
     voters: int = 0
-    """How many hosts vote; 0: all that may."""
+    """The number of voters in the first shard, or 0 if every eligible host votes."""
     replace_after_us: int = REPLACE_AFTER_US
-    """How long a voter may be silent before a host that listens takes its vote over."""
+    """How long a voter may be unreachable before another host replaces it, in microseconds."""
     shards: Mapping[ShardId, DesiredShard] = field(default_factory=dict)
-    """But for the first one. What is not named here stays as it is."""
+    """The shards other than the first. A shard that is not listed is left unchanged."""
 
 
 @dataclass(slots=True, frozen=True)
 class ObservedState:
-    """How the shards stand, as their leader sees them."""
+    """The current placement of all shards, as observed by the leader of the first shard."""
 
     first: Membership
     leader: str
     present: Collection[str]
-    """Hosts that answer."""
+    """The names of the hosts that are reachable."""
     heard_us: Mapping[str, int]
-    """When each host was heard last, by the leader's clock."""
+    """The time of the last contact with each host, in microseconds on the leader's monotonic clock."""
     created: Collection[ShardId] = ()
-    """All that there are beside the first one."""
+    """The IDs of all existing shards other than the first."""
     may_create: bool = True
-    """Whether every host knows how."""
+    """Whether shards may be created now, which requires that every host supports it."""
     others: Mapping[ShardId, Membership] = field(default_factory=dict)
-    """Of those that have a leader."""
+    """The membership of each shard, other than the first, that has a leader."""
     leaders: Mapping[ShardId, str] = field(default_factory=dict)
-    """Of shards that are not everywhere."""
+    """The name of the leader of each shard that only some hosts have."""
     strays: Mapping[ShardId, Mapping[str, NodeId]] = field(default_factory=dict)
-    """Replicas that run though their shard goes on without them, or is deleted, by their hosts' names."""
+    """The replicas that still run after their removal or their shard's deletion, by shard and host name."""
     lost: Mapping[ShardId, Collection[str]] = field(default_factory=dict)
-    """Members whose hosts have nothing of a shard any more."""
+    """The names of each shard's members whose hosts have lost their replica."""
     unready: Mapping[ShardId, Collection[str]] = field(default_factory=dict)
-    """Members of a shard that have yet to copy much, or do not answer there: they are given no vote."""
+    """The names of each shard's members that lag far behind or are unreachable. They are not promoted."""
     failed: Collection[Step] = ()
-    """What was tried of late, in vain: something else may go on meanwhile."""
+    """The steps that failed recently. The planner skips them, so that other steps can proceed."""
 
 
 @dataclass(slots=True, frozen=True)
 class PlacementPlan:
-    """What `next_step` is going to answer, one step after the other."""
+    """A forecast of the steps that `next_step` will return, in order."""
 
     steps: tuple[Step, ...]
     obstacles: tuple[str, ...]
-    """What is not as desired when the steps are done, and why."""
+    """Messages that explain how and why the placement will still differ from the desired state."""
     replaced_in_us: Mapping[str, int]
-    """Voters that are silent, and in how long another host takes their votes over."""
+    """The microseconds until each unreachable voter is replaced by another host, by host name."""
 
 
 def next_step(desired: DesiredState, observed: ObservedState, now: int) -> Step | None:
-    """What comes next; None while there is nothing that can be done. ``now``: by the leader's clock."""
+    """Return the next step toward the desired state, or None if no step is possible or needed.
+
+    ``now`` is the time on the leader's monotonic clock, in microseconds.
+    """
     return next((step for step in _steps(desired, observed, now) if step not in observed.failed), None)
 
 
 def plan(desired: DesiredState, observed: ObservedState, now: int) -> PlacementPlan:
-    """All steps that can be foreseen, and what stays undone."""
+    """Simulate `next_step` repeatedly, and return the resulting steps and the remaining obstacles."""
     steps = _foreseen(desired, observed, now)
     for step in steps:
         observed = after(step, observed)
     hosts, replaced_in_us = _Hosts(desired, observed, now), {}
     voting = set().union(*map(_voting, (observed.first, *observed.others.values())))
     for name in sorted(voting & hosts.members.keys() - hosts.present):
-        # Hosts that answer now are taken to answer until then.
+        # Assume that the hosts that are reachable now remain reachable until then.
         due_us = observed.heard_us.get(name, now) + desired.replace_after_us
         heard_us = {each: due_us if each in hosts.present else at for each, at in observed.heard_us.items()}
         if due_us > now and next_step(desired, replace(observed, heard_us=heard_us), due_us) is not None:
@@ -198,12 +216,12 @@ def plan(desired: DesiredState, observed: ObservedState, now: int) -> PlacementP
 
 
 def enough_vote(desired: DesiredState, membership: Membership) -> bool:
-    """Whether a host that comes now is to listen."""
+    """Return True if ``membership`` has the desired number of voters, so that a new host is a learner."""
     return 0 < desired.voters <= len(membership.voters)
 
 
 def hosts_for(wanted: DesiredShard, desired: DesiredState, observed: ObservedState, now: int) -> int:
-    """How many hosts could take a copy of a new shard."""
+    """Return the number of hosts that could be voters of a new shard with the placement ``wanted``."""
     shard = ShardId(0)
     desired = replace(desired, shards={**desired.shards, shard: wanted})
     observed = replace(observed, others={**observed.others, shard: Membership(frozenset())})
@@ -211,16 +229,18 @@ def hosts_for(wanted: DesiredShard, desired: DesiredState, observed: ObservedSta
 
 
 def others_can_lead(desired: DesiredState, observed: ObservedState, now: int, name: str) -> bool:
-    """Whether there is a host beside ``name`` that may lead, and is there."""
+    """Return True if a reachable voter other than the host ``name`` is eligible to be the leader."""
     return bool(_Votes(desired, observed, _Hosts(desired, observed, now)).heirs - {name})
 
 
 def next_step_without(
     desired: DesiredState, observed: ObservedState, now: int, name: str
 ) -> ReplicaStep | MoveLeader | None:
-    """What comes next to have others take over what only some hosts have, and ``name`` is one of them.
+    """Return the next step that moves the replicas of partial shards away from the host ``name``.
 
-    None: it has nothing of that kind, or nobody can take it. Whoever is to vote is waited for.
+    A partial shard is one that only some hosts have. Learners that still lag are promoted too, because a
+    promotion waits for them to catch up. The result is None if the host has no such replicas, or if no other
+    host can take them.
     """
     observed = replace(observed, unready={})
     host = replace(desired.hosts.get(name, DesiredHost()), is_draining=True)
@@ -239,7 +259,7 @@ def _members(observed: ObservedState, shard: ShardId) -> Collection[Member]:
 
 
 def after(step: Step, observed: ObservedState) -> ObservedState:
-    """How things stand when ``step`` is done."""
+    """Return the state that would be observed after ``step`` has succeeded."""
     match step:
         case MoveLeader(name, shard) if shard == FIRST_SHARD:
             return replace(observed, leader=name)
@@ -267,7 +287,7 @@ def after(step: Step, observed: ObservedState) -> ObservedState:
 
 
 def founders(step: CreateShard, first: Membership) -> Membership:
-    """The members that a new shard begins with: those of the first one that are to have it."""
+    """Return the initial membership of a new shard, selected from the first shard's membership ``first``."""
     if not step.names:
         return first
     members = tuple(member for member in first.members if member.name in step.names)
@@ -283,7 +303,7 @@ def _foreseen(desired: DesiredState, observed: ObservedState, now: int) -> tuple
 
 
 def _steps(desired: DesiredState, observed: ObservedState, now: int) -> Iterator[Step]:
-    """What is worth a try, in this order; each would do without those before it."""
+    """Yield the possible steps in order of priority. None of them depends on an earlier one."""
     hosts = _Hosts(desired, observed, now)
     votes = _Votes(desired, observed, hosts)
     for shard, wanted in desired.shards.items():
@@ -304,7 +324,7 @@ def _steps(desired: DesiredState, observed: ObservedState, now: int) -> Iterator
 def _creations(
     shard: ShardId, desired: DesiredState, observed: ObservedState, hosts: _Hosts
 ) -> Iterator[CreateShard]:
-    """Begin a shard with as many of its copies as there are hosts for."""
+    """Yield the step that creates ``shard``, with as many of its replicas as there are eligible hosts."""
     wanted = desired.shards[shard]
     if not wanted.copies:
         yield CreateShard(shard)
@@ -318,7 +338,7 @@ def _creations(
 
 
 def _align(shard: ShardId, other: Membership, observed: ObservedState, votes: _Votes) -> Iterator[Step]:
-    """What makes ``other`` more like the first shard."""
+    """Yield the steps that bring the membership ``other`` of ``shard`` closer to the first shard's."""
     first, unready = observed.first, observed.unready.get(shard, ())
     wanted = {member.name: member for member in first.members}
     there = {member.name: member for member in other.members}
@@ -337,7 +357,7 @@ def _align(shard: ShardId, other: Membership, observed: ObservedState, votes: _V
 
 
 def _corrections(shard: ShardId, other: Membership, observed: ObservedState) -> Iterator[ReplicaStep]:
-    """Members go that are no hosts of the cluster, or have lost everything; others are where they are."""
+    """Yield steps that fix outdated addresses and remove members whose host or replica is gone."""
     hosts = {member.name: member for member in observed.first.members}
     lost = observed.lost.get(shard, ())
     for member in other.members:
@@ -348,7 +368,7 @@ def _corrections(shard: ShardId, other: Membership, observed: ObservedState) -> 
 
 
 class _Hosts:
-    """What is known of the hosts: all are members of the first shard."""
+    """The planner's view of the cluster's hosts, which are the members of the first shard."""
 
     def __init__(self, desired: DesiredState, observed: ObservedState, now: int) -> None:
         self.members = {member.name: member for member in observed.first.members}
@@ -359,13 +379,14 @@ class _Hosts:
             for name, host in self.desired.items()
             if not host.is_draining and now - observed.heard_us.get(name, now) < desired.replace_after_us
         }
-        """Those that are not to be emptied, and were heard of late."""
+        """The hosts that are not draining and have been in contact within ``replace_after_us``."""
 
     def is_majority_there(self, voters: Collection[str]) -> bool:
+        """Return True if a majority of ``voters`` is reachable."""
         return 2 * len(self.present & set(voters)) > len(voters)
 
     def crowd(self, name: str, voting: Collection[str], tag: str) -> int:
-        """How many others vote whose tag of this name is the same."""
+        """Return how many other hosts in ``voting`` have the same value of ``tag`` as the host ``name``."""
         own = self._tag(name, tag)
         return sum(own == self._tag(other, tag) for other in voting if other != name) if own else 0
 
@@ -375,7 +396,7 @@ class _Hosts:
 
 
 class _Votes:
-    """Who votes in the first shard, and who should."""
+    """The planner for the voters and the leader of the first shard."""
 
     def __init__(self, desired: DesiredState, observed: ObservedState, hosts: _Hosts) -> None:
         self.hosts = hosts
@@ -384,14 +405,14 @@ class _Votes:
         self.voting = _voting(observed.first)
         self._fit = may_vote & hosts.in_use
         self.heirs = self.voting & self._fit & hosts.present
-        """Who could lead."""
+        """The voters that are reachable and eligible to be the leader."""
         unready = set(observed.unready.get(FIRST_SHARD, ()))
         self._spare = (self._fit & hosts.present & desired.hosts.keys()) - self.voting - unready
         self._asked_count = desired.voters
         self._wanted_count = min(desired.voters or len(may_vote), len(may_vote))
 
     def steps(self) -> Iterator[Step]:
-        """As `_steps`."""
+        """Yield the possible promotions, leadership transfers and demotions, in order of priority."""
         if len(self.voting & self._fit) < self._wanted_count:
             for name in self._ranked(self._spare):
                 yield PromoteReplica(FIRST_SHARD, name)
@@ -399,13 +420,13 @@ class _Votes:
             for name in sorted(self.heirs):
                 yield MoveLeader(name)
         if len(self.voting) > self._wanted_count:
-            # Whoever is fit keeps its vote while somebody else has one who is not.
+            # Demote an eligible voter only if no ineligible voter remains.
             for name in reversed(self._ranked((self.voting - self._fit or self.voting) - {self._leader})):
                 if self.hosts.is_majority_there(self.voting - {name}):
                     yield DemoteReplica(FIRST_SHARD, name)
 
     def obstacles(self) -> Iterator[str]:
-        """Why hosts vote or lead that should not, or too few vote."""
+        """Yield messages that explain why there are too few voters, or why an ineligible host still votes."""
         if len(self.voting) < self._asked_count:
             yield f"{len(self.voting)} of {self._asked_count} hosts vote: no other can"
         for name in sorted(self.voting - self._fit):
@@ -419,13 +440,13 @@ class _Votes:
                 yield f"{name} keeps its vote: too few others are there without it"
 
     def _ranked(self, names: Iterable[str]) -> list[str]:
-        """Those first in whose zone the fewest others go on voting, and of these who came first."""
+        """Sort hosts by the number of other eligible voters in their zone, and then by when they joined."""
         hosts, staying = self.hosts, self.voting & self._fit
         return sorted(names, key=lambda name: (hosts.crowd(name, staying, ZONE), hosts.members[name].id))
 
 
 class _Copies:
-    """Who has a shard that is not everywhere, and who should."""
+    """The planner for the replicas of one shard that only some hosts have."""
 
     def __init__(self, shard: ShardId, desired: DesiredState, observed: ObservedState, hosts: _Hosts) -> None:
         self._shard = shard
@@ -442,7 +463,7 @@ class _Copies:
             if other != shard and other in desired.shards and desired.shards[other].copies
             for member in each.members
         )
-        """Of such shards that each host has besides."""
+        """The number of other partial shards on each host, by host name."""
         self._fit = {
             name
             for name in hosts.in_use - wanted.readers
@@ -458,10 +479,10 @@ class _Copies:
             for name in (self._fit if is_short else self._fit & wanted.voters) & known - self._voting
             if self._counts[name] < COPIES_MAX
         }
-        """Who may vote besides."""
+        """The hosts that may become additional voters."""
 
     def steps(self) -> Iterator[ReplicaStep | MoveLeader]:
-        """As `_steps`. A host gets a copy, and votes when it has all."""
+        """Yield the possible steps in order of priority. A new replica is a learner until it catches up."""
         shard, hosts, voting = self._shard, self._hosts, self._voting
         staying = voting & self._fit
         yield from _corrections(shard, self._observed.others[shard], self._observed)
@@ -489,7 +510,7 @@ class _Copies:
             yield RemoveReplica(shard, name)
 
     def obstacles(self) -> Iterator[str]:
-        """What is not as desired, and why."""
+        """Yield messages that explain how and why the shard's placement differs from the desired one."""
         name, wanted = self._wanted.name, self._wanted
         for host in sorted(self._voting - self._fit):
             yield f"{host} keeps its copy of {name}: no other host can take it"
@@ -500,7 +521,11 @@ class _Copies:
             yield f"{host} gets its copy of {name} when it answers"
 
     def ranked(self, names: Collection[str], voting: Collection[str]) -> list[str]:
-        """Who is named first, then those with whose tag the fewest vote, then who has fewest copies."""
+        """Sort candidate hosts from best to worst.
+
+        Explicitly requested voters come first. The rest are ordered by the number of hosts in ``voting`` with
+        the same value of the spread tag, and then by the number of partial shards that they have.
+        """
 
         def rank(name: str) -> tuple[bool, int, int, str]:
             crowd = self._hosts.crowd(name, voting, self._wanted.spread)

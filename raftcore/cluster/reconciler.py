@@ -1,9 +1,12 @@
-"""Brings a cluster to its desired state: creates shards, keeps their copies, moves votes and leaders.
+"""Moves a cluster to its desired state by creating shards and changing their replicas and leaders.
 
-Only the leader of the first shard acts, one step at a time; `raftcore.cluster.placement` says which. It leads
-those that are everywhere, too, so that hosts at rest send one heartbeat for all of them; a step that concerns
-another one is taken by the host that leads that. Whoever leaves the cluster leaves the others first:
-otherwise these would lose a vote for ever.
+Only the leader of the first shard acts. It executes one step at a time, as planned by
+`raftcore.cluster.placement`. It also leads the *global* shards, which every host has, so that an idle cluster
+sends their heartbeats together. A step for a *partial* shard, which only some hosts have, runs on that
+shard's leader.
+
+A host that leaves the cluster is removed from the first shard last. Otherwise the other shards would
+permanently lose a vote.
 """
 
 from __future__ import annotations
@@ -70,11 +73,11 @@ _HELLO_S: Final = 1.0
 _JOIN_S: Final = 10.0
 _PAUSE_S: Final = 0.05
 _RETRY_S: Final = 1.0
-"""What went wrong is tried again after so long."""
+"""The delay before a failed step is retried, in seconds."""
 _TOLD_S: Final = 10.0
-"""And told for so long."""
+"""How long a failed step is reported as an obstacle, in seconds."""
 _LEADERLESS_S: Final = 5.0
-"""Elections are over by then."""
+"""The seconds without a leader after which a shard is reported as leaderless. Elections take less."""
 _LEAD: Final = "lead a shard"
 
 
@@ -126,24 +129,24 @@ class Reconciler:
     ) -> None:
         self._records = records
         self._failed: dict[Step, tuple[float, str]] = {}
-        """Steps that went wrong: when, by `time.monotonic`, and why."""
+        """The time (by `time.monotonic`) and the error message of each step that failed recently."""
         self._host = host
         self._everywhere = dict.fromkeys(everywhere, DesiredShard())
         self._others = RemoteHosts(host)
         self._copies = Copies()
-        """Of shards that only some hosts have, when this host looked last."""
+        """The most recent observation of the shards that only some hosts have."""
         self._places: dict[ShardId, tuple[ShardPlace, float]] = {}
-        """And where each was led last, with the time by `time.monotonic`."""
+        """The last known placement of each of those shards, and when it was seen, by `time.monotonic`."""
         self._commands = commands
         self._leader = leader
         self._changing = asyncio.Lock()
-        """Held while a shard is created, or somebody leaves all shards: no member comes or goes then."""
+        """The lock that serializes placement steps, such as creating a shard, with removals of hosts."""
         self._in_a_hurry = asyncio.Event()
-        """Somebody waits for what is next."""
+        """The event that makes `run` check for the next step immediately."""
         host.serve(_LEAD, self._asked_to_hand_over)
 
     async def run(self) -> None:
-        """Go on until cancelled."""
+        """Execute placement steps whenever this host leads the first shard, until canceled."""
         while True:
             is_done = True
             # A halted replica of the registry would look like an empty desired state.
@@ -153,10 +156,10 @@ class Reconciler:
                     async with self._changing:
                         is_done = await self._look()
                 except Exception as error:
-                    # Members and leaders come and go; nothing may end the attempts.
+                    # Errors are expected when members or leaders change, and must not stop the loop.
                     log.debug("step_not_taken", reason=f"{type(error).__name__}: {error}")
             else:
-                # Whoever leads now knows better.
+                # Discard the observations, which become stale while another host is in charge.
                 self._copies, self._places = Copies(), {}
             with suppress(TimeoutError):
                 async with asyncio.timeout(_POLL_S if is_done else _PAUSE_S):
@@ -164,9 +167,13 @@ class Reconciler:
             self._in_a_hurry.clear()
 
     async def plan(self) -> PlacementPlan:
-        """What comes next, and what cannot be done. :raises NotLeader: ask the leader of the first shard."""
+        """Return the upcoming placement steps and the obstacles to the desired state.
+
+        Raises:
+            NotLeader: If this host is not the leader of the first shard.
+        """
         await self._look_for_copies()
-        # An election may be under way: what comes next is known when it is over.
+        # An election may be in progress, and the plan depends on its result.
         while any(self.places()[shard].leader for _, shard in self._held_up()):
             await asyncio.sleep(_PAUSE_S)
             await self._look_for_copies()
@@ -180,7 +187,7 @@ class Reconciler:
         return replace(planned, obstacles=(*planned.obstacles, *kept, *problems))
 
     def _held_up(self) -> list[tuple[str, ShardId]]:
-        """Hosts that are to be emptied, and have a copy of a shard that nobody leads now."""
+        """Return (host name, shard) for each draining host that votes in a partial shard without a leader."""
         hosts = self._records.desired_state().hosts
         return [
             (name, shard)
@@ -191,26 +198,35 @@ class Reconciler:
         ]
 
     def check_drain(self, name: str) -> None:
-        """Whether the cluster can do without ``name`` as a leader. :raises MembershipError: it cannot.
+        """Verify that another host could be the leader if the host ``name`` were drained.
 
-        :raises NotLeader: ask the leader of the first shard.
+        Raises:
+            MembershipError: If no other host is eligible and reachable.
+            NotLeader: If this host is not the leader of the first shard.
         """
         if not others_can_lead(self._desired_state(), self._observe(), _now(), name):
             raise MembershipError(f"no other host could lead: {name} goes on as before")
 
     def hosts_for(self, wanted: DesiredShard) -> int:
-        """How many hosts could take a copy of a new shard. :raises NotLeader: as `check_drain`."""
+        """Return the number of hosts that could be voters of a new shard with the placement ``wanted``.
+
+        Raises:
+            NotLeader: If this host is not the leader of the first shard.
+        """
         return hosts_for(wanted, self._desired_state(), self._observe(), _now())
 
     def hurry(self) -> None:
-        """Somebody waits for what is next."""
+        """Make `run` check for the next step immediately instead of at its next poll."""
         self._in_a_hurry.set()
 
     async def add_member(self, name: str, address: str, timeout_s: float) -> None:
-        """Add a host to the first shard; returns when it has them all. Raises what `Host.add_member` does.
+        """Add a host to the cluster, and wait until it is a member of all shards that every host has.
 
-        It votes, unless enough others do. Before it votes everywhere, the loss of one host could be that of a
-        shard. One that stands still is not waited for long.
+        The host becomes a voter unless the cluster has enough voters. The call waits for the other shards
+        because, until the host votes in them, the loss of one host could cost them their quorum. After
+        `_JOIN_S` seconds it logs a warning and returns anyway.
+
+        The arguments and errors are those of `Host.add_member`.
         """
         listens = enough_vote(self._records.desired_state(), self._membership(FIRST_SHARD))
         add = self._host.add_learner if listens else self._host.add_member
@@ -224,7 +240,7 @@ class Reconciler:
             log.warning("member_not_everywhere", member=name, waited_s=_JOIN_S)
 
     def _is_everywhere(self, name: str) -> bool:
-        """Whether a host votes, or listens, in each shard as it does in the first one."""
+        """Return True if the host ``name`` has the same role in every global shard as in the first shard."""
         shards = {created.shard for created in self._host.created_shards()} & self._everywhere.keys()
         if self._leader.leads and shards != self._everywhere.keys():
             return False
@@ -235,14 +251,24 @@ class Reconciler:
         )
 
     async def remove_member(self, name: str, timeout_s: float, *, force: bool = False) -> None:
-        """Let a member go from every shard, the first one last. Raises what `Host.remove_member` does.
+        """Remove a host from every shard, and from the first shard last.
 
-        Unless ``force`` none is changed before all are known to go on without it.
+        Args:
+            name: The name of the host.
+            timeout_s: How long to wait, in seconds.
+            force: Whether to skip the safety checks. By default no membership changes until all shards that
+                every host has are known to keep a quorum without the host.
+
+        Raises:
+            NotLeader: If this host is not the leader of the first shard.
+            MembershipError: If the host is unknown, or a shard has no leader or would lose its quorum.
+            ReadFailed: If this host could not confirm its leadership in time.
+            OutcomeUnknown: If a change was not committed in time.
         """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
         async with self._changing:
-            # Whoever has led for a moment only may not know of a new shard yet.
+            # A new leader may not have applied the creation of a recent shard yet.
             await self._host.barrier(timeout_s)
             shards = []
             for created in self._host.created_shards():
@@ -265,9 +291,10 @@ class Reconciler:
                 await self._host.remove_member(name, left_s, shard=shard, force=force)
 
     async def _hand_copies_over(self, name: str, deadline_s: float, *, force: bool) -> None:
-        """Have other hosts take over what only some have, and ``name`` is one of them.
+        """Move the replicas of partial shards from the host ``name`` to other hosts.
 
-        :raises MembershipError: unless ``force``: a shard would lose what only ``name`` has, or its majority.
+        Raises:
+            MembershipError: If a shard would lose its only replica or its quorum, unless ``force`` is true.
         """
         loop = asyncio.get_running_loop()
         led_by_s = min(deadline_s, loop.time() + LEAD_S)
@@ -310,7 +337,10 @@ class Reconciler:
                 self._failed[step] = time.monotonic(), str(error)
 
     def places(self) -> Mapping[ShardId, ShardPlace]:
-        """Where shards are that only some hosts have, as far as this host has led the first one of late."""
+        """Return the placement of the shards that only some hosts have, as last observed by this host.
+
+        The result is empty unless this host is, or very recently was, the leader of the first shard.
+        """
         now_s = time.monotonic()
         return {
             shard: place if now_s - seen_s < _LEADERLESS_S else replace(place, leader="")
@@ -318,7 +348,7 @@ class Reconciler:
         }
 
     async def _look(self) -> bool:
-        """Do what is next; whether there was nothing."""
+        """Observe the cluster and execute the next step. Return True if there was nothing to do."""
         lost = {}
         for created in self._host.created_shards():
             shard = created.shard
@@ -335,7 +365,7 @@ class Reconciler:
         step = next_step(self._desired_state(), replace(observed, lost={**observed.lost, **lost}), _now())
         if step is None:
             return True
-        # What goes wrong again and again is told once.
+        # Log a step that keeps failing only once at the info level.
         tell = log.debug if step in self._failed else log.info
         tell("step_taken", step=repr(step))
         try:
@@ -350,7 +380,7 @@ class Reconciler:
         return replace(desired, shards={**self._everywhere, **desired.shards})
 
     async def _look_for_copies(self) -> None:
-        """Ask all hosts that are there for shards that only some have; costs nothing where there are none."""
+        """Query all reachable hosts for their replicas of partial shards, if there are any such shards."""
         partial = [each for each in self._host.created_shards() if each.shard not in self._everywhere]
         if not partial:
             self._copies, self._places = Copies(), {}
@@ -368,11 +398,15 @@ class Reconciler:
             elif (led := copies.led.get(shard)) is not None:
                 self._places[shard] = place_of(led.membership, copies.leaders[shard]), now_s
             elif shard not in self._places:
-                # Its founders may have given it up long ago.
+                # Prefer the recorded placement, because the initial members may have left long ago.
                 self._places[shard] = self._records.places().get(shard, place_of(created.membership)), now_s
 
     def _observe(self) -> ObservedState:
-        """:raises NotLeader: this host does not lead the first shard."""
+        """Return the current placement as input for the planner.
+
+        Raises:
+            NotLeader: If this host is not the leader of the first shard.
+        """
         host, at_us, status = self._host, _now(), self._host.status(FIRST_SHARD)
         if status is None or status.role is not Role.LEADER:
             raise NotLeader
@@ -403,7 +437,11 @@ class Reconciler:
         )
 
     async def _take(self, step: Step) -> None:
-        """Have the host take a step that leads the shard, or has the replica. :raises RaftError:"""
+        """Execute a step on the shard's leader or, for `EndReplica`, on the host that has the replica.
+
+        Raises:
+            RaftError: If the step fails, or its outcome is unknown.
+        """
         if isinstance(step, CreateShard):
 
             def command(members: Membership) -> bytes:
@@ -425,7 +463,10 @@ class Reconciler:
         await self._others.take(step, at, 0 if led is None else led.index)
 
     async def _lost(self, created: CreatedShard, first: Membership, other: Membership) -> list[str]:
-        """Members that are silent though their hosts are not: they have no replica, and will get none."""
+        """Return the names of the members whose hosts are reachable but have lost their replica of a shard.
+
+        Initial members of the shard are excluded, because their hosts create the replica automatically.
+        """
         homes = {member.name: member.id for member in first.members}
         founders = {member.id for member in created.membership.members}
         lost = []
@@ -448,7 +489,7 @@ class Reconciler:
         return status is not None and status.role is Role.LEADER
 
     def _membership(self, shard: ShardId) -> Membership:
-        """:raises NotLeader: this host has no replica."""
+        """Return the membership of ``shard``, or raise `NotLeader` if this host has no replica of it."""
         status: ReplicaStatus | None = self._host.status(shard)
         if status is None:
             raise NotLeader
@@ -457,7 +498,7 @@ class Reconciler:
     # -- leadership
 
     async def _lead(self, shard: ShardId, deadline_s: float) -> bool:
-        """Lead a shard; whether that came to be in time."""
+        """Request the leadership of ``shard`` for this host, and return True if it was obtained in time."""
         loop = asyncio.get_running_loop()
         deadline_s = min(deadline_s, loop.time() + LEAD_S)
         while not self._leads(shard) and loop.time() < deadline_s:
@@ -466,12 +507,12 @@ class Reconciler:
         return self._leads(shard)
 
     async def _ask_for_leadership(self, shard: ShardId) -> None:
-        """Have whoever leads a shard hand it over to this host; without effect where nobody does."""
+        """Request that the leader of ``shard``, if it has one, transfer leadership to this host."""
         status, leader = self._host.status(shard), self._host.leader(shard)
         if (leader is None and status is not None) or self._leads(shard):
             return
         name = self._host.config.name
-        # Without a replica this host does not know who leads.
+        # Without a replica, this host does not know the leader, so it tries all members.
         asked = [leader] if leader else self._membership(FIRST_SHARD).members
         for member in asked:
             if member.name == name:
@@ -483,7 +524,10 @@ class Reconciler:
                 log.debug("leadership_not_handed_over", shard=shard, asked=member.name, reason=str(error))
 
     async def _asked_to_hand_over(self, request: bytes) -> bytes:
-        """To who votes in the first shard. It is made a voter here before: nobody else would do that."""
+        """Handle a request to transfer a shard's leadership to a host that votes in the first shard.
+
+        If necessary, that host is first added to the shard or promoted, because only this leader can do so.
+        """
         number, name = json.loads(request)
         host, shard = self._host, ShardId(number)
         status, first = host.status(shard), host.status(FIRST_SHARD)
@@ -497,7 +541,7 @@ class Reconciler:
         node = next((each.id for each in status.membership.members if each.name == name), None)
         is_voter = node in status.membership.voters
         if node and is_voter and status.last_index - status.match.get(node, 0) > BEHIND_MAX:
-            # While leadership moves nothing is written: not for somebody who cannot take it.
+            # A transfer blocks writes, so do not start one that the target cannot complete.
             raise PeerRefused(f"{name} is far behind in shard {shard}")
         try:
             if node is None:
@@ -511,7 +555,7 @@ class Reconciler:
 
 
 def _is_voter(membership: Membership, name: str) -> bool | None:
-    """Whether a member votes; None when nobody has that name."""
+    """Return True if the member ``name`` is a voter, False for a learner, and None for a non-member."""
     return next((each.id in membership.voters for each in membership.members if each.name == name), None)
 
 
@@ -520,5 +564,5 @@ def _name(desired: DesiredState, shard: ShardId) -> str:
 
 
 def _now() -> int:
-    """This host's monotonic clock, in microseconds."""
+    """Return the time of this host's monotonic clock, in microseconds."""
     return time.monotonic_ns() // 1000

@@ -1,14 +1,14 @@
-"""The registry of a cluster: its hosts and its shards, and how they are to be used.
+"""Stores a cluster's hosts, shards and desired placement in a dedicated key-value shard.
 
-That is a key-value store in a shard of its own. Every host has that shard, reads in its own copy, and keeps
-its own record there. Keys, and what they have as JSON:
+Every host has a replica of that shard. It reads from the local replica and keeps its own record up to date.
+These are the keys and their values. Structured values are JSON::
 
     host/NAME     a `HostRecord`
-    drain/NAME    nothing: the host is to be emptied
-    placement     how many hosts vote, and when a silent one is replaced
-    shard/NAME    the id of a shard that some hosts have, and how many copies are to be where
-    id/ID         the name that it was created with; without a `shard/NAME` of that id it is deleted
-    place/ID      a `ShardPlace`: who had it when that changed last
+    drain/NAME    empty; the key marks the host as draining
+    placement     the number of voters, and the delay before an unreachable voter is replaced
+    shard/NAME    the ID and the desired placement of a shard that only some hosts have
+    id/ID         the shard's name; the shard is deleted if no `shard/NAME` has this ID
+    place/ID      a `ShardPlace`, the last known placement of the shard
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _SHARD: Final = b"shard/"
 _ID: Final = b"id/"
 _PLACE: Final = b"place/"
 _SETS: Final = ("tags", "voters", "readers", "avoided")
-"""Of a `DesiredShard`."""
+"""The fields of `DesiredShard` that are sets. They are stored as sorted lists."""
 _POLL_S: Final = 1.0
 _WRITE_S: Final = 5.0
 _ROWS_MAX: Final = 10_000
@@ -52,26 +52,36 @@ _ROWS_MAX: Final = 10_000
 
 @dataclass(slots=True, frozen=True)
 class HostRecord:
-    """What a host says of itself when it starts."""
+    """The addresses, tags and software release that a host registers when it starts."""
 
     addresses: Mapping[str, str] = field(default_factory=dict)
-    """HOST:PORT of its listeners, by what they serve."""
+    """The ``HOST:PORT`` of each of the host's listening sockets, by service name."""
     tags: tuple[str, ...] = ()
     release: str = ""
 
 
 class Registry:
-    """One host's access to the registry; every method belongs to the host's loop."""
+    """One host's interface to the cluster's registry of hosts, shards and desired placement.
+
+    Reads use the local replica, so they may be stale, and they are empty if there is no local replica. Writes
+    go through the leader. A write raises `NotAccepted` if it had no effect, and `OutcomeUnknown` if it may
+    have taken effect. Call all methods on the host's event loop.
+
+    Args:
+        host: The local host.
+        bus: Routes writes to the leader.
+        shard: The key-value shard that stores the registry.
+    """
 
     def __init__(self, host: Host, bus: Bus, shard: ShardId) -> None:
         self._host = host
         self._bus = bus
         self._shard = shard
 
-    # -- as this host has it; nothing while it has no replica
+    # -- reads from the local replica
 
     def hosts(self) -> dict[str, HostRecord]:
-        """By name."""
+        """Return the record of every registered host, by host name."""
         records = {}
         for name, value in self._rows(_HOST):
             known = json.loads(value)
@@ -83,10 +93,11 @@ class Registry:
         return {name for name, record in self.hosts().items() if READER in record.tags}
 
     def draining(self) -> set[str]:
-        """Names of hosts that are to be emptied."""
+        """Return the names of the hosts that are being drained of their leadership, votes and replicas."""
         return {name for name, _ in self._rows(_DRAIN)}
 
     def desired_state(self) -> DesiredState:
+        """Return the desired state for the placement planner, including the deleted shards."""
         draining = self.draining()
         hosts = {
             name: DesiredHost(frozenset(record.tags), name in draining)
@@ -101,24 +112,27 @@ class Registry:
         return DesiredState(hosts, shards=shards)
 
     def shards(self) -> dict[ShardId, DesiredShard]:
-        """Those that somebody created, and how many copies are to be where."""
+        """Return the desired placement of each user-created shard that has not been deleted."""
         machine = self._machine()
         return {} if machine is None else shards_in(machine)
 
     def shard(self, name: str) -> ShardId | None:
-        """The id of one that somebody created."""
+        """Return the ID of the user-created shard ``name``, or None if there is none."""
         return next((shard for shard, wanted in self.shards().items() if wanted.name == name), None)
 
     def is_deleted(self, name: str) -> bool:
-        """Whether there was a shard of that name, and is none."""
+        """Return True if a shard with this name existed and there is none now."""
         return self.shard(name) is None and name in self._deleted().values()
 
     def places(self) -> dict[ShardId, ShardPlace]:
-        """Who has these shards, as it was known last."""
+        """Return the last recorded placement of each user-created shard."""
         return {ShardId(int(name)): _place(json.loads(value)) for name, value in self._rows(_PLACE)}
 
     def holders(self, shard: ShardId) -> list[str]:
-        """Who has a copy, as it was known last, the leader first; of a new one, who began it."""
+        """Return the names of the hosts last known to have a replica of ``shard``, with the leader first.
+
+        If no placement has been recorded yet, return the shard's initial members.
+        """
         place = self.places().get(shard)
         if place is None:
             try:
@@ -140,10 +154,10 @@ class Registry:
         first = self._host.status(FIRST_SHARD)
         return first is not None and enough_vote(self.desired_state(), first.membership)
 
-    # -- changes; :raises NotAccepted: nothing was done. :raises OutcomeUnknown: repeat it
+    # -- writes through the leader
 
     async def drain(self, name: str, *, is_draining: bool, timeout_s: float) -> None:
-        """Have a host emptied, or used again."""
+        """Mark the host ``name`` as draining, or return it to service if ``is_draining`` is false."""
         key = _DRAIN + name.encode()
         operation = (
             pb.Operation(set=pb.Set(key=key)) if is_draining else pb.Operation(delete=pb.Delete(key=key))
@@ -153,18 +167,33 @@ class Registry:
     async def place(
         self, *, voters: int = 0, replace_after_us: int = REPLACE_AFTER_US, timeout_s: float
     ) -> None:
-        """See `DesiredState`."""
+        """Set the number of voters in the cluster, and the delay before a failed voter is replaced.
+
+        Args:
+            voters: The number of voters, or 0 if every eligible host votes.
+            replace_after_us: How long a voter may be unreachable before it is replaced, in microseconds.
+            timeout_s: How long to wait for the write, in seconds.
+        """
         value = json.dumps({"voters": voters, "replace_after_us": replace_after_us}).encode()
         await self._write([pb.Operation(set=pb.Set(key=_PLACEMENT, value=value))], timeout_s)
 
     async def create_shard(
         self, wanted: DesiredShard, timeout_s: float, *, shard: ShardId | None = None
     ) -> ShardId:
-        """Have a new shard come into being, on as many hosts as it is to have copies.
+        """Register a new shard. The reconciler then creates its replicas in the background.
 
-        ``shard``: an id that no other one ever had; without it there will be one.
+        Args:
+            wanted: The name and the desired placement of the shard.
+            timeout_s: How long to wait for the write, in seconds.
+            shard: An ID that has never been used. By default the next free ID is assigned.
 
-        :raises NotAccepted: also when there is one of that name, or somebody creates one at the same time.
+        Returns:
+            The ID of the shard.
+
+        Raises:
+            NotAccepted: If the name or the ID is taken, for example by a concurrent call, or the write was
+                not accepted.
+            OutcomeUnknown: If the shard may have been registered.
         """
         if shard is None:
             taken = {created.shard for created in self._host.created_shards()} | {FIRST_SHARD}
@@ -185,9 +214,11 @@ class Registry:
     async def place_shard(
         self, shard: ShardId, former: DesiredShard, wanted: DesiredShard, timeout_s: float
     ) -> None:
-        """Say anew how many copies of a shard are to be where.
+        """Change the desired placement of a shard from ``former`` to ``wanted`` (compare-and-swap).
 
-        :raises NotAccepted: also when that is not as in ``former`` any more.
+        Raises:
+            NotAccepted: If the stored placement is no longer ``former``, or the write was not accepted.
+            OutcomeUnknown: If the change may have taken effect.
         """
         key = _SHARD + wanted.name.encode()
         written = await self._write(
@@ -199,25 +230,26 @@ class Registry:
             raise NotAccepted(f"somebody else has just changed {wanted.name}")
 
     async def delete_shard(self, shard: ShardId, name: str, timeout_s: float) -> None:
-        """Have a shard end, with all that it holds."""
+        """Mark a shard as deleted. The reconciler then deletes its replicas and all of their data."""
         await self._write(_deletions([_SHARD + name.encode(), _PLACE + b"%d" % shard]), timeout_s)
 
     async def run(
         self, own: Callable[[], HostRecord], places: Callable[[], Mapping[ShardId, ShardPlace]]
     ) -> None:
-        """`keep` every second, until cancelled."""
+        """Call `keep` with the current results of ``own`` and ``places`` once a second, until canceled."""
         while True:
             try:
                 await self.keep(own(), places())
             except Exception as error:
-                # Leaders come and go; nothing may end the attempts.
+                # Errors are expected when the leader changes, and must not stop the loop.
                 log.debug("registry_not_written", reason=f"{type(error).__name__}: {error}")
             await asyncio.sleep(_POLL_S)
 
     async def keep(self, own: HostRecord, places: Mapping[ShardId, ShardPlace]) -> None:
-        """Write this host's record if another one stands there.
+        """Update this host's record in the registry if it differs from ``own``.
 
-        Leading, delete those of strangers, and write where shards are, as `Reconciler.places` tells it.
+        If this host is the leader, also delete the records of hosts that are no longer members, and store
+        ``places``, the result of `Reconciler.places`.
         """
         first, status = self._host.status(FIRST_SHARD), self._host.status(self._shard)
         if first is None or status is None:
@@ -238,7 +270,7 @@ class Registry:
                 await self._write([pb.Operation(set=row)], _WRITE_S)
 
     def _strangers(self, members: Collection[str]) -> list[bytes]:
-        """Keys about hosts that are no members."""
+        """Return the keys of the host records and drain marks of hosts that are not in ``members``."""
         return [
             prefix + name.encode()
             for prefix in (_HOST, _DRAIN)
@@ -249,18 +281,18 @@ class Registry:
     async def _write(
         self, operations: list[pb.Operation], timeout_s: float, conditions: Iterable[pb.Condition] = ()
     ) -> bool:
-        """All of them, if all ``conditions`` hold; whether they did."""
+        """Apply ``operations`` atomically if all ``conditions`` hold. Return whether they held."""
         command = pb.Command(batch=pb.Batch(operations=operations, conditions=conditions))
         answer = await self._bus.propose(self._shard, command.SerializeToString(), timeout_s)
         return pb.WriteResult.FromString(answer).done
 
     def _rows(self, prefix: bytes) -> Iterator[tuple[str, bytes]]:
-        """What stands behind a prefix, and the value."""
+        """Yield each key that starts with ``prefix``, without that prefix, together with its value."""
         machine = self._machine()
         return iter(()) if machine is None else _rows(machine, prefix)
 
     def _machine(self) -> KvMachine | None:
-        """This host's copy; None while it has none."""
+        """Return the local state machine of the registry, or None if it is missing or unreadable."""
         try:
             machine = self._host.machine(self._shard)
         except (NotLeader, ReadFailed):
@@ -270,7 +302,7 @@ class Registry:
 
 
 def shards_in(machine: KvMachine) -> dict[ShardId, DesiredShard]:
-    """The shards that somebody created, by a copy of the registry."""
+    """Return the desired placement of each user-created shard in the registry state ``machine``."""
     shards = {}
     for name, value in _rows(machine, _SHARD):
         known: dict[str, Any] = json.loads(value)
@@ -287,7 +319,10 @@ def _rows(machine: KvMachine, prefix: bytes) -> Iterator[tuple[str, bytes]]:
 
 
 def forgetting_hosts(machine: KvMachine) -> bytes:
-    """The command that removes all hosts from a state, for another cluster that begins with it."""
+    """Return a command that deletes all host records, drain marks and recorded placements.
+
+    It prepares the registry state ``machine`` for use by a new cluster, which has different hosts.
+    """
     keys = [item.key for prefix in (_HOST, _DRAIN, _PLACE) for item in machine.scan(prefix, _ROWS_MAX).items]
     return pb.Command(batch=pb.Batch(operations=_deletions(keys))).SerializeToString()
 

@@ -1,7 +1,8 @@
-"""Keeps the cluster's clock right while this peer leads, whatever single wall clocks show.
+"""Keeps the cluster's clock accurate while this peer is the leader, even if some wall clocks are wrong.
 
-Time goes on by a count that nobody sets (`raftcore.host.cluster_time`). All voters' wall clocks are compared
-now and then; when the middle one was set, the cluster's clock follows it by a command in the log.
+Cluster time is monotonic and cannot be set (see `raftcore.host.cluster_time`). The leader periodically
+compares the wall clocks of all voters. If the median clock has been stepped, the leader commits a command
+that steps the cluster's wall clock to match.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ _POLL_S: Final = 0.5
 COMPARE_US: Final = 10_000_000
 _ANSWER_S: Final = 1.0
 _MAJORITY_US: Final = 10_000_000
-"""For a majority to answer a leader that nobody told the time; without one it could not write either."""
+"""How long a leader that has not received the cluster time waits for a majority to report their clocks.
+
+The wait costs nothing, because the leader could not commit writes without a majority either.
+"""
 _APPLY_S: Final = 5.0
 
 _log = structlog.get_logger()
@@ -55,12 +59,16 @@ class ClockWatch:
         """The voters at the time of the last complete comparison."""
 
     def look(self) -> None:
-        """Role or state changed. Who was told the time goes on at once, and so does who is alone."""
+        """Start accepting writes if possible, after a change of role or state.
+
+        A leader that is sure of the cluster time starts immediately, as does the only voter of a cluster if
+        its clock needs no step. Any other leader waits for `run` to compare clocks.
+        """
         machine = self._state.machine
         if machine is None or self._leadership.leads:
             return
         time = self._host.time
-        # What the leader stamps tells its followers the count, sooner than it does otherwise.
+        # Command timestamps give followers the cluster time sooner than the clock exchange does.
         time.at_least(machine.clock_us)
         if not self._leadership.is_caught_up:
             return
@@ -74,7 +82,10 @@ class ClockWatch:
         self._wake.set()
 
     async def run(self) -> None:
-        """Go on until cancelled. Nobody writes before the time is known: nothing ends the attempts."""
+        """Compare clocks periodically until cancelled.
+
+        Every error is retried, because the leader accepts no writes until it knows the cluster time.
+        """
         while True:
             try:
                 async with asyncio.timeout(_POLL_S):
@@ -90,9 +101,10 @@ class ClockWatch:
                 _log.exception("clocks_not_compared")
 
     async def step(self) -> None:
-        """Compare clocks, where this peer leads and it is time to.
+        """Compare the voters' clocks if this peer is the leader and a comparison is due.
 
-        :raises RaftError: the clock could not be set, or that is not known.
+        Raises:
+            RaftError: If the command that sets the clock failed or its outcome is unknown.
         """
         machine = self._state.machine
         if machine is not None and self._leadership.is_caught_up:
@@ -129,11 +141,16 @@ class ClockWatch:
         if not self._leadership.leads and self._leadership.is_caught_up:
             self._begin()
         if not was_told or behind_us > STEP_US:
-            # Whoever leads next goes on from what it was told.
+            # Send the time to the followers, because the next leader continues from the time it last
+            # received.
             await host.ask_clocks(_ANSWER_S, telling=True)
 
     def _take(self, answers: dict[str, ClockAnswer], machine: TaskMachine) -> int:
-        """Add to the count what has passed, and name who differs; by how much the clock is to be set (us)."""
+        """Advance cluster time to the value that the voters agree on, and record which clocks deviate.
+
+        Returns:
+            The step to apply to the cluster's wall clock, in microseconds.
+        """
         time, offset_us, voters = self._host.time, machine.clock.offset_us, self._voters()
         own = time.own()
         every = {self._host.config.name: own, **answers}
@@ -154,7 +171,7 @@ class ClockWatch:
         time.differing = differing
         passed_us = time.clocks.passed_us()
         if len(every) >= len(voters) or passed_us >= self._compare_at_us:
-            # Who came just now may not have answered yet; who is silent for longer is not waited for.
+            # Retry soon if a new voter has not responded yet, but stop waiting for it after one interval.
             self._heard, self._compare_at_us = voters, passed_us + COMPARE_US
         return agreed.offset_us
 
@@ -168,5 +185,5 @@ class ClockWatch:
 
 
 def _signed(duration_us: int) -> str:
-    """As people read it: ``-2:00:00``."""
+    """Format a duration with its sign, such as ``-2:00:00``."""
     return ("-" if duration_us < 0 else "+") + str(timedelta(milliseconds=round(abs(duration_us) / 1000)))

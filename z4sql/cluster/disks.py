@@ -1,7 +1,7 @@
-"""The file systems that a peer writes to: how much room they have, and how much of it is kept in reserve.
+"""Monitors the free space and the reserve of the file systems that a peer writes to.
 
-Each also holds a *ballast*: a store that was not closed writes before it opens, and on a full disk it can
-only do so in the room that the ballast gives up.
+Each file system also holds a preallocated *ballast* file. A store that was not closed cleanly must write
+during recovery. On a full disk, deleting the ballast provides the space for that.
 """
 
 from __future__ import annotations
@@ -17,21 +17,25 @@ from typing import Final
 import structlog
 
 _RESERVED: Final = 20
-"""One part in so many, but never less than..."""
+"""The default reserve is the size of the disk divided by this number, within the limits below."""
 _RESERVE_BYTES_MIN: Final = 32 << 20
 _RESERVED_MAX: Final = 4
-"""...and on a small disk never more than one part in so many."""
+"""The default reserve is at most the size of the disk divided by this number, which matters on small
+disks.
+"""
 _RESERVE_BYTES_MAX: Final = 1 << 30
 _INODES_MAX: Final = 1_000
-"""That are kept free: one part in `_RESERVED`, but never more."""
+"""Upper limit on the inode reserve, which is otherwise the number of inodes divided by `_RESERVED`."""
 _FILLING_S: Final = 1.0
 _REFUSED_S: Final = 60.0
-"""After that a ballast is tried again which the file system did not take, for a quota, say."""
+"""Delay before retrying a failed ballast allocation (for example, over quota), in seconds."""
 _NAME: Final = "ballast"
 _BALLAST: Final = 4
-"""One part of the reserve in so many."""
+"""The size of the ballast is the reserve divided by this number."""
 _BALLAST_BYTES_MAX: Final = 32 << 20
-"""As much as a log has in memory at most, which is written when it is opened again."""
+"""Maximum size of the ballast. It equals the most data that a log buffers in memory and writes on
+recovery.
+"""
 
 _log = structlog.get_logger()
 
@@ -44,60 +48,73 @@ class Room:
     free_bytes: int
     reserve_bytes: int
     lacks_inodes: bool = False
-    """It takes few more files, however many bytes are free; then ``free_bytes`` tells what that comes to."""
+    """True if few inodes are left. `free_bytes` is then scaled down to reflect the shortage."""
 
     @property
     def is_low(self) -> bool:
+        """True if the free space is below the reserve."""
         return self.free_bytes < self.reserve_bytes
 
     @property
     def spare_bytes(self) -> int:
-        """Above the reserve; negative below it."""
+        """Free bytes in excess of the reserve. Negative if the disk is below its reserve."""
         return self.free_bytes - self.reserve_bytes
 
 
 def default_reserve(total_bytes: int) -> int:
-    """For a disk of that size: 15 MB of 60 MB, 50 MB of 1 GB, 1 GiB of all that have 20 GiB or more."""
+    """Return the default reserve for a disk of `total_bytes`, in bytes.
+
+    For example, it is 15 MB for a 60 MB disk, 50 MB for 1 GB, and 1 GiB for 20 GiB or more.
+    """
     wanted_bytes = max(_RESERVE_BYTES_MIN, total_bytes // _RESERVED)
     return min(wanted_bytes, total_bytes // _RESERVED_MAX, _RESERVE_BYTES_MAX)
 
 
 def disk_bytes(directory: Path) -> int:
-    """How large the file system is that ``directory`` lies on, or will."""
+    """Return the total size of the file system that contains `directory`, which need not exist yet."""
     while not directory.exists():
         directory = directory.absolute().parent
     return shutil.disk_usage(directory).total
 
 
 class Disks:
-    """Those of a peer's two directories, by what is in them: ``state`` and ``log``; often one."""
+    """The file systems of a peer's ``state`` and ``log`` directories, which are often the same one."""
 
     def __init__(self, state_dir: Path, log_dir: Path, reserve_bytes: int | None) -> None:
-        """``reserve_bytes`` None: `default_reserve`."""
+        """Monitor both directories. If `reserve_bytes` is None, each disk uses `default_reserve`."""
         self._directories = {"state": state_dir, "log": log_dir}
         self._reserve_bytes = reserve_bytes
         self._full_since_s: dict[str, float] = {}
         self._ballast_at_s = 0.0
-        """None is taken before."""
+        """The `time.monotonic` time before which no ballast is allocated."""
 
     def rooms(self) -> Mapping[str, Room]:
-        """How much is left now. :raises OSError: a directory is not there."""
+        """Return the current free space of the ``state`` and ``log`` directories, under those keys.
+
+        Raises:
+            OSError: If a directory does not exist.
+        """
         return {name: self._room(directory) for name, directory in self._directories.items()}
 
     def tightest(self) -> Room:
-        """Where least is left above the reserve. :raises OSError:"""
+        """Return the free space of the disk that has the least space above its reserve.
+
+        Raises:
+            OSError: If a directory does not exist.
+        """
         return min(self.rooms().values(), key=lambda room: room.spare_bytes)
 
     def make_way(self) -> None:
-        """Before the stores are opened: give up each ballast where there may be no other room for it."""
+        """Delete the ballast on each disk that is nearly full. Call this before opening the stores."""
         for room in self.rooms().values():
             if room.free_bytes < _ballast_bytes(room):
                 _cut_ballast(room, 0)
 
     def share_ballast(self, *, needed: bool) -> None:
-        """Where it is ``needed``, give up half of each ballast that is the only room: purges need some.
+        """Release half of the ballast on each full disk if `needed`, because purging tasks requires space.
 
-        Not before the disk was full for a moment: whoever has just filled it would take that, too.
+        The disk must have been full for a second first. Otherwise the process that just filled it would
+        consume the released space too.
         """
         now_s = time.monotonic()
         for name, room in self.rooms().items():
@@ -108,7 +125,10 @@ class Disks:
                 _cut_ballast(room, left_bytes)
 
     def take_ballast(self) -> None:
-        """Set room aside for the next start, once on each disk; half of it while the reserve is not whole."""
+        """Allocate one ballast file per disk, to set space aside for the next startup.
+
+        Only half the size is allocated if a full ballast would cut into the reserve.
+        """
         now_s, devices = time.monotonic(), set()
         if now_s < self._ballast_at_s:
             return
@@ -125,7 +145,7 @@ class Disks:
     def _room(self, directory: Path) -> Room:
         usage, files = shutil.disk_usage(directory), os.statvfs(directory)
         reserve_bytes = default_reserve(usage.total) if self._reserve_bytes is None else self._reserve_bytes
-        # Some file systems do not count them.
+        # File systems that do not count inodes report a total of 0.
         wanted = min(files.f_files // _RESERVED, _INODES_MAX)
         if files.f_favail >= wanted:
             return Room(directory, usage.free, reserve_bytes)

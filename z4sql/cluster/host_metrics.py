@@ -1,4 +1,4 @@
-"""How busy a peer's host is, how full its queues are, and how far members are behind: metrics and status."""
+"""Collects the load, queue lengths and replication lag of the Raft host, for metrics and status."""
 
 from __future__ import annotations
 
@@ -14,27 +14,27 @@ from z4sql.runtime.metrics import Spread
 _SYNC_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5)
 _MADE_S: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 _READINGS_KEPT: Final = 60
-"""Readings, about one a second."""
+"""Number of readings in the sliding window. A reading is taken about once per second."""
 
 
 @dataclass(slots=True, frozen=True)
 class HostReading:
-    """What was seen at one moment; ``shares`` are of the time since the reading before."""
+    """One sample of the Raft host's status. `shares` covers the time since the previous sample."""
 
     shares: Shares
     status: ReplicaStatus
     report: HostReport
     queued_commands_max: int
     sync_s: float
-    """99 of 100 fsyncs of the log in the last minute took no longer; 0 when there were none."""
+    """The 99th percentile of the log's fsync time in the last minute, or 0 if there were no fsyncs."""
 
 
 class HostWatch:
-    """Reads a host again and again. Names of metrics are part of the API."""
+    """Samples a Raft host and exports the results as metrics, whose names are part of the API."""
 
     def __init__(self, host: Host) -> None:
         self.latest: HostReading | None = None
-        """None until the host is a member of something."""
+        """The most recent sample, or None until the host has joined a cluster."""
         self._host = host
         self._busy = Gauge("z4_host_busy_ratio", "part of the wall time that a worker was busy", ["worker"])
         self._stalls = Counter("z4_host_loop_stalls_total", "turns that came late by a heartbeat or more")
@@ -74,7 +74,7 @@ class HostWatch:
         )
 
     async def read(self) -> None:
-        """Look at the host now."""
+        """Take a sample of the host, and update `latest` and the metrics."""
         host = self._host
         shares = host.shares()
         for worker in ("turns", "applying", "flushing"):
@@ -97,7 +97,7 @@ class HostWatch:
         try:
             report = await host.report()
         except NotLeader:
-            # It has just ceased to be a member.
+            # The host has just been removed from the cluster.
             return
         syncs_s = sorted(took_s for some in self._syncs_s for took_s in some)
         sync_s = syncs_s[len(syncs_s) * 99 // 100] if syncs_s else 0.0

@@ -1,4 +1,4 @@
-"""The key-value stores of a cluster, as one peer reaches them: its own copy, or the peers that have one."""
+"""Locates the cluster's key-value stores, either as a local replica or on other peers."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from z4sql.rpc.forwarding import Leadership
 
 _CURRENT_S: Final = 2.0
 _ELECTION_US: Final = 3_000_000
-"""Longer than one takes: until then nobody knows more than this peer."""
+"""Upper bound on the duration of an election. Until it has passed, other peers know of no leader either."""
 
 
 class KeyStores:
-    """One store for each shard of that kind. Every method belongs to the host's loop."""
+    """The `KvShard` of each key-value shard. All methods must be called on the host's event loop."""
 
     def __init__(
         self,
@@ -43,12 +43,12 @@ class KeyStores:
         self._stores: dict[ShardId, KvShard] = {}
 
     def open(self, shard: ShardId) -> None:
-        """This peer is about to have a replica: from then on what ends there is removed."""
+        """Start the store of a shard that is getting a local replica, so that its expired data is removed."""
         if shard not in (TASKS, REGISTRY):
             self.of(shard)
 
     def of(self, shard: ShardId) -> KvShard:
-        """The store as this peer has it, or will have it."""
+        """Return the local `KvShard` for `shard`, creating it if needed. The replica need not exist yet."""
         store = self._stores.get(shard)
         if store is None:
             store = self._stores[shard] = KvShard(self._host, shard, bytes_max=self._bytes_max)
@@ -57,22 +57,29 @@ class KeyStores:
         return store
 
     def identity(self, shard: ShardId) -> int:
-        """A number that no other store has, not even one of that name, or that of a restored cluster."""
+        """Return a 64-bit ID that is unique to this store.
+
+        It differs even from the ID of an earlier store with the same name, or of the same store in a restored
+        cluster.
+        """
         named = f"{self._host.cluster_id} {shard}".encode()
         return int.from_bytes(blake2b(named, digest_size=8).digest())
 
     def has_copy(self, shard: ShardId) -> bool:
+        """Return True if this peer has a replica of `shard`."""
         return self._host.status(shard) is not None
 
     async def stop(self) -> None:
-        """End the watches."""
+        """Stop all stores and close their watches."""
         for store in self._stores.values():
             await store.stop()
 
     async def find(self, name: str) -> ShardId:
-        """The shard of that name; without one that which every cluster has.
+        """Return the ID of the key-value shard `name`. An empty name selects the default store.
 
-        :raises CallError: there is none.
+        Raises:
+            CallError: INVALID_ARGUMENT if the shard does not exist, or UNAVAILABLE if that cannot be
+                confirmed.
         """
         if name in ("", NAMES[KEYS]):
             return KEYS
@@ -89,18 +96,22 @@ class KeyStores:
                 ) from None
             shard = self._registry.shard(name)
         if shard is None:
-            # Not as a key that is missing: who looks for one is to know that it looks in the wrong place.
+            # Do not use NOT_FOUND, which a client would mistake for a missing key.
             raise invalid("shard", f"there is no key-value store called {name!r}: see `z4t shards`")
         return shard
 
     def leader(self, shard: ShardId) -> grpc.aio.Channel | None:
-        """The way to who leads a shard; None where that is not known, or this peer."""
+        """Return the channel to the leader of `shard`, or None if it is unknown or is this peer."""
         leader = self._host.leader(shard)
         ways = [] if leader is None else self._ways([leader.name])
         return ways[0] if ways else None
 
     def others(self, shard: ShardId) -> list[grpc.aio.Channel]:
-        """The way to who leads a shard; where that is not known to peers that may know more, if any."""
+        """Return the channels to the peers that a call for `shard` can be forwarded to.
+
+        This is the leader if it is known. Otherwise it is the other peers with a replica, which may know the
+        leader. The list is empty while an election is probably in progress.
+        """
         leader, status = self._host.leader(shard), self._host.status(shard)
         if leader is not None:
             return self._ways([leader.name])
@@ -109,7 +120,7 @@ class KeyStores:
         silence_us = self._host.silence_us(shard)
         if silence_us is not None and silence_us < _ELECTION_US:
             return []
-        # This peer may be cut off from the leader alone.
+        # This peer may be partitioned from the leader but able to reach the other members.
         return self._ways([member.name for member in status.membership.members])
 
     def _ways(self, names: Iterable[str]) -> list[grpc.aio.Channel]:

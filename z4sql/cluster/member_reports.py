@@ -1,12 +1,14 @@
-"""What members tell their leader of themselves every second, and what follows when their disks fill up.
+"""Sends each member's status to the leader every second, and handles low disk space.
 
-A peer with less room than its reserve is *low*. It says so in its log, keeps no more than it needs, and
-hands leadership to a member that has room. While those with room are no majority, the leader refuses creates;
-what else is written is small, or frees space, and fits into the reserves. A low peer without which there is a
-majority takes no more entries once it is down to a quarter of its reserve, and catches up when it has room.
+A peer is *low* if it has less free space than its reserve. A low peer logs a warning, retains as little data
+as possible, and transfers leadership to a member with enough space. Unless a majority has enough space, the
+leader rejects creates. Other writes are small or free up space, so they fit into the reserves.
 
-The leader tells everybody who is low. For a store that only some peers have, each peer refuses new values
-while most of those are.
+If the other peers form a majority, a low peer stops accepting log entries when only a quarter of its reserve
+is left. It catches up once it has space again.
+
+The leader reports to all members which peers are low. For a key-value store that is replicated to only some
+peers, every peer rejects new values unless a majority of the store's voters has enough space.
 """
 
 from __future__ import annotations
@@ -36,19 +38,19 @@ from z4sql.rpc.methods import Context, Methods
 
 _POLL_S: Final = 1.0
 _POLL_FAST_S: Final = 0.1
-"""While less than two reserves are left."""
+"""Interval between disk checks while the free space is less than twice the reserve, in seconds."""
 _TIMEOUT_S: Final = 1.0
 _VALID_S: Final = 5.0
-"""For how long a report counts, and the leader's answer to it."""
+"""How long a report and the leader's response to it remain valid, in seconds."""
 _SILENT_MS: Final = 3_000
-"""Who was not heard for so long is taken for dead."""
+"""Time without contact after which a follower is considered down, in milliseconds."""
 _HAND_ON_PAUSE_S: Final = 5.0
 _HAND_ON_TIMEOUT_S: Final = 2.0
 _SAID_AGAIN_S: Final = 60.0
 _FLOOR: Final = 4
-"""One part of the reserve in so many is left to what has to be written whatever happens."""
+"""The reserve divided by this number is the space that is kept for unavoidable writes."""
 _SLACK: Final = 16
-"""A disk that was low is well again with so much more than its reserve: one part of that in so many."""
+"""Hysteresis: a low disk recovers once its free space exceeds the reserve by the reserve divided by this."""
 _MAX_DAMAGE_BYTES: Final = 250
 _MB: Final = 1_000_000
 
@@ -120,7 +122,7 @@ class MemberReports:
         methods.unary(Rpc.REPORT_MEMBER, self.report_member)
 
     async def report_member(self, data: bytes, _context: Context) -> bytes:
-        """On the leader; elsewhere it is of no use."""
+        """Handle ReportMember by recording a member's report. Only the leader does so."""
         report = parse(pb.MemberReport, data)
         status = self._host.status()
         if status is None or status.role is not Role.LEADER:
@@ -132,26 +134,29 @@ class MemberReports:
         ).SerializeToString()
 
     def of(self, member: str) -> pb.MemberReport | None:
-        """What ``member`` said a moment ago, to this peer."""
+        """Return the latest report of `member`, or None if this peer has no recent one."""
         said_s, report = self._told.get(member, (0.0, None))
         return report if time.monotonic() - said_s < _VALID_S else None
 
     @property
     def has_room(self) -> bool:
-        """Whether `check_room` would let tasks be created."""
+        """True if there is enough disk space for `check_room` to allow creating tasks."""
         return not self._refusal
 
     def check_room(self, shard: ShardId = TASKS) -> None:
-        """Before a shard is given more to keep; of those that every peer has, the leader knows.
+        """Check that there is enough disk space to add data to `shard`.
 
-        :raises CallError: there is too little room for more.
+        For the built-in shards, which every peer replicates, only the leader can detect a shortage.
+
+        Raises:
+            CallError: RESOURCE_EXHAUSTED if too many of the shard's voters are low on disk space.
         """
         refusal = self._refusal if shard in NAMES else self._refusal_of_store(shard)
         if refusal:
             raise CallError(StatusCode.RESOURCE_EXHAUSTED, refusal, reason="DiskLow")
 
     def _refusal_of_store(self, shard: ShardId) -> str:
-        """Empty while most of the peers that have it and vote there have room."""
+        """Return why writes to `shard` are rejected, or an empty string if most of its voters have space."""
         if not (low := self._low()):
             return ""
         status = self._host.status(shard)
@@ -166,12 +171,12 @@ class MemberReports:
         )
 
     def _low(self) -> list[pb.MemberReport]:
-        """What members said whose disks are low, by name."""
+        """Return the recent reports of the members that are low on disk space, sorted by name."""
         reports = (self.of(name) for name in sorted(self._told))
         return [report for report in reports if report is not None and report.disk_is_low]
 
     async def run(self) -> None:
-        """Look, act and report until it is cancelled."""
+        """Periodically check the disks, react to low space and report to the leader, until cancelled."""
         while True:
             pause_s = _POLL_S
             try:
@@ -183,17 +188,17 @@ class MemberReports:
             except OSError as problem:
                 _log.error("disk_not_seen", error=str(problem))
             except Exception:
-                # Others come and go, and this peer's state with them; nothing may end the reports.
+                # Membership and the local state can change at any time. No error may stop the reports.
                 _log.exception("member_not_reported")
             await asyncio.sleep(pause_s)
 
     @property
     def _is_spared(self) -> bool:
-        """Whether there is a majority without this peer."""
+        """True if the leader recently confirmed that the other peers form a majority with enough space."""
         return time.monotonic() - self._spared_s < _VALID_S
 
     def _look(self) -> Room:
-        # A majority has to write what is purged, before that gives room back.
+        # A purge frees space only after a majority has written it to the log.
         self._disks.share_ballast(needed=not self._is_spared)
         self._disks.take_ballast()
         return self._disks.tightest()
@@ -201,7 +206,7 @@ class MemberReports:
     def _act_on(self, room: Room) -> None:
         slack_bytes = room.reserve_bytes // _SLACK if self._is_low else 0
         has_little = room.spare_bytes < slack_bytes
-        # Some quotas are told by nobody before a write fails.
+        # Some file system quotas can only be detected by a failed write.
         was_low, self._is_low = self._is_low, has_little or self._host.lacks_room
         self._trouble = ""
         if self._is_low and (room.lacks_inodes or not has_little):
@@ -220,7 +225,8 @@ class MemberReports:
             _log.info("disk_has_room", directory=str(room.directory), free_bytes=room.free_bytes)
         self._host.save_space(saving=self._is_low)
         reading = self._host_watch.latest
-        # The state needs the room more than the log: it must go on before the log can be cut.
+        # Give the state priority over the log, because entries must be applied before the log can be
+        # truncated.
         is_stuck = self._is_low and reading is not None and reading.report.stalled
         has_none = room.free_bytes < room.reserve_bytes // _FLOOR
         self._host.hold_log(held=self._is_spared and (is_stuck or has_none))
@@ -251,7 +257,7 @@ class MemberReports:
             return
         self._refusal = ""
         if not status.leader:
-            # Without anybody to say so there may be no majority: this peer takes part again.
+            # Without a leader, the others may not form a majority, so this peer accepts entries again.
             self._spared_s = -math.inf
             return
         try:
@@ -279,26 +285,28 @@ class MemberReports:
         self._told[report.member_id] = (time.monotonic(), report)
 
     def _stores(self) -> Iterator[tuple[ShardId, ReplicaStatus]]:
-        """Those in which this peer votes, and which only some peers have."""
+        """Yield the ID and status of each user-created key-value shard in which this peer is a voter."""
         for created in self._host.created_shards():
             status = self._host.status(created.shard)
             if created.shard not in NAMES and status is not None and status.node in status.membership.voters:
                 yield created.shard, status
 
     def _heirs(self, store: ReplicaStatus) -> set[str]:
-        """Who has room and votes in a store; nobody while these are no majority without this peer."""
+        """Return the other voters of `store` that have disk space, or an empty set if they are no
+        majority.
+        """
         low = {report.member_id for report in self._low()}
         heirs = set(place_of(store.membership).voters) - low - {self._name}
         return heirs if self._is_majority(store, heirs) else set()
 
     async def _leave_stores(self) -> None:
-        """Let others lead the stores that they can keep without this peer."""
+        """Transfer the leadership of each key-value store that has a healthy majority without this peer."""
         for shard, store in self._stores():
             if store.role is Role.LEADER and (heirs := self._heirs(store)):
                 await self._hand_on(store, heirs, shard)
 
     async def _lead(self, status: ReplicaStatus) -> None:
-        """As the leader: refuse creates or not, and leave leadership to somebody with room."""
+        """Decide whether to reject creates, and transfer leadership if this leader is low on disk space."""
         with_room = self._with_room(status)
         low = self._low()
         refusal = ""

@@ -1,6 +1,7 @@
-"""The shards of a cluster, by their ids. Tasks lie in the first one, which creates the others.
+"""The IDs and names of a cluster's shards.
 
-Those that every cluster has are on all peers. Users create more: key-value stores on some of them.
+The first shard stores the tasks and creates the other shards. The built-in shards are replicated to all
+peers. Users can create additional key-value shards, which are replicated to a subset of the peers.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from raftcore.kv.shard import KvShard
 
 TASKS: Final = FIRST_SHARD
 REGISTRY: Final = ShardId(2)
-"""What the cluster keeps of itself."""
+"""The shard that stores the cluster's own metadata, such as the desired placement of replicas."""
 KEYS: Final = ShardId(3)
-"""The key-value store of users."""
+"""The shard of the default key-value store for user data."""
 BUILT_IN: Final = (REGISTRY, KEYS)
-"""Those that every cluster creates once all its members know them."""
+"""The shards that every cluster creates as soon as all of its members support them."""
 NAMES: Final = {TASKS: "tasks", REGISTRY: "registry", KEYS: "keys"}
 
 
@@ -31,18 +32,22 @@ _OTHERS: Final = "shard-"
 
 @dataclass(slots=True, frozen=True)
 class KnownShard:
-    """A shard as one host knows it."""
+    """The name, placement and replication progress of a shard, as seen by this peer."""
 
     name: str
     place: ShardPlace
     applied: int = 0
-    """0 where it has no replica."""
+    """The last log index applied on this peer, or 0 if it has no replica."""
     copies: int = 0
-    """How many hosts are to vote there; 0: as in the first one."""
+    """The desired number of voters, or 0 to use the same voters as the task shard."""
 
 
 def known_shards(host: Host, registry: Registry) -> Iterator[KnownShard]:
-    """The shards that are there. :raises NotLeader: this host is a member of nothing."""
+    """Yield each existing shard, starting with the built-in ones.
+
+    Raises:
+        NotLeader: If this host is not a member of a cluster.
+    """
     created = {one.shard for one in host.created_shards()}
     for shard, name in NAMES.items():
         status = host.status(shard)
@@ -56,7 +61,7 @@ def known_shards(host: Host, registry: Registry) -> Iterator[KnownShard]:
 
 
 def _known(name: str, status: ReplicaStatus | None, place: ShardPlace, copies: int = 0) -> KnownShard:
-    """``place``: by the registry, for who has no replica."""
+    """Describe a shard from its local replica, or from the registry's `place` if there is no replica."""
     if status is None:
         return KnownShard(name, place, copies=copies)
     leader = status.leader_member
@@ -69,12 +74,12 @@ def names_of_shards(registry: Registry) -> dict[ShardId, str]:
 
 
 def file_of(shard: ShardId, name: str) -> str:
-    """What a file of a shard's state is called in a backup."""
+    """Return the name under which the state file `name` of `shard` is stored in a backup."""
     return name if shard == TASKS else f"{_OTHERS}{shard}.{name}"
 
 
 def shard_of(file: str) -> tuple[ShardId, str]:
-    """The reverse of `file_of`."""
+    """Split the name of a backup file into its shard and original name. This is the inverse of `file_of`."""
     if not file.startswith(_OTHERS):
         return TASKS, file
     shard, _, name = file.removeprefix(_OTHERS).partition(".")
@@ -82,5 +87,5 @@ def shard_of(file: str) -> tuple[ShardId, str]:
 
 
 def store_of_keys(directory: Path, shard: ShardId, node: NodeId) -> KvMachine:
-    """The state of a replica of any shard but the first, below ``directory``."""
+    """Create the key-value state machine under `directory` for replica `node` of a non-task shard."""
     return KvShard.machine(directory, shard, node)

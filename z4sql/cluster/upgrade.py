@@ -1,7 +1,7 @@
-"""Raises the cluster's version once every member runs a release that knows a newer one.
+"""Raises the cluster version once every member runs a release that supports a newer one.
 
-A registration is no proof: a member that went back to the last release has left it as it was. So the leader
-asks every member what it runs, and one that does not answer holds the rise up.
+Registrations cannot be trusted for this, because a member that was downgraded leaves its registration
+unchanged. The leader therefore queries every member, and an unreachable member blocks the upgrade.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ from z4sql.versions import NEWEST, RELEASE
 
 _POLL_S: Final = 1.0
 _REPLACED_S: Final = 10.0
-"""A member whose disk was lost is out for a moment, before it is let in again with what it ran before."""
+"""How long to delay the upgrade after a member leaves, in seconds.
+
+A member that lost its disk is removed briefly and then rejoins, possibly with the old release.
+"""
 _ANSWER_TIMEOUT_S: Final = 1.0
 _COMMIT_TIMEOUT_S: Final = 5.0
 
@@ -48,7 +51,7 @@ class Upgrade:
         """The `time.monotonic` time at which a member last left, or may have left."""
 
     async def run(self) -> None:
-        """Go on until cancelled."""
+        """Poll the members and raise the cluster version when possible, until cancelled."""
         while True:
             try:
                 if self._builder.cluster_version() < NEWEST and self._forwarding.leads:
@@ -56,7 +59,7 @@ class Upgrade:
                 else:
                     self.releases, self._members = {}, frozenset()
             except Exception as error:
-                # Members and leaders come and go; nothing may end the attempts.
+                # Members and leaders can change at any time. No error may stop this loop.
                 _log.debug("cluster_version_not_raised", reason=f"{type(error).__name__}: {error}")
             await asyncio.sleep(_POLL_S)
 
@@ -68,7 +71,7 @@ class Upgrade:
         known = min((answer[1] if answer else 0 for answer in answers), default=0)
         former = self._builder.cluster_version()
         if not self._members or self._members - set(names):
-            # Whoever has just come to lead has not seen who left a moment ago.
+            # A new leader cannot know whether a member left just before its election.
             self._left_s = time.monotonic()
         self._members = frozenset(names)
         if known > former and time.monotonic() - self._left_s >= _REPLACED_S:
@@ -77,7 +80,7 @@ class Upgrade:
             _log.info("cluster_version_raised", former=former, version=known)
 
     async def _ask(self, name: str) -> tuple[str, int] | None:
-        """A member's release and the newest cluster version that it knows; None when it does not answer."""
+        """Return a member's release and newest supported cluster version, or None if it does not respond."""
         if name == self._name:
             return RELEASE, NEWEST
         channel = self._leadership.channel_to(name)

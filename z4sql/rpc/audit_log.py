@@ -111,5 +111,5 @@ def _write_event(caller: _Caller, event: AuditEvent, outcome: str = "done") -> N
 
 def _caller(context: Context) -> _Caller:
     user = context.admitted.user_name if isinstance(context, Guarded) else None
-    # grpcio has another form than addresses have elsewhere.
+    # grpcio prefixes the address with its family and percent-encodes it. Log the usual HOST:PORT form.
     return _Caller(user, unquote(context.peer().removeprefix("ipv4:").removeprefix("ipv6:")))

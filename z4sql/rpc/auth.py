@@ -30,7 +30,7 @@ from z4sql.rpc.redaction import redact_response
 
 AUTHORIZATION: Final = "authorization"
 FORWARDED: Final = "z4-forwarded"
-"""Metadata key of a call that a peer passed on to the leader: it is never passed on again."""
+"""Metadata key that marks a call as forwarded to the leader. Such a call is never forwarded again."""
 _BEARER: Final = "bearer "
 _BASIC: Final = "basic "
 _FREE_WRONG_TOKENS: Final = 20
@@ -39,23 +39,26 @@ _WRONG_TOKEN_DELAY_S: Final = 0.5
 _MAX_LOGGED_CONNECTIONS: Final = 20_000
 _THROTTLED_RETRY_MS: Final = 4_000
 NAMESPACE_KEYS: Final = ("queue", "namespace")
-"""Metadata that may name a namespace, for calls of the later generation."""
+"""Metadata keys that can specify a namespace, as later versions of the original Go API do."""
 _RETRY_MS: Final = 50
 _POLL_S: Final = 0.5
-"""How often streams that are open are looked at."""
+"""Interval between checks of the permissions of open streams, in seconds."""
 _ALL: Final = "\0"
-"""Stands for every namespace: none has this name. Behind a prefix: for every key that begins with it."""
+"""Wildcard for all namespaces, which is not a valid name.
+
+After a key prefix, it matches all keys with that prefix.
+"""
 
 Metadata = Iterable[tuple[str, str | bytes]]
 
 METRICS: Final = "/metrics"
-"""A page, and no method; it names every namespace."""
+"""Path of the metrics page. The page covers all namespaces, so it requires read access to all of them."""
 SQL: Final = "/v1/sql"
-"""The SQL process shows of each table what the caller may see."""
+"""Path of the SQL endpoint. The SQL process filters each table by the caller's permissions."""
 OVERVIEW: Final = "/v1/overview"
-"""Tells of the caller's namespaces."""
+"""Path of the overview endpoint, which reports only on the namespaces that the caller may read."""
 EXPLAIN: Final = "/v1/explain"
-"""Is checked as a call that reads the task."""
+"""Path of the explain endpoint, which requires the same permissions as GetTask."""
 HISTORY: Final = "/v1/cluster/history"
 _ENDPOINTS: Final = (
     Declaration(METRICS, Idempotency.READ_ONLY, "read", defaults_to_all=True),
@@ -128,7 +131,7 @@ class _Call(NamedTuple):
 
 
 class Admitted:
-    """A caller at one method: what it sends is looked at before the method sees it."""
+    """An authenticated caller of one RPC, whose requests are authorized before the handler sees them."""
 
     __slots__ = ("_call", "_declaration", "_guard", "_looked", "_named", "_role", "_user")
 
@@ -145,7 +148,7 @@ class Admitted:
         self._user = self._authorize()
         self._looked = False
         self._named: Sequence[str] = ()
-        """What a stream goes on with, when only its first message says it."""
+        """The namespaces from the first message of a stream, which `check_again` authorizes again."""
 
     @property
     def user(self) -> User:
@@ -157,7 +160,7 @@ class Admitted:
 
     @property
     def grant(self) -> Grant:
-        """The namespaces that are the caller's."""
+        """The namespaces that the caller has access to."""
         return self._user.grant if self._user.restricted else EVERYTHING
 
     def check(self, data: bytes) -> None:
@@ -176,13 +179,18 @@ class Admitted:
         self._check(named)
 
     def check_again(self) -> None:
-        """For a call that goes on. :raises CallError: when the caller may not make it any more."""
+        """Repeat the authentication and authorization of a call that is still open.
+
+        Raises:
+            CallError: If the caller is no longer permitted to make the call. If the call was forwarded by a
+                peer and the peer token has changed, the code is UNAVAILABLE.
+        """
         try:
             self._user = self._authorize()
         except CallError:
             if self._user is not PEER:
                 raise
-            # The peers' secret was changed, which says nothing of who called the other peer.
+            # The peer token changed. The original client's credentials may still be valid, so let it retry.
             raise CallError(
                 StatusCode.UNAVAILABLE,
                 "the peers' token was changed: connect again",
@@ -192,7 +200,7 @@ class Admitted:
         self._check(self._named)
 
     def may(self, namespace: str) -> bool:
-        """Whether the method may tell the caller of ``namespace``."""
+        """Return True if the caller has the role that this RPC requires in `namespace`."""
         return self._user.may(self._role, namespace)
 
     def redact(self, request: bytes, response: bytes) -> bytes:
@@ -227,7 +235,8 @@ class Admitted:
 
     def _check(self, named: Sequence[str]) -> None:
         for namespace in named:
-            # An empty name comes from the metadata, which was checked, or is refused by the method.
+            # If the name is empty, the handler either rejects it or uses the one in the metadata, which has
+            # already been checked.
             if namespace and not self.may(namespace):
                 of_keys = bool(self._declaration.keys or self._declaration.key_prefix)
                 logged = None if of_keys or namespace == _ALL else namespace
@@ -247,7 +256,7 @@ class Guard:
 
     @property
     def version(self) -> int:
-        """Another one whenever rights may have changed."""
+        """A number that changes whenever permissions may have changed."""
         return self._book.version
 
     def admit(self, path: str, metadata: Metadata, address: str) -> Admitted | None:
@@ -378,6 +387,7 @@ def _bearer_token(metadata: Metadata) -> str | None:
 
 
 def token_required() -> CallError:
+    """Return the UNAUTHENTICATED error for a missing or unknown token."""
     return CallError(
         StatusCode.UNAUTHENTICATED,
         "authorization: a known token is required: `z4t --token-file FILE`, `token=` of a client, or the "
@@ -388,7 +398,7 @@ def token_required() -> CallError:
 
 
 def _place(name: str, *, of_keys: bool) -> str:
-    """Where somebody lacks a role."""
+    """Describe the namespace, key or key prefix `name` for a PERMISSION_DENIED message."""
     if len(name) > KEY_BYTES_MAX + len(_ALL):
         return f"for a name of {len(name)} characters"
     prefix = name.removesuffix(_ALL)
@@ -407,7 +417,7 @@ class _Stream:
 
 
 class OpenStreams:
-    """Ends open streams whose callers have lost their rights, when the access file was changed."""
+    """Closes open streams whose callers lose their permissions when the access file changes."""
 
     def __init__(self, guard: Guard) -> None:
         self._guard = guard
@@ -417,9 +427,10 @@ class OpenStreams:
 
     @contextmanager
     def watched(self, admitted: Admitted) -> Iterator[None]:
-        """The present task is that of a stream: it is ended here when the caller's rights are.
+        """Interrupt the current task, which serves a stream, if its caller loses permission.
 
-        :raises CallError: as the guard says then.
+        Raises:
+            CallError: The error from `Admitted.check_again`, if the stream was interrupted.
         """
         task = asyncio.current_task()
         assert task is not None

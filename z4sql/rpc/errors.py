@@ -1,16 +1,16 @@
-"""How a call ends when it does not succeed: a code, a text for people, details for programs.
+"""The errors of RPCs. Each has a status code, a message and machine-readable details.
 
-===================  ======================================================================
-INVALID_ARGUMENT     the request is wrong; the field and the remedy are named
-NOT_FOUND            no such task or member
-ALREADY_EXISTS       the request id was used for another content, or another task has the unique key
-UNAVAILABLE          nothing was done (no leader, shutting down): retry
-RESOURCE_EXHAUSTED   a bounded queue is full; nothing was done: retry after the stated pause.
-                     With the reason QUOTA_EXCEEDED, a retry fails until tasks are deleted
-DEADLINE_EXCEEDED    the outcome is unknown: retry with the same request id
-FAILED_PRECONDITION  the cluster is not in a state for it; nothing was done
-INTERNAL             a defect; the log has the details
-===================  ======================================================================
+The status codes have these meanings:
+
+- INVALID_ARGUMENT: The request is invalid. The message names the field and the remedy.
+- NOT_FOUND: The task or member does not exist.
+- ALREADY_EXISTS: The request ID was used for different content, or another task holds the unique key.
+- UNAVAILABLE: Nothing was done, for example because there is no leader or the peer is stopping. Retry.
+- RESOURCE_EXHAUSTED: A bounded queue is full and nothing was done. Retry after the specified delay. If the
+  reason is QUOTA_EXCEEDED, retries fail until tasks are deleted.
+- DEADLINE_EXCEEDED: The outcome is unknown. Retry with the same request ID.
+- FAILED_PRECONDITION: The state of the cluster does not allow the operation. Nothing was done.
+- INTERNAL: The server has a bug. Its log contains the details.
 """
 
 from __future__ import annotations
@@ -46,7 +46,11 @@ REMOVED = "REMOVED"
 SHARD_MISSING = "SHARD_MISSING"
 _RETRY_PAUSE_MS = 50
 _MESSAGE_BYTES_MAX = 1 << 10
-"""Clients take 8 KiB of trailers, which have it three times, encoded; a longer error ends their stream."""
+"""Size above which an error message is truncated, in bytes.
+
+The trailers contain the message three times in encoded form. Clients accept 8 KiB of trailers and reset the
+stream if there are more.
+"""
 _DETAILS_KEY = "grpc-status-details-bin"
 _LOST = frozenset(
     {
@@ -57,13 +61,24 @@ _LOST = frozenset(
         StatusCode.INTERNAL,
     }
 )
-"""How gRPC itself ends a call. What a peer ends carries details."""
+"""Status codes that gRPC itself produces when a connection fails.
+
+Unlike a peer's errors, they have no details.
+"""
 _NEVER_SENT = ("failed to connect to all addresses", "errors resolving")
-"""gRPC's words when there was no connection to send on. In other words, it counts as sent."""
+"""Prefixes of gRPC's messages for a call that had no connection. Any other failed call may have been sent."""
 
 
 class CallError(Exception):
-    """Ends a call with ``code``. ``reason`` is part of the API; ``field`` names what is wrong."""
+    """An error that fails an RPC with a gRPC status.
+
+    Args:
+        code: The gRPC status code.
+        message: The human-readable description. It is truncated to about 1 KiB.
+        reason: A stable identifier that is part of the API. It defaults to the name of `code`.
+        field: The request field that caused the error, if any.
+        retry_ms: The suggested delay before a retry, in milliseconds, or 0 for no suggestion.
+    """
 
     def __init__(
         self, code: StatusCode, message: str, *, reason: str = "", field: str = "", retry_ms: int = 0
@@ -76,12 +91,12 @@ class CallError(Exception):
         self.field = field
         self.retry_ms = retry_ms
         self.is_lost = False
-        """The connection to another peer failed: what that peer did is not known."""
+        """True if the connection to another peer failed, so the outcome of the call is unknown."""
         self._said: Status | None = None
 
     @classmethod
     def as_said(cls, error: grpc.aio.AioRpcError) -> CallError:
-        """A peer's error, with the details that it gave."""
+        """Convert the error of a call to another peer, preserving its status details."""
         said: Status | None = None
         for key, value in error.trailing_metadata() or ():
             if key == _DETAILS_KEY:
@@ -100,10 +115,13 @@ class CallError(Exception):
 
     @classmethod
     def passed_on(cls, error: grpc.aio.AioRpcError) -> CallError:
-        """For a caller of this peer, whose call another one ended: `as_said`."""
+        """Convert the error of a forwarded call into the error to return to the client.
+
+        This is the same as `as_said`, except that UNAUTHENTICATED becomes UNAVAILABLE.
+        """
         if error.code() is not StatusCode.UNAUTHENTICATED:
             return cls.as_said(error)
-        # This peer let the caller in: it is the peer that the other one does not know.
+        # The client has already authenticated here, so the other peer rejected this peer's token.
         return cls(
             StatusCode.UNAVAILABLE,
             "peer_token: the peers do not know each other's: the access file of each needs the same one",
@@ -112,11 +130,11 @@ class CallError(Exception):
         )
 
     def to_status(self) -> rpc_status._Status:
-        """As grpc takes it."""
+        """Return the error as the status object that grpcio uses to abort a call."""
         return rpc_status.to_status(self.as_message())
 
     def as_message(self) -> Status:
-        """With its google.rpc details."""
+        """Return the error as a ``google.rpc.Status`` message, including its details."""
         if self._said is not None:
             return self._said
         details = [_packed(ErrorInfo(reason=self.reason, domain=DOMAIN))]
@@ -131,7 +149,9 @@ class CallError(Exception):
 
 
 def _shortened(message: str) -> str:
-    """Without its middle where it is too long: it begins with the field, and ends with the remedy."""
+    """Cut the middle out of a long message, preserving the field name at the start and the remedy at the
+    end.
+    """
     if len(encoded := message.encode(errors="replace")) <= _MESSAGE_BYTES_MAX:
         return message
     begin, end = encoded[: _MESSAGE_BYTES_MAX // 2], encoded[-_MESSAGE_BYTES_MAX // 2 :]
@@ -145,11 +165,16 @@ def _packed(detail: ErrorInfo | BadRequest | RetryInfo) -> Any:
 
 
 def invalid(field: str, problem: str) -> CallError:
+    """Return an INVALID_ARGUMENT error for `field`, with `problem` as its description."""
     return CallError(StatusCode.INVALID_ARGUMENT, f"{field}: {problem}", reason="INVALID_FIELD", field=field)
 
 
 def old_members(missing: str) -> CallError:
-    """Members of the last release do not know what is asked for: ``there are no keys``, say."""
+    """Return the error for a feature that is unavailable until all members are upgraded.
+
+    Args:
+        missing: The start of the message, such as ``there are no keys``.
+    """
     return CallError(
         StatusCode.FAILED_PRECONDITION,
         f"{missing} until every member runs this release: see `z4t status`",
@@ -158,11 +183,12 @@ def old_members(missing: str) -> CallError:
 
 
 def malformed(problem: str) -> CallError:
-    """What came is no request at all."""
+    """Return the INVALID_ARGUMENT error for data that cannot be parsed as a request."""
     return CallError(StatusCode.INVALID_ARGUMENT, problem, reason=MALFORMED)
 
 
 def reused() -> CallError:
+    """Return the error for a request ID that was already used for a different request."""
     return CallError(
         StatusCode.ALREADY_EXISTS,
         "request_id: was used for another request",
@@ -172,7 +198,7 @@ def reused() -> CallError:
 
 
 def unique_key_held(task_id: str, code: StatusCode = StatusCode.ALREADY_EXISTS) -> CallError:
-    """Nothing was done, for another task has the key."""
+    """Return the error for a write that was rejected because task `task_id` holds the unique key."""
     return CallError(
         code, f"unique_key: the task {task_id} has it", reason="UNIQUE_KEY_HELD", field="unique_key"
     )
@@ -186,6 +212,7 @@ def quota_exceeded(violation: QuotaExceeded, prefix: str = "") -> CallError:
 
 
 def no_namespace(name: str) -> CallError:
+    """Return the NOT_FOUND error for namespace `name`."""
     return CallError(
         StatusCode.NOT_FOUND,
         f"namespace not found: {name!r}; the first task or setting makes it",
@@ -194,6 +221,7 @@ def no_namespace(name: str) -> CallError:
 
 
 def undecided() -> CallError:
+    """Return the DEADLINE_EXCEEDED error for a write whose outcome is unknown."""
     return CallError(
         StatusCode.DEADLINE_EXCEEDED,
         "the outcome is unknown: retry with the same request_id",
@@ -202,7 +230,7 @@ def undecided() -> CallError:
 
 
 def stopped() -> CallError:
-    """What a call hears that the stop of its peer breaks off."""
+    """Return the error for a call that is interrupted by shutdown. Its outcome is unknown."""
     return CallError(
         StatusCode.UNAVAILABLE,
         "this peer stops, and the outcome is unknown: ask another, with the same request_id",
@@ -212,6 +240,7 @@ def stopped() -> CallError:
 
 
 def no_leader() -> CallError:
+    """Return the error for a call that was not executed because there is no leader."""
     return CallError(
         StatusCode.UNAVAILABLE,
         "the cluster has no leader now; nothing was done, retry",
@@ -221,7 +250,7 @@ def no_leader() -> CallError:
 
 
 def from_raft(error: RaftError) -> CallError:
-    """What a caller may know of an error of the replicated log."""
+    """Convert a Raft error into the error that is returned to the client."""
     match error:
         case NotLeader():
             return no_leader()

@@ -1,7 +1,8 @@
-"""Who leads, and how a call that only the leader can carry out gets there.
+"""Tracks the leader and forwards the calls that only the leader can execute.
 
-A peer that does not lead passes a call on once, with the caller's metadata; the leader carries it out. What
-`Forwarding.unary` and `Forwarding.ask` raise tells nothing done from perhaps done.
+A follower forwards a call at most once, together with the caller's namespace metadata. The errors of
+`Forwarding.unary` and `Forwarding.ask` distinguish a call that was not executed from one whose outcome is
+unknown.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ from z4sql.rpc.methods import CLUSTER_ID, CallHeaders, Context, Guarded
 T = TypeVar("T")
 
 TIMEOUT_S: Final = 10.0
-"""For calls whose clients set no deadline."""
+"""Timeout for calls whose client set no deadline, in seconds."""
 _WAIT_S: Final = 5.0
-"""For somebody to lead."""
+"""Maximum time to wait for a leader, in seconds."""
 _POLL_S: Final = 0.25
 _CALL_S_MIN: Final = 0.05
 _OUTDATED_S: Final = 3_600.0
@@ -51,7 +52,11 @@ _CHANNEL: Final = (
 
 @dataclass(slots=True, frozen=True)
 class LeaderAddress:
-    """``service_address`` is empty while the leader's registration is not yet known here."""
+    """The current leader and the address of its service port.
+
+    `service_address` is empty until the leader's registration has been replicated to this peer. `local` is
+    True if this peer is the leader and is ready to execute calls.
+    """
 
     member: Member
     service_address: str
@@ -85,36 +90,40 @@ class Leadership:
 
     @property
     def leads(self) -> bool:
-        """Whether this peer leads, `is_caught_up`, and knows the time: then it carries calls out."""
+        """True if this peer can execute calls: it is the leader, has caught up and knows the cluster time."""
         return self._has_begun and self.is_caught_up
 
     @property
     def is_caught_up(self) -> bool:
-        """Whether this peer was elected and has applied all that earlier leaders committed.
+        """True if this peer is the leader and has applied all entries that earlier leaders committed.
 
-        Only then does it know the newest stamp in the log, behind which its own must not fall.
+        Only then does it know the newest timestamp in the log. Its own timestamps must not be earlier than
+        that one.
         """
         return self._leads_from is not None and self._state.applied_index() >= self._leads_from
 
     def begin(self) -> None:
-        """This peer knows the time (`z4sql.cluster.clock_sync`)."""
+        """Record that this peer knows the cluster time and can accept writes as the leader.
+
+        See `z4sql.cluster.clock_sync`.
+        """
         self._has_begun = True
         self._changed.set()
 
     @property
     def elected(self) -> bool:
-        """Whether this peer was elected, perhaps without having applied everything yet."""
+        """True if this peer is the Raft leader, even if it has not applied all entries yet."""
         return self._leads_from is not None
 
     def current(self) -> LeaderAddress | None:
-        """The leader as this peer knows it."""
+        """Return the leader that is known to this peer, or None if there is none."""
         member = self._host.leader()
         if member is None:
             return None
         return LeaderAddress(member, self._state.service_address_of(member.name), self.leads)
 
     async def wait(self, timeout_s: float) -> LeaderAddress | None:
-        """The leader, once it is known and can be reached; None when ``timeout_s`` is over."""
+        """Wait until a leader is known and can be called, and return it. Return None after `timeout_s`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         while True:
@@ -126,7 +135,7 @@ class Leadership:
                 return None
             self._changed.clear()
             try:
-                # Registrations and applied entries arrive without a change of role: look now and then.
+                # Poll, because registrations and applied entries do not cause a role change.
                 await asyncio.wait_for(self._changed.wait(), min(left_s, 0.05))
             except TimeoutError:
                 continue
@@ -174,6 +183,7 @@ class Leadership:
 
 
 def moved() -> CallError:
+    """Return the retryable error for a stream that is closed because the leader changed."""
     return CallError(
         StatusCode.UNAVAILABLE,
         "leadership moved: connect again",
@@ -183,6 +193,7 @@ def moved() -> CallError:
 
 
 def broken_stream() -> CallError:
+    """Return the retryable error for a forwarded stream whose connection to the leader failed."""
     return CallError(
         StatusCode.UNAVAILABLE,
         "the stream to the leader broke: connect again",
@@ -192,6 +203,7 @@ def broken_stream() -> CallError:
 
 
 def undecided_change() -> CallError:
+    """Return the DEADLINE_EXCEEDED error for a change whose outcome is unknown."""
     return CallError(
         StatusCode.DEADLINE_EXCEEDED,
         "the outcome is unknown: look, or retry with the same request_id",
@@ -200,30 +212,30 @@ def undecided_change() -> CallError:
 
 
 def time_left(context: CallHeaders) -> float:
-    """Seconds until the caller's deadline, or ours when it has none."""
+    """Return the seconds until the caller's deadline, capped at `TIMEOUT_S`, which is also the default."""
     left_s = context.time_remaining()
     return TIMEOUT_S if left_s is None else min(left_s, TIMEOUT_S)
 
 
 def is_forwarded(context: CallHeaders) -> bool:
-    """Whether another peer passed the call on to this one, which it took for the leader."""
+    """Return True if another peer forwarded the call because it considers this peer the leader."""
     return any(key == FORWARDED for key, _ in context.invocation_metadata() or ())
 
 
 def is_plain(value: str | bytes) -> bool:
-    """Whether gRPC's metadata can carry ``value``: printable ASCII."""
+    """Return True if `value` is a printable ASCII string, as gRPC metadata requires."""
     return isinstance(value, str) and value.isascii() and value.isprintable()
 
 
 class LeaderAnswer(NamedTuple):
-    """What the leader answered, and where its clients reach it."""
+    """The leader's encoded response and the address of its service port."""
 
     data: bytes
     address: str
 
 
 class Forwarding:
-    """The one way to the leader, for a call that came to this peer."""
+    """Routes the calls that this peer receives to the leader."""
 
     def __init__(self, host: Host, leadership: Leadership) -> None:
         self._host = host
@@ -231,24 +243,32 @@ class Forwarding:
 
     @property
     def leads(self) -> bool:
-        """See `Leadership.leads`."""
+        """True if this peer is the leader and is ready to execute calls. See `Leadership.leads`."""
         return self._leadership.leads
 
     @property
     def own_address(self) -> str:
-        """Where clients reach this peer, when it leads and that is known."""
+        """This peer's service address if it is the leader and has registered, or else an empty string."""
         leader = self._leadership.current()
         return leader.service_address if leader is not None and leader.local else ""
 
     async def unary(
         self, path: str, data: bytes, context: Context, timeout_s: float | None = TIMEOUT_S
     ) -> LeaderAnswer | None:
-        """Pass a call on; None when this peer leads and must carry it out itself.
+        """Forward a client's unary call to the leader.
 
-        ``timeout_s`` is for callers that set no deadline; None: as long as it takes.
+        Args:
+            path: The path of the RPC.
+            data: The encoded request.
+            context: The context of the client's call.
+            timeout_s: The timeout if the client set no deadline. None means no limit.
 
-        :raises CallError: as the leader said; UNAVAILABLE when there is none, or it was passed on already;
-            that the outcome is unknown when the connection failed while the leader had the call.
+        Returns:
+            The leader's response, or None if this peer is the leader and must execute the call itself.
+
+        Raises:
+            CallError: The leader's error; UNAVAILABLE if there is no leader or the call was already
+                forwarded; or DEADLINE_EXCEEDED if the connection failed after the call was sent.
         """
         if self._leads_for(context):
             return None
@@ -271,12 +291,23 @@ class Forwarding:
         wait_s: float = _WAIT_S,
         on_led: Callable[[], None] = lambda: None,
     ) -> LeaderAnswer | None:
-        """Ask whoever leads within ``wait_s``, once; None when that is this peer.
+        """Send a request to the leader, without retrying.
 
-        ``on_led`` is called when somebody does, before anything is sent. ``user_name`` selects the
-        connection, as in `Leadership.channel`.
+        Args:
+            path: The path of the RPC.
+            data: The encoded request.
+            timeout_s: The total timeout, including the wait for a leader. None means no limit.
+            metadata: Additional request headers.
+            user_name: Selects the connection, as in `Leadership.channel`.
+            wait_s: The maximum time to wait for a leader.
+            on_led: Called once a leader is known, before anything is sent.
 
-        :raises CallError: as the leader said, or ``is_lost``; UNAVAILABLE when there is none.
+        Returns:
+            The leader's response, or None if this peer is the leader.
+
+        Raises:
+            CallError: The leader's error, or UNAVAILABLE if there is no leader. `CallError.is_lost` is set if
+                the connection failed and the outcome is unknown.
         """
         loop = asyncio.get_running_loop()
         begun_s = loop.time()
@@ -309,7 +340,8 @@ class Forwarding:
             metadata=((FORWARDED, "1"), *_metadata(context))
         )
         sending = call_task(_send(context, call))
-        # What is refused here is not passed on: the leader would wait for it, and so would the client.
+        # A message that this peer rejects is not forwarded. Cancel the call, or both the leader and the
+        # client would keep waiting.
         sending.add_done_callback(lambda ended: _refusal(ended) is None or call.cancel())
         watching = asyncio.create_task(self._watch(leader.service_address, call))
         try:
@@ -319,7 +351,7 @@ class Forwarding:
                 raise broken_stream()
         except grpc.aio.AioRpcError as error:
             problem = CallError.passed_on(error)
-            # gRPC's own word for a stream that its other end ended amid a write is INTERNAL.
+            # gRPC reports INTERNAL if the other side closes a stream during a write.
             raise _refusal(sending) or (broken_stream() if problem.is_lost else problem) from None
         except asyncio.CancelledError:
             if (refusal := _refusal(sending)) is not None:
@@ -334,10 +366,13 @@ class Forwarding:
         return True
 
     async def find(self, read: Callable[[], T], context: CallHeaders) -> T:
-        """What ``read`` finds in this peer's state, which may lack what was acknowledged a moment ago.
+        """Return the result of `read`, catching up with the leader and retrying once on NOT_FOUND.
 
-        :raises CallError: as ``read`` does; NOT_FOUND only once this peer has all that the cluster has, and
-            UNAVAILABLE while nobody can say so.
+        `read` uses the local state, which may lack recently acknowledged writes.
+
+        Raises:
+            CallError: The error from `read`, or UNAVAILABLE if this peer cannot confirm that it is up to
+                date. NOT_FOUND is raised only after catching up.
         """
         try:
             return read()
@@ -348,16 +383,29 @@ class Forwarding:
         return read()
 
     async def catch_up(self, context: CallHeaders) -> None:
-        """Wait until this peer has all that was acknowledged before. :raises CallError: nobody can say so."""
+        """Wait until this peer has applied all writes that were acknowledged before this call.
+
+        Raises:
+            CallError: If no leader confirms the read in time.
+        """
         try:
             await self._host.barrier(time_left(context))
         except RaftError as error:
             raise from_raft(error) from None
 
     async def carry_out(self, make: Callable[[], bytes], timeout_s: float) -> bytes:
-        """Replicate the command of ``make`` from here; the machine's result.
+        """Propose a command on this peer, which must be the leader, and wait until it is applied.
 
-        :raises CallError: UNAVAILABLE when nothing was done, DEADLINE_EXCEEDED when that is not known.
+        Args:
+            make: Builds the encoded command.
+            timeout_s: How long to wait for the result, in seconds.
+
+        Returns:
+            The state machine's result.
+
+        Raises:
+            CallError: DEADLINE_EXCEEDED if the outcome is unknown. If the command was rejected, the code is
+                UNAVAILABLE or another one from `from_raft`.
         """
         applied: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
@@ -382,7 +430,11 @@ class Forwarding:
             raise undecided_change() from None
 
     def _leads_for(self, context: Context) -> bool:
-        """Whether this peer leads. :raises CallError: when not, though another one thought so."""
+        """Return True if this peer is the leader and must execute the call.
+
+        Raises:
+            CallError: UNAVAILABLE if the call was forwarded here but this peer is not the leader.
+        """
         if self._leadership.leads:
             return True
         if is_forwarded(context):
@@ -390,7 +442,7 @@ class Forwarding:
         return False
 
     async def _watch(self, address: str, call: grpc.aio.StreamStreamCall) -> None:
-        """End ``call`` when another peer leads."""
+        """Cancel `call` as soon as the leader is no longer the peer at `address`."""
         while True:
             await asyncio.sleep(_POLL_S)
             leader = self._leadership.current()
@@ -402,13 +454,13 @@ class Forwarding:
 
 
 def _refusal(sending: asyncio.Task[None]) -> CallError | None:
-    """Why what the client said is not passed on, if it is not."""
+    """Return the error with which `sending` rejected a client message, or None if there is none."""
     error = sending.exception() if sending.done() and not sending.cancelled() else None
     return error if isinstance(error, CallError) else None
 
 
 async def _send(context: Context, call: grpc.aio.StreamStreamCall) -> None:
-    # What goes wrong with the call shows where it is read.
+    # The task that reads from the call reports its failures.
     with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
         while (data := await context.read()) is not grpc.aio.EOF:
             await call.write(data)
@@ -416,17 +468,24 @@ async def _send(context: Context, call: grpc.aio.StreamStreamCall) -> None:
 
 
 def _metadata(context: Context) -> Metadata:
-    """What goes with a call. Over HTTP come values that gRPC does not carry: who heeds them, refuses them."""
+    """Return the namespace metadata to forward with a call.
+
+    HTTP headers can contain values that gRPC cannot carry. They are dropped here, and the handlers that use
+    them reject them.
+    """
     named = (pair for pair in context.invocation_metadata() or () if pair[0] in NAMESPACE_KEYS)
     return tuple((key, value) for key, value in named if is_plain(value))
 
 
 class Dialer:
-    """Makes channels to other peers: in plain text without ``tls``, whose files may be replaced.
+    """Opens gRPC channels to other peers.
 
-    ``token`` answers the peers' token, empty where there is none.
+    Args:
+        tls: The TLS files, which may be replaced at run time, or None for plaintext.
+        token: Returns the peer token, or an empty string if there is none.
 
-    :raises OSError: a file cannot be read.
+    Raises:
+        OSError: If a TLS file cannot be read.
     """
 
     def __init__(self, tls: TlsFiles | None = None, token: Callable[[], str] = lambda: "") -> None:
@@ -450,7 +509,7 @@ class Dialer:
                 return False
             self._credentials = channel_credentials(self._tls, pinned)
         except OSError:
-            # One may be missing for a moment; the listeners say so if it stays away.
+            # A file can be missing briefly while it is replaced. The listeners log it if it stays missing.
             return False
         self._mark, self._pinned = mark, pinned
         return True

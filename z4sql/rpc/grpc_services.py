@@ -29,7 +29,7 @@ SERVICES = tuple(
 )
 
 _STRANGERS_MESSAGE_BYTES_MAX: Final = 4 << 10
-"""They ask for health, and for the names of methods."""
+"""Request size limit for unauthenticated clients, which only use health checks and reflection."""
 _STANDARD_SERVICES: Final = "/grpc."
 """Path prefix of health checks and reflection. Their requests have the small limit for every caller."""
 
@@ -50,16 +50,16 @@ class Services:
         )
 
     def set_serving(self, serving: bool) -> None:
-        """Serving means that this peer is ready for calls."""
+        """Set whether the gRPC health service reports this peer as ready for calls."""
         self._health.set_serving(serving)
 
     def set_stopping(self) -> None:
-        """Not serving, whatever is said later."""
+        """Make the gRPC health service report NOT_SERVING permanently."""
         self._health.set_stopping()
 
 
 class _Symbols:
-    """The pool of descriptors, in which methods are found, too: `grpcurl describe` asks for them."""
+    """A descriptor pool that also resolves method names, which ``grpcurl describe`` needs."""
 
     def __init__(self) -> None:
         self._pool = descriptor_pool.Default()
@@ -68,7 +68,11 @@ class _Symbols:
         return getattr(self._pool, name)
 
     def FindFileContainingSymbol(self, name: str) -> FileDescriptor:
-        """:raises KeyError:"""
+        """Return the descriptor of the file that defines the symbol or method `name`.
+
+        Raises:
+            KeyError: If `name` is unknown.
+        """
         try:
             return self._pool.FindFileContainingSymbol(name)
         except KeyError:
@@ -76,7 +80,11 @@ class _Symbols:
 
 
 def admission(methods: Methods) -> Callable[[str, Metadata, str], int]:
-    """Lets calls in by path, metadata and address, and answers as `GrpcApp` asks. It raises `CallEnded`."""
+    """Return the callback that `GrpcApp` uses to admit a call before it reads the request.
+
+    The callback takes the path, the metadata and the client address, and returns the maximum request size in
+    bytes. It raises `CallEnded` to reject the call.
+    """
 
     def admit(path: str, metadata: Metadata, address: str) -> int:
         try:
@@ -91,7 +99,7 @@ def admission(methods: Methods) -> Callable[[str, Metadata, str], int]:
 
 
 def direct_calls(methods: Methods) -> dict[bytes, Direct]:
-    """For a `Listener`: the methods that are answered by callback."""
+    """Return the `Listener` handlers of the methods that respond through a callback, by path."""
 
     admit = admission(methods)
 
@@ -133,7 +141,11 @@ class UserConnections:
 
 
 def malformed_answer(*, guarded: bool) -> Headers:
-    """For a `Listener`: what a request hears whose headers are malformed, and so unread, token included."""
+    """Return the response headers that a `Listener` sends if a request's headers are malformed.
+
+    Such headers are not read, so the token is unknown. The status is 401 if authentication is enabled
+    (`guarded`), and 400 otherwise.
+    """
     error = (
         token_required()
         if guarded

@@ -1,4 +1,4 @@
-"""Whether a peer can take calls, and why not: for probes, load balancers and whoever looks."""
+"""Reports whether a peer is ready for calls, and if not, why. Used by probes and load balancers."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from z4sql.rpc.errors import shortened
 
 _TOLD_AT_ONCE: Final = 32
 _CATCH_UP_S: Final = 0.5
-"""For one answer: Kubernetes gives a probe 1 s."""
+"""How long one readiness check waits for the peer to catch up. Kubernetes gives a probe 1 second."""
 _POLL_S: Final = 1.0
 
 _log = structlog.get_logger()
 
 
 class Readiness(StrEnum):
-    """Where a peer stands in its life. Only one that is ready should be sent calls."""
+    """The lifecycle state of a peer. Clients should only be routed to a peer that is READY."""
 
     STARTING = "starting"
     JOINING = "joining"
-    """It is no member yet, or lacks what was acknowledged before it met its leader."""
+    """The peer is not a member yet, or lacks writes that were acknowledged before it found the leader."""
     REPAIRING = "repairing"
     """Its log has lost synced entries, and it does not vote until a leader has sent them again."""
     LEADERLESS = "leaderless"
@@ -44,10 +44,10 @@ class Readiness(StrEnum):
 
 
 class HealthService(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # grpc carries no types
-    """grpc.health.v1, with one status for all ``services``.
+    """Implements ``grpc.health.v1`` with a single status for all `services`.
 
-    The library's own tells all watchers in one turn of the loop, and waits for each to read: there may be
-    thousands, who have shown no token.
+    grpcio's implementation notifies all watchers in one iteration of the event loop and waits for each to
+    read. That is unsafe here, because there can be thousands of unauthenticated watchers.
     """
 
     def __init__(self, services: Collection[str]) -> None:
@@ -62,7 +62,7 @@ class HealthService(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # gr
             self._set(HealthCheckResponse.SERVING if serving else HealthCheckResponse.NOT_SERVING)
 
     def set_stopping(self) -> None:
-        """Not serving, whatever is said later."""
+        """Report NOT_SERVING permanently, ignoring later calls of `set_serving`."""
         self.set_serving(False)
         self._is_stopping = True
 
@@ -79,7 +79,7 @@ class HealthService(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # gr
             if status != told:
                 told = status
                 await context.write(HealthCheckResponse(status=status))
-                continue  # it may have changed meanwhile
+                continue  # The status may have changed during the write.
             change = asyncio.get_running_loop().create_future()
             self._waiting[change] = None
             try:
@@ -126,18 +126,20 @@ class Health:
         host.on_role_change(self._on_role_change)
 
     def opened(self) -> None:
+        """Mark startup as complete, so that readiness now follows the state of the cluster."""
         self._phase = None
 
     def stopping(self) -> None:
+        """Switch to `Readiness.STOPPING` for the rest of the process's life."""
         self._phase = self.state, _ = Readiness.STOPPING, "its calls come to their end"
 
     async def run(self) -> None:
-        """Look at every change, and now and then: until cancelled."""
+        """Update the readiness every second and after each role change, until cancelled."""
         while True:
             try:
                 await self.obstacle()
             except Exception as error:
-                # A snapshot may just now take the place of the registry; nothing may end the looks.
+                # A snapshot may be replacing the registry. No error may stop this loop.
                 _log.debug("state_not_seen", reason=f"{type(error).__name__}: {error}")
             with suppress(TimeoutError):
                 async with asyncio.timeout(_POLL_S):
@@ -145,7 +147,11 @@ class Health:
             self._changed.clear()
 
     async def obstacle(self) -> str:
-        """The state and its reason, ``joining: it waits for ...``; empty when this peer is ready."""
+        """Update `state`, and return why this peer is not ready.
+
+        Returns:
+            A string of the form ``STATE: REASON``, or an empty string if the peer is ready.
+        """
         state, reason = self._phase or await self._look()
         if state is not self.state:
             self.state = state
@@ -153,11 +159,11 @@ class Health:
         return "" if state is Readiness.READY else f"{state}: {reason}"
 
     async def _look(self) -> tuple[Readiness, str]:
-        """How this peer stands in its cluster.
+        """Return this peer's readiness in its cluster, and the reason if it is not ready.
 
-        Once after its start, and after each time without a leader, a peer has to hold everything that was
-        acknowledged until then. Later it may fall behind a little: were that told, a busy leader would empty
-        a load balancer of all its peers at once.
+        After startup and after each period without a leader, the peer must first apply all writes
+        acknowledged so far. Later replication lag is ignored. Otherwise a busy leader would cause a load
+        balancer to remove all followers at the same time.
         """
         status = self._host.status()
         if status is None:
@@ -181,7 +187,7 @@ class Health:
         return Readiness.JOINING, f"{status.applied} entries are applied, and the leader has more"
 
     async def _catch_up(self) -> None:
-        """One read index is asked for, however many probes wait."""
+        """Wait for a read barrier and record its success. Concurrent probes share one barrier."""
         try:
             await self._host.barrier(_CATCH_UP_S)
         except RaftError:

@@ -1,7 +1,8 @@
-"""The API's messages: requests from their bytes, and stored tasks and namespaces as messages.
+"""Decodes API requests, and encodes stored tasks and namespaces as protobuf messages.
 
-Deliveries are encoded straight from the stored records, without objects between: those were most of what a
-delivery cost the leader (Protocol Buffers manual, Encoding; fields in the order of their numbers).
+Deliveries are encoded directly from the stored records, because intermediate objects accounted for most of
+the leader's cost per delivery. Fields are written in the order of their numbers. See the Protocol Buffers
+manual, "Encoding".
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ _MAX_UNCOUNTED_BYTES: Final = 1 << 20
 _MAX_FLAT_BYTES: Final = 8
 """Size up to which a nested message counts as one field."""
 _FIXED_BYTES: Final = {1: 8, 5: 4}
-"""By the type of a field on the wire."""
+"""Size of a fixed-width field in bytes, by protobuf wire type."""
 _SMALL: Final = tuple(bytes((number,)) for number in range(128))
 _LOW_BITS: Final = 21
 _LOW_MASK: Final = (1 << _LOW_BITS) - 1
@@ -54,14 +55,15 @@ _read = JSONDecoder().raw_decode
 
 
 def set_instant(stamp: Timestamp, instant_us: int) -> None:
+    """Set `stamp` to `instant_us`, which is in microseconds since the epoch."""
     stamp.seconds, microseconds = divmod(instant_us, 1_000_000)
     stamp.nanos = microseconds * 1000
 
 
 def instant_us(at: Timestamp) -> int:
-    """Microseconds, UTC. Never early: what is finer than a microsecond is rounded up.
+    """Convert a timestamp to microseconds since the epoch, rounding up so that it is never early.
 
-    Impossible nanoseconds are found where instants are checked.
+    If the nanoseconds are out of range, return `NANOS_WRONG_US`, which timestamp validation later rejects.
     """
     nanos = at.nanos
     if nanos < 0 or nanos > 999_999_999:
@@ -70,7 +72,7 @@ def instant_us(at: Timestamp) -> int:
 
 
 def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
-    """``with_events`` off: without the events of its life, as deliveries are sent."""
+    """Convert a task to its API message. If `with_events` is False, omit its history, as deliveries do."""
     message = pb.Task(
         id=task.id,
         namespace=task.namespace,
@@ -110,6 +112,7 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
 
 
 def namespace_message(name: str, settings: NamespaceSettings, clock: ClockSteps) -> pb.Namespace:
+    """Convert a namespace to its API message. `clock` maps its creation time to wall-clock time."""
     message = pb.Namespace(
         id=name,
         ack_deadline_seconds=settings.ack_deadline_seconds,
@@ -207,7 +210,11 @@ def _find_nested_types(kind: Descriptor) -> dict[int, Descriptor]:
 
 
 def _varint(data: bytes, at: int) -> tuple[int, int]:
-    """A number, and where it ends. :raises IndexError: it has no end."""
+    """Decode the varint at offset `at`, and return its value and the offset after it.
+
+    Raises:
+        IndexError: If the varint is truncated or longer than 10 bytes.
+    """
     value = 0
     for shift in range(0, 70, 7):
         value |= (data[at] & 0x7F) << shift
@@ -218,12 +225,17 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
 
 
 def subscription_of(data: bytes) -> tuple[str, bool]:
-    """Namespace of the first message of GetTaskStream, and whether acknowledgements will come.
+    """Parse the first message of GetTaskStream.
 
-    Either form: only the one without acknowledgements has a field 2. Whoever asks, method or guard, must read
-    the same: what is no message of the one form may be one of the other.
+    The message is a StreamTasksRequest or a PullRequest, and only the former has a field 2. The same bytes
+    can be invalid as one type and valid as the other, so the handler and the authorization check must both
+    use this function.
 
-    :raises CallError: when neither names a namespace.
+    Returns:
+        The namespace, and whether the client will send acks.
+
+    Raises:
+        CallError: If the message does not specify a valid namespace in either form.
     """
     problem: CallError | None = None
     try:
@@ -248,7 +260,7 @@ def subscription_of(data: bytes) -> tuple[str, bool]:
 
 
 def deliveries_bytes(deliveries: Sequence[Delivery]) -> list[bytes]:
-    """Each as a field of a ConsumeResponse."""
+    """Encode each delivery as a field of a ConsumeResponse."""
     parts = []
     for delivery in deliveries:
         task = task_bytes(delivery)
@@ -260,27 +272,28 @@ def deliveries_bytes(deliveries: Sequence[Delivery]) -> list[bytes]:
 
 
 def done_bytes(token: int) -> bytes:
-    """A lease that ended as its consumer said, as a field of a ConsumeResponse."""
+    """Encode the ConsumeResponse field that confirms the settlement of the lease `token`."""
     number = number_bytes(token)
     return b"\x12" + _SMALL[1 + len(number)] + b"\x08" + number
 
 
 def task_bytes(delivery: Delivery) -> bytes:
-    """A Task message without the events of its life."""
+    """Encode the delivered task as a Task message, without its event history."""
     record, place = delivery.record, delivery.place
     header, at = read_header(record), HEADER_BYTES
     if clock := delivery.clock:
         attempt_at_us = header.last_attempt_at_us
         clock.show(header)
         if header.lease_until_us != NONE:
-            # The difference is how long the lease lasts, whenever the clock was set.
+            # Use the current offset, so that `lease_until` minus the attempt time is the lease duration even
+            # if the clock was stepped.
             header.last_attempt_at_us = attempt_at_us + clock.offset_us
     metadata = record[at : (at := at + header.metadata_length)]
     owner = record[at : (at := at + header.lease_owner_length)]
     error = record[at : (at := at + header.last_error_length)]
     request_id = record[at : at + header.request_id_length]
     deliver_at_us = int.from_bytes(place[-SUFFIX_BYTES:-TIME_BYTES], "big") - BIAS
-    # An id has 26 characters, an etag 16.
+    # A task ID is always 26 characters long, and an etag 16.
     parts = [b"\x0a\x1a", delivery.task_id.encode(), b"\x12", _length(len(place) - 1 - SUFFIX_BYTES)]
     parts.append(place[1:-SUFFIX_BYTES])
     if len(metadata) > 2:
@@ -329,11 +342,15 @@ _TEXT_EXTRAS: Final = (
     (Extra.UNIQUE_KEY, b"\xe2\x0d"),
     (Extra.RESULT, b"\x82\x0f"),
 )
-"""Their tags in a Task message."""
+"""The optional string and bytes values of a record, each with its protobuf tag in a Task message."""
 
 
 def number_bytes(number: int) -> bytes:
-    """A number that is large and differs from its neighbours in its lower bits only, such as a token."""
+    """Encode a large number, such as a lease token, as a varint.
+
+    This is faster than `varint` for numbers that differ only in their low bits, because the encoding of the
+    high bits is cached.
+    """
     low = number & _LOW_MASK
     if low == number:
         return varint(number)
@@ -345,7 +362,7 @@ def _metadata(text: str) -> list[bytes]:
     parts: list[bytes] = []
     for name, value in found.items():
         key, content = name.encode(), value.encode()
-        # What is empty may be left out, and need not be.
+        # Protobuf allows an empty key or value to be omitted, but does not require it.
         entry = b"".join((b"\x0a", _length(len(key)), key, b"\x12", _length(len(content)), content))
         parts += (b"\x1a", _length(len(entry)), entry)
     return parts
@@ -357,7 +374,7 @@ def _length(number: int) -> bytes:
 
 @lru_cache(4096)
 def _instant(instant_us: int) -> bytes:
-    """A Timestamp with its length: many tasks share their instants."""
+    """Encode a length-prefixed Timestamp. The result is cached because many tasks share timestamps."""
     seconds, microseconds = divmod(instant_us, 1_000_000)
     message = b""
     if seconds:
@@ -369,7 +386,7 @@ def _instant(instant_us: int) -> bytes:
 
 @lru_cache(4096)
 def varint(number: int) -> bytes:
-    """A varint; negative numbers as the 64 bits that they are. What is asked for often is remembered."""
+    """Encode `number` as a protobuf varint. A negative number is encoded as 64-bit two's complement."""
     number &= (1 << 64) - 1
     digits = bytearray()
     while number > 127:

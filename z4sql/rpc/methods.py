@@ -1,7 +1,8 @@
-"""The API's methods as functions from bytes to bytes: parsing and its errors are ours, not gRPC's.
+"""The table of RPC handlers, which adds authorization, metrics and error handling to each.
 
-A handler that raises `CallError` ends its call with that status; any other exception is a defect and ends
-it with INTERNAL and a number that the log repeats.
+Handlers take and return bytes, so that z4 rather than gRPC parses requests and reports parse errors. A
+handler raises `CallError` to fail the call with that status. An unexpected exception is a bug, and produces
+INTERNAL with an error number that also appears in the log.
 """
 
 from __future__ import annotations
@@ -27,19 +28,19 @@ from z4sql.tasks.reader import TaskReader
 
 
 class CallHeaders(Protocol):
-    """What a call comes with."""
+    """The metadata, deadline and client address of a call."""
 
     def invocation_metadata(self) -> tuple[tuple[str, str | bytes], ...] | None: ...
 
     def time_remaining(self) -> float | None: ...
 
     def peer(self) -> str:
-        """The caller's address."""
+        """Return the client's address."""
         ...
 
 
 class Context(CallHeaders, Protocol):
-    """What is used of grpc.aio's context of a call; the library carries no types."""
+    """The part of the ``grpc.aio`` call context that z4 uses. grpcio has no type annotations."""
 
     async def read(self) -> object: ...
 
@@ -50,11 +51,11 @@ class Context(CallHeaders, Protocol):
 
 UnaryHandler = Callable[[bytes, Context], Awaitable[bytes]]
 StreamHandler = Callable[[Context], Awaitable[None]]
-"""Reads and writes the stream through its context."""
+"""The handler of a streaming RPC, which reads and writes messages through its context."""
 
 Answer = Callable[[bytes | CallError], None]
 DirectHandler = Callable[[bytes, CallHeaders, Answer], None]
-"""Calls the `Answer` once, now or later."""
+"""The handler of a unary RPC that responds by calling its `Answer` exactly once, possibly later."""
 
 EVERYBODY: Final = "everybody"
 MAX_OPEN_CALLS = 10_000
@@ -73,7 +74,7 @@ _defects = count(1)
 
 
 def opening() -> CallError:
-    """What a peer answers that has just started."""
+    """Return the retryable error for a call that arrives while the peer is still opening its state."""
     return CallError(
         StatusCode.UNAVAILABLE,
         "this peer is still opening its state; nothing was done: retry, or ask another",
@@ -83,7 +84,7 @@ def opening() -> CallError:
 
 
 def removed(absence: str) -> CallError:
-    """What a peer answers that was removed from its cluster."""
+    """Return the error for a call to a peer that was removed from its cluster. `absence` explains why."""
     return CallError(
         StatusCode.UNAVAILABLE,
         f"{absence}; nothing was done: ask another peer",
@@ -93,7 +94,7 @@ def removed(absence: str) -> CallError:
 
 
 class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no types
-    """The table of a server's methods by their full path."""
+    """The RPC handlers of a server, by full path."""
 
     def __init__(
         self,
@@ -102,10 +103,14 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         on_took: Callable[[str, float], None] = lambda _path, _seconds: None,
         on_told: Callable[[str, bytes, bytes | CallError, Context], None] = lambda *_: None,
     ) -> None:
-        """``guard`` None: everybody may call everything. ``on_ended``: path and status name of each call.
+        """Create an empty table.
 
-        ``on_took``: path and seconds of each unary call. ``on_told``: path, request, answer or error, and
-        context of each; of a stream without request and answer.
+        Args:
+            guard: Authenticates and authorizes calls. If None, all calls are permitted.
+            on_ended: Called with the path and status name of each finished call.
+            on_took: Called with the path and the duration in seconds of each unary call.
+            on_told: Called with the path, request, response or error, and context of a finished call. For a
+                stream, the request and response are empty.
         """
         self._on_told = on_told
         self._on_took = on_took
@@ -114,9 +119,9 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         self._open = None if guard is None else OpenStreams(guard)
         self._on_ended = on_ended
         self.refusal: Callable[[], CallError | None] = lambda: None
-        """What every call is answered while there is nothing to carry it out on."""
+        """Returns the error for all calls while the peer has no state to serve them from, or else None."""
         self.fault: Callable[[str, CallHeaders], CallError | None] = lambda _path, _headers: None
-        """What a call of a path is answered instead, because somebody wants this peer to be sick."""
+        """Returns the error that fault injection forces on a call, or None to run the call normally."""
         self.cluster_id: Callable[[], str] = lambda: ""
         """Returns the ID of this peer's cluster, or an empty string while it has none."""
         self._streaming: dict[asyncio.Task[object], tuple[str, CallHeaders]] = {}
@@ -124,28 +129,34 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         self._unary: dict[str, UnaryHandler] = {}
         self._streams: dict[str, StreamHandler] = {}
         self.direct: dict[str, DirectHandler] = {}
-        """For calls that are answered by a callback instead of a task."""
+        """The handlers that respond through a callback instead of running in an asyncio task, by path."""
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler | None:
         return self._handlers.get(handler_call_details.method)
 
     @property
     def unary_calls(self) -> Mapping[str, UnaryHandler]:
-        """For those who are not gRPC: the guard lets them in or not, and they are counted, in the same way.
+        """The unary handlers by path, for transports other than gRPC.
 
-        They raise `CallError`, and nothing else but cancelling.
+        They authorize and count calls exactly as they do for gRPC. They raise only `CallError` and
+        `asyncio.CancelledError`.
         """
         return self._unary
 
     @property
     def stream_calls(self) -> Mapping[str, StreamHandler]:
-        """As `unary_calls`, for those of a whole stream."""
+        """The streaming handlers by path, for transports other than gRPC. See `unary_calls`."""
         return self._streams
 
     def admit(self, path: str, metadata: Metadata, address: str) -> str:
-        """Ask the guard before the request is there; the caller's name, `EVERYBODY` where there is no guard.
+        """Authenticate and authorize a call before its request is read.
 
-        Empty at methods that are open to strangers. :raises CallError: who may not call at all.
+        Returns:
+            The user name, `EVERYBODY` if authentication is disabled, or an empty string if the method
+            requires no authentication.
+
+        Raises:
+            CallError: If the caller may not call this method, or the call is for another cluster.
         """
         try:
             self.check_cluster(metadata)
@@ -174,6 +185,8 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                 )
 
     def unary(self, path: str, handler: UnaryHandler) -> None:
+        """Register the handler of the unary RPC `path`."""
+
         async def answered(data: bytes, context: Context) -> bytes:
             begun_s = time.perf_counter()
             try:
@@ -215,7 +228,10 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         self._handlers[path] = grpc.unary_unary_rpc_method_handler(call)
 
     def unary_direct(self, path: str, begin: DirectHandler) -> None:
-        """A method that is answered by callback: on our own server its calls are no tasks."""
+        """Register a unary handler that responds through a callback.
+
+        On z4's own gRPC server, this avoids creating an asyncio task for each call.
+        """
 
         def call(data: bytes, headers: CallHeaders, answer: Answer) -> None:
             begun_s = time.perf_counter()
@@ -255,6 +271,8 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         self.unary(path, wait)
 
     def stream(self, path: str, handler: StreamHandler) -> None:
+        """Register the handler of the streaming RPC `path`."""
+
         async def answered(context: Context) -> None:
             task = asyncio.current_task()
             assert task is not None
@@ -295,7 +313,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         self._handlers[path] = grpc.stream_stream_rpc_method_handler(call)
 
     def end_streams(self) -> None:
-        """Let a new `fault` concern those that are open, too."""
+        """Cancel the open streams that `fault` now rejects."""
         for task, call in self._streaming.items():
             if self.fault(*call) is not None:
                 task.cancel()
@@ -380,7 +398,11 @@ class Guarded:
         self.peer = context.peer
 
     async def read(self) -> object:
-        """:raises CallError: as `Admitted.check`."""
+        """Read and authorize the next message of the stream.
+
+        Raises:
+            CallError: If `Admitted.check` rejects the message.
+        """
         data = await self._context.read()
         if isinstance(data, bytes):
             self.admitted.check(data)
@@ -388,12 +410,16 @@ class Guarded:
 
 
 def may_tell(context: Context, namespace: str) -> bool:
-    """Whether the caller may learn of ``namespace``; everybody may where there is no guard."""
+    """Return True if the caller has access to `namespace`, or if authentication is disabled."""
     return not isinstance(context, Guarded) or context.admitted.may(namespace)
 
 
 def opened(reader: TaskReader | None) -> TaskReader:
-    """:raises CallError: when this peer holds no state yet."""
+    """Return `reader` after checking that it is not None.
+
+    Raises:
+        CallError: UNAVAILABLE if it is None, which means that this peer has no state yet.
+    """
     if reader is None:
         message = "this peer is not a member of a cluster yet, or is restoring its state from another peer"
         raise CallError(StatusCode.UNAVAILABLE, message, retry_ms=500)
@@ -410,13 +436,16 @@ def refuse_pattern(reader: TaskReader, namespace: str) -> None:
 
 
 def as_call_error(problem: Exception, path: str) -> CallError:
-    """How a call ends whose handler raised ``problem``: what nobody expected is a defect."""
+    """Convert an exception from the handler of `path` into the error for the client.
+
+    An unexpected exception is logged and becomes INTERNAL.
+    """
     if isinstance(problem, CallError):
         return problem
     if isinstance(problem, InvalidTask):
         return invalid(problem.field, problem.problem)
     if isinstance(problem, StoreClosed):
-        # On a peer that was far behind, and never on a leader amid a change.
+        # This happens on a peer that had fallen far behind, and never on a leader during a write.
         return CallError(
             StatusCode.UNAVAILABLE,
             "the state of this peer is being replaced by a newer one: retry, or ask another",
@@ -424,7 +453,7 @@ def as_call_error(problem: Exception, path: str) -> CallError:
             retry_ms=_OPENING_RETRY_MS,
         )
     if isinstance(problem, NotAccepted | OutcomeUnknown | ReadFailed | MembershipError | Stalled):
-        # How a host says that it stops, say, or has no state to read just now.
+        # The host raises these when it is stopping or temporarily has no readable state, for example.
         return from_raft(problem)
     number = next(_defects)
     _log.exception("call_failed", method=path, defect=number)

@@ -80,6 +80,7 @@ class OrderedResponses:
         return has_little and window.items < window.size and count * window.streams < window.size
 
     def fill(self, slot: Slot, answer: bytes) -> None:
+        """Store the encoded response `answer` in `slot`, and release its share of the window."""
         slot.answer = answer
         more_bytes = len(answer) - slot.size
         slot.size += more_bytes

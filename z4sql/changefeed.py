@@ -1,8 +1,9 @@
-"""The change feed: a peer's applied entries, or a checkpoint to start from, for the copies that follow it.
+"""The change feed, which streams a peer's applied log entries to subscribers that keep a copy of the state.
 
-The SQL process keeps such a copy (`z4sql.sql.scan.follower`). It connects over a unix socket, says how far it
-has applied, and is sent what follows, or a checkpoint when the log does not reach back that far. A subscriber
-that falls behind is served from the log again, so it costs the peer a bounded buffer at most.
+The SQL process is such a subscriber (`z4sql.sql.scan.follower`). It connects over a Unix socket and reports
+its last applied index. The peer sends the entries after that index, or a checkpoint if the log no longer
+contains them. A subscriber that falls behind is served from the log again, so it costs the peer at most a
+bounded buffer.
 """
 
 from __future__ import annotations
@@ -36,6 +37,8 @@ CONTACT_INTERVAL_S: Final = 0.2
 
 
 class FrameType(IntEnum):
+    """The type of a frame in the change feed protocol."""
+
     HELLO = 1
     TAIL = 2
     CHECKPOINT = 3
@@ -46,19 +49,24 @@ class FrameType(IntEnum):
     ROWS = 8
     CONTACT = 9
     ABSENT = 10
-    """Why there is nothing to follow: the peer is a member of nothing."""
+    """Reports why there is no state to follow, for example because the peer is not a cluster member."""
 
 
 class FeedBroken(Exception):
-    """The other side spoke wrongly; the connection is of no use."""
+    """The other side violated the feed protocol, so the connection must be closed."""
 
 
 @dataclass(slots=True, frozen=True)
 class Hello:
-    """Who the copy is and where it stands: all zeros when it has no state, or none that it trusts.
+    """A subscriber's first message, which identifies it and gives its position in the log.
 
-    ``copy`` names it from its start to its end, ``process`` is its process id, and ``holds`` are the
-    checkpoints that it uses, some perhaps from a process that ended: the peer removes what nobody holds.
+    The position is all zeros if the subscriber has no state or does not trust it.
+
+    Attributes:
+        copy: An ID that identifies the subscriber for its lifetime.
+        process: The subscriber's process ID.
+        holds: The paths of the checkpoints that it uses, which may be inherited from a process that has
+            exited. The peer deletes checkpoints that no subscriber holds.
     """
 
     copy: str
@@ -75,7 +83,11 @@ class Hello:
 
     @classmethod
     def decode(cls, body: bytes) -> Hello:
-        """:raises FeedBroken: when it is no hello of this version."""
+        """Parse the body of a HELLO frame.
+
+        Raises:
+            FeedBroken: If the body is malformed or has another protocol version.
+        """
         said = decode_object(body)
         if said.get("version") != FEED_VERSION:
             raise FeedBroken(f"copy of version {said.get('version')}; this peer speaks {FEED_VERSION}")
@@ -86,13 +98,18 @@ class Hello:
 
 
 def frame(kind: FrameType, *parts: bytes) -> bytes:
-    """One frame whose body is the parts."""
+    """Encode a frame of type `kind` whose body is the concatenation of `parts`."""
     length = sum(map(len, parts))
     return b"".join((HEAD.pack(length, kind), *parts))
 
 
 async def read_frame(reader: asyncio.StreamReader) -> tuple[FrameType, bytes]:
-    """The next frame. :raises FeedBroken: :raises EOFError: when the other side is gone."""
+    """Read the next frame, and return its type and body.
+
+    Raises:
+        FeedBroken: If the frame is too large or has an unknown type.
+        EOFError: If the other side closed the connection.
+    """
     length, number = HEAD.unpack(await reader.readexactly(HEAD.size))
     if length > FRAME_BYTES_MAX:
         raise FeedBroken(f"frame of {length} bytes")
@@ -104,7 +121,11 @@ async def read_frame(reader: asyncio.StreamReader) -> tuple[FrameType, bytes]:
 
 
 def decode_object(body: bytes) -> dict[str, Any]:
-    """A JSON object. :raises FeedBroken:"""
+    """Parse a frame body as a JSON object.
+
+    Raises:
+        FeedBroken: If the body is not a JSON object.
+    """
     try:
         said = json.loads(body)
     except ValueError as error:
@@ -115,7 +136,11 @@ def decode_object(body: bytes) -> dict[str, Any]:
 
 
 def decode_numbers(layout: struct.Struct, body: bytes) -> tuple[int, ...]:
-    """The numbers of a body of fixed length. :raises FeedBroken:"""
+    """Unpack a fixed-length frame body according to `layout`.
+
+    Raises:
+        FeedBroken: If the body has the wrong length.
+    """
     if len(body) != layout.size:
         raise FeedBroken(f"body of {len(body)} bytes; expected {layout.size}")
     return layout.unpack(body)
@@ -135,20 +160,24 @@ _log = structlog.get_logger()
 
 
 class FollowedPeer(Protocol):
-    """What the feed needs of its peer."""
+    """The interface through which the change feed reads from its peer."""
 
     def identity(self) -> tuple[str, int]:
-        """(cluster id, replica id)."""
+        """Return the cluster ID and the replica ID."""
         ...
 
     def absence(self) -> str:
-        """Why the peer is a member of nothing; empty while it is one."""
+        """Return why the peer has no state to follow, or an empty string if it is a working cluster
+        member.
+        """
         ...
 
     def applied(self) -> int: ...
 
     def entries(self, lo: Index, bytes_max: int) -> list[Entry] | None:
-        """Applied entries from ``lo`` on; None when they are compacted away."""
+        """Return up to about `bytes_max` of applied entries from index `lo`, or None if they were
+        compacted.
+        """
         ...
 
     async def checkpoint(self, path: Path) -> Index: ...
@@ -156,16 +185,19 @@ class FollowedPeer(Protocol):
     async def barrier(self, timeout_s: float) -> Index: ...
 
     def silence_ms(self) -> int:
-        """For how long the peer has been out of touch with the cluster."""
+        """Return the time since the peer last had contact with the cluster, in milliseconds."""
         ...
 
     async def rows(self, table: str) -> str:
-        """Rows of a table that lives outside the state, as a JSON array of objects; empty when unknown."""
+        """Return the rows of a table that is not stored in the replicated state, as a JSON array of objects.
+
+        The result is an empty string if the rows are unavailable.
+        """
         ...
 
 
 class ChangeFeed:
-    """Serves copies on a unix socket. ``directory`` takes the checkpoints."""
+    """Serves the change feed of `source` on a Unix socket, and stores its checkpoints in `directory`."""
 
     def __init__(
         self,
@@ -175,7 +207,11 @@ class ChangeFeed:
         *,
         buffer_bytes_max: int = _BUFFER_BYTES_MAX,
     ) -> None:
-        """A subscriber with more than ``buffer_bytes_max`` unsent is read from the log until it is not."""
+        """Create the feed without starting it.
+
+        A subscriber with more than `buffer_bytes_max` of unsent data is served from the log until it catches
+        up.
+        """
         self._source = source
         self._socket_path = socket_path
         self._buffer_bytes_max = buffer_bytes_max
@@ -186,7 +222,7 @@ class ChangeFeed:
         self._broken, self._broken_said_s = "", 0.0
 
     async def start(self, *, anew: bool = False) -> None:
-        """``anew``: no copy goes on with what an earlier one left."""
+        """Start listening. If `anew` is True, first delete the checkpoints that earlier runs left behind."""
         self._checkpoints.start(anew=anew)
         with socket_name(self._socket_path) as name:
             self._server = await asyncio.start_unix_server(self._serve, name)
@@ -201,7 +237,7 @@ class ChangeFeed:
             subscriber.close()
 
     def applied(self, entries: Sequence[Entry]) -> None:
-        """Tell the subscribers of entries that were just applied, in order."""
+        """Send newly applied entries to the subscribers. Entries must be passed in log order."""
         if not self._subscribers or not entries:
             return
         first, last = entries[0].index, entries[-1].index
@@ -211,7 +247,7 @@ class ChangeFeed:
             subscriber.offer(identity, first, last + 1, data)
 
     def replaced(self, _index: Index) -> None:
-        """Send the subscribers away: a snapshot took the place of the state that they follow.
+        """Disconnect the subscribers after a snapshot has replaced the state that they follow.
 
         They reconnect and receive a new checkpoint, because theirs may share files with a damaged state.
         """
@@ -222,14 +258,16 @@ class ChangeFeed:
             subscriber.close()
 
     def renew(self) -> None:
-        """Have every copy begin again from a new checkpoint: the files of its own keep their space."""
+        """Make every subscriber restart from a new checkpoint, to free the disk space that old ones
+        retain.
+        """
         self._checkpoints.outdate()
         self._send_away()
 
     async def _tell_contact(self) -> None:
         while True:
             if self._source.absence():
-                # They come again, and are told why there is nothing to read any more.
+                # The subscribers reconnect and then receive the reason in an ABSENT frame.
                 self._send_away()
             silence_ms = self._source.silence_ms()
             for subscriber in self._subscribers:
@@ -274,14 +312,14 @@ class ChangeFeed:
             writer.close()
 
     def _say_broken(self, reason: str) -> None:
-        """A copy comes again and again: what keeps it away is said once a minute."""
+        """Log a feed error. Subscribers keep reconnecting, so the same error is logged only once a minute."""
         now_s = time.monotonic()
         if reason != self._broken or now_s - self._broken_said_s > _SAID_AGAIN_S:
             self._broken, self._broken_said_s = reason, now_s
             _log.warning("feed_broken", reason=reason)
 
     async def _greet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> _Subscriber:
-        """Agree on where the copy stands."""
+        """Perform the handshake, which resumes at the subscriber's position or sends it a new checkpoint."""
         async with asyncio.timeout(_HELLO_TIMEOUT_S):
             kind, body = await read_frame(reader)
         if kind is not FrameType.HELLO:
@@ -289,7 +327,7 @@ class ChangeFeed:
         hello = Hello.decode(body)
         told = ""
         while absence := self._source.absence():
-            # The copy waits on this connection, instead of connecting again every second.
+            # Keep the subscriber waiting on this connection, so that it does not reconnect every second.
             if reader.at_eof():
                 raise EOFError
             if absence != told:
@@ -316,7 +354,7 @@ class ChangeFeed:
         return _Subscriber(self._source, identity, writer, index + 1, self._buffer_bytes_max)
 
     def _fits(self, hello: Hello) -> bool:
-        """Whether the copy's last entry is one of this peer's log."""
+        """Return True if the subscriber's last applied entry is in this peer's log with the same term."""
         if not 0 < hello.index <= self._source.applied():
             return False
         found = self._source.entries(Index(hello.index), 1)
@@ -344,7 +382,10 @@ _NOBODY: Final = _Owner("", 0)
 
 
 class _Checkpoints:
-    """The checkpoints handed out and not known to be gone. A copy removes its own; a dead one cannot."""
+    """Tracks the checkpoints that were given to subscribers and may still exist.
+
+    A subscriber normally deletes its own checkpoints, but cannot do so after a crash.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -354,7 +395,11 @@ class _Checkpoints:
         self._numbers = count(1)
 
     def start(self, *, anew: bool) -> None:
-        """What copies of an earlier run left stays until the next copy says whether it goes on with it."""
+        """Prepare the directory, and empty it if `anew` is True.
+
+        Otherwise, checkpoints from an earlier run remain until the next subscriber reports which ones it
+        uses.
+        """
         if anew:
             shutil.rmtree(self._directory, ignore_errors=True)
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -365,6 +410,7 @@ class _Checkpoints:
                 path.unlink()
 
     async def make(self, source: FollowedPeer, hello: Hello) -> tuple[Path, int]:
+        """Create a checkpoint for the subscriber that sent `hello`, and return its path and log index."""
         paths = (self._directory / str(number) for number in self._numbers)
         path = next(path for path in paths if not path.exists())
         try:
@@ -382,16 +428,16 @@ class _Checkpoints:
         return path, index
 
     def outdate(self) -> None:
-        """Whoever holds what was handed out so far is to be given another one."""
+        """Mark all existing checkpoints as outdated, so that their holders receive new ones."""
         self._renewals += 1
         self._outdated = {str(path) for path in self._owners}
 
     def are_outdated(self, hello: Hello) -> bool:
-        """Whether a copy has nothing newer than what was outdated."""
+        """Return True if the subscriber holds checkpoints and all of them are outdated."""
         return bool(hello.holds) and self._outdated.issuperset(hello.holds)
 
     async def remove_abandoned(self, hello: Hello) -> None:
-        """Remove what its copy does not use any more: hard links keep all that they name on the disk."""
+        """Delete the checkpoints that are no longer in use, because their hard links retain disk space."""
         held = set(hello.holds)
         for path in self._owners:
             if str(path) in held:
@@ -408,7 +454,10 @@ class _Checkpoints:
 
 
 def _send(writer: asyncio.StreamWriter, data: bytes) -> None:
-    """To a copy that may be gone. There uvloop raises, and whoever applies entries would end with it."""
+    """Write `data` unless the connection is closing.
+
+    uvloop raises an error on a closed connection, which would terminate the task that applies entries.
+    """
     if not writer.is_closing():
         writer.write(data)
 
@@ -426,7 +475,11 @@ def _lives(process: int) -> bool:
 
 
 class _Subscriber:
-    """One copy: live while it keeps up, fed from the log by a task of its own while it does not."""
+    """One connected subscriber.
+
+    It receives entries as they are applied. If it falls behind, a dedicated task sends entries from the log
+    until it has caught up.
+    """
 
     def __init__(
         self,
@@ -448,9 +501,12 @@ class _Subscriber:
             self._fall_back()
 
     def offer(self, identity: tuple[str, int], first: int, after: int, data: bytes) -> None:
-        """Send entries ``[first, after)`` of the replica ``identity``, unless they have to wait."""
+        """Send the frame `data` with the entries ``[first, after)`` of replica `identity`.
+
+        If the subscriber is behind, the frame is dropped and the entries are later read from the log.
+        """
         if identity != self._identity:
-            # The peer's replica was replaced: what it applies now may continue another history.
+            # The peer's replica was replaced, so new entries may belong to a different history.
             self._writer.close()
         elif self._catching_up is not None or self._writer.is_closing():
             return
@@ -461,7 +517,7 @@ class _Subscriber:
             self._next = after
 
     def tell_contact(self, silence_ms: int) -> None:
-        """A copy that does not read need not be told."""
+        """Send the time since the peer's last cluster contact, unless the subscriber's buffer is full."""
         if self._writer.transport.get_write_buffer_size() <= self._buffer_bytes_max:
             _send(self._writer, frame(FrameType.CONTACT, CONTACT.pack(silence_ms)))
 
@@ -475,7 +531,7 @@ class _Subscriber:
 
     async def _catch_up(self) -> None:
         try:
-            # What is unsent goes first, so that buffer and slice never add up.
+            # Drain first, so that a full buffer and a batch from the log are never in memory together.
             await self._writer.drain()
             while self._next <= (applied := self._source.applied()):
                 if self._source.identity() != self._identity:

@@ -1,4 +1,4 @@
-"""Times as people write and read them. All are UTC unless they say otherwise."""
+"""Parses and formats human-readable times and durations. Times are UTC unless they specify an offset."""
 
 from __future__ import annotations
 
@@ -22,7 +22,11 @@ FORMS: Final = '"now", "+3h", "2h ago", "2022-04-16 10:00" (UTC) or "2022-04-16T
 
 
 def parse_duration(text: str) -> timedelta:
-    """``90s``, ``1h30m``, ``500ms``, ``2 d``; a bare number is seconds. :raises ValueError:"""
+    """Parse a duration such as ``90s``, ``1h30m``, ``500ms`` or ``2 d``. A bare number means seconds.
+
+    Raises:
+        ValueError: If `text` is not a duration or is too large.
+    """
     given = text.strip().lower()
     if re.fullmatch(r"\d+(\.\d+)?", given):
         given += "s"
@@ -43,7 +47,14 @@ def parse_duration(text: str) -> timedelta:
 
 
 def parse_instant(text: str, now: datetime) -> datetime:
-    """A time, absolute or relative to ``now``. :raises ValueError: naming the accepted forms."""
+    """Parse an ISO 8601 time or a time relative to `now`, such as ``now``, ``+3h`` or ``2h ago``.
+
+    An absolute time without an offset is interpreted as UTC.
+
+    Raises:
+        ValueError: If `text` is out of range or invalid. In the latter case, the message lists the accepted
+            forms.
+    """
     given = text.strip()
     lowered = given.lower()
     if lowered == "now":
@@ -65,21 +76,21 @@ def parse_instant(text: str, now: datetime) -> datetime:
 
 
 def format_instant(at: datetime) -> str:
-    """RFC 3339 in UTC, with a fraction only when there is one."""
+    """Format `at` as RFC 3339 in UTC, with fractional seconds only if they are not zero."""
     at = at.astimezone(UTC)
     text = at.strftime("%Y-%m-%dT%H:%M:%S").rjust(19, "0")
     return f"{text}.{at.microsecond:06}".rstrip("0") + "Z" if at.microsecond else f"{text}Z"
 
 
 def format_duration(length: timedelta) -> str:
-    """The two greatest units that matter: ``3 h``, ``2 d 4 h``, ``1.25 s``, ``40 ms``."""
+    """Format the absolute value of a duration with at most two units, such as ``2 d 4 h`` or ``40 ms``."""
     seconds = abs(length.total_seconds())
     if seconds < 0.9995:
         return f"{round(seconds * 1000)} ms"
     if seconds < 59.95:
         return f"{seconds:.1f}".removesuffix(".0") + " s"
     for (size, unit), (size_below, unit_below) in pairwise(_STEPS):
-        # Rounded before it is split: 59 min 59 s is 1 h.
+        # Round before splitting into units, so that 59 min 59 s becomes 1 h.
         step = size_below if seconds < 9.95 * size else size
         whole = round(seconds / step) * step
         if whole >= size:
@@ -90,7 +101,7 @@ def format_duration(length: timedelta) -> str:
 
 
 def format_relative(at: datetime, now: datetime) -> str:
-    """``in 3 h``, ``5 min ago``, ``now``."""
+    """Format `at` relative to `now`, such as ``in 3 h``, ``5 min ago`` or ``now``."""
     if abs(at - now) < timedelta(milliseconds=1):
         return "now"
     length = format_duration(at - now)
@@ -98,5 +109,5 @@ def format_relative(at: datetime, now: datetime) -> str:
 
 
 def format_both(at: datetime | None, now: datetime) -> str:
-    """The instant and how far away it is; empty for none."""
+    """Format `at` as a timestamp followed by its distance from `now`. Return an empty string for None."""
     return "" if at is None else f"{format_instant(at)} ({format_relative(at, now)})"

@@ -263,6 +263,7 @@ class Metrics:
         self._calls_took.add((seconds,), method)
 
     def delivering(self, consumers: int, leases: int, credits: int) -> None:
+        """Record the current number of consumers, active leases and unused consumer credits."""
         self._consumers.set(consumers)
         self._leases.set(leases)
         self._credits.set(credits)
@@ -292,6 +293,7 @@ class Metrics:
         self._certificate_ends.set(ends_us / 1e6)
 
     def role(self, status: ReplicaStatus) -> None:
+        """Update the leadership, term and election metrics after a role change."""
         is_leader = status.role is Role.LEADER
         self._is_leader.set(is_leader)
         if status.role is Role.CANDIDATE and status.term != self._last_election:
@@ -307,6 +309,7 @@ class Metrics:
         self._term.set(status.term)
 
     def positions(self, status: ReplicaStatus) -> None:
+        """Record the Raft log indexes and the number of queued commands."""
         self._commit.set(status.commit)
         self._applied.set(status.applied)
         self._waiting.set(status.queued_commands)

@@ -26,11 +26,15 @@ _LOOPBACK: Final = "localhost"
 
 
 class ConfigError(Exception):
-    """A setting is missing or wrong; the message names its variable and the remedy."""
+    """A setting is missing or invalid. The message names its variable and the remedy."""
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """(host, port) of ``host:port`` or ``[v6]:port``. :raises ValueError: when it is neither."""
+    """Split ``HOST:PORT`` or ``[IPV6]:PORT`` into a host and a port number.
+
+    Raises:
+        ValueError: If `address` has neither form.
+    """
     if len(address.split()) > 1:
         raise ValueError(f"{address!r} is not one HOST:PORT: write commas between several")
     host, colon, port = address.rpartition(":")
@@ -44,9 +48,10 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def _own_address(join: Sequence[str], peer_id: str, peer_port: int) -> str:
-    """The address of ``join`` that is this peer's, told by its name or its machine's.
+    """Return this peer's address in `join`, identified by its port and its peer ID, host name or IP address.
 
-    :raises ValueError: none is, or more than one.
+    Raises:
+        ValueError: If no address or more than one address matches.
     """
     machine = gethostname().lower()
     names = {peer_id.lower(), machine, machine.partition(".")[0], "localhost"}
@@ -62,12 +67,12 @@ def _own_address(join: Sequence[str], peer_id: str, peer_port: int) -> str:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches ``host``."""
+    """Return True if `host` is ``localhost`` or a loopback IP address."""
     return host == _LOOPBACK or host.startswith("127.") or host == "::1"
 
 
 def _is_of_this_machine(host: str) -> bool:
-    """Whether ``host`` is an IP address that can be bound here; a name is not looked up."""
+    """Return True if `host` is an IP address that this machine can bind. Host names are not resolved."""
     try:
         family = AF_INET6 if ip_address(host).version == 6 else AF_INET
         with socket(family, SOCK_DGRAM) as probe:
@@ -415,6 +420,7 @@ class Settings:
 
     @property
     def tls(self) -> TlsFiles | None:
+        """The certificate, key and CA files, or None if TLS is disabled."""
         if self.tls_cert_file is None or self.tls_key_file is None or self.tls_ca_file is None:
             return None
         return TlsFiles(self.tls_cert_file, self.tls_key_file, self.tls_ca_file)
@@ -459,9 +465,10 @@ _OF_CLIENTS: Final = ("ENDPOINT", "TOKEN", "TOKEN_FILE")
 
 
 def _is_link(variable: str, environment: Mapping[str, str]) -> bool:
-    """Whether Kubernetes set the variable, to tell of a service whose name begins with z4.
+    """Return True if `variable` is a Kubernetes service link rather than a z4 setting.
 
-    For a service NAME it sets NAME_SERVICE_HOST, NAME_SERVICE_PORT, and NAME_PORT=tcp://ADDRESS:PORT.
+    For a service NAME, Kubernetes sets ``NAME_SERVICE_HOST``, ``NAME_SERVICE_PORT`` and
+    ``NAME_PORT=tcp://ADDRESS:PORT``. These look like settings if the service's name starts with ``z4``.
     """
     if _LINK.fullmatch(environment[variable]):
         return True
@@ -470,13 +477,13 @@ def _is_link(variable: str, environment: Mapping[str, str]) -> bool:
         if service == host or not re.fullmatch(re.escape(service) + f"({_LINKED})", variable):
             continue
         link = _LINK.fullmatch(environment.get(f"{service}_PORT", ""))
-        # Who gives the pod a port of its own overrides the one of the link.
+        # A service port that differs from the link's port was set explicitly for the pod, so it is a setting.
         return variable != f"{service}_SERVICE_PORT" or link is None or link[2] == environment[variable]
     return False
 
 
 def unknown_variables(environment: Mapping[str, str]) -> dict[str, str]:
-    """Variables that look like settings and are none; for each the name that may be meant, or nothing."""
+    """Return the ``Z4_*`` variables that are not settings, each with the closest valid name or ""."""
     known = [PREFIX + name.upper() for name in (*_FIELDS, *_OF_CLIENTS)]
     return {
         variable: next(iter(get_close_matches(variable, known, n=1)), "")
@@ -486,7 +493,11 @@ def unknown_variables(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def check_setting(name: str, given: object) -> None:
-    """:raises ValueError: there is no such setting, or it does not take what is given."""
+    """Validate the value `given` for the setting `name`.
+
+    Raises:
+        ValueError: If the setting is unknown or the value is invalid.
+    """
     if name not in _FIELDS:
         raise ValueError(_unknown(name))
     try:
@@ -507,9 +518,15 @@ def _unknown(name: str) -> str:
 
 
 def load(flags: Mapping[str, object], environment: Mapping[str, str]) -> Settings:
-    """Put the settings together.
+    """Build and validate the settings. Flags override variables, which override the ``--config`` file.
 
-    :raises ConfigError: naming the variable (or file key) at fault.
+    Args:
+        flags: The parsed command-line flags, by setting name.
+        environment: The environment variables.
+
+    Raises:
+        ConfigError: If a setting is missing, invalid or in conflict with another one. The message names its
+            variable or file key.
     """
     values = _given(_FIELDS, flags, environment)
     if "peer_id" not in values:
@@ -541,7 +558,11 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str]) -> Setting
 
 
 def data_directories(flags: Mapping[str, object], environment: Mapping[str, str]) -> tuple[Path, Path]:
-    """Where the state and the log are, whatever else is set, or missing. :raises ConfigError:"""
+    """Return the state directory and the log directory, without validating any other setting.
+
+    Raises:
+        ConfigError: If the configuration file cannot be read or has an unknown key.
+    """
     names = ("db_data_dir", "peer_data_dir")
     given = _given(names, flags, environment)
     state, log = (Path(str(given.get(name, _FIELDS[name].default))) for name in names)
@@ -551,7 +572,11 @@ def data_directories(flags: Mapping[str, object], environment: Mapping[str, str]
 def _given(
     names: Iterable[str], flags: Mapping[str, object], environment: Mapping[str, str]
 ) -> dict[str, object]:
-    """What is said of these settings, as they are read. :raises ConfigError:"""
+    """Return the parsed values of the settings in `names` that are set by a flag, variable or file key.
+
+    Raises:
+        ConfigError: If a value is invalid or the configuration file cannot be read.
+    """
     from_file = _read_file(flags.get("config"))
     own = {name: value for name, value in environment.items() if not _is_link(name, environment)}
     values: dict[str, object] = {}
@@ -574,7 +599,7 @@ def _given(
 
 
 def _settle_addresses(values: dict[str, object]) -> None:
-    """Find this peer's own address in the list that all peers are given."""
+    """Default the advertised address in `values` to this peer's entry in the ``join`` list."""
     join = values.get("join")
     if not isinstance(join, tuple) or not join:
         return

@@ -1,4 +1,4 @@
-"""What a peer's listeners ask of their callers, and what the peer shows to others."""
+"""Loads the users, peer tokens and TLS certificates that a peer uses for authentication."""
 
 from __future__ import annotations
 
@@ -21,9 +21,14 @@ _log = structlog.get_logger()
 
 
 class Security:
-    """Without certificates everything is plain text: None for credentials and contexts.
+    """A peer's access control and TLS configuration.
 
-    :raises AccessFileError: the access file cannot be used. :raises OSError: a certificate cannot be read.
+    Without certificates, connections are unencrypted and the TLS contexts are None. Without an access file,
+    `guard` is None.
+
+    Raises:
+        AccessFileError: If the access file is unreadable or invalid.
+        OSError: If a certificate cannot be read.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -81,14 +86,17 @@ class Security:
         return tls and replace(tls, client_authority=self._settings.tls_client_ca_file)
 
     def read_again(self) -> None:
-        """Take up the access file as it is now. New certificates are shown from the next connection on."""
+        """Reload the access file and check the certificates. New connections use the new certificates."""
         if self._book is not None:
             self._book.read_again()
         if (tls := self._service_files()) is not None:
             tls.check()
 
     def certificate_ends_us(self) -> int:
-        """When what this peer shows ends, since the epoch; 0 when it has none."""
+        """Return the expiry time of this peer's certificate in microseconds since the epoch.
+
+        The result is 0 if TLS is disabled or the certificate cannot be read.
+        """
         tls = self._settings.tls
         if tls is None:
             return 0
@@ -97,7 +105,7 @@ class Security:
         return 0
 
     def certificate_problem(self) -> str:
-        """Why the others refuse what this peer shows; empty while it is valid. See `problem_of`."""
+        """Return why clients would reject this peer's certificate, or an empty string. See `problem_of`."""
         tls = self._settings.tls
         if tls is None:
             return ""
@@ -115,7 +123,7 @@ class Security:
         return None if tls is None else server_context(tls, clients=self._settings.tls_clients, alpn=ALPN)
 
     def sql_flags(self) -> list[str]:
-        """What the SQL process is told."""
+        """Return the command-line flags that pass the access file and TLS settings to the SQL process."""
         settings, flags = self._settings, []
         if settings.access_file is not None:
             flags += ["--access-file", str(settings.access_file)]

@@ -1,7 +1,7 @@
-"""All that a peer's service port answers, as one ASGI application: gRPC, JSON, health, metrics, pages.
+"""The ASGI application of the service port, which serves gRPC, JSON, probes, metrics and the console.
 
-gRPC is told by its content type, all else by its path. A route added to `ServiceApp` is served beside the
-calls, behind the same check of `Host` and `Origin`.
+gRPC requests are recognized by their content type, and all other requests are routed by path. The ``Host``
+and ``Origin`` checks apply to the JSON API and to every route that is added to `ServiceApp`.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ Respond = Callable[[Request], Awaitable[Response]]
 
 
 class ServiceApp:
-    """``grpc`` answers gRPC over HTTP/2; the rest is answered here."""
+    """An ASGI application that passes gRPC requests to `grpc` and serves all other HTTP requests itself."""
 
     def __init__(
         self,
@@ -67,10 +67,21 @@ class ServiceApp:
         hosts: Collection[str],
         origins: Collection[str],
     ) -> None:
-        """``name`` of the peer. ``answers`` to GET, by path, which ask the guard themselves.
-        ``routes`` are served beside them.
+        """Set up the routes of the service port.
 
-        ``hosts``, ``origins``: see `OriginCheck`.
+        Args:
+            grpc: The application that serves gRPC over HTTP/2.
+            methods: The RPC handlers to expose as JSON.
+            health: The readiness that ``/readyz`` reports.
+            guard: Authenticates requests, or None if authentication is disabled.
+            queries: The handler of ``/v1/sql``.
+            bodies: Reads request bodies within a shared memory limit.
+            name: The ID of this peer.
+            cluster_name: The name of the cluster that the console displays.
+            answers: Handlers for GET requests, by path. Each must authorize its own requests.
+            routes: Additional routes to serve.
+            hosts: The host names of this peer. See `OriginCheck`.
+            origins: The other origins that may call this peer. See `OriginCheck`.
         """
         self._grpc = grpc
         self._guard = guard
@@ -104,7 +115,7 @@ class ServiceApp:
         await answering(scope, receive, send)
 
     async def _metrics(self, request: Request) -> Response:
-        """They name every namespace: for those who may read them all."""
+        """Serve the metrics. They cover every namespace, so the caller needs read access to all of them."""
         try:
             admitted = self._guard and self._guard.admit_request(METRICS, request)
             if admitted:
@@ -115,7 +126,10 @@ class ServiceApp:
 
 
 def metrics_app(health: Health, *, hosts: Collection[str] | None, origins: Collection[str]) -> ASGIApp:
-    """What the metrics port answers, to whoever reaches it. ``hosts``, ``origins``: see `OriginCheck`."""
+    """Create the application of the metrics port, which serves metrics and probes without authentication.
+
+    See `OriginCheck` for `hosts` and `origins`.
+    """
     app = Starlette(
         routes=[*_probes(health), Route(METRICS, _metrics_page())], exception_handlers={RaftError: _unable}
     )
@@ -124,7 +138,7 @@ def metrics_app(health: Health, *, hosts: Collection[str] | None, origins: Colle
 
 
 async def _other_method(request: Request, _error: Exception) -> Response:
-    """Several routes may have the path."""
+    """Respond with 405 and list the allowed methods of all routes that match the path."""
     found = (one for one in request.app.routes if one.matches(request.scope)[0] is not Match.NONE)
     allowed = ", ".join(sorted({method for route in found for method in route.methods or ()}))
     problem = f"{shortened(request.url.path)} takes {allowed}, and not {shortened(request.method)}"
@@ -133,12 +147,12 @@ async def _other_method(request: Request, _error: Exception) -> Response:
 
 
 async def _unable(request: Request, error: Exception) -> Response:
-    """The host stops, say, or its state is being replaced."""
+    """Respond to a Raft error, which occurs when the host is stopping or its state is being replaced."""
     return error_response(as_call_error(error, request.url.path))
 
 
 async def _defect(_request: Request, _error: Exception) -> Response:
-    """The listener writes it to the log."""
+    """Respond with 500 to an unexpected exception. The listener logs the exception."""
     return error_response(CallError(StatusCode.INTERNAL, "internal error: see the log of this peer"))
 
 
@@ -157,7 +171,10 @@ def _while_open(methods: Methods, answer: Respond) -> Respond:
 
 
 def _is_grpc(scope: Scope) -> bool:
-    """Over HTTP/1.1 there are no trailers, and only browsers would try."""
+    """Return True if the request is a gRPC call.
+
+    HTTP/1.1 requests never are: they get no trailers, and only a browser would attempt gRPC that way.
+    """
     if scope["type"] != "http" or scope["http_version"].startswith("1") or scope["method"] != "POST":
         return False
     for name, value in scope["headers"]:
@@ -167,7 +184,11 @@ def _is_grpc(scope: Scope) -> bool:
 
 
 def _probes(health: Health) -> list[Route]:
-    """``/livez``: the loop turns. ``/readyz``: this peer can take calls, or why it cannot."""
+    """Return the routes for the liveness and readiness probes.
+
+    ``/livez`` succeeds if the event loop is running. ``/readyz`` succeeds if this peer can accept calls, and
+    otherwise reports why not.
+    """
 
     async def live(_request: Request) -> Response:
         return PlainTextResponse("ok\n", headers=_PAGE_HEADERS)
@@ -181,7 +202,11 @@ def _probes(health: Health) -> list[Route]:
 
 
 def _metrics_page() -> Respond:
-    """In a thread, as there may be thousands of lines; one by one, as each thread holds up the loop."""
+    """Create the handler that renders the Prometheus metrics.
+
+    The page can have thousands of lines, so it is rendered in a thread. Only one is rendered at a time,
+    because each busy thread slows down the event loop.
+    """
     encoding = asyncio.Lock()
 
     async def answer(request: Request) -> Response:

@@ -1,4 +1,4 @@
-"""Reads bodies of HTTP requests within one limit of memory for all; beyond it the slowest is refused."""
+"""Reads HTTP request bodies within a shared memory limit, rejecting the slowest upload when it is full."""
 
 from __future__ import annotations
 
@@ -14,23 +14,25 @@ from z4sql.rpc.request_memory import Holder, RequestMemory
 
 HELD_BYTES_MAX: Final = 64 << 20
 _PATIENCE_S: Final = 60.0
-"""For a body to arrive."""
+"""Timeout for receiving a request body, in seconds."""
 _PROGRESS_BYTES: Final = 64 << 10
 _LENGTH_DIGITS: Final = 20
-"""Of an announced length that are read: it may have thousands."""
+"""Number of digits of ``Content-Length`` that are parsed. A malicious header could have thousands."""
 
 
 class Bodies:
-    """The request bodies of one listener."""
+    """Reads the request bodies of one listener, which together may use `held_bytes_max` of memory."""
 
     def __init__(self, held_bytes_max: int = HELD_BYTES_MAX) -> None:
         self._memory = RequestMemory(held_bytes_max)
 
     @asynccontextmanager
     async def read(self, request: Request, bytes_max: int) -> AsyncIterator[bytes]:
-        """The whole body, which counts as held until the context ends.
+        """Read the whole body of `request`. It counts against the memory limit until the context exits.
 
-        :raises CallError: it is too large or too slow, others need the room, or the client left.
+        Raises:
+            CallError: If the body exceeds `bytes_max`, arrives too slowly or is evicted to free memory, or if
+                the client disconnects.
         """
         announced = request.headers.get("content-length", "")
         if announced.isdecimal() and int(announced[:_LENGTH_DIGITS]) > bytes_max:
@@ -61,6 +63,7 @@ async def _arrived(request: Request, holder: Holder, bytes_max: int) -> bytes:
 
 
 def too_large(bytes_max: int) -> CallError:
+    """Return the error for a request body that exceeds `bytes_max`."""
     return CallError(
         StatusCode.RESOURCE_EXHAUSTED,
         f"the request has more than {bytes_max} bytes: split it",
@@ -69,4 +72,5 @@ def too_large(bytes_max: int) -> CallError:
 
 
 def client_left() -> CallError:
+    """Return the CANCELLED error for a request whose client has disconnected."""
     return CallError(StatusCode.CANCELLED, "the client went away")

@@ -1,7 +1,7 @@
-"""``GET /v1/cluster/history``: what this peer saw of the others in the last day, in its memory.
+"""Serves ``GET /v1/cluster/history``, this peer's in-memory record of the cluster over the last day.
 
-A point a minute for each peer, how the peers stand now, and what happened: who came to lead, who fell silent
-and came back, each by this peer's clock.
+The response contains one data point per minute for each peer, the current status of each peer, and events
+such as leader changes and peers becoming unreachable or recovering. All times come from this peer's clock.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from z4sql.web.gateway import CONTENT_TYPE, error_response
 
 _POLL_S: Final = 5.0
 _ANSWER_S: Final = 3.0
-"""A peer that does not answer by then is silent."""
+"""Timeout after which a polled peer is considered unreachable, in seconds."""
 _POINT: Final = timedelta(minutes=1)
 _POINTS: Final = 24 * 60
 _EVENTS: Final = 200
@@ -46,15 +46,21 @@ _log = structlog.get_logger()
 
 @dataclass(slots=True)
 class _Peer:
-    """``info`` None: it did not answer when it was last asked. ``since``: when it began or ceased to."""
+    """The last known status of one peer.
+
+    `info` is None if the peer did not respond to the latest poll. `since` is the time at which it last became
+    reachable or unreachable.
+    """
 
     info: pb.ClusterInfo | None
     since: datetime
     has_answered: bool = False
-    """Ever, while this peer ran."""
+    """True if the peer has responded at least once since this process started."""
     version: str = ""
     lag_entries: int | None = None
-    """This and the rest is what the leader knows of it: how far its log is behind, and what it reported."""
+    """The number of log entries that the peer is behind. This, `version` and `report` come from the
+    leader.
+    """
     report: pb.MemberReport | None = None
 
 
@@ -79,18 +85,18 @@ class ClusterHistory:
         """The encoded responses by (brief, restricted), cached until the next poll."""
 
     async def run(self) -> None:
-        """Go on until cancelled."""
+        """Poll the members periodically until cancelled."""
         while True:
             try:
                 await self._look(datetime.now(UTC))
             except Exception as error:
-                # A snapshot may just now take the place of the state; nothing may end the looks.
+                # A snapshot may be replacing the state. No error may stop this loop.
                 _log.debug("members_not_seen", reason=f"{type(error).__name__}: {error}")
             self._answers.clear()
             await asyncio.sleep(_POLL_S)
 
     def troubles(self) -> Sequence[Trouble]:
-        """Shards and peers that need attention."""
+        """Return the alerts for leaderless shards and unhealthy peers."""
         status = self._host.status()
         if status is None:
             return ()

@@ -1,6 +1,7 @@
-"""The console, a page for browsers at ``/``; and ``GET /v1/session``, which tells who asks, and what peer.
+"""Serves the web console at ``/``, and ``GET /v1/session``, which identifies the user and the peer.
 
-The page is public and empty; all that it shows it asks for as any client does, with the reader's token.
+The console's files are public and contain no data. The page fetches its data through the normal API with the
+user's token.
 """
 
 from __future__ import annotations
@@ -37,12 +38,18 @@ _HEADERS: Final = {
 }
 _INDEX: Final = "index.html"
 _LATER: Final = ("codemirror.js", "editor.js")
-"""Large, and only for one view."""
+"""Modules that are not preloaded, because they are large and only one view needs them."""
 _YEAR_S: Final = 365 * 86_400
 
 
 class Console:
-    """``peer`` serves it, of the cluster that people call ``cluster``."""
+    """Serves the console's static files and its session endpoint.
+
+    Args:
+        peer: The ID of this peer.
+        cluster: The display name of the cluster.
+        guard: Authenticates users, or None if authentication is disabled.
+    """
 
     def __init__(self, peer: str, cluster: str, guard: Guard | None) -> None:
         self._peer = peer
@@ -64,7 +71,7 @@ class Console:
         )
 
     def _index(self) -> bytes:
-        """The page, whose files are asked for at once, and only once by each browser."""
+        """Return the index page, with module preload links and versioned URLs that browsers can cache."""
         modules = [name for name in self._files if name.endswith(".js") and name not in _LATER]
         links = "".join(f'<link rel="modulepreload" href="console/{name}">\n' for name in modules)
         page = self._files[_INDEX].decode().replace("<script", f"{links}<script", 1)
@@ -75,14 +82,17 @@ class Console:
         content = self._files.get(name)
         if content is None:
             return PlainTextResponse("there is no such file\n", 404)
-        # A page of another release may be open still.
+        # A page from another release may still be open. Do not let it cache these files under its URLs.
         stays = request.path_params.get("release") == self._release
         kept = f"public, max-age={_YEAR_S}, immutable" if stays else "no-cache"
         headers = _HEADERS | {"cache-control": kept}
         return Response(content, headers=headers, media_type=_TYPES[name.rpartition(".")[2]])
 
     async def _session(self, request: Request) -> Response:
-        """Without an access file there are no users, and everybody may do everything."""
+        """Authenticate the caller and return its roles and namespaces, and this peer's name and version.
+
+        Without an access file, there are no users and the caller has every role.
+        """
         told: dict[str, object] = {"peer": self._peer, "cluster": self._cluster, "version": RELEASE}
         try:
             if self._guard is None:

@@ -1,8 +1,8 @@
-"""Which web pages may use a peer: those that it served itself, and those that a setting names.
+"""Restricts browser access to pages served by this peer and to the origins in ``Z4_HTTP_ORIGINS``.
 
-A browser sends what any page asks to any address that it reaches, also to a developer's own peer on loopback.
-Three things give a foreign page away: ``Origin``, ``Sec-Fetch-Site`` (W3C, Fetch Metadata Request Headers),
-and a ``Host`` that is none of this peer's names (DNS rebinding).
+Any web page can make a browser send requests to any reachable address, including a developer's peer on
+loopback. Such requests are detected by the ``Origin`` header, the ``Sec-Fetch-Site`` header (W3C, Fetch
+Metadata Request Headers), or a ``Host`` that is not a name of this peer (DNS rebinding).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ SETTING: Final = "Z4_HTTP_ORIGINS"
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([^\[\]:/@\s]+))(?::\d*)?", re.IGNORECASE)
 _PORTS: Final = {"http": ":80", "https": ":443"}
 _HARMLESS: Final = ("GET", "HEAD")
-"""They change nothing here, and a foreign page cannot read the answer."""
+"""Methods that are safe across sites: they change nothing, and the other site cannot read the response."""
 _HEADERS: Final = (
     *("authorization", "connect-protocol-version", "connect-timeout-ms", "queue", "namespace"),
     *("if-match", "if-none-match", "last-event-id", "content-encoding"),
@@ -35,13 +35,17 @@ _HEADERS: Final = (
 
 
 class OriginCheck:
-    """Stands before an application that browsers can reach."""
+    """ASGI middleware that rejects cross-origin requests and DNS rebinding attempts."""
 
     def __init__(self, app: ASGIApp, origins: Collection[str], hosts: Collection[str] | None) -> None:
-        """``origins``: of foreign pages that are let in, such as ``https://tools.example``.
+        """Wrap an application.
 
-        ``hosts``: names of this peer, beside localhost and any IP address; None where calls take credentials:
-        a page under another name has none.
+        Args:
+            app: The application to protect.
+            origins: The other origins that are allowed, such as ``https://tools.example``.
+            hosts: The host names of this peer, in addition to localhost and any IP address. Pass None to skip
+                the ``Host`` check if calls require credentials, which a page under another name does not
+                have.
         """
         self._origins = frozenset(origins)
         self._hosts: frozenset[str] | None = None
@@ -105,14 +109,14 @@ class OriginCheck:
 
 
 def _is_same(origin: str, host: str) -> bool:
-    """Whether a page of ``origin`` was served at ``host``. A proxy may have taken off the TLS."""
+    """Return True if `origin` refers to `host`. The scheme may differ, because a proxy can terminate TLS."""
     scheme, _, place = origin.lower().partition("://")
     port = _PORTS.get(scheme, "")
     return bool(host) and place.removesuffix(port) == host.removesuffix(port)
 
 
 def _refused(status: HTTPStatus, header: str, problem: str) -> Response:
-    """What is refused is the caller's page, or its name for this peer: no token would help."""
+    """Return the error response for a rejected origin or host. It is not 401, because no token would help."""
     code = StatusCode.INVALID_ARGUMENT if status == HTTPStatus.BAD_REQUEST else StatusCode.PERMISSION_DENIED
     return error_response(
         CallError(code, f"{header}: {problem}", reason="FOREIGN_PAGE", field=header), status

@@ -1,4 +1,4 @@
-"""``GET /v1/explain``: why a task was, or was not, delivered, as `z4t task explain` says it."""
+"""Serves ``GET /v1/explain``, which explains a task's delivery status like ``z4t task explain``."""
 
 from __future__ import annotations
 
@@ -34,7 +34,11 @@ class Explanations:
         self._guard = guard
 
     async def respond(self, request: Request) -> Response:
-        """Of task ``task_id`` of ``namespace``: ``lines``, and the ``error`` that one of them ends with."""
+        """Explain the task that the query parameters ``namespace`` and ``task_id`` identify.
+
+        The JSON response contains the explanation in ``lines``. ``error`` holds the task's last error, with
+        which one of the lines ends.
+        """
         namespace, task_id = (request.query_params.get(name, "") for name in ("namespace", "task_id"))
         asked = pb.GetTaskRequest(namespace=namespace, task_id=task_id)
         try:
@@ -57,7 +61,7 @@ class Explanations:
         return JSONResponse(told, headers={"cache-control": "no-store"})
 
     async def _consumers(self, namespace: str) -> list[ConnectedConsumer] | None:
-        """None when there is nobody who would know."""
+        """Return the consumers connected to `namespace`, or None if no leader is available to report them."""
         rows = await self._live.rows("consumers")
         if not rows:
             return None

@@ -1,7 +1,8 @@
-"""Unary calls as JSON: ``POST /z4.Collection/CreateTask`` with the request as the body.
+"""Serves unary RPCs as JSON, for example ``POST /z4.Collection/CreateTask`` with the request as its body.
 
-The form is that of the Connect protocol (connectrpc.com/docs/protocol, "Unary-Request"), so that its clients
-work; errors have ``reason`` and ``field`` beside what it asks for. Guard, roles and counts are those of gRPC.
+The format follows the Connect protocol (connectrpc.com/docs/protocol, "Unary-Request"), so Connect clients
+work. Errors have the additional members ``reason`` and ``field``. Authentication, roles and metrics are the
+same as for gRPC.
 """
 
 from __future__ import annotations
@@ -50,11 +51,11 @@ T = TypeVar("T")
 CONTENT_TYPE: Final = "application/json"
 _ON_THE_LOOP_BYTES_MAX: Final = 32 << 10
 _SHORT_BYTES_MAX: Final = 256 << 10
-"""What is converted within a tenth of a second, and does not wait for what takes several."""
+"""Largest message that converts within about 0.1 s. Larger ones take seconds and use a separate queue."""
 _CALLERS_MAX: Final = 1_024
-"""Of whom it is remembered what their conversions took."""
+"""Number of callers whose recent conversion time is tracked for fair scheduling."""
 _LATE_S: Final = 0.25
-"""What a handler has to say at its deadline says more than that it was late."""
+"""Grace period after a deadline, so that a handler can return its own, more specific error."""
 _GZIP: Final = 16 + zlib.MAX_WBITS
 _TIMEOUT_DIGITS: Final = 10
 _CLIENT_CLOSED: Final = 499
@@ -73,11 +74,11 @@ _HTTP_STATUS: Final[Mapping[StatusCode, int]] = {
     StatusCode.UNAVAILABLE: HTTPStatus.SERVICE_UNAVAILABLE,
     StatusCode.UNAUTHENTICATED: HTTPStatus.UNAUTHORIZED,
 }
-"""Connect protocol, "Error Codes"; what is not here is 500."""
+"""The HTTP status for each gRPC code (Connect protocol, "Error Codes"). Other codes map to 500."""
 
 
 class _Line:
-    """One conversion at a time; next is that of the caller whose others took the least time lately."""
+    """A fair lock for JSON conversions. The caller that recently used the least time acquires it next."""
 
     def __init__(self) -> None:
         self._share_of = lru_cache(_CALLERS_MAX)(lambda _caller: Share())
@@ -86,6 +87,7 @@ class _Line:
 
     @asynccontextmanager
     async def turn(self, caller: str) -> AsyncIterator[None]:
+        """Hold the lock for one conversion, and charge the time to `caller`."""
         share = self._share_of(caller)
         if self._is_taken:
             await self._called(share)
@@ -119,15 +121,21 @@ class _Line:
 
 
 class JsonCalls:
-    """Answers requests to ``/SERVICE/METHOD``."""
+    """An ASGI application that serves unary RPCs as JSON at ``/SERVICE/METHOD``."""
 
     def __init__(self, methods: Methods, file: FileDescriptor, bodies: Bodies, *, bytes_max: int) -> None:
-        """``file`` describes the methods. ``bytes_max``: of a request, unpacked."""
+        """Expose the handlers in `methods` for the services that `file` describes.
+
+        `bytes_max` is the maximum size of a request body, which also applies after decompression.
+        """
         self._methods = methods
         self._bytes_max = bytes_max
         self._bodies = bodies
         self._short, self._long = _Line(), _Line()
-        """Converting takes up to twenty times the memory of the text: one of each is under way."""
+        """Queues for small and large conversions.
+
+        Each runs one at a time, as it can need 20 times the JSON's size.
+        """
         self._described: dict[str, MethodDescriptor] = {
             f"/{service.full_name}/{method.name}": method
             for service in file.services_by_name.values()
@@ -143,7 +151,7 @@ class JsonCalls:
         path = request.scope["path"]
         method = self._described.get(path)
         if method is None:
-            # Strangers may ask for paths: their names alone are compared in a fraction of the time.
+            # Unauthenticated clients can trigger this search. Comparing only method names is much cheaper.
             near = nearest(path.rpartition("/")[2], self._path_of)
             hint = f"; did you mean {self._path_of[near]}?" if near else ""
             problem = f"there is no {shortened(path)}{hint}"
@@ -171,7 +179,7 @@ class JsonCalls:
             metadata = tuple(request.headers.items())
             caller = address_text(request.scope.get("client"))
             context = LocalCall(metadata, timeout_of(request.headers), caller)
-            # Before anything is read: who may not call may not make this peer work either.
+            # Authorize before reading the body, so that an unauthorized client cannot make this peer do work.
             user = self._methods.admit(path, metadata, caller)
             by = f"{user} {caller.rpartition(':')[0]}"
             data = await self._request(request, GetMessageClass(method.input_type)(), by)
@@ -183,9 +191,10 @@ class JsonCalls:
         return Response(text, media_type=CONTENT_TYPE)
 
     async def _request(self, request: Request, message: Message, by: str) -> bytes:
-        """What came, as protobuf's own encoding. ``message`` is of the method's type.
+        """Read the JSON body into `message`, and return it in protobuf's binary encoding.
 
-        :raises CallError: also when it is too large, too slow, or packed in an unknown way.
+        Raises:
+            CallError: If the body is invalid, too large or too slow, or has an unsupported content encoding.
         """
         packing = request.headers.get("content-encoding", "identity").lower()
         if packing not in ("identity", "gzip"):
@@ -203,10 +212,16 @@ class JsonCalls:
     async def _converted(
         self, request: Request, by: str, size: int, convert: Callable[[Callable[[], None]], bytes]
     ) -> bytes:
-        """In a thread where it is large: a batch takes a second, and the loop has heartbeats to send.
+        """Run a conversion between JSON and protobuf, in a thread if the message is large.
 
-        ``by``: whose turn it takes. ``convert`` is given what it has to call before each value, which ends it
-        when the client left.
+        A large batch can take a second, during which the event loop must keep sending heartbeats.
+
+        Args:
+            request: The HTTP request, which is watched for a disconnect.
+            by: The caller that the conversion time is charged to.
+            size: The size of the input, in bytes.
+            convert: Performs the conversion. Before each value it must call its argument, which raises an
+                error if the client has disconnected.
         """
         if size <= _ON_THE_LOOP_BYTES_MAX:
             return convert(lambda: None)
@@ -214,7 +229,7 @@ class JsonCalls:
         return await while_connected(request, _converted_apart(line, by, convert))
 
     async def _call(self, request: Request, path: str, data: bytes, context: LocalCall) -> bytes:
-        """Ended when its time is over, or its client is gone."""
+        """Run the handler of `path`, and cancel it if the deadline passes or the client disconnects."""
         left_s = context.time_remaining()
         calling = self._methods.unary_calls[path](data, context)
         try:
@@ -241,12 +256,16 @@ async def _converted_apart(line: _Line, by: str, convert: Callable[[Callable[[],
         except asyncio.CancelledError:
             given_up.set()
             with suppress(CallError):
-                await converting  # it holds its memory until then
+                await converting  # The thread holds its memory until it exits.
             raise
 
 
 def _unpacked(body: bytes, bytes_max: int) -> bytes:
-    """:raises CallError: it is no gzip, incomplete, or too large."""
+    """Decompress a gzip request body.
+
+    Raises:
+        CallError: If the body is not gzip, is truncated, or decompresses to more than `bytes_max`.
+    """
     reader = zlib.decompressobj(wbits=_GZIP)
     try:
         unpacked = reader.decompress(body, bytes_max + 1)
@@ -260,7 +279,9 @@ def _unpacked(body: bytes, bytes_max: int) -> bytes:
 
 
 def _unpacked_bytes(body: bytes) -> int:
-    """How large a body is without its gzip, as far as `_SHORT_BYTES_MAX`; 0 for what is none."""
+    """Return the decompressed size of `body`, capped just above `_SHORT_BYTES_MAX`, or 0 if it is not
+    gzip.
+    """
     try:
         return len(zlib.decompressobj(wbits=_GZIP).decompress(body, _SHORT_BYTES_MAX + 1))
     except zlib.error:
@@ -270,7 +291,10 @@ def _unpacked_bytes(body: bytes) -> int:
 def error_response(
     error: CallError, status: int | None = None, headers: Mapping[str, str] | None = None
 ) -> Response:
-    """``error`` as the Connect protocol has it. ``status``: instead of that of its code."""
+    """Convert `error` to an HTTP response in the Connect protocol's error format.
+
+    If `status` is None, the HTTP status is derived from the error's code and reason.
+    """
     code = StatusCode.UNAVAILABLE if error.reason == NO_LEADER else error.code
     if status is None:
         large = error.reason == TOO_LARGE
@@ -293,7 +317,7 @@ def error_response(
 
 
 def _detail(detail: Any) -> dict[str, object]:
-    """``debug`` is for people, ``value`` for programs."""
+    """Encode an error detail for Connect, with a readable form in ``debug`` and base64 in ``value``."""
     debug = json_format.MessageToDict(detail)
     del debug["@type"]
     value = b64encode(detail.value).decode().rstrip("=")
@@ -301,10 +325,11 @@ def _detail(detail: Any) -> dict[str, object]:
 
 
 async def while_connected(request: Request, work: Awaitable[T], limit_s: float | None = None) -> T:
-    """What ``work`` answers, which is cancelled when the client leaves, and after ``limit_s``.
+    """Await `work` and return its result, cancelling it if the client of `request` disconnects.
 
-    :raises TimeoutError:
-    :raises CallError: the client left, or this peer stops.
+    Raises:
+        TimeoutError: If `work` takes longer than `limit_s` seconds.
+        CallError: If the client disconnects or this peer is stopping.
     """
     working = call_task(work)
     watching = asyncio.create_task(until_gone(request))
@@ -326,13 +351,13 @@ async def while_connected(request: Request, work: Awaitable[T], limit_s: float |
 
 
 async def until_gone(request: Request) -> None:
-    """Of a client whose request was read."""
+    """Wait until the client disconnects. The request body must already have been read."""
     while (await request.receive())["type"] != "http.disconnect":
         pass
 
 
 def is_json(content_type: str) -> bool:
-    """Whether a header says so."""
+    """Return True if a ``Content-Type`` value is ``application/json`` with UTF-8 or no charset."""
     kind, *parameters = (part.strip().lower() for part in content_type.split(";"))
     return kind == CONTENT_TYPE and all(
         not one.startswith("charset=") or one.removeprefix("charset=").strip('"') in ("utf-8", "utf8")
@@ -341,7 +366,11 @@ def is_json(content_type: str) -> bool:
 
 
 def timeout_of(headers: Headers) -> float | None:
-    """Seconds until a call's deadline, if it has one. Connect protocol, "Timeout": at most 10 digits."""
+    """Return the ``connect-timeout-ms`` header in seconds, or None if it is absent.
+
+    Raises:
+        CallError: If the value is not a number of at most 10 digits (Connect protocol, "Timeout").
+    """
     given = headers.get("connect-timeout-ms")
     if given is None:
         return None

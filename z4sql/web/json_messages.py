@@ -1,7 +1,7 @@
-"""Protobuf messages from JSON and as JSON, with errors that name the field and say what it takes.
+"""Converts protobuf messages to and from JSON, with errors that name the field and the expected value.
 
-The form is protobuf's JSON mapping. Beside each field of bytes, which is base64 there, stands one for text:
-``payload_text`` beside ``payload``.
+The format is protobuf's JSON mapping with one extension. Each bytes field, which the mapping encodes as
+base64, has a UTF-8 counterpart, such as ``payload_text`` for ``payload``.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from z4sql.rpc.errors import invalid, malformed, shortened
 
 TEXT: Final = "_text"
 MEMBERS_MAX: Final = 10_000
-"""Of one list or object: no request needs more."""
+"""Maximum number of values in one JSON array or object. No valid request needs more."""
 VALUES_MAX: Final = 1_000_000
-"""Of a request: as many tasks with all their metadata have fewer."""
+"""Maximum number of JSON values in a request. The largest batch, with all its metadata, has fewer."""
 _DIGITS_MAX: Final = 1_000
-"""Of a whole number: far more than any field takes."""
+"""Maximum number of digits in a JSON integer, which is far more than any field accepts."""
 _SHOWN_MAX: Final = 80
 _WHOLE: Final = "a whole number"
 _TAKES: Final = {
@@ -55,25 +55,34 @@ _TIMESTAMP: Final = "google.protobuf.Timestamp"
 
 
 class _Place(NamedTuple):
-    """Where a member of an object belongs; ``as_text``: in a field of bytes, as UTF-8."""
+    """The protobuf field for a JSON key. `as_text` is True if the key is the UTF-8 form of a bytes field."""
 
     field: FieldDescriptor
     as_text: bool
 
 
 def read_message(data: bytes, message: Message, on_value: Callable[[], None] = lambda: None) -> None:
-    """Fill ``message`` from JSON; no text is an empty object. ``on_value`` as for `read_json`.
+    """Parse JSON into `message`. Empty `data` is treated as an empty object.
 
-    :raises CallError: INVALID_ARGUMENT, naming the field: also for fields that do not exist, for a misspelt
-        delay would deliver at once.
+    Unknown fields are rejected. If they were ignored, a misspelled delay would deliver a task immediately.
+    See `read_json` for `on_value`.
+
+    Raises:
+        CallError: INVALID_ARGUMENT if the JSON is malformed, or if a field is unknown or has an invalid
+            value. The error names the field.
     """
     _fill(message, read_json(data or b"{}", on_value), "")
 
 
 def read_json(data: bytes, on_value: Callable[[], None]) -> object:
-    """What a request holds. ``on_value`` is called before each value; what it raises ends the reading.
+    """Parse a JSON request body, with limits on its number of values.
 
-    :raises CallError: INVALID_ARGUMENT
+    Args:
+        data: The JSON, encoded as UTF-8.
+        on_value: Called before each value of an array or object. It can raise an error to abort parsing.
+
+    Raises:
+        CallError: INVALID_ARGUMENT if the JSON is malformed or exceeds a limit.
     """
     try:
         return _decoder(on_value).decode(data.decode("utf-8-sig"))
@@ -86,20 +95,23 @@ def read_json(data: bytes, on_value: Callable[[], None]) -> object:
 
 
 def write_message(message: Message) -> bytes:
-    """``message`` as JSON, fields without a value included."""
+    """Encode `message` as JSON, including fields that have their default value."""
     found = json_format.MessageToDict(message, always_print_fields_with_no_presence=True)
     _add_texts(message, found)
     return json.dumps(found, ensure_ascii=False, separators=(",", ":")).encode()
 
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
-    """A question that names the nearest of what is known; empty where nothing is near."""
+    """Return a "did you mean" hint with the entry of `known` closest to `name`, or "" if none is close."""
     near = nearest(name, known)
     return f"did you mean {near}?" if near else ""
 
 
 def nearest(name: str, known: Iterable[str]) -> str:
-    """Of what is known; empty where nothing is near. Takes long for long names that are alike."""
+    """Return the entry of `known` that is most similar to `name`, or an empty string if none is close.
+
+    The comparison is slow for long, similar names.
+    """
     near = get_close_matches(name, known, n=1) if len(name) <= _SHOWN_MAX else ()
     return near[0] if near else ""
 
@@ -111,7 +123,7 @@ def _whole(digits: str) -> int:
 
 
 def _decoder(on_value: Callable[[], None]) -> json.JSONDecoder:
-    """Reads value by value in Python: the decoder in C lets no other thread run before it is through."""
+    """Create a pure-Python JSON decoder. The C decoder would hold the GIL until it has finished."""
     decoder = json.JSONDecoder(object_pairs_hook=_unique, parse_int=_whole)
     left = VALUES_MAX
 
@@ -147,7 +159,7 @@ def _decoder(on_value: Callable[[], None]) -> json.JSONDecoder:
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     members = dict(pairs)
-    "".join(members).encode()  # half of a surrogate pair is no text, and a ValueError
+    "".join(members).encode()  # Raises ValueError if a key contains a lone surrogate.
     if len(members) != len(pairs):
         ((twice, _),) = Counter(name for name, _ in pairs).most_common(1)
         raise ValueError(f"{shortened(twice)!r} is given twice")
@@ -155,7 +167,7 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _fill(message: Message, given: object, within: str) -> None:
-    """``within``: the path to ``message``, empty for the request itself."""
+    """Copy the JSON object `given` into `message`. `within` is its field path, which is empty at the root."""
     if not isinstance(given, dict):
         where = within.removesuffix(".")
         raise invalid(where, "must be an object") if where else malformed("the request must be an object")
@@ -182,7 +194,10 @@ def _fill(message: Message, given: object, within: str) -> None:
 
 
 def _says_again(message: Message, place: _Place, value: object) -> bool:
-    """Answers have bytes twice, as base64 and as text, and may be sent back."""
+    """Return True if `value` equals the bytes that its field already holds.
+
+    A response contains each bytes field both as base64 and as text, and a client may send both back.
+    """
     if place.field.type != FieldDescriptor.TYPE_BYTES or not isinstance(value, str):
         return False
     before: bytes = getattr(message, place.field.name)
@@ -193,7 +208,10 @@ def _says_again(message: Message, place: _Place, value: object) -> bool:
 
 
 def _selects(field: FieldDescriptor) -> bool:
-    """Whether a request is about all tasks without it. Given and empty, it must never mean all."""
+    """Return True if `field` is a filter whose absence selects all tasks.
+
+    An explicitly empty value must never select all tasks, so it is rejected.
+    """
     return (field.is_repeated and field.message_type is None) or field.name in _BOUNDS
 
 
@@ -214,7 +232,7 @@ def _set(message: Message, place: _Place, value: object, path: str) -> None:
 
 
 def _set_value(message: Message, place: _Place, value: object, path: str) -> None:
-    """What holds no messages of the API."""
+    """Set a scalar, map or timestamp field, or a list of such values, from its JSON value."""
     field = place.field
     try:
         _check_form(field, value)
@@ -231,14 +249,17 @@ def _set_value(message: Message, place: _Place, value: object, path: str) -> Non
 
 
 def _shown(value: object) -> str:
-    """The beginning of ``value`` as JSON, without writing the rest."""
+    """Return the start of `value` as JSON for an error message, without encoding the rest."""
     return shortened("".join(islice(json.JSONEncoder().iterencode(value), _SHOWN_MAX + 1)))
 
 
 def _check_form(field: FieldDescriptor, value: object) -> None:
-    """Refuse what protobuf's library takes though its JSON mapping does not: ``1_0``, an offset of 99 hours.
+    """Reject values that the protobuf library accepts but its JSON mapping does not allow.
 
-    :raises ValueError:
+    Examples are the number ``1_0`` and a UTC offset of 99 hours.
+
+    Raises:
+        ValueError: If `value` does not have the form that `field` requires.
     """
     kind = field.message_type
     if kind is not None and kind.full_name == _TIMESTAMP:
@@ -282,7 +303,11 @@ def _takes(place: _Place) -> str:
 
 
 def _from_base64(value: object) -> bytes:
-    """Either alphabet, with or without padding. :raises ValueError:"""
+    """Decode standard or URL-safe base64, with or without padding.
+
+    Raises:
+        ValueError: If `value` is not a base64 string.
+    """
     if not isinstance(value, str) or not _BASE64.fullmatch(value):
         raise ValueError("not base64")
     bare = value.rstrip("=").replace("+", "-").replace("/", "_")
@@ -309,7 +334,7 @@ def _add_texts(message: Message, found: dict[str, Any]) -> None:
 
 @lru_cache
 def _places(kind: Descriptor) -> dict[str, _Place]:
-    """The fields of a message by both their names."""
+    """Return the fields of a message type by every accepted JSON key, in snake case and camel case."""
     places = {}
     for field in kind.fields:
         places[field.name] = places[field.json_name] = _Place(field, as_text=False)

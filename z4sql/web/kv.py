@@ -1,6 +1,7 @@
-"""Keys over plain HTTP: ``/v1/kv/KEY``, ``/v1/kv?prefix=``, and ``/v1/watch`` as server-sent events.
+"""The REST API of the key-value store: ``/v1/kv/KEY``, ``/v1/kv?prefix=`` and ``/v1/watch``.
 
-Each request is one call of the service `KeyValue`, with the same rights, counts and errors.
+Each request maps to one call of the `KeyValue` service, with the same permissions, metrics and errors.
+Watches are sent as server-sent events.
 """
 
 from __future__ import annotations
@@ -31,18 +32,20 @@ from z4sql.web.json_messages import did_you_mean, read_json
 
 RAW: Final = "application/octet-stream"
 _BODY_BYTES_MAX: Final = 7 << 20
-"""A value whose characters are all escaped, and what goes with it."""
+"""Maximum request body size. It fits the largest value with every character escaped, plus the other
+fields.
+"""
 _FIELDS: Final = ("value", "value_base64", "ttl_ms", "lease")
 _UINT32_MAX: Final = (1 << 32) - 1
 _UINT64_MAX: Final = (1 << 64) - 1
 _DIGITS_MAX: Final = 20
 _PARTS: Final = 3
-"""Of the id of an event."""
+"""Number of dash-separated parts in an event ID."""
 _HEADERS: Final = {"cache-control": "no-store", "x-content-type-options": "nosniff"}
 
 
 class KeyPages:
-    """Requests about keys, as calls of ``methods``."""
+    """Translates REST requests for keys into calls of the RPC handlers in `methods`."""
 
     def __init__(self, methods: Methods, bodies: Bodies) -> None:
         self._methods = methods
@@ -124,7 +127,11 @@ class KeyPages:
             return _refused(error)
 
     def _admit(self, rpc: Rpc, request: Request) -> None:
-        """Before anything is read: who may not call may not make this peer work either. :raises CallError:"""
+        """Authorize a request before its body is read, so that an unauthorized client causes no work.
+
+        Raises:
+            CallError: If the caller may not call `rpc`.
+        """
         self._methods.admit(rpc, *_caller(request))
 
     async def _written(self, rpc: Rpc, request: Request, data: bytes) -> Response:
@@ -138,7 +145,7 @@ class KeyPages:
 
 
 class _WatchPage:
-    """``/v1/watch`` as an ASGI application."""
+    """The ASGI application that serves ``/v1/watch``."""
 
     def __init__(self, methods: Methods) -> None:
         self._methods = methods
@@ -157,13 +164,17 @@ class _WatchPage:
             if not events.have_begun:
                 await error_response(error)(scope, receive, send)
                 return
-            # The browser connects again by itself.
+            # The browser reconnects automatically.
             await events.add(_event("error", {"code": error.code.name.lower(), "message": error.message}))
         await send({"type": "http.response.body"})
 
 
 def _watched(request: Request) -> tuple[pb.WatchKeysRequest, int]:
-    """What is asked for, and up to which version its changes are known. :raises CallError:"""
+    """Parse a watch request, and return it with the newest version that the client has already seen.
+
+    Raises:
+        CallError: If a query parameter or the ``Last-Event-ID`` header is invalid.
+    """
     _check_query(request, "prefix", "from", "shard")
     last = request.headers.get("last-event-id", "")
     index, version, store = parts if len(parts := last.split("-")) == _PARTS else ("0", "0", "0")
@@ -179,14 +190,14 @@ def _watched(request: Request) -> tuple[pb.WatchKeysRequest, int]:
 
 
 class _Events(LocalCall):
-    """The context of a watch whose answers are events, called as their changes are.
+    """A call context that sends the responses of a watch as server-sent events, named by kind of change.
 
-    The id of an event has the log index to go on from, the version that was told last, and the store.
-    While the state is told there is nothing to go on from: a browser that is cut off then begins again.
+    An event ID consists of the log index to resume from, the last version sent, and the store's ID. Events of
+    the initial snapshot have no ID, so a browser that is disconnected during the snapshot starts over.
     """
 
     def __init__(self, request: Request, send: Send, asked: pb.WatchKeysRequest, version: int) -> None:
-        """``version``: the client knows changes up to it."""
+        """Create the context for the watch `asked`. Changes up to `version` are skipped as already seen."""
         metadata, address = _caller(request)
         super().__init__(metadata, None, address)
         self.have_begun = False
@@ -205,6 +216,7 @@ class _Events(LocalCall):
         await self.add(events + f"id: {told.index + 1}-0-{told.store}\n\n" if told.index else events)
 
     async def add(self, events: str) -> None:
+        """Send formatted events to the client, starting the HTTP response on the first call."""
         if not self.have_begun:
             self.have_begun = True
             headers = {**_HEADERS, "content-type": "text/event-stream", "x-accel-buffering": "no"}
@@ -230,13 +242,13 @@ class _Events(LocalCall):
 
 
 def _event(kind: str, content: Mapping[str, object], event_id: str | None = None) -> str:
-    """HTML Standard, "Server-sent events". An empty id makes the browser forget the last one."""
+    """Format one event (HTML Standard, "Server-sent events"). An empty ID resets the browser's last ID."""
     named = "" if event_id is None else f"id: {event_id}\n"
     return f"event: {kind}\n{named}data: {json.dumps(content, ensure_ascii=False)}\n\n"
 
 
 def _caller(request: Request) -> tuple[tuple[tuple[str, str], ...], str]:
-    """What a `LocalCall` is to know of it."""
+    """Return the headers and the client address of `request`, as `LocalCall` expects them."""
     return tuple(request.headers.items()), address_text(request.scope.get("client"))
 
 
@@ -262,7 +274,11 @@ def _number(request: Request, name: str) -> int:
 
 
 def _check_query(request: Request, *known: str) -> None:
-    """A misspelt time to live would make a key that never ends. :raises CallError:"""
+    """Reject unknown query parameters. Ignoring a misspelled TTL would create a key that never expires.
+
+    Raises:
+        CallError: If a parameter is not in `known`.
+    """
     for name in request.query_params:
         if name not in known:
             takes = f"known: {', '.join(known)}" if known else "give it in the body"
@@ -274,9 +290,10 @@ def _is_stale(request: Request) -> bool:
 
 
 def _expected(request: Request) -> int | None:
-    """The version of ``If-Match``, an entity tag: with its quotation marks or without. 0: no key is there.
+    """Return the key version that the request's preconditions require, or None if it has none.
 
-    So says ``If-None-Match: *``, too (RFC 9110 §13.1.2).
+    ``If-Match`` gives the version as an entity tag, with or without quotes. Version 0 means that the key must
+    not exist, as does ``If-None-Match: *`` (RFC 9110 §13.1.2).
     """
     if (absent := request.headers.get("if-none-match")) is not None:
         if absent.strip() != "*":
@@ -287,11 +304,15 @@ def _expected(request: Request) -> int | None:
 
 
 def _fill(asked: pb.SetKeyRequest, body: bytes) -> None:
-    """Read what is to be stored from JSON. :raises CallError: naming the field that is wrong."""
+    """Copy the value, TTL and lease from a JSON body into `asked`.
+
+    Raises:
+        CallError: If the body is invalid. The error names the field.
+    """
     values = count()
 
     def on_value() -> None:
-        """A request has few values: whoever sends a million must not be read to the end."""
+        """Abort parsing as soon as the body has more values than a valid request can have."""
         if next(values) > len(_FIELDS):
             raise malformed(f"the request must have no more than {', '.join(_FIELDS)}")
 
@@ -331,7 +352,7 @@ def _check_text(name: str, value: object) -> None:
 
 
 def _value(value: bytes) -> dict[str, object]:
-    """As text where it is some."""
+    """Return `value` under the key ``value`` if it is valid UTF-8, or else under ``value_base64``."""
     try:
         return {"value": value.decode()}
     except UnicodeDecodeError:

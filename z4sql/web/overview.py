@@ -1,8 +1,8 @@
-"""``GET /v1/overview``: what needs attention, and how the tasks around now stand. The console begins with it.
+"""Serves ``GET /v1/overview``, the alerts and task statistics on the console's start page.
 
-It is worked out while anybody asks, once for all who may see the same namespaces: fifty open pages cost what
-one does. Names, counts and what is due come from this peer's state; charts, lateness and errors from SQL, so
-that they are what anybody's own query says.
+The overview is computed on demand and shared by all users with access to the same namespaces, so fifty open
+pages cost no more than one. Names, counts and due times come from this peer's state. Charts, lateness and
+errors come from SQL, so they match the results of a user's own queries.
 """
 
 from __future__ import annotations
@@ -50,36 +50,38 @@ from z4sql.web.gateway import CONTENT_TYPE, error_response
 from z4sql.web.sql import WITHOUT_ACCOUNTS, SqlQueries
 
 _AGE_S: Final = 4.5
-"""How old an answer may be: pages ask every 5 s."""
+"""Maximum age of a cached response, in seconds. The console polls every 5 seconds."""
 _REST: Final = 20
-"""Charts are worked out again after so many times what they took, a minute at most."""
+"""Charts are recomputed after this multiple of their computation time, or after `_REST_MAX_S` at most."""
 _REST_MAX_S: Final = 60.0
 _REST_OUTDATED: Final = 4
-"""The same while they lack half of the tasks, or of those that are over."""
+"""Replaces `_REST` if the number of tasks or of finished tasks has more than doubled since the last
+charts.
+"""
 _CHARTS_WAIT_S: Final = 0.7
-"""What is known without them is told by then."""
+"""How long a response waits for new charts before it is sent without them, in seconds."""
 _GRANTS_MAX: Final = 64
-"""Answers that are kept, for users with other namespaces."""
+"""Maximum number of cached responses. There is one for each distinct set of permitted namespaces."""
 _CHARTED: Final = 20
-"""Namespaces in the charts: those that wait, then the largest."""
+"""Maximum number of namespaces in the charts. Those with overdue tasks come first, then the largest."""
 _LISTED: Final = 12
 _COUNTED: Final = 200
-"""Namespaces that one statement names."""
+"""Maximum number of namespaces in one SQL statement."""
 _RETRY_MS: Final = 500
 _STEP_S: Final = 600
-"""Of the charts; the statements below have the number."""
+"""Width of a chart's time slot, in seconds. The SQL statements below repeat this number."""
 _AROUND: Final = timedelta(hours=6)
 _HOUR: Final = timedelta(hours=1)
 _LATELY: Final = timedelta(minutes=10)
 _LATE_US: Final = 1_000_000
 _DUE_KEPT_US: Final = 300_000_000
-"""A first due time is looked for again after so long, if no count of tasks changed."""
+"""Average time for which a namespace's first due time is cached while its task counts are unchanged."""
 _READ_ALONE_MAX: Final = 500
-"""Of more namespaces it is quicker to read the first due times of all there are."""
+"""Number of outdated namespaces above which it is faster to read the first due times of all namespaces."""
 _LATE: Final = timedelta(microseconds=_LATE_US)
-"""What is due for less is about to be delivered."""
+"""How long a task must have been due to count as overdue. Until then it is about to be delivered."""
 _OVERDUE_MAX: Final = 100_000
-"""Overdue tasks that are counted, of all namespaces together."""
+"""Maximum number of overdue tasks that are counted, across all namespaces."""
 _LATE_SCHEDULE_US: Final = 10_000_000
 """A schedule is reported once it is this late, which is longer than an election takes."""
 
@@ -91,7 +93,7 @@ _LATENESS: Final = (
     "SELECT UNIX_TIMESTAMP(deliver_at) DIV 600 AS slot, FLOOR(2 * LOG2(lateness_ms + 1)) AS size,"
     " COUNT(*) AS n FROM tasks WHERE {where} AND attempts = 1 AND lateness_ms IS NOT NULL GROUP BY slot, size"
 )
-"""By size in steps of half a power of two: enough for a scale of powers of ten, and few rows."""
+"""Histogram query for lateness. Buckets of half a power of two suit a log scale and produce few rows."""
 _LAST_HOUR: Final = (
     "SELECT namespace, SUM(state = 'done') AS done, SUM(last_attempt_at >= ?) AS tried"
     " FROM tasks WHERE {where} GROUP BY namespace"
@@ -121,37 +123,40 @@ class _Namespace:
     paused: bool
     tasks: Mapping[State, int]
     due_since: datetime | None
-    """Since when the task waits that waits longest; None when none is overdue, or the namespace is paused."""
+    """The due time of the oldest overdue task, or None if there is none or the namespace is paused."""
 
     @property
     def size(self) -> int:
+        """The number of scheduled, leased and dead tasks."""
         return self.tasks[State.SCHEDULED] + self.tasks[State.LEASED] + self.tasks[State.DEAD]
 
 
 @dataclass(slots=True, frozen=True)
 class _Charts:
-    """The hours around ``at``, as SQL tells them. A bar is how many tasks are done, due, failing, dead."""
+    """Statistics from SQL for the hours around `at`. Each bar counts done, due, failing and dead tasks."""
 
     at: datetime
     bars: Mapping[str, Mapping[int, Sequence[int]]] = field(default_factory=dict)
-    """By namespace and slot of `_STEP_S`."""
+    """The bars by namespace and time slot. A slot is `_STEP_S` seconds wide."""
     lateness: Sequence[Row] = ()
     errors: Sequence[ErrorGroup] = ()
     done: int = 0
-    """Tasks that were due within the last hour."""
+    """The number of tasks that were due within the last hour and are done."""
     tried: Mapping[str, int] = field(default_factory=dict)
-    """Tasks with an attempt of late, by namespace."""
+    """The number of recently attempted tasks, by namespace."""
     held_up: Sequence[HeldUp] = ()
     counted: tuple[int, int] = (0, 0)
-    """Tasks, and those that were over, when this was worked out."""
+    """The numbers of all tasks and of finished tasks when these charts were computed."""
 
     def lacks_most(self, counted: tuple[int, int]) -> bool:
-        """Whether half of the tasks that are ``counted`` now, or of those that are over, came since."""
+        """Return True if either number in `counted` has more than doubled since these charts were
+        computed.
+        """
         return any(now > 2 * then for now, then in zip(counted, self.counted, strict=True))
 
 
 class _Asked(NamedTuple):
-    """The namespaces that the statements name: of the charts, of the errors, and of the last hour."""
+    """The namespaces to query for the charts, for the errors, and for the counts of the last hour."""
 
     charted: Sequence[str]
     erring: Sequence[str]
@@ -159,19 +164,19 @@ class _Asked(NamedTuple):
 
 
 class _View:
-    """What those see who may see the same namespaces."""
+    """The cached overview for all users who have access to the same namespaces."""
 
     def __init__(self) -> None:
         self.begun_s = 0.0
         self.answer: asyncio.Task[bytes] | None = None
         self.charts: _Charts | None = None
         self.problem = ""
-        """Why they could not be worked out, the last time. Empty while SQL is starting: that passes."""
+        """Why the last computation of the charts failed. Empty if the SQL process was only starting up."""
         self.charting: asyncio.Task[None] | None = None
         self.charts_again_s = 0.0
-        """When charts are to be worked out anew."""
+        """The `time.monotonic` time at which the charts are due to be recomputed."""
         self.outdated_again_s = 0.0
-        """The same when they lack most of what is there now."""
+        """The earlier time that replaces `charts_again_s` if `_Charts.lacks_most` is true."""
 
 
 class Overview:
@@ -204,7 +209,11 @@ class Overview:
         return Response(answer, headers={"cache-control": "no-store"}, media_type=CONTENT_TYPE)
 
     def _answer(self, user: str, grant: Grant) -> asyncio.Task[bytes]:
-        """One that is young enough, or under way. It goes on when those who asked for it leave."""
+        """Return the task that computes the overview for `grant`, reusing one that is recent or still
+        running.
+
+        The task continues even if the clients that requested it disconnect.
+        """
         key = tuple(sorted(grant.patterns))
         view = self._views.pop(key, None) or _View()
         self._views[key] = view
@@ -230,7 +239,8 @@ class Overview:
         first = {one.namespace: None for one in waiting}
         largest = [one.name for one in spaces if not one.paused]
         charted = [*first, *(name for name in largest if name not in first)][:_CHARTED]
-        # Those with dead tasks, then the largest: errors are looked for whoever else waits.
+        # Search for errors in the namespaces with the most dead tasks and then the largest, even if others
+        # are overdue.
         dead = {one.name: one.tasks[State.DEAD] for one in spaces}
         erring = sorted(largest, key=lambda name: -dead[name])[:_COUNTED]
         counted = _counted(spaces)
@@ -307,7 +317,7 @@ class Overview:
         return json.dumps(told).encode()
 
     async def _consumers(self, grant: Grant) -> dict[str, list[Row]] | None:
-        """By namespace; None while nobody leads who would know them."""
+        """Return the consumers by permitted namespace, or None if no leader is available to report them."""
         rows = await self._live.rows("consumers")
         if not rows:
             return None
@@ -320,7 +330,7 @@ class Overview:
     async def _charts(
         self, view: _View, user: str, asked: _Asked, counted: tuple[int, int], now: datetime
     ) -> None:
-        """Put new ones into ``view``; when that fails, the former stay."""
+        """Recompute the charts of `view`. On failure, keep the previous ones and record the problem."""
         begun_s = time.monotonic()
         try:
             view.charts = replace(await self._charted(user, asked, now), counted=counted)
@@ -331,7 +341,7 @@ class Overview:
             elif problem.code is StatusCode.UNAVAILABLE:
                 view.problem = problem.message
             else:
-                # The message is long, and about a statement that no reader wrote.
+                # The original message is long and refers to a statement that the user did not write.
                 view.problem = "SQL gave no answer; this peer's log says why"
             _log.info("overview_without_charts", reason=problem.message)
         finally:
@@ -373,7 +383,11 @@ class Overview:
         before: str = "",
         after: str = "",
     ) -> list[Row]:
-        """Of tasks of ``names`` due in ``[begin, end)``. ``before``, ``after``: for a ``?`` on that side."""
+        """Run `query` on the tasks in the namespaces `names` that are due in ``[begin, end)``.
+
+        `before` and `after` are the values of an optional ``?`` placeholder before and after the WHERE
+        clause.
+        """
         if not names:
             return []
         places = ", ".join("?" * len(names))
@@ -389,13 +403,17 @@ class _FirstDue(NamedTuple):
     until_us: int
 
     def holds(self, tasks: Mapping[State, int], now_us: int) -> bool:
-        """False also where its time has come since: the task may have been put off."""
+        """Return True if this cached due time is still valid.
+
+        It is invalid if the task counts changed or the entry expired. It is also invalid if the due time has
+        arrived since it was read, because the task may have been postponed.
+        """
         has_come = self.due_us is not None and self.read_us < self.due_us <= now_us
         return self.tasks == tasks and now_us <= self.until_us and not has_come
 
 
 class FirstDues:
-    """When the first task of each namespace is due. To look for all of thousands each time takes too long."""
+    """A cache of each namespace's earliest due time. Reading it for thousands of namespaces is too slow."""
 
     def __init__(self) -> None:
         self._kept: dict[str, _FirstDue] = {}
@@ -403,7 +421,13 @@ class FirstDues:
     def since(
         self, reader: TaskReader, waiting: Mapping[str, Mapping[State, int]], now_us: int
     ) -> dict[str, int]:
-        """Since when one is due that nobody has, by namespace. ``waiting``: how many tasks each has now."""
+        """Return the due time of the oldest due task that is not leased, for each namespace that has one.
+
+        Args:
+            reader: Reads the due times that are not cached.
+            waiting: The namespaces to check, each with its current task counts by state.
+            now_us: The time at which a task must be due, in microseconds since the epoch.
+        """
         outdated = [
             name
             for name, tasks in waiting.items()
@@ -412,7 +436,7 @@ class FirstDues:
         every = reader.first_dues_us() if len(outdated) > _READ_ALONE_MAX else None
         for name in outdated:
             due_us = reader.first_due_us(name) if every is None else every.get(name)
-            # Not all at the same time.
+            # Add jitter so that the entries do not all expire at the same time.
             until_us = now_us + int(_DUE_KEPT_US * (0.5 + random()))  # noqa: S311
             self._kept[name] = _FirstDue(due_us, waiting[name], now_us, until_us)
         firsts = {name: self._kept[name].due_us for name in waiting}
@@ -420,7 +444,9 @@ class FirstDues:
 
 
 def _namespaces(reader: TaskReader, grant: Grant, now: datetime, dues: FirstDues) -> list[_Namespace]:
-    """Those of ``grant``, the largest first. Reads a few keys for some of them: in a thread."""
+    """Return the namespaces that `grant` allows, largest first. This reads the store, so run it in a
+    thread.
+    """
     now_us = int(now.timestamp() * 1e6)
     counts, none = reader.counts_of_namespaces(), dict.fromkeys(State, 0)
     paused = {
@@ -449,7 +475,7 @@ def _waiting(
     consumers: Mapping[str, Sequence[Row]] | None,
     now: datetime,
 ) -> list[Waiting]:
-    """Those whose tasks are overdue, that which waits longest first; at most `_COUNTED`. In a thread."""
+    """Return up to `_COUNTED` namespaces with overdue tasks, longest wait first. Run this in a thread."""
     since = {one.name: one.due_since for one in spaces if one.due_since is not None}
     names = sorted(since, key=since.__getitem__)[:_COUNTED]
     late_us = int((now - _LATE).timestamp() * 1e6)
@@ -483,11 +509,11 @@ def _find_late_schedules(reader: TaskReader, grant: Grant, now_us: int) -> list[
 
 
 def _with_lanes(reader: TaskReader, names: Iterable[str]) -> list[str]:
-    """Those of ``names`` with groups or limit keys."""
+    """Return the namespaces in `names` that use groups or limit keys."""
     try:
         return [name for name in names if reader.has_lanes(name)]
     except StorageError:
-        return []  # The state is being replaced: the next charts have them.
+        return []  # The state is being replaced. The next charts will include them.
 
 
 def _held_up(row: Row) -> HeldUp:
@@ -496,7 +522,10 @@ def _held_up(row: Row) -> HeldUp:
 
 
 def _counted(spaces: Iterable[_Namespace]) -> tuple[int, int]:
-    """How many tasks there are that are delivered, and how many of them are over."""
+    """Return the number of scheduled, leased, done and dead tasks, and the number of done and dead ones.
+
+    Paused namespaces are excluded.
+    """
     tasks = [one.tasks for one in spaces if not one.paused]
     over = sum(each[State.DONE] + each[State.DEAD] for each in tasks)
     return over + sum(each[State.SCHEDULED] + each[State.LEASED] for each in tasks), over
@@ -529,7 +558,7 @@ def _sum(of_namespaces: Iterable[Mapping[int, Sequence[int]]]) -> dict[int, list
 
 
 def _quantiles(rows: Sequence[Row]) -> list[Row]:
-    """For each step, how late half of the tasks were at most, and 99 of 100."""
+    """Return the median and 99th percentile of lateness for each time slot, from histogram rows."""
     slots: dict[int, list[tuple[int, int]]] = defaultdict(list)
     for row in rows:
         slots[row["slot"]].append((row["size"], row["n"]))
@@ -553,7 +582,7 @@ def _quantiles(rows: Sequence[Row]) -> list[Row]:
 
 
 def _groups(rows: Sequence[Row]) -> list[ErrorGroup]:
-    """Rows are by error and namespace; the errors of most tasks first."""
+    """Merge rows per error and namespace into one group per error, with the most frequent error first."""
     errors: dict[str, list[Row]] = defaultdict(list)
     for row in rows:
         errors[row["error"]].append(row)

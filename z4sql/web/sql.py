@@ -1,6 +1,6 @@
-"""``POST /v1/sql``: a query of an HTTP client, which the SQL process answers.
+"""Serves ``POST /v1/sql`` by relaying queries from HTTP clients to the SQL process.
 
-Neither request nor answer is read here: the work is that process's, and this one has heartbeats to send.
+This process parses neither the request nor the response, so that large queries cannot delay its heartbeats.
 """
 
 from __future__ import annotations
@@ -24,16 +24,17 @@ from z4sql.web.gateway import CONTENT_TYPE, error_response, is_json, until_gone
 
 _REQUEST_BYTES_MAX: Final = 1 << 20
 ROWS_MAX: Final = 10_000
-"""Of one answer."""
+"""Maximum number of rows in one response."""
 _RETRY_MS: Final = 500
 WITHOUT_ACCOUNTS: Final = "root"
-"""Where no credentials are configured everybody may do everything."""
+"""The user name for queries if authentication is disabled, in which case every client has full access."""
 
 
 class SqlQueries:
-    """``json_socket``: where the SQL process answers; None when this peer has none.
+    """A client for the JSON socket of the SQL process.
 
-    See `z4sql.sql.wire.json_queries` for what is said there.
+    `json_socket` is the path of the socket, or None if SQL is disabled on this peer.
+    `z4sql.sql.wire.json_queries` describes the protocol.
     """
 
     def __init__(self, json_socket: Path | None, guard: Guard | None, bodies: Bodies) -> None:
@@ -42,7 +43,7 @@ class SqlQueries:
         self._bodies = bodies
 
     async def answer(self, request: Request) -> Response:
-        """The route's endpoint."""
+        """Handle ``POST /v1/sql``: authorize the request, relay it, and return the result or an error."""
         try:
             admitted = self._guard and self._guard.admit_request(SQL, request)
             if not is_json(request.headers.get("content-type", "")):
@@ -56,9 +57,11 @@ class SqlQueries:
             return error_response(error)
 
     async def rows(self, user: str, query: str, params: Sequence[object]) -> list[Mapping[str, Any]]:
-        """What ``user`` gets for ``query``: for answers of this peer that SQL has a part in.
+        """Run an internal query with the permissions of `user`, and return its rows keyed by column name.
 
-        :raises CallError: the process is not there; or the query was refused, which is a defect of ours.
+        Raises:
+            CallError: UNAVAILABLE if the SQL process is not running, or INTERNAL if it rejects the query,
+                which indicates a bug in z4.
         """
         body = json.dumps({"query": query, "params": params, "max_rows": ROWS_MAX}).encode()
         try:
@@ -87,9 +90,12 @@ class SqlQueries:
         return Response(answer, status, {"cache-control": "no-store"}, CONTENT_TYPE)
 
     async def _ask(self, message: bytes) -> tuple[int, bytes]:
-        """The process's status and answer.
+        """Send `message` to the SQL process, and return the HTTP status and body of its response.
 
-        :raises OSError: :raises ValueError: it is not there, or left. :raises CallError: this peer has none.
+        Raises:
+            OSError: If the process is not running.
+            ValueError: If the process closed the connection without responding.
+            CallError: If SQL is disabled on this peer.
         """
         if self._socket is None:
             raise _off()

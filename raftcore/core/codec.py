@@ -1,9 +1,11 @@
-"""The bytes of an entry, and of the client commands in it.
+"""Binary encoding of log entries and of the client commands that they contain.
 
-An entry's bytes are built once, by its leader, then sent and stored as they are. Little-endian: crc32 of all
-that follows (4), length of the data (4), term (8), index (8), kind (1), data.
+The leader encodes an entry once, and the same bytes are then sent and stored. All integers are little-endian.
+The fields, with their sizes in bytes, are: CRC-32 of the remaining fields (4), data length (4), term (8),
+index (8), kind (1) and data.
 
-The data of a `COMMANDS` entry is a group: how many commands (4), the length of each (4), the commands.
+The data of a `COMMANDS` entry is a command group: the number of commands (4), the length of each command (4
+each), and the concatenated commands.
 """
 
 from __future__ import annotations
@@ -25,7 +27,14 @@ _KINDS = {int(kind): kind for kind in EntryKind}
 
 
 def encode_entry(entry: Entry) -> bytes:
-    """The entry's bytes, remembered in ``entry.encoded``."""
+    """Return the binary encoding of a log entry, as it is stored and sent.
+
+    Args:
+        entry: The entry to encode. The result is cached in ``entry.encoded``.
+
+    Returns:
+        A header with the checksum, data length, term, index and kind, followed by the entry's data.
+    """
     encoded = entry.encoded
     if encoded is None:
         data = entry.data
@@ -36,9 +45,10 @@ def encode_entry(entry: Entry) -> bytes:
 
 
 def decode_entry(encoded: bytes) -> Entry:
-    """The entry whose bytes are ``encoded``, which it keeps.
+    """Decode one log entry, and cache ``encoded`` in it.
 
-    :raises BadFrame: when the bytes are no entry, are damaged, or are of a kind unknown to this version.
+    Raises:
+        BadFrame: If the length or checksum is wrong, or if the entry kind is unknown to this version.
     """
     size = len(encoded)
     if size < ENTRY_HEADER_BYTES:
@@ -55,9 +65,18 @@ def decode_entry(encoded: bytes) -> Entry:
 
 
 def decode_entries(data: memoryview, at: int, count: int) -> tuple[list[Entry], int]:
-    """``count`` entries that lie one behind the other from ``at`` on, and where they end.
+    """Decode consecutive log entries from a buffer.
 
-    :raises BadFrame: as `decode_entry`, and when they reach beyond the data.
+    Args:
+        data: A buffer that contains concatenated results of `encode_entry`.
+        at: The byte offset of the first entry.
+        count: The number of entries to decode.
+
+    Returns:
+        The entries, and the offset of the first byte after the last entry.
+
+    Raises:
+        BadFrame: If an entry extends past the end of ``data``, fails its checksum or has an unknown kind.
     """
     entries = []
     end = len(data)
@@ -74,15 +93,22 @@ def decode_entries(data: memoryview, at: int, count: int) -> tuple[list[Entry], 
 
 
 def encode_group(commands: Sequence[bytes]) -> bytes:
-    """One entry's data of all ``commands``."""
+    """Encode a group of client commands as the data of one log entry."""
     count = len(commands)
     return b"".join((struct.pack(f"<{count + 1}I", count, *map(len, commands)), *commands))
 
 
 def decode_group(data: bytes) -> list[memoryview]:
-    """The commands in an entry's data, without copying.
+    """Split the data of a `COMMANDS` log entry into its client commands, without copying them.
 
-    :raises BadFrame: when lengths and data do not agree.
+    Args:
+        data: The ``data`` field of the entry.
+
+    Returns:
+        A view into ``data`` for each command, in order.
+
+    Raises:
+        BadFrame: If the encoded command count and lengths do not match the size of ``data``.
     """
     if len(data) < 4:
         raise BadFrame(f"command group of {len(data)} bytes")

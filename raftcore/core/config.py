@@ -1,4 +1,4 @@
-"""Settings of one replica's core. Whatever safety needs is not a setting."""
+"""Settings of the Raft algorithm for one replica. Rules that safety depends on are not configurable."""
 
 from __future__ import annotations
 
@@ -7,28 +7,46 @@ from dataclasses import dataclass
 
 @dataclass(slots=True, frozen=True)
 class CoreConfig:
-    """Times are in microseconds of the host's monotonic clock.
+    """Timeouts and size limits of the Raft algorithm for one replica.
 
-    :raises ValueError: naming every field that is out of range.
+    Durations are in microseconds, measured on the host's monotonic clock.
+
+    Args:
+        shard: The id of the shard that the replica belongs to.
+        election_timeout_us: The minimum time without contact with a leader before an election starts.
+        heartbeat_interval_us: The time between the leader's heartbeats.
+        inflight_messages_max: The maximum number of unacknowledged `Append` messages per follower.
+        inflight_bytes_max: The unacknowledged bytes per follower at which the leader stops sending entries.
+        append_bytes_max: The soft size limit of one `Append` message.
+        entry_bytes_max: The maximum size of the data of a proposed entry.
+        uncommitted_bytes_max: The limit on uncommitted bytes, above which proposals raise `Busy`.
+        tail_bytes_max: The size of the in-memory cache of the newest entries.
+        committed_bytes_max: The soft size limit of one batch of committed entries to apply.
+        pending_reads_max: The maximum number of linearizable reads that may wait for confirmation.
+        promote_lag_max: The maximum replication lag, in entries, of a learner that is promoted.
+
+    Raises:
+        ValueError: If a field is not positive, or if the heartbeat interval exceeds half of the election
+            timeout. The message names every invalid field.
     """
 
     shard: int = 1
     election_timeout_us: int = 600_000
-    """The least; each wait is drawn from [timeout, 2 * timeout). Thesis §9.3."""
+    """The minimum election timeout. Each actual timeout is random in [minimum, 2 * minimum). Thesis §9.3."""
     heartbeat_interval_us: int = 100_000
     inflight_messages_max: int = 64
     inflight_bytes_max: int = 8 << 20
     append_bytes_max: int = 1 << 20
-    """Soft limit of one Append: it carries at least one entry."""
+    """The soft size limit of one `Append` message. A single entry may exceed it."""
     entry_bytes_max: int = 16 << 20
     uncommitted_bytes_max: int = 64 << 20
     tail_bytes_max: int = 64 << 20
-    """How much of the log's end is kept in memory."""
+    """The maximum size of the newest log entries that are cached in memory, in bytes."""
     committed_bytes_max: int = 8 << 20
-    """How much is handed to the applier at once."""
+    """The maximum size of one batch of committed entries to apply, in bytes. One entry may exceed it."""
     pending_reads_max: int = 10_000
     promote_lag_max: int = 1_000
-    """A learner this many entries behind, or fewer, has caught up."""
+    """The maximum number of entries by which a learner may lag and still be promoted to voter."""
 
     def __post_init__(self) -> None:
         problems = [

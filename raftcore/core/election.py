@@ -1,12 +1,13 @@
-"""Elections, from both sides: asking for votes and giving them. Thesis §3.4, §9.6.
+"""Leader election: requesting votes and granting them. Thesis §3.4, §9.6.
 
-- A pre-vote changes nothing at the voter, and nothing but the role at the candidate.
-- Who has heard a leader within the least election timeout ignores elections, unless that leader asks for one.
-- A pre-vote grant echoes the asked term: a voter whose term is behind is still of use. A refusal carries the
-  voter's own term, so that a candidate whose term is behind catches up (etcd #8501).
-- Every replica votes when asked, member or not; only a voter campaigns (thesis §4.2.2).
-- A replica whose log is being repaired neither votes nor campaigns. Its vote would vouch for a log that lacks
-  entries it has acknowledged (Alagappan et al., FAST 2018).
+- A pre-vote changes no state on the voter, and only the role on the candidate.
+- A replica that had contact with a leader within the minimum election timeout ignores vote requests, unless
+  that leader initiated the election.
+- A granted pre-vote echoes the requested term, so that it counts even if the voter's term is lower. A
+  rejection carries the voter's own term, so that a candidate with a lower term catches up (etcd #8501).
+- Every replica responds to vote requests, even if it is not a member. Only voters campaign (thesis §4.2.2).
+- A replica whose log is being repaired neither votes nor campaigns. Its vote would be based on a log that
+  lacks entries it has acknowledged (Alagappan et al., FAST 2018).
 """
 
 from __future__ import annotations
@@ -26,14 +27,17 @@ from raftcore.core.types import NO_NODE, Instant, NodeId, Role, Term
 
 
 class Candidate:
-    """Asks whether it could win an election (PRE_CANDIDATE); then, in a new term, for votes (CANDIDATE)."""
+    """The role of a replica that is running an election.
+
+    As PRE_CANDIDATE, the replica checks whether it could win. As CANDIDATE, it requests votes in a new term.
+    """
 
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
         self._votes: dict[NodeId, bool] = {}
 
     def ask_for_pre_votes(self) -> Role | None:
-        """Thesis §9.6."""
+        """Send pre-vote requests, and return the next role if the replica's own vote decides. Thesis §9.6."""
         raft = self._raft
         self._votes[raft.node] = True
         for voter in self._others():
@@ -43,7 +47,10 @@ class Candidate:
         return self._count_votes()
 
     def ask_for_votes(self, *, transfer: bool) -> None:
-        """The requests, and the own vote, wait until the new term is durable. Thesis §3.4, §3.8."""
+        """Queue vote requests, to be sent once the new term and this replica's own vote are durable.
+
+        ``transfer`` is true if the election is part of a leadership transfer. Thesis §3.4, §3.8.
+        """
         raft = self._raft
         for voter in self._others():
             raft.out.messages_after_persist.append(
@@ -51,7 +58,11 @@ class Candidate:
             )
 
     def persisted(self) -> Role | None:
-        """The own vote counts as everybody else's does: once it cannot be forgotten. Thesis §3.8."""
+        """Count the candidate's own vote if it is now durable, as is required of every vote. Thesis §3.8.
+
+        Returns:
+            The next role, or None to keep the current one.
+        """
         raft = self._raft
         if raft.role is not Role.CANDIDATE or raft.writes.durable_vote != (raft.term, raft.node):
             return None
@@ -59,14 +70,17 @@ class Candidate:
         return self._count_votes()
 
     def step(self, message: Message) -> Role | None:
-        """The first answer of each voter counts. Thesis §3.4."""
+        """Handle a message, and return the next role or None to keep the current one.
+
+        Only the first response from each voter is counted. Thesis §3.4.
+        """
         raft = self._raft
         match message:
             case VoteReply() if raft.role is Role.CANDIDATE:
                 self._votes.setdefault(message.src, message.granted)
                 return self._count_votes()
             case PreVoteReply() if raft.role is Role.PRE_CANDIDATE:
-                # A grant counts for the term that was asked for. Thesis §9.6.
+                # A granted pre-vote is valid only for the term that was requested. Thesis §9.6.
                 if message.granted and message.term != raft.term + 1:
                     return None
                 self._votes.setdefault(message.src, message.granted)
@@ -87,7 +101,10 @@ class Candidate:
         return None
 
     def _count_votes(self) -> Role | None:
-        """What the votes so far make of it. Thesis §3.4, §4.3."""
+        """Return the next role if the votes received so far decide the election, else None.
+
+        Thesis §3.4, §4.3.
+        """
         raft = self._raft
         match vote_result(raft.membership, self._votes):
             case VoteResult.WON:
@@ -98,22 +115,24 @@ class Candidate:
                 return None
 
     def _others(self) -> list[NodeId]:
-        """Everybody else whose vote counts; in order, so that a run can be repeated exactly. Thesis §4.3."""
+        """Return the ids of all other voters, sorted so that runs are reproducible. Thesis §4.3."""
         membership = self._raft.membership
         return sorted((membership.voters | membership.outgoing) - {self._raft.node})
 
 
 def on_election_timeout(raft: RaftState) -> Role | None:
-    """What a replica becomes that has heard no leader for its election timeout. Thesis §3.4."""
+    """Return the role to take if the election timeout has elapsed, or None if it has not. Thesis §3.4."""
     if raft.now < raft.election_deadline:
         return None
     return Role.PRE_CANDIDATE if may_campaign(raft) else Role.FOLLOWER
 
 
 def may_campaign(raft: RaftState) -> bool:
-    """Whether this replica votes, or did before a change that is not yet known to be committed.
+    """Return True if this replica may start an election.
 
-    The latter keeps two removals from leaving nobody who can finish the first. Thesis §4.2.2, figure 4.6.
+    It must be a voter, or have been one before a membership change that is not yet known to be committed.
+    Without the second case, two removals could leave no replica that can complete the first one. A replica
+    that was removed or is repairing its log never campaigns. Thesis §4.2.2, figure 4.6.
     """
     if raft.is_removed or raft.is_repairing:
         return False
@@ -123,15 +142,19 @@ def may_campaign(raft: RaftState) -> bool:
 
 
 def step_in_any_role(raft: RaftState, message: Message) -> Role | None:
-    """What every replica does in an election, whatever its role; other messages mean nothing to it."""
+    """Handle the election messages that are common to all roles, and ignore other messages.
+
+    Returns:
+        The next role, or None to keep the current one.
+    """
     match message:
         case PreVote():
             _answer_pre_vote(raft, message)
         case Vote():
             _answer_vote(raft, message)
         case NotMember() if message.config_index > raft.configs.index:
-            # A membership that this log does not have was committed without this replica. Ids never come
-            # again. Thesis §4.2.3.
+            # A newer membership that excludes this replica was committed. Ids are never reused, so the
+            # removal is permanent. Thesis §4.2.3.
             raft.is_removed = True
             return Role.FOLLOWER if raft.role in (Role.PRE_CANDIDATE, Role.CANDIDATE) else None
         case _:
@@ -140,15 +163,15 @@ def step_in_any_role(raft: RaftState, message: Message) -> Role | None:
 
 
 def may_raise_term(raft: RaftState, message: Vote) -> bool:
-    """Whether the term of a vote request counts: an election that is ignored must not raise it.
+    """Return True if a vote request may raise this replica's term.
 
-    Thesis §4.2.3.
+    A request that the replica ignores must leave the term unchanged. Thesis §4.2.3.
     """
     return not _is_stranger(raft, message) and (message.transfer or not _hears_leader(raft, message))
 
 
 def _answer_pre_vote(raft: RaftState, message: PreVote) -> None:
-    """Grant what would be granted, and change nothing. Thesis §9.6."""
+    """Respond to a pre-vote request as if it were a real one, but change no state. Thesis §9.6."""
     if _is_stranger(raft, message):
         raft.reply(NotMember(*raft.route_to(message.src), raft.configs.index))
     elif not _hears_leader(raft, message):
@@ -158,12 +181,16 @@ def _answer_pre_vote(raft: RaftState, message: PreVote) -> None:
 
 
 def _answer_vote(raft: RaftState, message: Vote) -> None:
-    """One vote a term, for a log that has everything that may be committed. Thesis §3.4, §3.6.1."""
+    """Respond to a vote request.
+
+    The replica grants at most one vote per term, and only to a candidate whose log has every entry that may
+    be committed. Thesis §3.4, §3.6.1.
+    """
     if _is_stranger(raft, message):
         raft.reply(NotMember(*raft.route_to(message.src), raft.configs.index))
         return
     if message.term > raft.term:
-        return  # It was not heeded.
+        return  # `may_raise_term` decided to ignore this request.
     can_vote = raft.vote == message.src or (raft.vote == NO_NODE and raft.leader == NO_NODE)
     granted = message.term == raft.term and can_vote and _may_endorse(raft, message)
     reply = VoteReply(*raft.route_to(message.src), granted)
@@ -181,9 +208,10 @@ def _may_endorse(raft: RaftState, message: PreVote | Vote) -> bool:
 
 
 def _hears_leader(raft: RaftState, message: PreVote | Vote) -> bool:
-    """Whether an election is out of place: a leader was heard within the least election timeout.
+    """Return True if this replica is the leader or had contact with one within the minimum election timeout.
 
-    Thesis §4.2.3. The leader itself may ask (hashicorp/raft #606: it restarted, and nobody else can win).
+    Such a replica ignores vote requests (thesis §4.2.3). A request from the known leader itself is exempt,
+    because it may have restarted and be the only replica that can win (hashicorp/raft #606).
     """
     if raft.role is Role.LEADER:
         return True
@@ -194,10 +222,10 @@ def _hears_leader(raft: RaftState, message: PreVote | Vote) -> bool:
 
 
 def _is_stranger(raft: RaftState, message: PreVote | Vote) -> bool:
-    """Whether the sender was removed and cannot know it.
+    """Return True if the sender was removed from the cluster and its log does not contain the removal.
 
-    A candidate whose log reaches our committed membership knows better: it may have been added since.
-    Thesis §4.2.3.
+    This is false for a candidate whose log reaches the index of this replica's committed membership, because
+    a later change may have added it. Thesis §4.2.3.
     """
     return (
         message.src not in everybody(raft.membership)

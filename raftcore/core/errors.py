@@ -1,38 +1,38 @@
-"""What can go wrong, and what the caller may assume then.
+"""The exceptions of raftcore, and the guarantees that each one gives the caller.
 
 ::
 
     RaftError
-    ├── NotAccepted            the command is in no log and never will be: safe to retry anywhere
-    │   ├── NotLeader          ask `leader` (0 when nobody is known)
-    │   ├── Busy               a bound is full: retry after a pause
-    │   ├── TransferInProgress leadership is moving: retry at the new leader
-    │   └── PayloadTooLarge    the command exceeds the limit: retrying cannot help
-    ├── OutcomeUnknown         it may or may not be applied: retry only with an idempotency key
+    ├── NotAccepted            the command will never be applied; safe to retry on any replica
+    │   ├── NotLeader          retry on `leader` (0 if the leader is unknown)
+    │   ├── Busy               a queue is full; retry after a delay
+    │   ├── TransferInProgress leadership is being transferred; retry on the new leader
+    │   └── PayloadTooLarge    the command exceeds the size limit; do not retry
+    ├── OutcomeUnknown         the command may have been applied; retry only with an idempotency key
     ├── ReadFailed             nothing was read
-    ├── MembershipError        the membership is as it was
+    ├── MembershipError        the membership is unchanged
     │   ├── ChangePending      another change is not yet committed
-    │   ├── ConfigMoved        the membership is not the one this change was based on
-    │   ├── NotCaughtUp        the learner is too far behind to vote
-    │   ├── UnknownMember      no such replica
+    │   ├── ConfigMoved        the change was based on an outdated membership
+    │   ├── NotCaughtUp        the learner lags too far to become a voter
+    │   ├── UnknownMember      there is no such replica
     │   └── WouldRemoveLastVoter
-    ├── StorageError           the log is not to be trusted further: the process must stop
-    │   ├── Stalled            nothing was written: retry later
-    │   │   ├── DiskFull       ...once there is room
-    │   │   └── StateDamaged   ...once the state is restored from another replica
-    │   ├── StoreClosed        it was closed, or replaced: read anew
-    │   ├── StoreInUse         another process has it open
-    │   ├── OtherFormat        another version wrote it: it is whole, and that version reads it
-    │   ├── Corrupt            a checksum failed
-    │   └── DataLost           entries or a state that were stored are gone
-    │       ├── OnlyCopyDamaged  ...and no other voter can repair them
+    ├── StorageError           the log can no longer be trusted; the process must stop
+    │   ├── Stalled            nothing was written; retry later
+    │   │   ├── DiskFull       retry when there is free space
+    │   │   └── StateDamaged   retry when the state has been restored from another replica
+    │   ├── StoreClosed        the store was closed or replaced; restart the read
+    │   ├── StoreInUse         another process has the store open
+    │   ├── OtherFormat        the data is intact, but requires the version that wrote it
+    │   ├── Corrupt            a checksum does not match
+    │   └── DataLost           stored entries or state are missing
+    │       ├── OnlyCopyDamaged  no other voter can repair the loss
     │       └── Diverged         committed entries conflict with the leader's
-    └── RemoteError            a peer spoke wrongly; its message was dropped
+    └── RemoteError            a peer sent an invalid message, which was dropped
         ├── WrongCluster
         ├── WrongReplica
         └── BadFrame
 
-`InvariantViolation` is no RaftError: it is a bug, and halts the shard that found it.
+`InvariantViolation` is not a `RaftError`. It indicates a bug, and halts the shard that detected it.
 """
 
 from __future__ import annotations
@@ -41,86 +41,112 @@ from raftcore.core.types import NO_NODE, NodeId
 
 
 class InvariantViolation(AssertionError):
-    """A rule that can never be broken was broken; the shard must halt with its state kept."""
+    """An internal invariant was violated, which indicates a bug.
+
+    The shard must halt and preserve its state.
+    """
 
 
 def require(condition: object, what: str, **facts: object) -> None:
-    """Check an invariant in production, also under ``python -O``.
+    """Check an invariant. Unlike ``assert``, the check also runs under ``python -O``.
 
-    :raises InvariantViolation: when ``condition`` is false; the message names ``what`` and the facts.
+    Args:
+        condition: The value that must be true.
+        what: A description of the invariant, for the error message.
+        **facts: Values to append to the error message as ``name=value``.
+
+    Raises:
+        InvariantViolation: If ``condition`` is false.
     """
     if not condition:
         raise InvariantViolation(what + "".join(f" {name}={value!r}" for name, value in facts.items()))
 
 
 class RaftError(Exception):
-    """Anything that this library reports to its caller."""
+    """The base class of the errors that raftcore reports to its callers."""
 
 
 class NotAccepted(RaftError):
-    """The command is in no log and never will be."""
+    """The command was rejected and will never be applied, so it is safe to retry on any replica."""
 
 
 class NotLeader(NotAccepted):
+    """The request was rejected because this replica is not the leader. Retry it on the leader.
+
+    Args:
+        leader: The id of the current leader, or 0 if it is unknown. Also available as an attribute.
+    """
+
     def __init__(self, leader: NodeId = NO_NODE) -> None:
         super().__init__(f"not the leader; known leader: {leader or 'none'}")
         self.leader = leader
 
 
 class Busy(NotAccepted):
-    """A bounded queue is full."""
+    """The request was rejected because a bounded queue is full. Retry it after a delay."""
 
 
 class TransferInProgress(NotAccepted):
+    # The request was rejected because leadership is being transferred. Retry it on the new leader.
     pass
 
 
 class PayloadTooLarge(NotAccepted):
+    # The command was rejected because it exceeds the size limit. A retry would fail again.
     pass
 
 
 class OutcomeUnknown(RaftError):
-    """The command may or may not have been applied."""
+    """The command may or may not have been applied. Retry it only if it is idempotent."""
 
 
 class ReadFailed(RaftError):
+    # A read could not be served, for example after a leader change or a timeout. It is safe to retry.
     pass
 
 
 class MembershipError(RaftError):
-    """The membership is as it was before the call."""
+    """A membership change was rejected, and the membership is unchanged."""
 
 
 class ChangePending(MembershipError):
+    # An earlier membership change, or the leader's first entry of its term, is not yet committed.
     pass
 
 
 class ConfigMoved(MembershipError):
+    # The membership change was based on a membership that is no longer current.
     pass
 
 
 class NotCaughtUp(MembershipError):
+    # The learner cannot be promoted because it lags too far behind the leader or is unreachable.
     pass
 
 
 class UnknownMember(MembershipError):
+    # The replica is not a member of the shard, or is not the voter or learner that the request requires.
     pass
 
 
 class WouldRemoveLastVoter(MembershipError):
+    # The membership change would leave the shard without a voter.
     pass
 
 
 class StorageError(RaftError):
-    """The store failed. Unless the class says otherwise, stop: never retry an fsync."""
+    """A storage operation failed.
+
+    Unless a subclass documents otherwise, the process must stop. A failed fsync must never be retried.
+    """
 
 
 class Stalled(StorageError):
-    """The store refused a write to protect itself; nothing was written."""
+    """The store temporarily rejected a write to protect itself. Nothing was written, so retry later."""
 
 
 class DiskFull(Stalled):
-    """There is no room for a write, or was none for one before it."""
+    """The disk has no space for this write, or had none for an earlier write."""
 
 
 class StateDamaged(Stalled):
@@ -128,7 +154,7 @@ class StateDamaged(Stalled):
 
 
 class StoreClosed(StorageError):
-    """The store was closed while somebody still had it: there may be another one in its place."""
+    """The store was closed while the caller still used it. Another store may have replaced it."""
 
 
 class StoreInUse(StorageError):
@@ -136,15 +162,15 @@ class StoreInUse(StorageError):
 
 
 class OtherFormat(StorageError):
-    """Another version of this program wrote what is stored. It is whole, and that version reads it."""
+    """The stored data is intact, but has the format of another version. Use that version to read it."""
 
 
 class Corrupt(StorageError):
-    """What is stored is not what was written: a checksum failed."""
+    """Stored data is corrupt: it does not match its checksum."""
 
 
 class DataLost(StorageError):
-    """What was stored is not there any more: part of a log, or a state that fits it."""
+    """Stored data is missing: part of a log, or the state machine data that matches the log."""
 
 
 class OnlyCopyDamaged(DataLost):
@@ -156,16 +182,20 @@ class Diverged(DataLost):
 
 
 class RemoteError(RaftError):
+    # A peer sent an invalid message, which was dropped.
     pass
 
 
 class WrongCluster(RemoteError):
+    # This host and a peer disagree about which cluster the host belongs to.
     pass
 
 
 class WrongReplica(RemoteError):
+    # A message was addressed to another replica or shard.
     pass
 
 
 class BadFrame(RemoteError):
+    # Encoded data is truncated, malformed or fails its checksum.
     pass

@@ -1,4 +1,4 @@
-"""What a replica does with the messages of its leader. Thesis §3.5, §5."""
+"""The follower role: handling of entries, heartbeats and snapshots from the leader. Thesis §3.5, §5."""
 
 from __future__ import annotations
 
@@ -26,14 +26,18 @@ _CONFIG = EntryKind.CONFIG
 
 
 class Follower:
-    """Follows the leader of its term, if there is one by now."""
+    """The role of a replica that replicates the leader's log, or waits for a leader to be elected."""
 
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
         self._acknowledgement: AppendReply | None = None
 
     def step(self, message: Message) -> Role | None:
-        """``message`` is of this term; who sends an Append, a Heartbeat or a Snapshot is its leader."""
+        """Handle a message, and return the next role or None to remain a follower.
+
+        The caller has already checked the term, and has recorded the sender of an `Append`, `Heartbeat` or
+        `Snapshot` as the leader.
+        """
         match message:
             case Append():
                 self._on_append(message)
@@ -46,7 +50,8 @@ class Follower:
             case ReadRequest():
                 self._raft.refuse_read(message)
             case TimeoutNow():
-                # The leader hands over: no pre-vote, since everybody else hears it well. Thesis §3.10.
+                # Skip the pre-vote in a leadership transfer. The other replicas are still in contact with the
+                # leader and would ignore it. Thesis §3.10.
                 return Role.CANDIDATE if may_campaign(self._raft) else None
             case _:
                 return step_in_any_role(self._raft, message)
@@ -59,9 +64,9 @@ class Follower:
         return on_election_timeout(self._raft)
 
     def finish_turn(self) -> Role | None:
-        """Send the acknowledgement, once it is true on disk too, and ask the leader for this turn's reads.
+        """Send the pending acknowledgement, and request a read index for new reads. Always return None.
 
-        Thesis §3.8, §6.4.
+        The acknowledgement is deferred until the entries that it covers are durable. Thesis §3.8, §6.4.
         """
         raft = self._raft
         acknowledgement, self._acknowledgement = self._acknowledgement, None
@@ -79,12 +84,15 @@ class Follower:
     # The log
 
     def _on_append(self, message: Append) -> None:
-        """Take what follows an entry that both logs have, or tell where they may meet. Thesis §3.5."""
+        """Append the leader's entries if the preceding entry matches, or else reject with a hint.
+
+        Thesis §3.5.
+        """
         raft = self._raft
         log = raft.log
         prev_index, prev_term, entries = message.prev_index, message.prev_term, message.entries
         if prev_index < log.commit:
-            # What is committed is the same in every leader's log: only what lies behind it can be news.
+            # Committed entries are identical in every leader's log, so only later entries can be new.
             self._check_committed(prev_index, prev_term)
             for entry in entries[: log.commit - prev_index]:
                 self._check_committed(entry.index, entry.term)
@@ -128,9 +136,10 @@ class Follower:
         )
 
     def _merge(self, entries: Sequence[Entry]) -> None:
-        """Append what is new; drop a suffix only where the terms at an index differ. Thesis §3.5.
+        """Append the entries that are new, after truncating the log at the first conflicting term, if any.
 
-        An old Append that ends before our log does proves nothing against the rest.
+        Without a conflict nothing is truncated, because a delayed `Append` may end before the local log does.
+        Thesis §3.5.
         """
         raft = self._raft
         log = raft.log
@@ -152,7 +161,10 @@ class Follower:
                 raft.adopt_membership(entry.index, decode_membership(entry.data))
 
     def _acknowledge(self, match: Index, read_position: int) -> None:
-        """Tell the leader how far the logs agree: once a turn, however many Appends come. Thesis §3.5."""
+        """Queue an acknowledgement of the entries up to ``match``. Thesis §3.5.
+
+        All acknowledgements from one iteration of the host's loop are merged into a single reply.
+        """
         raft = self._raft
         pending = self._acknowledgement
         if pending is not None:
@@ -176,10 +188,14 @@ class Follower:
         raft.reply(HeartbeatReply(*raft.route_to(message.src), message.read_position))
 
     def answer_while_installing(self, message: Message) -> HeartbeatReply | None:
-        """What a heartbeat gets while log and state are being replaced: what rests on the durable term alone.
+        """Return the reply to a heartbeat that arrives while a snapshot is being installed.
 
-        It says that this replica is there, and confirms reads; where the logs agree it does not say.
-        Thesis §6.2.
+        The reply depends only on the durable term. It shows that this replica is alive and confirms reads,
+        but acknowledges no entries. Thesis §6.2.
+
+        Returns:
+            The reply, or None if the message is not a heartbeat from the current leader or the term and vote
+            are not yet durable.
         """
         raft = self._raft
         if (
@@ -193,7 +209,7 @@ class Follower:
         return HeartbeatReply(*raft.route_to(message.src), message.read_position)
 
     def _on_read_reply(self, message: ReadReply) -> None:
-        """The leader has confirmed what this replica asked for, or refuses. Thesis §6.4."""
+        """Mark forwarded reads as confirmed or failed, according to the leader's response. Thesis §6.4."""
         raft = self._raft
         if message.src != raft.leader:
             return
@@ -206,7 +222,7 @@ class Follower:
     # Snapshots
 
     def _on_snapshot(self, message: Snapshot) -> None:
-        """Have the snapshot installed, unless the log shows that it is not needed. Thesis §5."""
+        """Ask the host to install an offered snapshot, unless the log already has its entries. Thesis §5."""
         raft = self._raft
         meta, log = message.meta, raft.log
         self._check_committed(meta.index, meta.term)
@@ -220,10 +236,10 @@ class Follower:
             raft.snapshot_requests.append(InstallSnapshot(message.src, meta))
 
     def _supersedes(self, message: Snapshot) -> bool:
-        """Whether the offer takes the place of the snapshot that is being installed, if any.
+        """Return True if the offered snapshot should replace the pending installation, or if there is none.
 
-        One of the same index but another id does: its source has lost the former, and nobody else will offer
-        it. Thesis §5.
+        A snapshot with the same index but a different id does replace it. The sender has lost the earlier
+        snapshot, and no other replica will offer that one. Thesis §5.
         """
         wanted, meta = self._raft.installing, message.meta
         if wanted is None or self._raft.installing_from != message.src:
@@ -231,7 +247,10 @@ class Follower:
         return meta.index > wanted.index or (meta.index == wanted.index and meta.id != wanted.id)
 
     def installed(self, index: Index) -> None:
-        """A snapshot up to ``index`` has taken the place of what was acknowledged. Thesis §5."""
+        """Replace the pending acknowledgement with one for a snapshot installed up to ``index``.
+
+        Thesis §5.
+        """
         self._acknowledgement = None
         if self._raft.leader != NO_NODE:
             self._acknowledge(index, 0)

@@ -1,4 +1,4 @@
-"""What a replica does while it leads: replicate, commit, confirm reads, change the membership, hand over.
+"""The leader role: log replication, commits, read confirmation, membership changes and leadership transfer.
 
 Thesis §3.5, §3.6 (log), §3.10 (transfer), §4 (membership), §5 (snapshots), §6.4 (reads).
 """
@@ -55,14 +55,18 @@ _PROBE, _REPLICATE, _SNAPSHOT = ProgressState.PROBE, ProgressState.REPLICATE, Pr
 _COMMANDS = EntryKind.COMMANDS
 
 _ID_GAP_MAX = 1_000
-"""How many empty entries may be written to bring the log's end above all ids given out at bootstrap."""
+"""The maximum number of no-op entries appended to move the log's end past all bootstrap replica ids.
+"""
 
 
 class Leader:
-    """The leadership of one term; everything that it knows goes with it."""
+    """The leader role for one term. The object and its state are discarded when the replica steps down."""
 
     def __init__(self, raft: RaftState) -> None:
-        """Lead the term that was won; its first entry commits what earlier terms left. Thesis §3.6.2."""
+        """Become the leader, and append a no-op entry that commits the entries of earlier terms.
+
+        Thesis §3.6.2.
+        """
         self.reads = ReadQueue(raft.config.pending_reads_max)
         self._raft = raft
         self._first_own = Index(raft.log.last + 1)
@@ -74,11 +78,12 @@ class Leader:
         raft.append_own(EntryKind.NOOP, b"")
 
     def resign(self) -> None:
-        """Somebody else leads, or nobody: reads that are not confirmed fail. Thesis §6.4."""
+        """Fail all unconfirmed reads, because this replica is no longer the leader. Thesis §6.4."""
         for read in self.reads.fail():
             self._answer_read(read, Index(0))
 
     def step(self, message: Message) -> Role | None:
+        """Handle a message, and return the next role or None to remain the leader."""
         match message:
             case AppendReply():
                 self._on_append_reply(message)
@@ -95,12 +100,17 @@ class Leader:
     # Time
 
     def deadline(self) -> Instant:
+        """Return the time of the next heartbeat, or the leadership transfer's deadline if that is earlier."""
         if self._transfer_target:
             return min(self._heartbeat_deadline, self._transfer_deadline)
         return self._heartbeat_deadline
 
     def expire(self) -> Role | None:
-        """Step down without a quorum (§6.2); heartbeats (§3.4); transfers that take too long (§3.10)."""
+        """Run the timers that are due, and return the next role or None to remain the leader.
+
+        This aborts a leadership transfer that timed out (thesis §3.10), steps down if no quorum has responded
+        within an election timeout (§6.2), and sends heartbeats (§3.4).
+        """
         raft = self._raft
         now = raft.now
         if self._transfer_target and now >= self._transfer_deadline:
@@ -108,7 +118,7 @@ class Leader:
         if now < self._heartbeat_deadline:
             return None
         if now - raft.quorum_contact() >= raft.config.election_timeout_us:
-            # Thesis §6.2: clients of a leader that reaches no quorum must look for another one.
+            # Step down, so that clients look for a leader that can reach a quorum. Thesis §6.2.
             return Role.FOLLOWER
         self._heartbeat_deadline = Instant(now + raft.config.heartbeat_interval_us)
         self._send_heartbeats()
@@ -116,12 +126,22 @@ class Leader:
         return None
 
     def advance_heartbeat(self, now: Instant) -> None:
-        """Send the next heartbeat at ``now`` if it is due within half an interval: others leave then."""
+        """Move the next heartbeat forward to ``now`` if it is due within half a heartbeat interval.
+
+        This lets the host send it together with the heartbeats of other shards.
+        """
         if self._heartbeat_deadline - now <= self._raft.config.heartbeat_interval_us // 2:
             self._heartbeat_deadline = min(self._heartbeat_deadline, now)
 
     def finish_turn(self) -> Role | None:
-        """Send what this turn has made necessary: at most one commit notice per peer, and full Appends."""
+        """Send the messages that accumulated during this iteration of the host's loop.
+
+        Entries are batched into as few `Append` messages as possible, and each peer receives at most one
+        commit notification.
+
+        Returns:
+            FOLLOWER if this leader's removal from the voters is committed, otherwise None.
+        """
         raft = self._raft
         if raft.configs.index <= raft.log.commit:
             if raft.membership.outgoing:
@@ -139,7 +159,10 @@ class Leader:
     # Proposals
 
     def propose(self, data: bytes) -> EntryId:
-        """Append a group of commands. Thesis §3.5."""
+        """Append an encoded group of commands to the log, and return the id of the new entry. Thesis §3.5.
+
+        See `RaftCore.propose` for the exceptions.
+        """
         raft = self._raft
         if self._transfer_target:
             raise TransferInProgress(f"leadership is moving to {self._transfer_target}")
@@ -151,14 +174,17 @@ class Leader:
         return raft.append_own(_COMMANDS, data)
 
     def _uncommitted_bytes(self) -> int:
-        """Bytes of this term's entries that are not committed; what earlier terms left does not count."""
+        """Return the size in bytes of the uncommitted entries that follow this term's initial no-op entry."""
         log = self._raft.log
         return log.size(Index(max(log.commit, self._first_own) + 1), Index(log.last + 1))
 
     # Replication
 
     def _replicate(self) -> None:
-        """Send each peer what it lacks, as far as its window allows. Thesis §3.5, §10.2.1."""
+        """Send each peer the entries that it is missing, within its flow-control window.
+
+        Thesis §3.5, §10.2.1.
+        """
         log = self._raft.log
         last, commit = log.last, log.commit
         for peer, progress in self._raft.progress.items():
@@ -178,7 +204,11 @@ class Leader:
                 self._send_next(peer, progress)
 
     def _send_next(self, peer: NodeId, progress: Progress) -> bool:
-        """Send the next entries, or have them loaded; whether an Append has left."""
+        """Send a peer its next entries, or request them from the log store if they are not in memory.
+
+        Returns:
+            True if an `Append` was sent.
+        """
         raft = self._raft
         log, lo = raft.log, progress.next
         hi = Index(log.last + 1)
@@ -212,6 +242,10 @@ class Leader:
             progress.inflights.add(last, sum(len(entry.data) for entry in entries))
 
     def entries_loaded(self, request: LoadEntries, entries: Sequence[Entry] | None) -> None:
+        """Send entries that were loaded from the log store to the peer that needs them.
+
+        If ``entries`` is None, they were compacted and a snapshot is requested. Stale results are ignored.
+        """
         progress = self._raft.progress.get(request.peer)
         if progress is None or progress.loading != request.id:
             return
@@ -244,7 +278,7 @@ class Leader:
             return
         match = reply.match
         if match > log.last:
-            # The follower has committed entries that this log lacks. The next probe makes it stop.
+            # The follower has committed entries that this log lacks. The next probe makes it halt.
             progress.forget_match(Index(log.last + 1))
             return
         is_news = progress.accepted(match)
@@ -256,14 +290,17 @@ class Leader:
         elif progress.match + 1 >= log.first or (
             progress.snapshot is not None and progress.match >= progress.snapshot.index
         ):
-            # However it got there: the report that the snapshot arrived may be lost (etcd-io/raft #110).
+            # The peer has caught up. Do not wait for `snapshot_sent`, which may be lost (etcd-io/raft #110).
             progress.become_replicate()
         if is_news:
             self.advance_commit()
             self._hand_over_when_ready()
 
     def _on_heartbeat_reply(self, reply: HeartbeatReply) -> None:
-        """A sign of life: what was lost is sent again. Thesis §3.5."""
+        """Record that a peer is reachable, and retry any probe, append or snapshot offer that may be lost.
+
+        Thesis §3.5.
+        """
         progress = self._note_contact(reply.src, reply.read_position)
         if progress is None:
             return
@@ -279,17 +316,23 @@ class Leader:
         elif progress.match_at_heartbeat == progress.match < progress.next - 1 and (
             progress.next >= raft.log.first
         ):
-            # Nothing has arrived since the last heartbeat. If it was lost, an empty Append will be refused.
+            # The peer acknowledged nothing since the last heartbeat. If entries were lost, it will reject
+            # this empty Append, which triggers retransmission.
             self._send(reply.src, progress, [])
         progress.match_at_heartbeat = progress.match
 
     def unreachable(self, peer: NodeId) -> None:
+        """Switch a peer from pipelined replication back to probing, because messages to it were lost."""
         progress = self._raft.progress.get(peer)
         if progress is not None and progress.state is _REPLICATE:
             progress.become_probe()
 
     def _note_contact(self, peer: NodeId, read_position: int) -> Progress | None:
-        """A peer was heard and has echoed ``read_position``; None when it is no member any more."""
+        """Record a response from a peer and the read position that it echoed.
+
+        Returns:
+            The peer's replication progress, or None if it is no longer a member.
+        """
         progress = self._raft.progress.get(peer)
         if progress is not None:
             progress.contact = self._raft.now
@@ -299,7 +342,7 @@ class Leader:
         return progress
 
     def _send_heartbeats(self) -> None:
-        """Each carries the commit index only as far as the peer is known to have the log. Thesis §3.5."""
+        """Send each peer a heartbeat, with the commit index capped at the peer's match index. Thesis §3.5."""
         raft = self._raft
         commit, position = raft.log.commit, self.reads.position
         for peer, progress in raft.progress.items():
@@ -308,9 +351,11 @@ class Leader:
     # Commit
 
     def advance_commit(self) -> None:
-        """Commit what a quorum has on disk, this leader's disk being one of them (thesis §10.2.1).
+        """Advance the commit index to the newest entry that is durable on a quorum.
 
-        Only entries of the own term are committed by counting; older ones go with them. Thesis §3.6.2.
+        The leader counts toward the quorum only for entries that are durable on its own disk (thesis
+        §10.2.1). Only entries of the current term are committed by counting replicas. Older entries are
+        committed indirectly with them. Thesis §3.6.2.
         """
         raft = self._raft
         log = raft.log
@@ -325,13 +370,19 @@ class Leader:
             self.reads.unpark(reached)
 
     def _has_committed(self) -> bool:
-        """Whether an entry of this term is committed, so that the commit index is known. Thesis §6.4."""
+        """Return True if an entry of this term is committed, so the commit index is current. Thesis §6.4."""
         return self._raft.log.commit >= self._first_own
 
     # Leadership transfer
 
     def transfer(self, target: NodeId) -> None:
-        """Nothing is proposed until the target leads or the time is over. Thesis §3.10."""
+        """Start a leadership transfer to ``target``, or cancel a transfer if ``target`` is this replica.
+
+        Proposals are rejected until the transfer completes or an election timeout elapses. Thesis §3.10.
+
+        Raises:
+            UnknownMember: If ``target`` is not a voter.
+        """
         raft = self._raft
         if not is_voter(raft.membership, target):
             raise UnknownMember(f"no voter {target}")
@@ -343,7 +394,10 @@ class Leader:
         self._hand_over_when_ready()
 
     def _hand_over_when_ready(self) -> None:
-        """Tell the target to campaign once it has everything, and at each heartbeat. Thesis §3.10."""
+        """Send `TimeoutNow` to the target of a leadership transfer if it has the whole log.
+
+        This is repeated with every heartbeat. Thesis §3.10.
+        """
         raft = self._raft
         progress = raft.progress.get(self._transfer_target)
         if progress is not None and progress.match == raft.log.last:
@@ -352,10 +406,14 @@ class Leader:
     # Membership
 
     def change_membership(self, change: ConfigChange, based_on: Index) -> EntryId:
-        """One change at a time, made for the membership in force, effective when appended. Thesis §4.1.
+        """Append a membership change, which takes effect immediately, and return the id of its entry.
 
-        Without an own-term commit two leaders could each change the same old membership: Ongaro's correction
-        of the single-server change, raft-dev 2015.
+        Only one change may be in progress, and ``based_on`` must be the index of the current membership
+        (thesis §4.1). The leader must also have committed an entry of its own term. Otherwise two leaders
+        could each change the same old membership (Ongaro's correction of single-server changes, raft-dev,
+        2015).
+
+        See `RaftCore.change_membership` for the exceptions.
         """
         raft = self._raft
         if self._transfer_target:
@@ -370,9 +428,11 @@ class Leader:
         return self._append_membership(Changer(raft.membership, Index(raft.log.last + 1)).simple(change))
 
     def _require_caught_up(self, id: NodeId) -> None:
-        """A learner votes only when it would not hold up the next commit. Thesis §4.2.1.
+        """Check that a learner can become a voter without delaying the next commit. Thesis §4.2.1.
 
-        :raises UnknownMember: when there is no such learner. :raises NotCaughtUp: when it lags, or is silent.
+        Raises:
+            UnknownMember: If there is no such learner.
+            NotCaughtUp: If the learner lags too far or has not responded within an election timeout.
         """
         raft = self._raft
         progress = raft.progress.get(id)
@@ -386,12 +446,13 @@ class Leader:
             raise NotCaughtUp(f"learner {id} was last heard {silent_us} us ago")
 
     def _extend_beyond_all_ids(self) -> None:
-        """Bring the log's end above every id, so that no index can ever name a second replica.
+        """Append no-op entries until the next log index is greater than every replica id.
 
-        Ids given at bootstrap may exceed the first indexes; all later ones are indexes themselves.
-        Thesis §4.1.
+        A new replica's id is the index of the entry that adds it, but ids assigned at bootstrap may exceed
+        the first indexes. Padding the log prevents duplicate ids. Thesis §4.1.
 
-        :raises MembershipError: when that would take too many empty entries.
+        Raises:
+            MembershipError: If more than `_ID_GAP_MAX` entries would be needed.
         """
         raft = self._raft
         greatest = max(everybody(raft.membership))
@@ -401,7 +462,10 @@ class Leader:
             raft.append_own(EntryKind.NOOP, b"")
 
     def _append_membership(self, membership: Membership) -> EntryId:
-        """Follow the effective membership; a smaller quorum may have been reached already. Thesis §4.1."""
+        """Append a membership entry, start using it immediately, and return the id of the entry.
+
+        Commits and reads are checked again, because a smaller quorum may already be reached. Thesis §4.1.
+        """
         raft = self._raft
         entry = raft.append_own(EntryKind.CONFIG, encode_membership(membership))
         raft.adopt_membership(entry.index, membership)
@@ -425,12 +489,18 @@ class Leader:
             )
 
     def _leave_joint(self) -> None:
-        """The joint membership is committed: only the incoming voters go on. Thesis §4.3."""
+        """End a committed joint configuration by appending a membership without outgoing voters.
+
+        Thesis §4.3.
+        """
         raft = self._raft
         self._append_membership(Changer(raft.membership, Index(raft.log.last + 1)).leave_joint())
 
     def _hand_over_when_removed(self) -> None:
-        """The removal of this leader is committed, without its own vote. Thesis §4.2.2."""
+        """Hand leadership to the most up-to-date voter after this leader's removal is committed.
+
+        The leader did not count toward the quorum that committed the removal. Thesis §4.2.2.
+        """
         raft = self._raft
         self._replicate()
         voters = sorted(raft.membership.voters & raft.progress.keys())
@@ -440,7 +510,10 @@ class Leader:
     # Snapshots
 
     def _request_snapshot(self, peer: NodeId, progress: Progress) -> None:
-        """Ask for a snapshot for a peer that is there; otherwise wait for a sign of life. Thesis §5."""
+        """Request a snapshot for a peer, or wait for its next heartbeat reply if it is unreachable.
+
+        Thesis §5.
+        """
         raft = self._raft
         if raft.now - progress.contact >= raft.config.election_timeout_us:
             progress.become_probe()
@@ -450,6 +523,7 @@ class Leader:
         raft.snapshot_requests.append(SnapshotWanted(peer))
 
     def snapshot_ready(self, peer: NodeId, meta: SnapshotMeta | None) -> None:
+        """Offer a requested snapshot to a peer, or resume probing if ``meta`` is None or is too old."""
         progress = self._raft.progress.get(peer)
         if progress is None or progress.state is not _SNAPSHOT or progress.snapshot is not None:
             return
@@ -465,7 +539,10 @@ class Leader:
         raft.out.messages.append(Snapshot(*raft.route_to(peer), meta))
 
     def snapshot_sent(self, peer: NodeId, ok: bool) -> None:
-        """The transfer ended; the peer's own reply will say that it is installed. Thesis §5."""
+        """Resume probing a peer after its snapshot transfer has succeeded (``ok``) or failed.
+
+        The peer confirms the installation separately, with an `AppendReply`. Thesis §5.
+        """
         progress = self._raft.progress.get(peer)
         if progress is None or progress.state is not _SNAPSHOT:
             return
@@ -478,14 +555,17 @@ class Leader:
     # Reads
 
     def read(self, read: PendingRead) -> None:
-        """Confirm a read with the next round of heartbeats, once the commit index is known. Thesis §6.4."""
+        """Queue a linearizable read for confirmation by the next round of heartbeats.
+
+        The read is deferred until an entry of this term is committed. Thesis §6.4.
+        """
         if not self._has_committed():
             self.reads.park(read)
         else:
             self.reads.add(read, self._raft.log.commit)
 
     def _confirmed_position(self) -> int:
-        """The read position that a quorum has echoed. Thesis §6.4."""
+        """Return the highest read position that a quorum has echoed. Thesis §6.4."""
         raft = self._raft
         positions: dict[NodeId, int] = {
             peer: progress.read_position for peer, progress in raft.progress.items()
@@ -500,7 +580,10 @@ class Leader:
             self._answer_read(read, index)
 
     def _answer_read(self, read: PendingRead, index: Index) -> None:
-        """``index`` is 0 where the read failed."""
+        """Report a read index to the replica that requested it.
+
+        An ``index`` of 0 means that the read failed.
+        """
         raft = self._raft
         if read.origin != LOCAL:
             raft.reply(ReadReply(*raft.route_to(read.origin), read.id, index))

@@ -1,11 +1,12 @@
-"""The replicated log: its bounds and terms, how far it is committed and applied, and what must be written.
+"""The in-memory view of the Raft log, and the tracking of its writes to disk.
 
-::
+The log's indexes always satisfy::
 
     first-1 <= applied <= handed_out <= commit <= last         durable <= last
 
-The newest entries are in memory, up to a bound. Terms are kept as runs (first index, term) for the whole log,
-so `RaftLog.term` never asks the disk.
+``handed_out`` is the last index that was passed to the host to be applied. The newest entries (the tail) are
+cached in memory, up to a size limit. The terms of the whole log are stored as runs of (first index, term), so
+`RaftLog.term` never reads from disk.
 """
 
 from __future__ import annotations
@@ -21,24 +22,30 @@ from raftcore.core.ready import WriteSet
 from raftcore.core.types import NO_LOG, Entry, HardState, Index, LogEnd, NodeId, Range, Recovered, Term, Token
 
 ENTRY_OVERHEAD_BYTES = 32
-"""What an entry counts for beside its data, in memory and on the wire."""
+"""The bytes added to each entry's data size when accounting for memory and message sizes."""
 
 _PIECES_MAX = 2
-"""How many full pieces may be handed out and not yet applied."""
+"""The maximum number of full batches of committed entries that may be waiting to be applied."""
 
 _UNCACHED_ENTRIES_MAX = 256
-"""How many entries are handed out at once where their sizes are not known."""
+"""The maximum number of entries in a batch to apply if they are not cached, so their sizes are unknown."""
 
 
 class RaftLog:
-    """A replica's log. ``commit``, ``durable`` and ``handed_out`` move by its methods only."""
+    """A replica's view of its log: the index bounds, the terms and a cache of the newest entries.
+
+    Change ``commit``, ``durable`` and ``handed_out`` only through the methods of this class.
+    """
 
     def __init__(self, recovered: Recovered, tail_bytes_max: int) -> None:
-        """:raises DataLost: when the state machine or the hard state knows of entries that the log lost,
-        or the state machine lacks entries that the log no longer has.
+        """Initialize the log from the state that was recovered from storage.
+
+        Raises:
+            DataLost: If the applied or commit index is past the end of the log, or if the state machine needs
+                entries that have been compacted.
         """
         first, last = recovered.first_index, recovered.last_index
-        # A repair brings back the entries that the state machine has applied and the log has lost.
+        # During a repair, the log may still lack entries that the state machine has already applied.
         applied = recovered.applied if recovered.repair_target == NO_LOG else min(recovered.applied, last)
         for what, index in (("applied", applied), ("committed", recovered.hard_state.commit)):
             if index > last:
@@ -57,7 +64,8 @@ class RaftLog:
         self._tail_bytes_max = tail_bytes_max
         self._tail: list[Entry] = []
         self._tail_first = Index(last - len(recovered.tail) + 1)
-        # _ends[k]: bytes of all entries ever cached up to and with _tail[k]: a range's size is a subtraction.
+        # _ends[k] is the cumulative size of all entries ever cached, up to and including _tail[k]. The size
+        # of a range is therefore a single subtraction.
         self._ends: list[int] = []
         self._dropped_bytes = 0
         self._handed: deque[tuple[Index, int]] = deque()
@@ -76,11 +84,11 @@ class RaftLog:
 
     @property
     def tail_first(self) -> Index:
-        """Entries from here on are in memory."""
+        """The index of the oldest entry that is cached in memory."""
         return self._tail_first
 
     def term(self, index: Index) -> Term | None:
-        """The term at ``index``; None outside of ``[first - 1, last]``."""
+        """Return the term of the entry at ``index``, or None if it is outside ``[first - 1, last]``."""
         if index < self.first:
             return self._previous_term if index == self.first - 1 else None
         if index > self.last:
@@ -90,14 +98,18 @@ class RaftLog:
         return self._run_terms[bisect_right(self._run_starts, index) - 1]
 
     def known_term(self, index: Index) -> Term:
-        """The term at an index that must be in the log. :raises InvariantViolation: when it is not."""
+        """Return the term of the entry at ``index``.
+
+        Raises:
+            InvariantViolation: If ``index`` is outside ``[first - 1, last]``.
+        """
         term = self.term(index)
         if term is None:
             raise InvariantViolation(f"index {index} is outside of the log [{self.first}, {self.last}]")
         return term
 
     def is_up_to_date(self, last_index: Index, last_term: Term) -> bool:
-        """Whether a log that ends so has everything that may be committed here. Thesis §3.6.1."""
+        """Return True if a log with this last entry is at least as up to date as this log. Thesis §3.6.1."""
         own = self.last_term
         return last_term > own or (last_term == own and last_index >= self.last)
 
@@ -112,13 +124,17 @@ class RaftLog:
         return term > self._previous_term if own is None else term != own
 
     def newest_at_most(self, index: Index, term: Term) -> tuple[Index, Term]:
-        """The newest entry at or below ``index`` whose term is at most ``term``; (index, 0) where unknown.
+        """Return the (index, term) of the newest entry at or below ``index`` with a term of at most ``term``.
 
-        With it one probe skips a whole term, whichever log has it. For example, the leader of term 5 probes
-        at index 9. The follower answers (6, 3). The leader continues at 3, its last entry of a term up to 3::
+        The returned term is 0 if the search reaches an index whose term is unknown.
+
+        This lets one probe skip a whole conflicting term in either log. For example, the leader of term 5
+        probes at index 9. The follower responds with (6, 3). The leader continues at index 3, its last entry
+        with a term of at most 3::
 
             leader    1 1 1 5 5 5 5 5 5
             follower  1 1 1 3 3 3
+
         Thesis §3.5.
         """
         while index >= self.first:
@@ -131,7 +147,7 @@ class RaftLog:
         return index, self.term(index) or Term(0)
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Add entries right behind the last one."""
+        """Append a non-empty sequence of entries, which must start at index ``last + 1``."""
         require(
             entries[0].index == self.last + 1, "a log has no gaps", last=self.last, appended=entries[0].index
         )
@@ -146,10 +162,10 @@ class RaftLog:
         self._cache(entries)
 
     def truncate(self, truncate_from: Index) -> None:
-        """Drop everything at or above ``truncate_from``.
+        """Delete all entries at or above ``truncate_from``. Thesis §3.5.
 
-        :raises InvariantViolation: when a committed entry would go.
-        Thesis §3.5.
+        Raises:
+            InvariantViolation: If this would delete a committed entry.
         """
         require(
             truncate_from > self.commit,
@@ -168,16 +184,16 @@ class RaftLog:
         self._tail_first = min(self._tail_first, truncate_from)
 
     def slice(self, lo: Index, hi: Index) -> list[Entry] | None:
-        """Entries ``[lo, hi)``, if all are in memory."""
+        """Return the entries in ``[lo, hi)``, or None if some of them are no longer cached in memory."""
         offset = lo - self._tail_first
         if offset < 0:
             return None
         return self._tail[offset : hi - self._tail_first]
 
     def reach(self, lo: Index, hi: Index, bytes_max: int) -> Index:
-        """The end of the piece of ``[lo, hi)`` that begins at ``lo``: one entry or more, up to ``bytes_max``.
+        """Return the exclusive end index of the longest prefix of ``[lo, hi)`` that fits in ``bytes_max``.
 
-        ``lo`` must be in memory.
+        The prefix has at least one entry. The entry at ``lo`` must be cached in memory.
         """
         offset = lo - self._tail_first
         before = self._ends[offset - 1] if offset else self._dropped_bytes
@@ -185,11 +201,11 @@ class RaftLog:
         return Index(min(hi, max(end, lo + 1)))
 
     def size(self, lo: Index, hi: Index) -> int:
-        """Bytes of the entries of ``[lo, hi)`` that are in memory."""
+        """Return the size in bytes of the entries in ``[lo, hi)``, counting only those cached in memory."""
         return self._bytes_before(hi) - self._bytes_before(lo)
 
     def advance_commit(self, index: Index) -> None:
-        """The commit index only grows. Thesis §3.5."""
+        """Set the commit index to ``index``, which must be in ``[commit, last]``. Thesis §3.5."""
         require(
             self.commit <= index <= self.last,
             "the commit index moves forward within the log",
@@ -200,15 +216,21 @@ class RaftLog:
         self.commit = index
 
     def advance_durable(self, index: Index) -> None:
+        """Record that the entries up to ``index`` are durable, and trim the in-memory cache if it is full."""
         require(index <= self.last, "only what is in the log is durable", index=index, last=self.last)
         self.durable = max(self.durable, index)
         self._evict()
 
     def hand_out(self, bytes_max: int) -> Range | None:
-        """The next piece of entries that are committed and durable here, and not yet handed out.
+        """Return the index range of the next batch of entries to apply, and advance ``handed_out`` past it.
 
-        None as well while too much is handed out and not yet applied.
-        Thesis §3.5, §10.2.1.
+        The batch has only entries that are both committed and durable on this replica. Thesis §3.5, §10.2.1.
+
+        Args:
+            bytes_max: The soft size limit of the batch.
+
+        Returns:
+            The range, or None if there are no such entries or too many earlier batches are still unapplied.
         """
         if self._handed_bytes >= bytes_max * _PIECES_MAX:
             return None
@@ -228,7 +250,7 @@ class RaftLog:
         return Range(lo, hi)
 
     def advance_applied(self, index: Index) -> None:
-        """The state machine has applied everything up to ``index``."""
+        """Record that the state machine has applied all entries up to ``index``."""
         if index <= self.applied:
             return
         require(
@@ -244,7 +266,7 @@ class RaftLog:
             self._handed_bytes -= handed.popleft()[1]
 
     def compact(self, first: Index) -> None:
-        """Forget everything below ``first``, but for the term of its predecessor. Thesis §5."""
+        """Discard the entries below ``first``, retaining only the term of entry ``first - 1``. Thesis §5."""
         if first <= self.first:
             return
         require(
@@ -265,7 +287,7 @@ class RaftLog:
             self._drop_cached(first - self._tail_first)
 
     def restart_after(self, index: Index, term: Term) -> None:
-        """Replace the whole log by a snapshot of everything up to ``index``. Thesis §5."""
+        """Reset the log to be empty, following a snapshot that ends at (``index``, ``term``). Thesis §5."""
         self.first = Index(index + 1)
         self.last = index
         self._previous_term = term
@@ -278,7 +300,10 @@ class RaftLog:
         self._handed_bytes = 0
 
     def fast_forward_applied(self, index: Index) -> None:
-        """A snapshot of everything up to ``index``, which the log has, was installed. Thesis §5."""
+        """Mark the entries up to ``index`` as committed and applied, because a snapshot includes them.
+
+        The log must contain the entry at ``index``. Thesis §5.
+        """
         self.commit = max(self.commit, index)
         self.applied = max(self.applied, index)
         self.handed_out = max(self.handed_out, index)
@@ -298,9 +323,10 @@ class RaftLog:
         self._tail.extend(entries)
 
     def _evict(self) -> None:
-        """Keep the tail within its bound, in strides, since dropping from a list's front moves the rest.
+        """Evict the oldest cached entries if the cache exceeds its size limit.
 
-        What is not yet durable and committed always stays: nobody else could give it back.
+        Entries are evicted in bulk, because deleting from the front of a list moves all other items. An entry
+        stays cached until it is both durable and committed, since it could not be reloaded reliably before.
         """
         if not self._ends:
             return
@@ -324,7 +350,10 @@ class RaftLog:
 
 @dataclass(slots=True)
 class _Issued:
-    """A write under way. ``last`` falls when entries that it carries are truncated before it is durable."""
+    """A log write that is not yet durable.
+
+    ``last`` is lowered if its entries are truncated in the meantime.
+    """
 
     token: Token
     last: Index
@@ -333,17 +362,17 @@ class _Issued:
 
 
 class WriteQueue:
-    """What must go to disk as `WriteSet`s, and what their tokens prove to be there.
+    """A tracker that collects log changes into `WriteSet` objects and determines which entries are durable.
 
-    To remember (index, term) per write is not enough, since entries may be replaced and come back. For
-    example:
+    Recording the last (index, term) of each write is not enough, because entries can be replaced and later
+    restored. For example:
 
-    - write A has entries 5 and 6 of term 1;
-    - write B replaces them by entry 5 of term 2;
-    - write C replaces that by entries 5 and 6 of term 1 again.
+    - Write A has entries 5 and 6 of term 1.
+    - Write B replaces them with entry 5 of term 2.
+    - Write C replaces that with entries 5 and 6 of term 1 again.
 
-    When A is durable, entry 6 looks durable. But a crash that keeps B and loses C loses entry 6. So a
-    truncation lowers what every write under way proves (etcd-io/raft #8).
+    When A is durable, entry 6 appears to be durable. But a crash that preserves B and loses C loses entry 6.
+    A truncation therefore lowers the last index of every write in flight (etcd-io/raft #8).
     """
 
     def __init__(self, state: HardState, log: RaftLog) -> None:
@@ -357,11 +386,11 @@ class WriteQueue:
 
     @property
     def durable_vote(self) -> tuple[Term, NodeId]:
-        """The term and vote that survive a crash."""
+        """The newest term and vote that are known to be durable."""
         return self._durable_vote
 
     def truncated(self, truncate_from: Index) -> None:
-        """Entries at or above ``truncate_from`` are no longer in the log."""
+        """Record that the entries at or above ``truncate_from`` were deleted from the log."""
         if truncate_from < self._next_index:
             self._truncate_from = min(self._truncate_from or truncate_from, truncate_from)
             self._next_index = truncate_from
@@ -369,7 +398,7 @@ class WriteQueue:
             issued.last = min(issued.last, Index(truncate_from - 1))
 
     def restarted(self, commit: Index) -> None:
-        """The whole log was replaced, durably, by a snapshot of everything up to ``commit``."""
+        """Record that the whole log was durably replaced by a snapshot that ends at index ``commit``."""
         for issued in self._issued:
             issued.last = Index(0)
         self._truncate_from = Index(0)
@@ -379,11 +408,16 @@ class WriteQueue:
     def take(
         self, term: Term, vote: NodeId, configs: ConfigHistory, *, commit_may_wait: bool
     ) -> WriteSet | None:
-        """Everything that changed since the last call, as one atomic write.
+        """Return all changes since the last call as one atomic write, or None if there is nothing to write.
 
-        A commit index alone needs no sync. With ``commit_may_wait`` it is not even written: messages that
-        wait for an earlier write would wait for this one too, and nobody syncs it.
-        Thesis §3.8.
+        A write that changes only the commit index does not need a sync. Thesis §3.8.
+
+        Args:
+            term: The replica's current term.
+            vote: The replica's vote in that term.
+            configs: The membership history, from which the memberships of the new entries are taken.
+            commit_may_wait: Whether to omit a write that would change only the commit index. Messages that
+                wait for an earlier write would otherwise wait for this one too, and it is never synced.
         """
         log, written = self._log, self._written
         has_promised = term != written.term or vote != written.vote
@@ -411,9 +445,10 @@ class WriteQueue:
         return write
 
     def persisted(self, token: Token) -> Index:
-        """Write ``token`` and all before it are durable; the newest entry that they vouch for, or 0.
+        """Record that the write ``token`` and all earlier writes are durable. Thesis §10.2.1.
 
-        Thesis §10.2.1.
+        Returns:
+            The highest log index that these writes made durable, or 0 if there is none.
         """
         require(token < self._next_token, "only a write that was issued can be durable", token=token)
         issued = self._issued

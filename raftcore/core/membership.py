@@ -1,7 +1,7 @@
-"""Membership: its quorums, its changes, which one holds at each index of the log, and its bytes.
+"""Raft membership: quorum calculations, membership changes, the membership history and its encoding.
 
-Commit index, votes, confirmed reads and contact with a quorum are all the same question: how far has a
-majority got? In a joint membership both majorities must agree. Thesis §4.3.
+The commit index, election results, read confirmations and quorum contact all reduce to finding the value that
+a majority has reached. A joint configuration requires both majorities. Thesis §4.3.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from raftcore.core.types import (
 )
 
 NOBODY = Membership(voters=frozenset())
-"""The membership of a replica that has not yet heard of any."""
+"""The empty membership, used by a replica that has not yet received one."""
 
 EVERYTHING = sys.maxsize
-"""What the empty majority agrees on: it does not hold back the other one."""
+"""The quorum value of an empty voter set. It is the maximum, so it never limits the other majority."""
 
 _VERSION = 1
 _HEAD = struct.Struct("<BHHHHH")
@@ -39,12 +39,12 @@ _MEMBER = struct.Struct("<QHH")
 
 
 def everybody(membership: Membership) -> frozenset[NodeId]:
-    """All replicas that entries are sent to."""
+    """Return the ids of all members, both voters and learners."""
     return membership.voters | membership.outgoing | membership.learners | membership.learners_next
 
 
 def is_voter(membership: Membership, node: NodeId) -> bool:
-    """Whether ``node`` is in a majority that elections and commits need."""
+    """Return True if ``node`` is a voter, including an outgoing voter of a joint configuration."""
     return node in membership.voters or node in membership.outgoing
 
 
@@ -55,9 +55,9 @@ class VoteResult(IntEnum):
 
 
 def majority_reached(voters: frozenset[NodeId], reached: Mapping[NodeId, int]) -> int:
-    """The largest value that a majority of ``voters`` has reached; whoever is not named stands at 0.
+    """Return the largest value that a majority of ``voters`` has reached or exceeded.
 
-    Thesis §3.6.2.
+    A voter that is missing from ``reached`` counts as 0. Thesis §3.6.2.
     """
     if not voters:
         return EVERYTHING
@@ -66,9 +66,9 @@ def majority_reached(voters: frozenset[NodeId], reached: Mapping[NodeId, int]) -
 
 
 def committed_index(membership: Membership, match: Mapping[NodeId, int]) -> int:
-    """The largest index that a quorum has reached; learners and strangers in ``match`` do not count.
+    """Return the largest index that a quorum has reached, given each replica's index in ``match``.
 
-    Thesis §3.6.2, §4.3.
+    Learners and non-members are ignored. Thesis §3.6.2, §4.3.
     """
     reached = majority_reached(membership.voters, match)
     if membership.outgoing:
@@ -77,7 +77,10 @@ def committed_index(membership: Membership, match: Mapping[NodeId, int]) -> int:
 
 
 def majority_voted(voters: frozenset[NodeId], votes: Mapping[NodeId, bool]) -> VoteResult:
-    """How the election stands among ``voters``; whoever is not named has not voted yet. Thesis §3.4."""
+    """Return whether an election is won, lost or still pending among ``voters``.
+
+    A voter that is missing from ``votes`` has not voted yet. Thesis §3.4.
+    """
     granted = sum(votes.get(voter, False) for voter in voters)
     refused = sum(voter in votes for voter in voters) - granted
     quorum = len(voters) // 2 + 1
@@ -89,7 +92,10 @@ def majority_voted(voters: frozenset[NodeId], votes: Mapping[NodeId, bool]) -> V
 
 
 def vote_result(membership: Membership, votes: Mapping[NodeId, bool]) -> VoteResult:
-    """How the election stands in ``membership``: lost as soon as one majority is lost. Thesis §4.3."""
+    """Return whether an election is won, lost or still pending in ``membership``.
+
+    In a joint configuration, winning requires both majorities, and losing either one loses. Thesis §4.3.
+    """
     incoming = majority_voted(membership.voters, votes)
     outgoing = majority_voted(membership.outgoing, votes)
     if VoteResult.LOST in (incoming, outgoing):
@@ -98,7 +104,12 @@ def vote_result(membership: Membership, votes: Mapping[NodeId, bool]) -> VoteRes
 
 
 def check_membership(membership: Membership) -> None:
-    """The rules that every membership in a log obeys. :raises InvariantViolation: when one is broken."""
+    """Check the invariants that every membership in a log must satisfy.
+
+    Raises:
+        InvariantViolation: If there is no voter, the voter and learner sets are inconsistent, or ``members``
+            does not list exactly the ids in these sets, in order.
+    """
     voters, outgoing = membership.voters, membership.outgoing
     require(voters, "a membership has a voter", membership=membership)
     require(
@@ -120,10 +131,12 @@ def check_membership(membership: Membership) -> None:
 
 
 class Changer:
-    """Yields the membership that follows ``current``, or refuses. It never changes anything itself.
+    """A side-effect-free helper that validates a membership change and computes the new membership.
 
-    ``index`` is where the new membership will stand in the log. It becomes the id of an added learner, so it
-    must be greater than every id in use.
+    Args:
+        current: The membership before the change.
+        index: The log index that the new membership will have. It becomes the id of an added learner, so it
+            must be greater than every id in use.
     """
 
     def __init__(self, current: Membership, index: Index) -> None:
@@ -131,11 +144,14 @@ class Changer:
         self._index = index
 
     def simple(self, change: ConfigChange) -> Membership:
-        """One change, effective at once: old and new majorities overlap. Thesis §4.1.
+        """Return the membership that results from a single-server change.
 
-        :raises ChangePending: in a joint membership.
-        :raises UnknownMember: when the change names no replica that it could apply to.
-        :raises WouldRemoveLastVoter: when nobody would be left to vote.
+        No joint configuration is needed, because the old and new majorities overlap. Thesis §4.1.
+
+        Raises:
+            ChangePending: If the current membership is a joint configuration.
+            UnknownMember: If the change does not name a replica that it can apply to.
+            WouldRemoveLastVoter: If no voter would remain.
         """
         self._require_settled()
         changed = self._directory_of(self._apply(self._current, change))
@@ -148,7 +164,10 @@ class Changer:
         return changed
 
     def leave_joint(self) -> Membership:
-        """Drop the outgoing majority; those who wait to become learners do. Thesis §4.3."""
+        """Return the membership that ends the current joint configuration.
+
+        The outgoing voters are dropped, and those in ``learners_next`` become learners. Thesis §4.3.
+        """
         current = self._current
         require(current.outgoing, "only a joint membership is left", membership=current)
         left = self._directory_of(
@@ -162,7 +181,7 @@ class Changer:
         return left
 
     def _require_settled(self) -> None:
-        """Thesis §4.3. :raises ChangePending: in a joint membership."""
+        """Raise `ChangePending` if the current membership is a joint configuration. Thesis §4.3."""
         if self._current.outgoing:
             raise ChangePending("the membership is joint: its own change is not finished")
 
@@ -207,7 +226,7 @@ class Changer:
         return Membership(voters=voters, learners=learners, members=members)
 
     def _directory_of(self, changed: Membership) -> Membership:
-        """``changed`` with a directory of just those in its sets; a joint one still names who leaves."""
+        """Return ``changed`` with ``members`` listing exactly the replicas in its four id sets."""
         ids = everybody(changed)
         known = {member.id: member for member in (*self._current.members, *changed.members)}
         return Membership(
@@ -220,16 +239,16 @@ class Changer:
 
 
 def _require_others(voters: frozenset[NodeId], leaving: NodeId) -> None:
-    """:raises WouldRemoveLastVoter: nobody else votes."""
+    """Raise `WouldRemoveLastVoter` if ``leaving`` is the only voter."""
     if voters == {leaving}:
         raise WouldRemoveLastVoter(f"replica {leaving} is the last voter")
 
 
 class ConfigHistory:
-    """The memberships in reach, oldest first. One is effective as soon as its entry is in the log.
+    """The memberships in a replica's log with their indexes, oldest first.
 
-    Effective on append and rolled back with its entry: the proof of thesis §4.1 is about the log, not about
-    what is applied (etcd #7625).
+    A membership takes effect as soon as its entry is appended, and is rolled back if that entry is truncated.
+    The safety proof in thesis §4.1 is based on the log, not on the applied state (etcd #7625).
     """
 
     def __init__(self, configs: Sequence[tuple[Index, Membership]]) -> None:
@@ -247,7 +266,10 @@ class ConfigHistory:
         self._remember_newest()
 
     def truncate(self, truncate_from: Index) -> bool:
-        """Forget memberships at or above ``truncate_from``; whether there were any. Thesis §4.1."""
+        """Delete the memberships at or above ``truncate_from``, and return True if any existed.
+
+        Thesis §4.1.
+        """
         count = len(self._configs)
         while self._configs and self._configs[-1][0] >= truncate_from:
             self._configs.pop()
@@ -255,32 +277,41 @@ class ConfigHistory:
         return len(self._configs) < count
 
     def compact(self, first_index: Index) -> None:
-        """Forget memberships that ended before ``first_index``; the one in force there stays."""
+        """Delete the memberships below ``first_index`` except the newest, which is still in effect there."""
         while len(self._configs) > 1 and self._configs[1][0] < first_index:
             del self._configs[0]
 
     def reset(self, index: Index, membership: Membership) -> None:
-        """Start again from a snapshot's membership."""
+        """Replace the history with the membership of a snapshot, introduced at log index ``index``."""
         self._configs = [(index, membership)] if index else []
         self._remember_newest()
 
     def at(self, index: Index) -> Membership:
-        """The membership in force at ``index``. Thesis §4.2.2."""
+        """Return the membership in effect at log index ``index``, or `NOBODY` if unknown. Thesis §4.2.2."""
         for config_index, membership in reversed(self._configs):
             if config_index <= index:
                 return membership
         return NOBODY
 
     def since(self, index: Index) -> list[tuple[Index, Membership]]:
-        """Memberships whose entries stand at or above ``index``, oldest first."""
+        """Return the (index, membership) pairs at or above log index ``index``, oldest first."""
         if self.index < index:
             return []
         return [config for config in self._configs if config[0] >= index]
 
 
 def encode_membership(membership: Membership) -> bytes:
-    """Little-endian: version (1), five counts (2 each), ids of the four sets (8 each), then per member its
-    id (8), lengths of name and address (2 each), name, address.
+    """Return the binary encoding of a membership, which is the data of a `CONFIG` log entry.
+
+    Integers are little-endian. The fields, with their sizes in bytes, are the format version (1), the sizes
+    of the four id sets and of ``members`` (2 each), and the ids in the four sets (8 each). Each member
+    follows with its id (8), the lengths of its name and address (2 each), the name and the address.
+
+    Args:
+        membership: The membership to encode.
+
+    Returns:
+        Bytes that `decode_membership` can decode.
     """
     sets = (membership.voters, membership.outgoing, membership.learners, membership.learners_next)
     ids = [id for group in sets for id in sorted(group)]
@@ -295,7 +326,17 @@ def encode_membership(membership: Membership) -> bytes:
 
 
 def decode_membership(data: bytes) -> Membership:
-    """The reverse of `encode_membership`. :raises BadFrame: when the bytes are no membership."""
+    """Decode a membership.
+
+    Args:
+        data: The result of `encode_membership`, such as the data of a `CONFIG` log entry.
+
+    Returns:
+        The decoded membership.
+
+    Raises:
+        BadFrame: If ``data`` is malformed or has an unknown format version.
+    """
     try:
         version, *counts, members_count = _HEAD.unpack_from(data)
         if version != _VERSION:

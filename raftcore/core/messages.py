@@ -1,8 +1,11 @@
-"""Messages between replicas: one slots dataclass each. Every one starts with shard, src, dst, term.
+"""The Raft messages that replicas exchange.
 
-Never mutated after creation. ``read_position`` counts the linearizable reads of one leader's term. A leader
-sends its newest position, and a follower echoes it. What a quorum has echoed confirms all reads up to there
-(etcd-io/raft #397).
+Each message is a dataclass whose first fields are ``shard``, ``src``, ``dst`` and ``term``. Messages are
+never modified after creation.
+
+``read_position`` is a counter for the linearizable reads in one leader's term. The leader sends its newest
+position, and followers echo it. Once a quorum has echoed a position, all reads up to that position are
+confirmed (etcd-io/raft #397).
 """
 
 from __future__ import annotations
@@ -16,7 +19,10 @@ _NO_INDEX, _NO_TERM = Index(0), Term(0)
 
 @dataclass(slots=True)
 class PreVote:
-    """Would you vote for me in ``term``? (``term`` is the one after the sender's.) Thesis §9.6."""
+    """A request that asks whether the receiver would vote for the sender in an election. Thesis §9.6.
+
+    ``term`` is the term of that election, which is the sender's current term plus one.
+    """
 
     shard: ShardId
     src: NodeId
@@ -28,7 +34,10 @@ class PreVote:
 
 @dataclass(slots=True)
 class PreVoteReply:
-    """A grant echoes the request's term; a rejection carries the voter's own term."""
+    """The response to a `PreVote`.
+
+    ``term`` is the requested term if granted, and otherwise the voter's term.
+    """
 
     shard: ShardId
     src: NodeId
@@ -39,7 +48,7 @@ class PreVoteReply:
 
 @dataclass(slots=True)
 class Vote:
-    """RequestVote. ``transfer`` marks an election asked for by the leader. Thesis §3.4, §3.10."""
+    """Raft's RequestVote message. ``transfer`` is true during a leadership transfer. Thesis §3.4, §3.10."""
 
     shard: ShardId
     src: NodeId
@@ -61,7 +70,10 @@ class VoteReply:
 
 @dataclass(slots=True)
 class Append:
-    """AppendEntries: entries follow (``prev_index``, ``prev_term``). Thesis §3.5."""
+    """Raft's AppendEntries message.
+
+    ``entries`` follow the entry (``prev_index``, ``prev_term``). Thesis §3.5.
+    """
 
     shard: ShardId
     src: NodeId
@@ -76,10 +88,14 @@ class Append:
 
 @dataclass(slots=True)
 class AppendReply:
-    """``match`` when accepted. When rejected, the follower's best guess where the logs meet.
+    """A follower's acknowledgement or rejection of an `Append`.
 
-    ``rejected_index`` is the refused ``prev_index``, so that stale rejections are known. A follower that has
-    lost entries repeats that index in ``match``, which withdraws its earlier acknowledgements.
+    In an acknowledgement, ``match`` is the last index at which the follower's log matches the leader's.
+
+    In a rejection, ``hint_index`` and ``hint_term`` identify the newest entry at which the logs may match.
+    ``rejected_index`` is the rejected ``prev_index``, which lets the leader detect stale rejections. A
+    follower that has lost entries repeats that index in ``match``, which withdraws its earlier
+    acknowledgements.
     """
 
     shard: ShardId
@@ -96,7 +112,7 @@ class AppendReply:
 
 @dataclass(slots=True)
 class Heartbeat:
-    """``commit`` never exceeds the receiver's match."""
+    """The leader's periodic heartbeat. ``commit`` never exceeds the receiver's match index."""
 
     shard: ShardId
     src: NodeId
@@ -117,7 +133,7 @@ class HeartbeatReply:
 
 @dataclass(slots=True)
 class Snapshot:
-    """The entries that you need are compacted: pull this snapshot. Thesis §5."""
+    """An offer of a snapshot to download, sent when the entries a follower needs are compacted. Thesis §5."""
 
     shard: ShardId
     src: NodeId
@@ -128,7 +144,7 @@ class Snapshot:
 
 @dataclass(slots=True)
 class TimeoutNow:
-    """Campaign at once: leadership transfer. Thesis §3.10."""
+    """The leader's request that the receiver start an election now, to transfer leadership. Thesis §3.10."""
 
     shard: ShardId
     src: NodeId
@@ -138,7 +154,7 @@ class TimeoutNow:
 
 @dataclass(slots=True)
 class ReadRequest:
-    """A follower asks the leader for a read index. Thesis §6.4."""
+    """A follower's request to the leader for a read index. Thesis §6.4."""
 
     shard: ShardId
     src: NodeId
@@ -149,7 +165,10 @@ class ReadRequest:
 
 @dataclass(slots=True)
 class ReadReply:
-    """``index`` is 0 when the leader could not confirm."""
+    """The response to a `ReadRequest`.
+
+    ``index`` is the read index, or 0 if the read could not be confirmed.
+    """
 
     shard: ShardId
     src: NodeId
@@ -161,7 +180,10 @@ class ReadReply:
 
 @dataclass(slots=True)
 class NotMember:
-    """You are not in the membership committed at ``config_index``: stop campaigning."""
+    """A notice that the receiver is not in the membership committed at ``config_index``.
+
+    The receiver must stop starting elections.
+    """
 
     shard: ShardId
     src: NodeId

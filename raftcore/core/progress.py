@@ -1,10 +1,13 @@
-"""What a leader knows of each peer's log, and how much it may send it.
+"""The leader's replication progress and flow control for each peer.
 
 A peer is in one of three states:
 
-- PROBE: where the logs meet is not known; one Append at a time, until a reply or a sign of life.
-- REPLICATE: Appends are sent optimistically, ``next`` moves as they leave, bounded by the window.
-- SNAPSHOT: the entries that it needs are compacted; nothing is sent until it has reached the log again.
+- PROBE: The last matching entry is unknown. The leader sends one `Append` and then waits for its reply or for
+  a heartbeat reply.
+- REPLICATE: The leader pipelines `Append` messages within the flow-control window, and advances ``next`` as
+  it sends them.
+- SNAPSHOT: The entries that the peer needs are compacted. The leader sends no entries until the peer has
+  caught up to the start of the log.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ _PROBE, _REPLICATE, _SNAPSHOT = ProgressState.PROBE, ProgressState.REPLICATE, Pr
 
 
 class Inflights:
-    """The window of Appends that are not yet acknowledged, bounded by count and by bytes."""
+    """The flow-control window of unacknowledged `Append` messages to one peer, limited by count and bytes."""
 
     __slots__ = ("_bytes", "_bytes_max", "_count_max", "_sent")
 
@@ -48,13 +51,13 @@ class Inflights:
         return len(self._sent) >= self._count_max or self._bytes >= self._bytes_max
 
     def add(self, last: Index, size: int) -> None:
-        """An Append whose last entry is ``last`` has left."""
+        """Record a sent `Append` that has ``size`` bytes of data and ends at log index ``last``."""
         require(not self.is_full, "the window has room for what is sent", last=last)
         self._sent.append((last, size))
         self._bytes += size
 
     def free_to(self, match: Index) -> None:
-        """Everything up to ``match`` has arrived."""
+        """Remove the messages that the peer has acknowledged, which end at or before ``match``."""
         sent = self._sent
         while sent and sent[0][0] <= match:
             self._bytes -= sent.popleft()[1]
@@ -66,30 +69,34 @@ class Inflights:
 
 @dataclass(slots=True)
 class Progress:
-    """One peer, as its leader knows it. ``match < next`` always, and only `forget_match` lowers ``match``."""
+    """The leader's replication state for one peer.
+
+    ``match`` is the last index known to be replicated on the peer, and ``next`` is the next index to send.
+    ``match < next`` always holds, and only `forget_match` lowers ``match``.
+    """
 
     next: Index
     inflights: Inflights
     contact: Instant
-    """When it was last heard, or when it became a peer: a newcomer has the benefit of the doubt."""
+    """The time of the peer's last response. A new peer starts at the current time, so it counts as alive."""
     match: Index = _NOTHING
     state: ProgressState = _PROBE
     paused: bool = False
-    """PROBE: one Append has left, and neither reply nor sign of life has come since."""
+    """Whether probing is paused until the peer replies to the last `Append` or to a heartbeat."""
     loading: int = 0
-    """The id of the LoadEntries under way for it, or 0."""
+    """The id of the pending `LoadEntries` request for this peer, or 0 if there is none."""
     sent_commit: Index = _NOTHING
     read_position: int = 0
     match_at_heartbeat: Index = _NOTHING
-    """`match` when it last answered a heartbeat: no progress since then means that something was lost."""
+    """The value of `match` at the last heartbeat reply. No progress since then suggests a lost message."""
     snapshot: SnapshotMeta | None = None
-    """SNAPSHOT: what it was told to pull; None while that is being made."""
+    """In the SNAPSHOT state, the snapshot that was offered to the peer. None while it is being created."""
     snapshot_offered: Instant = _NEVER
 
     def become_probe(self) -> None:
-        """Find out where the logs meet, from what is known for sure or was sent as a snapshot.
+        """Enter the PROBE state to find the last entry at which the peer's log matches the leader's.
 
-        Thesis §3.5.
+        Probing starts after the match index, or after the offered snapshot if that is later. Thesis §3.5.
         """
         reached = self.match
         if self.state is _SNAPSHOT and self.snapshot is not None:
@@ -106,7 +113,7 @@ class Progress:
         self._become(_SNAPSHOT)
 
     def abandon_snapshot(self) -> None:
-        """The snapshot did not arrive: probe again, but not before the next sign of life."""
+        """Return to the PROBE state after a failed snapshot, paused until the next heartbeat reply."""
         self.snapshot = None
         self.become_probe()
         self.paused = True
@@ -123,7 +130,10 @@ class Progress:
             self.paused = True
 
     def accepted(self, match: Index) -> bool:
-        """The peer's log agrees up to ``match``; whether that is news. Thesis §3.5."""
+        """Record that the peer's log matches up to ``match``, and return True if that is progress.
+
+        Thesis §3.5.
+        """
         if match <= self.match:
             return False
         self.match = match
@@ -132,10 +142,14 @@ class Progress:
         return True
 
     def rejected(self, rejected_index: Index, resume_from: Index) -> bool:
-        """The peer refused entries behind ``rejected_index``; False when that is old news.
+        """Move ``next`` back after the peer rejected an `Append`. Thesis §3.5.
 
-        ``resume_from`` is the newest entry at which the logs may meet.
-        Thesis §3.5.
+        Args:
+            rejected_index: The ``prev_index`` of the rejected message.
+            resume_from: The newest index at which the logs may match.
+
+        Returns:
+            False if the rejection is stale and was ignored.
         """
         if self.state is _REPLICATE:
             if rejected_index <= self.match:

@@ -1,24 +1,29 @@
-"""One replica's Raft: messages, time and requests go in, everything that follows from them comes out.
+"""The entry point of the Raft algorithm for one replica.
 
-Deterministic, and without clock, I/O or randomness of its own. One turn of the host is: ``observe`` the
-time, hand in what has come, ``expire`` what is due, and carry out what ``ready`` returns. The inbox comes
-before the timers, so that a process that was paused does not campaign on stale news.
+`RaftCore` is deterministic and has no clock, I/O or source of randomness. The host drives it in a loop. In
+each iteration (a *turn*), the host sets the time with ``observe``, passes in messages and requests, runs the
+timers with ``expire``, and performs the actions that ``ready`` returns. Messages are handled before timers,
+so that a process that was paused does not start an election while heartbeats are waiting to be read.
 
 ::
 
-    FOLLOWER ── silence ──▶ PRE_CANDIDATE ── could win ──▶ CANDIDATE ── votes of a quorum ──▶ LEADER
-       │                                                       ▲
-       └────────── its leader hands over (TimeoutNow) ─────────┘
-    and back to FOLLOWER: by a higher term, by a leader of this term, by votes that are lost, and as a leader
-    that hears no quorum or is removed
+    FOLLOWER ── timeout ──▶ PRE_CANDIDATE ── pre-vote won ──▶ CANDIDATE ── election won ──▶ LEADER
+       │                                                          ▲
+       └──────────── leadership transfer (TimeoutNow) ────────────┘
 
-The rules:
+A replica returns to FOLLOWER when it sees a higher term, receives a message from the leader of its term, or
+loses an election. A leader also steps down when it loses contact with a quorum or is removed.
 
-1. A role is an object that knows `RaftState` and nothing of this module: `Follower`, `Candidate` (before and
-   in its election), `Leader`. Each of its steps *returns* the role to take next, or None to keep it.
-2. `RaftCore` alone changes role, term and leader, and looks at a message's term before any role does.
-3. What is said once per turn (Appends, acknowledgements, requests for reads) is said by ``finish_turn``.
-4. A promise leaves when it is durable: `RaftState.reply` and ``Ready.messages_after_persist``.
+Design rules:
+
+1. Each role is an object that depends on `RaftState` but not on this module: `Follower`, `Candidate` (for
+   both the pre-vote and the election) and `Leader`. Its methods *return* the next role, or None to keep the
+   current one.
+2. Only `RaftCore` changes the role, term and leader. It checks a message's term before any role sees the
+   message.
+3. ``finish_turn`` sends the messages that are batched per turn: appends, acknowledgements and read requests.
+4. A message is sent only after the term, vote and entries that it confirms are durable. See `RaftState.reply`
+   and ``Ready.messages_after_persist``.
 """
 
 from __future__ import annotations
@@ -68,13 +73,19 @@ _FROM_LEADER = (Append, Heartbeat, Snapshot)
 
 
 class RaftCore:
-    """The consensus of one replica. Not for several threads; every method runs to completion."""
+    """The Raft state machine of one replica. It is not thread-safe, and its methods never block."""
 
     def __init__(self, config: CoreConfig, recovered: Recovered, rng: Random) -> None:
-        """Start from what the log store found.
+        """Initialize the replica as a follower.
 
-        :raises DataLost: when the state machine or the hard state knows of entries that the log lost, or the
-            state machine lacks entries that the log no longer has.
+        Args:
+            config: Timeouts and size limits.
+            recovered: The state that was read from the log store.
+            rng: The source of randomness for election timeouts and read request ids.
+
+        Raises:
+            DataLost: If the applied or commit index is past the end of the log, or if the state machine needs
+                entries that have been compacted.
         """
         self.state = RaftState(config, recovered, rng)
         self._role: Follower | Candidate | Leader = Follower(self.state)
@@ -85,7 +96,7 @@ class RaftCore:
     # Time
 
     def observe(self, now: Instant) -> None:
-        """Set the time; fires nothing."""
+        """Set the current time. Timers do not fire until `expire` is called."""
         state = self.state
         if not self._has_started:
             self._has_started = True
@@ -95,7 +106,7 @@ class RaftCore:
             state.now = now
 
     def deadline(self) -> Instant:
-        """When ``expire`` has something to do next, unless something comes before."""
+        """Return the time at which `expire` must next be called. Any new input may change it."""
         if not self._has_started:
             return self.state.now
         own = self._role.deadline()
@@ -108,17 +119,21 @@ class RaftCore:
         self.state.out.failed_reads += self.state.forwarded_reads.expire(self.state.now)
 
     def advance_heartbeat(self, now: Instant) -> None:
-        """Of a leader: let the next heartbeat leave at ``now``, with those of other shards, if it is near."""
+        """Move the leader's next heartbeat forward to ``now`` if it is due soon. Do nothing in other roles.
+
+        This lets the host send the heartbeats of several shards together.
+        """
         if isinstance(self._role, Leader):
             self._role.advance_heartbeat(now)
 
     # Messages
 
     def step(self, message: Message) -> None:
-        """Take in one message; a stale one changes nothing.
+        """Handle one message from another replica. Stale messages have no effect.
 
-        :raises WrongReplica: when it is for another replica or shard.
-        :raises Diverged: when it conflicts with this replica's committed entries; the shard must stop.
+        Raises:
+            WrongReplica: If the message is addressed to another replica or shard.
+            Diverged: If the message conflicts with this replica's committed entries. The shard must stop.
         """
         state = self.state
         if message.dst != state.node or message.shard != state.shard:
@@ -130,10 +145,11 @@ class RaftCore:
         self._become(self._role.step(message))
 
     def _settle_term(self, message: Message) -> bool:
-        """A higher term makes a follower, a lower one is turned away; whether the message still counts.
+        """Handle a message whose term is not the current term, and return False if it must be dropped.
 
-        Thesis §3.3. Pre-votes and refusals of strangers never change the term. Nor does the grant of a
-        pre-vote: it carries the term that was asked for, in which nobody is yet. Thesis §9.6.
+        A higher term makes this replica a follower, and a message with a lower term is rejected (thesis
+        §3.3). `PreVote` and `NotMember` never change the term. Neither does a granted pre-vote, because it
+        carries the requested term, which no replica has entered yet. Thesis §9.6.
         """
         state = self.state
         match message:
@@ -147,7 +163,8 @@ class RaftCore:
                 if not (isinstance(message, PreVoteReply) and message.granted):
                     self._follow(message.term, NO_NODE)
                 return True
-            # Free those who are stuck at a lower term: a deposed leader, a reader of its reads. Thesis §3.3.
+            # Reply with the current term, so that a deposed leader or a follower waiting for a read does not
+            # remain stuck in an old term. Thesis §3.3.
             case Append() | Heartbeat() | Snapshot():
                 state.reply(HeartbeatReply(*state.route_to(message.src), 0))
             case ReadRequest():
@@ -157,7 +174,11 @@ class RaftCore:
         return False
 
     def _hear_leader(self, src: NodeId) -> None:
-        """``src`` leads this term. Thesis §3.4. :raises InvariantViolation: when somebody else does too."""
+        """Record ``src`` as the leader of the current term, and restart the election timer. Thesis §3.4.
+
+        Raises:
+            InvariantViolation: If another replica is already the leader of this term.
+        """
         state = self.state
         require(
             state.leader in (NO_NODE, src) and state.role is not Role.LEADER,
@@ -171,13 +192,16 @@ class RaftCore:
         state.hear_leader()
 
     def answer_while_installing(self, message: Message) -> HeartbeatReply | None:
-        """The answer to a heartbeat while the host replaces log and state, and ``step`` has to wait."""
+        """Return the reply to a heartbeat while a snapshot is being installed and `step` cannot be called.
+
+        Return None if the message cannot be handled until the installation is complete.
+        """
         return self._role.answer_while_installing(message) if isinstance(self._role, Follower) else None
 
     # Roles
 
     def _become(self, role: Role | None) -> None:
-        """Take the role that a step has led to, and those that it leads to at once."""
+        """Switch to ``role``, and then to any role that follows immediately. Do nothing if it is None."""
         state = self.state
         while role is not None:
             former = state.role
@@ -193,12 +217,12 @@ class RaftCore:
                 role = candidate.ask_for_pre_votes()
             else:
                 state.vote = state.node
-                # Who did not ask for pre-votes was told to campaign by the leader. Thesis §3.10.
+                # A follower skips the pre-vote only in a leadership transfer. Thesis §3.10.
                 candidate.ask_for_votes(transfer=former is Role.FOLLOWER)
                 return
 
     def _follow(self, term: Term, leader: NodeId) -> None:
-        """Step down, or follow another leader or term; reads that waited for the old one fail.
+        """Become a follower of ``leader`` in ``term``, and fail reads that waited for the previous leader.
 
         Thesis §3.3.
         """
@@ -230,46 +254,57 @@ class RaftCore:
         state.installing = None
         self._role = Leader(state)
 
-    # Requests of the host
+    # Requests from the host
 
     def propose(self, data: bytes) -> EntryId:
-        """Append a group of commands.
+        """Append an encoded group of commands to the log, and return the id of the new entry.
 
-        :raises NotLeader: this replica does not lead.
-        :raises TransferInProgress: leadership is being handed over.
-        :raises PayloadTooLarge: the group exceeds ``entry_bytes_max``.
-        :raises Busy: too much is uncommitted.
+        Raises:
+            NotLeader: If this replica is not the leader.
+            TransferInProgress: If leadership is being transferred.
+            PayloadTooLarge: If ``data`` exceeds ``entry_bytes_max``.
+            Busy: If the uncommitted entries would exceed ``uncommitted_bytes_max``.
         """
         return self._leading().propose(data)
 
     def change_membership(self, change: ConfigChange, based_on: Index) -> EntryId:
-        """Append a membership, effective at once; ``based_on`` is the ``membership_index`` it was made for.
+        """Append a membership change, which takes effect immediately, and return the id of its entry.
 
-        :raises NotLeader: this replica does not lead.
-        :raises TransferInProgress: leadership is being handed over.
-        :raises ChangePending: another change, or this term's first entry, is not committed yet.
-        :raises ConfigMoved: the membership is not the one the change was based on.
-        :raises NotCaughtUp: the learner to promote lags too far behind.
-        :raises UnknownMember: the change names nobody whom it could apply to.
-        :raises WouldRemoveLastVoter: nobody would be left to vote.
+        Args:
+            change: The change to apply.
+            based_on: The ``membership_index`` of the membership that the caller expects to be current.
+
+        Raises:
+            NotLeader: If this replica is not the leader.
+            TransferInProgress: If leadership is being transferred.
+            ChangePending: If another change, or the first entry of this term, is not yet committed.
+            ConfigMoved: If ``based_on`` is not the index of the current membership.
+            NotCaughtUp: If the learner to promote lags too far or is unreachable.
+            UnknownMember: If the change does not name a replica that it can apply to.
+            WouldRemoveLastVoter: If no voter would remain.
         """
         return self._leading().change_membership(change, based_on)
 
     def transfer_leadership(self, target: NodeId) -> None:
-        """Hand over to ``target`` as soon as it has everything; given up after an election timeout.
+        """Transfer leadership to ``target`` as soon as it has the whole log.
 
-        A second request replaces the first; this replica itself as the target calls it off. Thesis §3.10.
+        The transfer is aborted after an election timeout. A second request replaces the first, and passing
+        this replica's own id cancels the transfer. Thesis §3.10.
 
-        :raises NotLeader: this replica does not lead.
-        :raises UnknownMember: ``target`` does not vote.
+        Raises:
+            NotLeader: If this replica is not the leader.
+            UnknownMember: If ``target`` is not a voter.
         """
         self._leading().transfer(target)
 
     def read(self) -> int:
-        """Begin a linearizable read; its id comes back in ``Ready.reads`` or ``Ready.failed_reads``.
+        """Start a linearizable read, and return its id.
 
-        :raises NotLeader: no leader is known.
-        :raises Busy: too many reads are pending.
+        The id is later reported in ``Ready.reads`` or ``Ready.failed_reads``.
+
+        Raises:
+            NotLeader: If no leader is known.
+            Busy: If too many reads are pending.
         """
         role, forwarded = self._role, self.state.forwarded_reads
         if self.state.leader == NO_NODE:
@@ -288,10 +323,10 @@ class RaftCore:
             raise NotLeader(self.state.leader)
         return self._role
 
-    # Reports of the host
+    # Notifications from the host
 
     def persisted(self, token: Token) -> None:
-        """The write ``token`` and all before it are durable."""
+        """Record that the log write ``token`` and all earlier writes are durable."""
         state, role = self.state, self._role
         last = state.writes.persisted(token)
         if last > state.log.durable:
@@ -302,38 +337,42 @@ class RaftCore:
             self._become(role.persisted())
 
     def applied_to(self, index: Index) -> None:
-        """The state machine has applied everything up to ``index``."""
+        """Record that the state machine has applied all entries up to ``index``."""
         self.state.log.advance_applied(index)
 
     def entries_loaded(self, request: LoadEntries, entries: Sequence[Entry] | None) -> None:
-        """The answer to a `LoadEntries`; None when they are compacted away."""
+        """Deliver the result of a `LoadEntries` request. ``entries`` is None if they have been compacted."""
         if isinstance(self._role, Leader):
             self._role.entries_loaded(request, entries)
 
     def unreachable(self, peer: NodeId) -> None:
-        """Messages to ``peer`` were lost."""
+        """Record that messages to ``peer`` were lost, so that a leader resumes probing it."""
         if isinstance(self._role, Leader):
             self._role.unreachable(peer)
 
     def compacted(self, first: Index) -> None:
-        """The log store has dropped everything below ``first``."""
+        """Record that the log store has deleted all entries below ``first``."""
         self.state.compact(first)
 
     def snapshot_ready(self, peer: NodeId, meta: SnapshotMeta | None) -> None:
-        """The answer to a `SnapshotWanted`; None when there is none to be had now."""
+        """Deliver the result of a `SnapshotWanted` request.
+
+        ``meta`` is None if no snapshot is available now.
+        """
         if isinstance(self._role, Leader):
             self._role.snapshot_ready(peer, meta)
 
     def snapshot_sent(self, peer: NodeId, ok: bool) -> None:
-        """``peer`` has pulled the whole snapshot, or has given up."""
+        """Record that ``peer`` has downloaded the whole snapshot (``ok`` is true) or has given up."""
         if isinstance(self._role, Leader):
             self._role.snapshot_sent(peer, ok)
 
     def snapshot_installed(self, meta: SnapshotMeta) -> None:
-        """State machine and log bounds were replaced, durably, by this snapshot. Thesis §5.
+        """Record that a snapshot has durably replaced the state machine's data and the log bounds. Thesis §5.
 
-        Right before the replacement a host asks the state: ``installing`` names another snapshot, or none,
-        when this one is no longer wanted; ``keeps_log`` says whether the log behind it stays.
+        Immediately before the replacement, the host must check `RaftState.installing`, which is None or
+        another snapshot if this one is no longer needed. `RaftState.keeps_log` determines whether the entries
+        after the snapshot are retained.
         """
         self.state.install(meta)
         if isinstance(self._role, Follower):
@@ -342,7 +381,7 @@ class RaftCore:
     # Output
 
     def ready(self) -> Ready | None:
-        """Everything produced since the last call, or None."""
+        """Return the actions that the host must perform since the last call, or None if there are none."""
         self._become(self._role.finish_turn())
         state, out = self.state, self.state.out
         if state.is_repairing:

@@ -1,8 +1,9 @@
-"""Linearizable reads without writing: ReadIndex, thesis §6.4.
+"""Linearizable reads that do not write to the log, using the ReadIndex protocol. Thesis §6.4.
 
-A leader numbers its reads by *position*, which only grows within its term. Every message to a peer carries
-the newest position, every reply echoes the one it answers, and what a quorum has echoed is confirmed. A retry
-needs no bookkeeping, and an old reply cannot confirm a newer read (etcd #20418, etcd-io/raft #397).
+The leader assigns each batch of reads a *position*, a counter that only increases within its term. Every
+append and heartbeat carries the newest position, and the reply echoes it. A read is confirmed once a quorum
+has echoed its position. Retries need no extra state, and an old reply cannot confirm a newer read (etcd
+#20418, etcd-io/raft #397).
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ from dataclasses import dataclass
 from raftcore.core.types import NO_NODE, Index, Instant, NodeId
 
 LOCAL = NO_NODE
-"""The origin of a replica's own reads."""
+"""The value of `PendingRead.origin` for a read that was started on the leader itself."""
 
 
 @dataclass(slots=True, frozen=True)
 class PendingRead:
-    """A read and the replica that it came from."""
+    """An unconfirmed linearizable read: the replica that requested it and its request id."""
 
     origin: NodeId
     id: int
@@ -33,7 +34,7 @@ class _Batch:
 
 
 class ReadQueue:
-    """The leader's side: reads that no quorum has confirmed yet."""
+    """The leader's queue of linearizable reads that a quorum has not yet confirmed."""
 
     def __init__(self, reads_max: int) -> None:
         self.position = 0
@@ -51,19 +52,22 @@ class ReadQueue:
         return self._count >= self._reads_max
 
     def park(self, read: PendingRead) -> None:
-        """Keep a read that came before this term's first commit: its index is not known yet. Thesis §6.4."""
+        """Defer a read until the term's first entry is committed and its read index is known. Thesis §6.4."""
         self._parked.append(read)
         self._count += 1
 
     def unpark(self, commit: Index) -> None:
-        """The term's first entry is committed: parked reads may ask for confirmation from now on."""
+        """Queue the deferred reads with read index ``commit``, once the term's first entry is committed."""
         parked, self._parked = self._parked, []
         self._count -= len(parked)
         for read in parked:
             self.add(read, commit)
 
     def add(self, read: PendingRead, commit: Index) -> None:
-        """Reads that come between two sendings share a position: no message has left between them."""
+        """Queue a read for confirmation, with ``commit`` as its read index.
+
+        All reads added between two calls of `close` share a position, because no message is sent in between.
+        """
         if self._is_open:
             batch = self._batches[-1]
             batch.index = commit
@@ -75,12 +79,16 @@ class ReadQueue:
         self._count += 1
 
     def close(self) -> bool:
-        """Messages leave now; whether they must tell peers of a new position."""
+        """Close the current batch of reads before messages are sent.
+
+        Returns:
+            True if a batch was open, in which case the leader must send the new position to its peers.
+        """
         was_open, self._is_open = self._is_open, False
         return was_open
 
     def confirm(self, position: int) -> Iterator[tuple[PendingRead, Index]]:
-        """Take out the reads that a quorum has confirmed, each with its read index."""
+        """Remove and yield each read up to the confirmed ``position``, together with its read index."""
         batches = self._batches
         while batches and batches[0].position <= position:
             batch = batches.popleft()
@@ -91,7 +99,7 @@ class ReadQueue:
             self._is_open = False
 
     def fail(self) -> list[PendingRead]:
-        """Take out all reads: this replica leads no more."""
+        """Remove and return all reads, so that they can be failed when the leader steps down."""
         failed = self._parked + [read for batch in self._batches for read in batch.reads]
         self._parked, self._count = [], 0
         self._batches.clear()
@@ -99,9 +107,14 @@ class ReadQueue:
 
 
 class ForwardedReads:
-    """A follower's side: reads whose index the leader was asked for. One request stands for a whole turn's.
+    """The linearizable reads for which a follower is waiting for a read index from the leader.
 
-    ``first_id`` must not come again after a restart: a late reply to an earlier life would answer a new read.
+    All reads from one iteration of the host's loop share one request.
+
+    Args:
+        first_id: The base for request ids. Ids must not repeat after a restart, or a delayed reply to the
+            previous process could confirm a new read.
+        reads_max: The number of pending reads at which `is_full` becomes true.
     """
 
     def __init__(self, first_id: int, reads_max: int) -> None:
@@ -120,7 +133,7 @@ class ForwardedReads:
 
     @property
     def deadline(self) -> Instant | None:
-        """When the oldest request has waited too long."""
+        """The time at which the oldest pending request times out, or None if there is none."""
         for deadline, _ in self._asked.values():
             return deadline
         return None
@@ -130,7 +143,11 @@ class ForwardedReads:
         self._count += 1
 
     def ask(self, deadline: Instant) -> int | None:
-        """The id of the request that must leave now, if there are new reads."""
+        """Group all new reads into one request that times out at ``deadline``.
+
+        Returns:
+            The id of the request to send to the leader, or None if there are no new reads.
+        """
         if not self._asking:
             return None
         self._next_request += 1
@@ -139,20 +156,20 @@ class ForwardedReads:
         return self._next_request
 
     def answered(self, request: int) -> list[int]:
-        """Take out the reads that ``request`` stood for."""
+        """Remove and return the ids of the reads that belong to ``request``."""
         _, ids = self._asked.pop(request, (None, []))
         self._count -= len(ids)
         return ids
 
     def expire(self, now: Instant) -> list[int]:
-        """Take out the reads that have waited too long: request or reply was lost."""
+        """Remove and return the ids of the reads that timed out because the request or its reply was lost."""
         if not self._asked:
             return []
         late = [request for request, (deadline, _) in self._asked.items() if deadline <= now]
         return [id for request in late for id in self.answered(request)]
 
     def fail(self) -> list[int]:
-        """Take out all reads: their leader is gone."""
+        """Remove and return the ids of all reads, so that they can be failed when the leader changes."""
         failed = [id for _, ids in self._asked.values() for id in ids] + self._asking
         self._asked.clear()
         self._asking, self._count = [], 0

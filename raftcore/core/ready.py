@@ -1,4 +1,4 @@
-"""What the core asks its host to do: drained by ``RaftCore.ready``."""
+"""The output of the Raft core: the actions that ``RaftCore.ready`` asks the host to perform."""
 
 from __future__ import annotations
 
@@ -21,10 +21,17 @@ from raftcore.core.types import (
 
 @dataclass(slots=True)
 class WriteSet:
-    """One atomic write: the hard state is never later than the entries of its term.
+    """One atomic write to the log store.
 
-    Order inside: drop every entry at or above ``truncate_from`` (0: none), then append ``entries``.
-    ``configs`` are the memberships that the entries carry, (index, membership), stored with them.
+    Atomicity ensures that entries are never stored before the hard state of their term.
+
+    Attributes:
+        token: The id to pass to ``RaftCore.persisted`` when the write is durable.
+        hard_state: The new hard state, or None if it is unchanged.
+        truncate_from: The first index to delete before appending, or 0 to delete nothing.
+        entries: The entries to append.
+        configs: The memberships in ``entries`` as (index, membership), to be stored with them.
+        must_sync: Whether the write requires an fsync.
     """
 
     token: Token
@@ -37,7 +44,10 @@ class WriteSet:
 
 @dataclass(slots=True, frozen=True)
 class LoadEntries:
-    """Entries ``[lo, hi)`` are no longer in memory: load them and call ``entries_loaded``."""
+    """A request to load the entries ``[lo, hi)`` from the log store, because they are no longer in memory.
+
+    The host passes the result to ``RaftCore.entries_loaded``.
+    """
 
     id: int
     peer: NodeId
@@ -48,14 +58,14 @@ class LoadEntries:
 
 @dataclass(slots=True, frozen=True)
 class SnapshotWanted:
-    """``peer`` needs a snapshot: make or find one and call ``snapshot_ready``."""
+    """A request to create or reuse a snapshot for ``peer``, and then call ``RaftCore.snapshot_ready``."""
 
     peer: NodeId
 
 
 @dataclass(slots=True, frozen=True)
 class InstallSnapshot:
-    """Pull and install this snapshot from ``source``, then call ``snapshot_installed``."""
+    """A request to download a snapshot from ``source``, install it and call ``snapshot_installed``."""
 
     source: NodeId
     meta: SnapshotMeta
@@ -63,7 +73,7 @@ class InstallSnapshot:
 
 @dataclass(slots=True, frozen=True)
 class ReadConfirmed:
-    """Read ``id`` may be served once ``index`` is applied."""
+    """A confirmation that the read ``id`` may be served once the entry at ``index`` is applied."""
 
     id: int
     index: Index
@@ -71,6 +81,8 @@ class ReadConfirmed:
 
 @dataclass(slots=True, frozen=True)
 class RoleChange:
+    """The replica's role, term and known leader, reported when any of them changes."""
+
     role: Role
     term: Term
     leader: NodeId
@@ -78,12 +90,15 @@ class RoleChange:
 
 @dataclass(slots=True)
 class Ready:
-    """Everything produced since the last call. Handle in this order:
+    """The output that the Raft core has produced since the last call of ``RaftCore.ready``.
 
-    1. send ``messages`` now (a leader's appends go out beside its own disk write, thesis §10.2.1);
-    2. hand ``write`` to the log; when it, or the last one before it, is durable, send
-       ``messages_after_persist`` and call ``persisted(write.token)``;
-    3. hand ``committed`` to the applier: those entries are committed *and* durable here.
+    The host must process it in this order:
+
+    1. Send ``messages`` immediately. A leader replicates in parallel with its own disk write
+       (thesis §10.2.1).
+    2. Pass ``write`` to the log store. When it is durable, send ``messages_after_persist`` and call
+       ``persisted(write.token)``. If there is no write, the messages wait for the most recent earlier write.
+    3. Apply the entries in ``committed``. They are both committed and durable on this replica.
     """
 
     messages: list[Message] = field(default_factory=list)
@@ -96,4 +111,4 @@ class Ready:
     snapshot: SnapshotWanted | InstallSnapshot | None = None
     role: RoleChange | None = None
     membership: Membership | None = None
-    """The effective membership, when it changed."""
+    """The new effective membership, or None if it has not changed."""

@@ -1,7 +1,7 @@
-"""The state of a replica in every role: term and vote, log and membership, the time, messages to send.
+"""The state that all Raft roles of a replica share: term, vote, log, membership, time and outgoing messages.
 
-The roles read and change it: `election`, `follower`, `leader`. Which role it has, and in which term, is
-changed by `raft.RaftCore` alone. Hosts and checkers read it, and change nothing.
+The `election`, `follower` and `leader` modules read and modify it, but only `raft.RaftCore` changes the role
+and term. Hosts and invariant checkers treat it as read-only.
 """
 
 from __future__ import annotations
@@ -39,10 +39,14 @@ if TYPE_CHECKING:
 
 
 class RaftState:
-    """The state of one replica. Thesis figure 3.1: what is durable comes first."""
+    """The Raft state of one replica. As in thesis figure 3.1, the persistent fields are listed first."""
 
     def __init__(self, config: CoreConfig, recovered: Recovered, rng: Random) -> None:
-        """:raises DataLost: what was recovered does not fit together, see `RaftLog`."""
+        """Initialize the state from the data that was recovered from storage.
+
+        Raises:
+            DataLost: If the recovered log, hard state and applied index are inconsistent. See `RaftLog`.
+        """
         hard_state = recovered.hard_state
         self.config = config
         self.node = recovered.node
@@ -61,20 +65,21 @@ class RaftState:
         self.role = Role.FOLLOWER
         self.leader = NO_NODE
         self.progress: dict[NodeId, Progress] = {}
-        """What the leader knows of each peer; empty elsewhere."""
+        """The replication progress of each peer. Empty unless this replica is the leader."""
         self.is_removed = False
-        """It was told that the cluster goes on without it."""
+        """Whether another replica has reported that this one was removed from the membership."""
 
         self.now = Instant(0)
         self.started_at = Instant(0)
         self.election_deadline = Instant(0)
         self.leader_contact = Instant(0)
-        """When the leader was last heard; 0: not since the start."""
+        """The time of the last message from the leader, or 0 if there has been none since startup."""
 
-        # The first ids are drawn so that a late reply to an earlier life of this replica means nothing now.
+        # Request ids start at a random value, so that a delayed reply from before a restart matches no
+        # request.
         self.forwarded_reads = ForwardedReads(rng.getrandbits(31) << 31, config.pending_reads_max)
         self.installing: SnapshotMeta | None = None
-        """The snapshot that is to replace log and state."""
+        """The snapshot that is waiting to replace the log and the state machine's data, or None."""
         self.installing_from = NO_NODE
         self.snapshot_requests: deque[SnapshotWanted | InstallSnapshot] = deque()
         self.out = Ready()
@@ -104,12 +109,12 @@ class RaftState:
 
     @property
     def durable(self) -> Index:
-        """The last index of the log that is known to survive a crash."""
+        """The last log index that is known to be durable on this replica."""
         return self.log.durable
 
     @property
     def membership(self) -> Membership:
-        """The effective membership: the newest in the log, committed or not. Thesis §4.1."""
+        """The effective membership, which is the newest in the log even if uncommitted. Thesis §4.1."""
         return self.configs.current
 
     @property
@@ -118,11 +123,14 @@ class RaftState:
 
     @property
     def contact(self) -> Instant:
-        """When it last heard its leader or, leading, by when a quorum was heard; 0: not since its start."""
+        """The time of the last contact with the leader, or with a quorum if this replica is the leader.
+
+        It is 0 if there has been no contact since startup.
+        """
         return self.leader_contact if self.role is not Role.LEADER else Instant(self.quorum_contact())
 
     def quorum_contact(self) -> int:
-        """Of a leader: the newest instant by which a quorum has been heard. Thesis §6.2."""
+        """Return the latest time since which a quorum has responded to this leader. Thesis §6.2."""
         contacts: dict[NodeId, int] = {peer: progress.contact for peer, progress in self.progress.items()}
         contacts[self.node] = self.now
         return committed_index(self.membership, contacts)
@@ -130,7 +138,10 @@ class RaftState:
     # Time
 
     def draw_election_timer(self) -> None:
-        """Draw a new wait, so that candidates do not meet again and again. Thesis §9.3."""
+        """Restart the election timer with a new random timeout, to avoid repeated split votes.
+
+        Thesis §9.3.
+        """
         least = self.config.election_timeout_us
         self._election_wait_us = least + self._rng.randrange(least)
         self.restart_election_timer()
@@ -139,43 +150,40 @@ class RaftState:
         self.election_deadline = Instant(self.now + self._election_wait_us)
 
     def hear_leader(self) -> None:
-        """The leader is there: nobody else is to be elected for a while. Thesis §3.4."""
+        """Record contact with the leader, and restart the election timer. Thesis §3.4."""
         self.leader_contact = self.now
         self.restart_election_timer()
 
     # Messages
 
     def route_to(self, peer: NodeId) -> tuple[ShardId, NodeId, NodeId, Term]:
-        """What every message to ``peer`` begins with."""
+        """Return the header fields (shard, src, dst, term) for a message to ``peer``."""
         return self.shard, self.node, peer, self.term
 
     def reply(self, message: Message) -> None:
-        """Send a message that carries the term: at once, or when the term cannot be forgotten any more.
-
-        Thesis §3.8.
-        """
+        """Queue a message to be sent as soon as the current term and vote are durable. Thesis §3.8."""
         if self.writes.durable_vote == (self.term, self.vote):
             self.out.messages.append(message)
         else:
             self.out.messages_after_persist.append(message)
 
     def refuse_read(self, message: ReadRequest) -> None:
-        """This replica cannot say what is committed. Thesis §6.4."""
+        """Reject a read request, because this replica cannot confirm the commit index. Thesis §6.4."""
         self.reply(ReadReply(*self.route_to(message.src), message.id, Index(0)))
 
     # The log
 
     def append_own(self, kind: EntryKind, data: bytes) -> EntryId:
-        """Append an entry of this leader's own term. Thesis §3.5."""
+        """Append a new entry in this leader's current term, and return its id. Thesis §3.5."""
         log = self.log
         index = Index(log.last + 1)
         log.append((Entry(self.term, index, kind, data),))
         return EntryId(self.term, index)
 
     def truncate(self, truncate_from: Index) -> None:
-        """Drop entries that another leader overwrites, with the memberships that they brought.
+        """Delete the entries from ``truncate_from`` on, and roll back the memberships that they contain.
 
-        Thesis §3.5.
+        This is called when the entries conflict with the leader's log. Thesis §3.5.
         """
         self.log.truncate(truncate_from)
         self.writes.truncated(truncate_from)
@@ -183,12 +191,15 @@ class RaftState:
             self.out.membership = self.configs.current
 
     def adopt_membership(self, index: Index, membership: Membership) -> None:
-        """The entry at ``index`` was appended: its membership is effective. Thesis §4.1."""
+        """Start using the membership of the entry that was just appended at ``index``. Thesis §4.1."""
         self.configs.append(index, membership)
         self.out.membership = membership
 
     def advance_commit(self, index: Index) -> None:
-        """Entries up to ``index`` are committed; a snapshot of them is no news. Thesis §3.5."""
+        """Advance the commit index, and cancel a pending snapshot installation that it covers.
+
+        Thesis §3.5.
+        """
         self.log.advance_commit(index)
         if self.installing is not None and index >= self.installing.index:
             self.installing = None
@@ -203,16 +214,19 @@ class RaftState:
             self.repair_target = NO_LOG
 
     def compact(self, first: Index) -> None:
-        """Forget what stands below ``first``. Thesis §5."""
+        """Discard the entries and superseded memberships below log index ``first``. Thesis §5."""
         self.log.compact(first)
         self.configs.compact(first)
 
     def keeps_log(self, meta: SnapshotMeta) -> bool:
-        """Whether the log has the snapshot's last entry, so that what follows it stays. Thesis §5."""
+        """Return True if the log has the snapshot's last entry, so later entries are retained. Thesis §5."""
         return self.log.term(meta.index) == meta.term
 
     def install(self, meta: SnapshotMeta) -> None:
-        """The snapshot has replaced the state, and the log too unless that goes on behind it. Thesis §5."""
+        """Update the log and membership after a snapshot has replaced the state machine's data.
+
+        Entries after the snapshot are retained if `keeps_log` is true. Otherwise the log is reset. Thesis §5.
+        """
         log = self.log
         require(meta.index > log.applied, "a snapshot brings news", index=meta.index, applied=log.applied)
         self.installing = None

@@ -1,6 +1,6 @@
-"""The vocabulary of the core: identifiers, entries, durable state, membership.
+"""Basic types of the Raft core: identifiers, log entries, durable state and membership.
 
-Indexes are 1-based; ranges are half-open ``[lo, hi)``; ``last`` is inclusive.
+Log indexes start at 1. Ranges are half-open, ``[lo, hi)``, and an index named ``last`` is inclusive.
 """
 
 from __future__ import annotations
@@ -10,22 +10,22 @@ from enum import IntEnum
 from typing import NamedTuple, NewType
 
 NodeId = NewType("NodeId", int)
-"""A replica's id: the index of the entry that added it. Unique in its cluster, never reused."""
+"""The id of a replica: the index of the log entry that added it. Unique in its cluster and never reused."""
 
 ShardId = NewType("ShardId", int)
 Term = NewType("Term", int)
 Index = NewType("Index", int)
 Token = NewType("Token", int)
-"""Names one write to the log; handed back by ``RaftCore.persisted``."""
+"""The id of one write to the log. The host passes it to ``RaftCore.persisted`` when the write is durable."""
 
 Instant = NewType("Instant", int)
-"""Microseconds on one host's monotonic clock. Never sent to another host."""
+"""A timestamp in microseconds on one host's monotonic clock. It is never sent to another host."""
 
 NO_NODE = NodeId(0)
 
 
 class Role(IntEnum):
-    """What a replica is doing. Voter or learner is a matter of `Membership`, not of role."""
+    """The Raft role of a replica. Whether it is a voter or a learner is recorded in `Membership` instead."""
 
     FOLLOWER = 0
     PRE_CANDIDATE = 1
@@ -34,6 +34,8 @@ class Role(IntEnum):
 
 
 class EntryKind(IntEnum):
+    """The type of a log entry: empty (NOOP), client commands (COMMANDS) or a new membership (CONFIG)."""
+
     NOOP = 0
     COMMANDS = 1
     CONFIG = 2
@@ -41,10 +43,14 @@ class EntryKind(IntEnum):
 
 @dataclass(slots=True)
 class Entry:
-    """One slot of the log. ``data`` is opaque here: a group of commands, or an encoded `Membership`.
+    """One entry of the Raft log. Only the ``encoded`` cache is modified after creation.
 
-    ``encoded`` caches the entry's bytes as stored and sent, so that they are built once.
-    Entries are never mutated after creation, but for that cache.
+    Args:
+        term: The term of the leader that created the entry.
+        index: The position of the entry in the log, starting at 1.
+        kind: The type of the entry, which determines the format of ``data``.
+        data: The payload: an encoded group of commands, an encoded `Membership`, or empty for a NOOP.
+        encoded: The cached result of `encode_entry`, so that the entry is encoded only once.
     """
 
     term: Term
@@ -56,12 +62,17 @@ class Entry:
 
 @dataclass(slots=True, frozen=True)
 class EntryId:
+    """The term and index that together identify a log entry."""
+
     term: Term
     index: Index
 
 
 class LogEnd(NamedTuple):
-    """The last entry of a log. A greater end is more up to date. Thesis §3.6.1."""
+    """The term and index of a log's last entry.
+
+    A greater value means a more up-to-date log. Thesis §3.6.1.
+    """
 
     last_term: Term
     last_index: Index
@@ -72,7 +83,7 @@ NO_LOG = LogEnd(Term(0), Index(0))
 
 @dataclass(slots=True, frozen=True)
 class Range:
-    """Indexes ``[lo, hi)``."""
+    """A half-open range of log indexes, ``[lo, hi)``."""
 
     lo: Index
     hi: Index
@@ -80,7 +91,10 @@ class Range:
 
 @dataclass(slots=True, frozen=True)
 class HardState:
-    """What must be durable before a promise leaves this replica. Thesis §3.8."""
+    """The persistent Raft state of a replica: its term, its vote in that term and its commit index.
+
+    The term and vote must be durable before the replica sends a message that depends on them. Thesis §3.8.
+    """
 
     term: Term
     vote: NodeId
@@ -89,7 +103,13 @@ class HardState:
 
 @dataclass(slots=True, frozen=True)
 class Member:
-    """A replica as the cluster knows it. ``name`` is the user's; ``address`` is its peer port's host:port."""
+    """The identity and address of one replica in a `Membership`.
+
+    Args:
+        id: The replica's id.
+        name: The name that the user gave to the replica's host.
+        address: The ``host:port`` at which other peers reach it.
+    """
 
     id: NodeId
     name: str
@@ -98,9 +118,17 @@ class Member:
 
 @dataclass(slots=True, frozen=True)
 class Membership:
-    """Who votes, and who is a learner. Joint while ``outgoing`` is not empty. Thesis §4.3.
+    """The voters and learners of a shard.
 
-    ``members`` is the directory of everybody named in the sets, ordered by id.
+    If ``outgoing`` is not empty, this is a joint configuration, and decisions need a majority of both
+    ``voters`` and ``outgoing``. Thesis §4.3.
+
+    Args:
+        voters: The ids of the voting replicas.
+        outgoing: The ids of the previous voters, during a joint configuration.
+        learners: The ids of the replicas that receive the log but do not vote.
+        learners_next: The ids of the outgoing voters that become learners when the joint configuration ends.
+        members: The name and address of every replica in these sets, ordered by id.
     """
 
     voters: frozenset[NodeId]
@@ -112,7 +140,7 @@ class Membership:
 
 @dataclass(slots=True, frozen=True)
 class AddLearner:
-    """Add a replica that does not vote. Its id becomes the index of the entry that adds it."""
+    """A membership change that adds a learner. Its id is the index of the log entry that adds it."""
 
     name: str
     address: str
@@ -120,26 +148,28 @@ class AddLearner:
 
 @dataclass(slots=True, frozen=True)
 class Promote:
-    """Make a learner that has caught up a voter. Thesis §4.2.1."""
+    """A membership change that turns a learner that has caught up into a voter. Thesis §4.2.1."""
 
     id: NodeId
 
 
 @dataclass(slots=True, frozen=True)
 class Demote:
-    """Make a voter a learner: it keeps its log, and can be promoted again."""
+    """A membership change that turns a voter into a learner. It retains its log and can be promoted again."""
 
     id: NodeId
 
 
 @dataclass(slots=True, frozen=True)
 class Remove:
+    """A membership change that removes a voter or a learner."""
+
     id: NodeId
 
 
 @dataclass(slots=True, frozen=True)
 class Relocate:
-    """A replica is reached at another address. Who votes stays as it is."""
+    """A membership change that updates the address of a replica. The voters and learners are unchanged."""
 
     id: NodeId
     address: str
@@ -150,7 +180,10 @@ ConfigChange = AddLearner | Promote | Demote | Remove | Relocate
 
 @dataclass(slots=True, frozen=True)
 class SnapshotMeta:
-    """What a snapshot stands for. ``membership_index`` is the index of the entry that made ``membership``."""
+    """The metadata of a snapshot: the last log entry that it includes, and the membership at that entry.
+
+    ``membership_index`` is the index of the entry that introduced ``membership``.
+    """
 
     index: Index
     term: Term
@@ -161,14 +194,19 @@ class SnapshotMeta:
 
 @dataclass(slots=True)
 class Recovered:
-    """What the log store found when it was opened; the core starts from it.
+    """The state of a replica that is read from storage at startup and used to initialize the Raft core.
 
-    The log holds ``[first_index, last_index]``; ``previous_term`` is the term of ``first_index - 1``.
-    ``term_runs`` lists (first index, term) of each run of equal terms, ascending.
-    ``tail`` are the newest entries, ending at ``last_index``; it may be shorter than the log.
-    ``configs`` are the memberships still in reach, oldest first, as (index, membership).
-    ``applied`` is the state machine's durable applied index. During a repair it can be beyond ``last_index``.
-    ``repair_target`` is where the log ended before it lost synced entries, or `NO_LOG`.
+    Attributes:
+        node: The replica's id.
+        hard_state: The stored term, vote and commit index.
+        first_index: The index of the first entry in the log.
+        last_index: The index of the last entry in the log.
+        previous_term: The term of the entry at ``first_index - 1``.
+        term_runs: The (first index, term) of each run of entries with the same term, in ascending order.
+        tail: The newest entries, ending at ``last_index``. It may be shorter than the log.
+        configs: The retained memberships as (index, membership), oldest first.
+        applied: The state machine's durable applied index. During a repair it can exceed ``last_index``.
+        repair_target: The end of the log before it lost synced entries, or `NO_LOG` if it lost none.
     """
 
     node: NodeId

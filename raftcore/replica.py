@@ -1,20 +1,23 @@
-"""A replica without I/O: makes entries of client commands, and ends every client call exactly once.
+"""The I/O-free layer above the Raft core that batches commands and completes each client call exactly once.
 
-The host drives it in turns: ``observe`` the time, ``step`` what arrived, ``expire`` timers, then ``turn``
-until there is nothing to do; between turns it reports ``persisted``, ``applied`` and ``loaded``.
+The host drives a `Replica` in a loop. It sets the time with ``observe``, passes messages to ``step``, runs
+the timers with ``expire``, and calls ``turn`` until it returns None. Between turns, the host reports
+completed work through ``persisted``, ``applied`` and ``loaded``.
 
-Batching: queued commands become one entry as soon as fewer than ``rounds_in_flight_max`` entries of ours are
-uncommitted. So a lone command goes at once. Under load a group is what arrived while the previous rounds were
-in flight. There is no timer here; `raftcore.host.batching` may delay commands before they come.
+Queued commands are batched into one entry as soon as fewer than ``rounds_in_flight_max`` of this leader's
+entries are uncommitted. A single command is therefore proposed immediately. Under load, a batch holds the
+commands that arrived while the previous entries were being replicated. This module has no batching timer, but
+`raftcore.host.batching` may delay commands before they get here.
 
-A command ends in exactly one way:
+Each command has exactly one of these outcomes:
 
-- still queued when leadership is lost: `NotLeader`, for it is in no log;
-- in an entry that is applied with the term it was proposed in: its result;
-- in an entry whose index was applied with another term: `NotLeader`, for by Leader Completeness the entry can
-  never be committed any more (thesis §3.6.3). That a follower's log merely *overwrote* it proves nothing: a
-  third replica may still hold it, be elected, and commit it;
-- otherwise, a bounded time after leadership was lost, or when the replica stops: `OutcomeUnknown`.
+- If it is still queued when leadership is lost, it fails with `NotLeader`, because it is in no log.
+- If its entry is applied with the term in which it was proposed, it returns its result.
+- If an entry of another term is applied at its index, it fails with `NotLeader`. By the Leader Completeness
+  property, its entry can never be committed (thesis §3.6.3). It is not enough that the entry was
+  *overwritten* in a follower's log, because a third replica may still have it, be elected and commit it.
+- Otherwise it fails with `OutcomeUnknown`, either a bounded time after leadership was lost or when the
+  replica stops.
 """
 
 from __future__ import annotations
@@ -59,23 +62,25 @@ from raftcore.core.types import (
 _LEADER = Role.LEADER
 
 Done = Callable[[bytes | RaftError], None]
-"""Called exactly once per command: its result, `NotAccepted` (in no log) or `OutcomeUnknown`."""
+"""A callback that is called exactly once per command, with its result, `NotAccepted` or `OutcomeUnknown`."""
 
 ReadDone = Callable[[Index | RaftError], None]
-"""Called exactly once per read: an index that is already applied here, or why there is none."""
+"""A callback that is called exactly once per read, with a locally applied read index or an error."""
 
 ChangeDone = Callable[[Index | RaftError], None]
-"""Called exactly once per membership change: the index of its committed entry, or why it failed."""
+"""A callback that is called exactly once per membership change, with its committed log index or an error."""
 
 
 @dataclass(slots=True)
 class Turn:
-    """What a replica asks of its host. Handle in this order:
+    """The actions that a replica asks its host to perform in one loop iteration.
+
+    The host must process them in this order:
 
     1. Send ``messages``.
-    2. Write ``write``, without waiting for the disk.
-    3. Send ``after_persist`` once that write is durable; without one, once the last before it is.
-    4. Apply ``apply``.
+    2. Pass ``write`` to the log store, without waiting for the disk.
+    3. Send ``after_persist`` once that write is durable. If there is no write, wait for the most recent one.
+    4. Apply the entries in ``apply``.
     """
 
     messages: list[Message] = field(default_factory=list)
@@ -90,7 +95,24 @@ class Turn:
 
 @dataclass(slots=True, frozen=True)
 class ReplicaStatus:
-    """A replica seen from outside, for status calls and metrics."""
+    """A point-in-time view of a replica's Raft state, for status requests and metrics.
+
+    Attributes:
+        node: The replica's id.
+        role: Its current Raft role.
+        term: Its current term.
+        leader: The id of the leader, or 0 if it is unknown.
+        commit: The last log index that is known to be committed.
+        applied: The last log index that the state machine has applied.
+        last_index: The index of the last entry in the log.
+        durable: The last log index that is durable on this replica.
+        membership: The newest membership in the log, which may be uncommitted.
+        membership_index: The index of the entry that introduced ``membership``.
+        match: The last replicated index of each peer, if this replica is the leader.
+        queued_commands: The number of commands that are not yet in a log entry.
+        pending_commands: The number of commands that are in a log entry and wait for their outcome.
+        pending_reads: The number of linearizable reads in progress.
+    """
 
     node: NodeId
     role: Role
@@ -103,22 +125,23 @@ class ReplicaStatus:
     membership: Membership
     membership_index: Index
     match: dict[NodeId, Index]
-    """The leader's knowledge of each peer; empty elsewhere."""
+    """The last log index known to be replicated on each peer. Empty unless this replica is the leader."""
     queued_commands: int
     pending_commands: int
     pending_reads: int
 
     @property
     def leader_member(self) -> Member | None:
-        """The leader as far as is known here."""
+        """The member that this replica believes to be the leader, or None if it is unknown."""
         return next((member for member in self.membership.members if member.id == self.leader), None)
 
 
 @dataclass(slots=True, frozen=True)
 class ReplicaLimits:
-    """Every queue of a replica has a bound. Times are in microseconds.
+    """Limits on the queues and batches of a replica. Durations are in microseconds.
 
-    :raises ValueError: naming every field that is out of range.
+    Raises:
+        ValueError: If a field is not positive. The message names every invalid field.
     """
 
     command_bytes_max: int = 8 << 20
@@ -127,15 +150,21 @@ class ReplicaLimits:
     group_bytes_max: int = 1 << 20
     group_commands_max: int = 10_000
     max_group_cost_us: int = 50_000
-    """The estimated time to apply one entry, which cannot be interrupted. A single command may exceed it."""
+    """The limit on the estimated time to apply one entry, which cannot be interrupted.
+
+    A single command may exceed it.
+    """
     rounds_in_flight_max: int = 1
     unapplied_bytes_max: int = 64 << 20
-    """How much of the own entries may wait to be applied before commands are held back."""
+    """The total size of this leader's unapplied entries at which it stops proposing queued commands."""
     apply_bytes_max: int = 8 << 20
-    """How much may be with the state machine at once; a single larger entry may."""
+    """The soft limit on the bytes that were passed to the state machine and are not yet applied."""
     reads_max: int = 100_000
     undecided_wait_us: int = 1_800_000
-    """Three election timeouts: how long a call waits for its fate once leadership is lost."""
+    """How long a call waits for its outcome after leadership is lost. Also the timeout of a read.
+
+    The default is three election timeouts.
+    """
 
     def __post_init__(self) -> None:
         problems = [
@@ -148,15 +177,16 @@ class ReplicaLimits:
 
 
 class Replica:
-    """One replica of one shard, over its `RaftCore`.
+    """One replica of a shard: a `RaftCore` plus the tracking of client commands and reads.
 
-    Owned by one thread. Callbacks run inside the call that decides them, and may call back in.
+    It is not thread-safe. Callbacks run synchronously in the method that determines their outcome, and they
+    may call the replica again.
     """
 
     def __init__(self, core: RaftCore, limits: ReplicaLimits = ReplicaLimits()) -> None:
         self.core = core
         self.state = core.state
-        """For reading: what the replica knows."""
+        """The Raft state of the core. Callers must not modify it."""
         self._limits = limits
         self._now = Instant(0)
         self._queue = CommandQueue(limits.queued_bytes_max, limits.queued_commands_max)
@@ -165,22 +195,22 @@ class Replica:
         self._applier = Applier(core.state, limits.apply_bytes_max)
         self._stopped = False
 
-    # -- time and messages
+    # Time and messages
 
     def observe(self, now: Instant) -> None:
-        """Set the time; fires nothing."""
+        """Set the current time. Timers do not fire until `expire` is called."""
         self._now = now
         self.core.observe(now)
 
     def expire(self) -> None:
-        """Fire what is due: the core's timers, and the waits of calls whose leader is gone."""
+        """Run the Raft timers that are due, and fail the commands and reads that have timed out."""
         self.core.expire()
         for entry in self._pending.give_up(self._now):
             entry.fail(unknown_outcome)
         self._reads.give_up(self._now)
 
     def deadline(self) -> Instant:
-        """When to call ``expire`` next, at the latest."""
+        """Return the latest time at which `expire` must next be called."""
         deadline = self.core.deadline()
         for at in (self._pending.give_up_at(), self._reads.give_up_at()):
             if at is not None and at < deadline:
@@ -188,20 +218,32 @@ class Replica:
         return deadline
 
     def step(self, message: Message) -> None:
-        """:raises WrongReplica: the message is for another replica; it was dropped."""
+        """Handle one message from another replica.
+
+        Raises:
+            WrongReplica: If the message is addressed to another replica. It is dropped.
+            Diverged: If the message conflicts with this replica's committed entries. The shard must stop.
+        """
         self.core.step(message)
 
     def unreachable(self, peer: NodeId) -> None:
+        """Record that messages to ``peer`` were lost."""
         self.core.unreachable(peer)
 
-    # -- client calls
+    # Client calls
 
     def propose(self, command: bytes, done: Done, cost_us: int = 0) -> None:
-        """Queue a command. When this raises, ``done`` is never called; otherwise exactly once.
+        """Queue a command for replication.
 
-        ``cost_us`` is the estimated time to apply the command; see `ReplicaLimits.max_group_cost_us`.
+        Args:
+            command: The command for the state machine.
+            done: Called exactly once with the result or an error, unless this method raises.
+            cost_us: The estimated time to apply the command. See `ReplicaLimits.max_group_cost_us`.
 
-        :raises NotLeader: :raises Busy: :raises PayloadTooLarge: at once, where it is known at once.
+        Raises:
+            NotLeader: If this replica is not the leader or has stopped.
+            PayloadTooLarge: If the command exceeds ``command_bytes_max``.
+            Busy: If the command queue is full.
         """
         if self.state.role is not _LEADER or self._stopped:
             raise NotLeader(self.state.leader)
@@ -210,9 +252,16 @@ class Replica:
         self._queue.push(command, done, cost_us)
 
     def change_membership(self, change: ConfigChange, based_on: Index, done: ChangeDone) -> None:
-        """Propose a change to the membership made by the entry at ``based_on``.
+        """Propose a membership change. If this method raises, the membership is unchanged.
 
-        :raises MembershipError: :raises NotAccepted: at once; the membership is as it was.
+        Args:
+            change: The change to apply.
+            based_on: The log index of the membership that the caller expects to be current.
+            done: Called exactly once with the index of the committed entry or an error, unless this raises.
+
+        Raises:
+            MembershipError: If the change is invalid or not possible now. See `RaftCore.change_membership`.
+            NotAccepted: If this replica is not the leader, has stopped or is transferring leadership.
         """
         if self._stopped:
             raise NotLeader(self.state.leader)
@@ -221,37 +270,48 @@ class Replica:
         self._pending.add(PendingEntry(id.index, id.term, (), done))
 
     def read(self, done: ReadDone) -> None:
-        """Learn an index that makes a read of the state machine linearizable. Thesis §6.4.
+        """Start a linearizable read, and call ``done`` when the state machine is safe to read. Thesis §6.4.
 
-        Works on any replica: a follower asks the leader, and waits until it has applied that index itself.
+        This works on any replica. A follower requests a read index from the leader, and waits until it has
+        applied that index.
 
-        :raises ReadFailed: when stopped. :raises Busy: when too many reads wait.
+        Raises:
+            ReadFailed: If the replica has stopped.
+            Busy: If too many reads are pending.
         """
         if self._stopped:
             raise ReadFailed("the replica stopped")
         self._reads.arrive(done)
 
     def transfer_leadership(self, target: NodeId) -> None:
-        """Hand leadership to ``target``. :raises NotLeader: :raises MembershipError: as the core does."""
+        """Start transferring leadership to ``target``.
+
+        Raises:
+            NotLeader: If this replica is not the leader.
+            UnknownMember: If ``target`` is not a voter.
+        """
         self.core.transfer_leadership(target)
 
-    # -- reports of the host
+    # Notifications from the host
 
     def persisted(self, token: Token) -> None:
-        """The write of ``token`` and all earlier ones are durable."""
+        """Record that the log write ``token`` and all earlier writes are durable."""
         self.core.persisted(token)
 
     def loaded(self, request: LoadEntries, entries: Sequence[Entry] | None) -> None:
-        """The log store's answer to a load; None when the entries are compacted away."""
+        """Deliver the result of a `LoadEntries` request. ``entries`` is None if they have been compacted."""
         if request.peer == self.state.node:
             self._applier.loaded(request, entries)
         else:
             self.core.entries_loaded(request, entries)
 
     def applied(self, last: Index, results: Sequence[tuple[Index, Sequence[bytes]]]) -> None:
-        """The state machine stands at ``last``; ``results`` are those of each entry up to it, in order.
+        """Record that entries were applied, and complete the commands and reads that waited for them.
 
-        Entries without commands may be left out.
+        Args:
+            last: The index of the last applied entry.
+            results: The index and the command results of each newly applied entry, in log order. Entries
+                without commands may be omitted.
         """
         entries = self._applier.applied(last)
         if last > self.state.applied:
@@ -269,14 +329,18 @@ class Replica:
         self._reads.release(self.state.applied)
 
     def snapshot_ready(self, peer: NodeId, meta: SnapshotMeta | None) -> None:
-        """The snapshot wanted for ``peer``; None when there is none to be had now."""
+        """Deliver the snapshot that was requested for ``peer``, or None if no snapshot is available now."""
         self.core.snapshot_ready(peer, meta)
 
     def snapshot_sent(self, peer: NodeId, ok: bool) -> None:
+        """Record that ``peer`` has downloaded the whole snapshot (``ok`` is true) or has given up."""
         self.core.snapshot_sent(peer, ok)
 
     def snapshot_installed(self, meta: SnapshotMeta) -> None:
-        """Log and state machine stand at ``meta.index`` now. What was being applied is void."""
+        """Record that a snapshot was installed, and discard the entries that were being applied.
+
+        Pending commands at or below ``meta.index`` fail with `OutcomeUnknown`.
+        """
         self.core.snapshot_installed(meta)
         self._skip_applying(meta.index)
 
@@ -299,13 +363,13 @@ class Replica:
         self._reads.release(self.state.applied)
 
     def compacted(self, first: Index) -> None:
-        """The log store now begins at ``first``."""
+        """Record that the log store has deleted all entries below ``first``."""
         self.core.compacted(first)
 
-    # -- the turn
+    # Output
 
     def turn(self) -> Turn | None:
-        """Drain everything produced since the last turn; None when there is nothing to do."""
+        """Propose queued commands and return the actions for the host, or None if there is nothing to do."""
         self._settle_leadership()
         if self._queue:
             self._propose_queued()
@@ -344,7 +408,7 @@ class Replica:
         )
 
     def stop(self) -> None:
-        """End every outstanding call; nothing is accepted any more."""
+        """Fail all outstanding calls, and reject new ones."""
         self._stopped = True
         self._queue.fail_all(self._not_leader)
         for entry in self._pending.take_all():
@@ -365,7 +429,7 @@ class Replica:
             self._queue.fail_all(self._not_leader)
 
     def _propose_queued(self) -> None:
-        """Make entries of what is queued, unless enough is in flight or waits for a slow state machine."""
+        """Batch queued commands into log entries, until too many entries are uncommitted or unapplied."""
         limits, pending = self._limits, self._pending
         rounds = pending.uncommitted_rounds(self.state.commit)
         while (
@@ -380,7 +444,7 @@ class Replica:
                 data = encode_group(group)
                 id = self.core.propose(data)
             except Busy:
-                # The core's bound on uncommitted bytes: the queue, bounded itself, holds them until it falls.
+                # The core's limit on uncommitted bytes is reached. The commands wait in the bounded queue.
                 return
             except PayloadTooLarge as error:
                 for done in self._queue.take(len(group)):
@@ -422,12 +486,11 @@ class Replica:
 
 
 class Applier:
-    """The apply cursor: which committed entries the state machine was given, and which came back applied.
+    """A cursor that passes committed entries to the state machine and tracks which of them are applied.
 
-    It hands them out in order, without gap or repetition, within ``bytes_max`` at a time.
-
-    Entries that left the core's memory are loaded from the log store first: a `LoadEntries` whose peer is the
-    replica itself.
+    Entries are passed in order and exactly once, with about ``bytes_max`` bytes outstanding at most. Entries
+    that are no longer in memory are first read from the log store, through a `LoadEntries` request whose
+    ``peer`` is this replica.
     """
 
     def __init__(self, raft: RaftState, bytes_max: int) -> None:
@@ -442,6 +505,7 @@ class Applier:
         self._loaded: list[Entry] = []
 
     def committed(self, committed: Range) -> None:
+        """Make another range of committed entries available to `take`."""
         require(
             committed.lo <= self._committed_end <= committed.hi,
             "committed ranges join",
@@ -451,7 +515,10 @@ class Applier:
         self._committed_end = committed.hi
 
     def take(self) -> tuple[Sequence[Entry], LoadEntries | None]:
-        """The next entries to apply, or what must be loaded before there are any."""
+        """Return the next entries to apply, and a request to load them first if they are not in memory.
+
+        At most one of the two is present. The result is ``((), None)`` if there is nothing to do now.
+        """
         lo = self._next
         if lo >= self._committed_end or self._handed_bytes >= self._bytes_max or self._load is not None:
             return (), None
@@ -489,7 +556,7 @@ class Applier:
         return entries
 
     def loaded(self, request: LoadEntries, entries: Sequence[Entry] | None) -> None:
-        """The answer to a load of our own; outdated answers are ignored."""
+        """Store the entries that were loaded for a request from `take`. Stale results are ignored."""
         if request != self._load:
             return
         self._load = None
@@ -497,7 +564,7 @@ class Applier:
         self._loaded = [entry for entry in entries or () if entry.index < self._committed_end]
 
     def applied(self, last: Index) -> list[Entry]:
-        """Entries up to ``last`` came back: returns them."""
+        """Remove and return the outstanding entries up to ``last``, which the state machine has applied."""
         handed = self._handed
         require(
             not handed or last < self._next,
@@ -513,7 +580,7 @@ class Applier:
         return back
 
     def installed(self, last: Index) -> None:
-        """A snapshot took the place of every entry up to ``last``."""
+        """Skip the entries up to ``last``, because an installed snapshot includes them."""
         if last < self._next and not self._handed:
             return
         self._handed.clear()
@@ -526,18 +593,19 @@ class Applier:
 
 @dataclass(slots=True)
 class PendingEntry:
-    """One proposed entry: the calls that wait for it, in the order of its commands."""
+    """A proposed log entry and the callbacks that wait for its outcome, in the order of its commands."""
 
     index: Index
     term: Term
     dones: Sequence[Done]
     change_done: ChangeDone | None
     size: int = 0
-    """Bytes of its data."""
+    """The size of the entry's data, in bytes."""
     give_up_at: Instant | None = None
-    """Set once leadership is lost."""
+    """The time at which the callbacks fail with `OutcomeUnknown`. None until leadership is lost."""
 
     def succeed(self, results: Sequence[bytes]) -> None:
+        """Call each command's callback with its result, or a membership change's callback with the index."""
         if self.change_done is not None:
             self.change_done(self.index)
         require(
@@ -551,6 +619,7 @@ class PendingEntry:
             done(result)
 
     def fail(self, make_error: Callable[[], RaftError]) -> None:
+        """Call each callback with a new error from ``make_error``."""
         if self.change_done is not None:
             self.change_done(make_error())
         for done in self.dones:
@@ -558,7 +627,7 @@ class PendingEntry:
 
 
 class CommandQueue:
-    """Commands that are in no entry yet. Bounded by bytes and by count."""
+    """A queue of commands that are not yet in a log entry, limited by total size and by count."""
 
     def __init__(self, bytes_max: int, commands_max: int) -> None:
         self._bytes_max = bytes_max
@@ -572,7 +641,11 @@ class CommandQueue:
         return len(self._commands)
 
     def push(self, command: bytes, done: Done, cost_us: int) -> None:
-        """:raises Busy: when a bound is full. A command larger than the bound fits into an empty queue."""
+        """Add a command to the queue. An empty queue accepts a command of any size.
+
+        Raises:
+            Busy: If the size or count limit would be exceeded.
+        """
         size = self._bytes + len(command)
         if self._commands and (size > self._bytes_max or len(self._commands) >= self._commands_max):
             raise Busy(f"{len(self._commands)} commands of {self._bytes} bytes are queued")
@@ -594,7 +667,7 @@ class CommandQueue:
         return group
 
     def take(self, count: int) -> Sequence[Done]:
-        """Remove the first ``count`` commands; returns who waits for them."""
+        """Remove the first ``count`` commands, and return their callbacks."""
         if count == len(self._commands):
             dones = self._dones
             self._commands, self._dones, self._bytes = deque(), deque(), 0
@@ -608,24 +681,26 @@ class CommandQueue:
         return [pop_done() for _ in range(count)]
 
     def fail_all(self, make_error: Callable[[], RaftError]) -> None:
+        """Remove all commands, and call each callback with a new error from ``make_error``."""
         for done in self.take(len(self._commands)):
             done(make_error())
 
 
 class PendingTable:
-    """Proposed entries that are not decided: those of the present leadership, and what earlier ones left."""
+    """The entries that this replica proposed, in any term, whose outcome is not yet known."""
 
     def __init__(self, undecided_wait_us: int) -> None:
         self._undecided_wait_us = undecided_wait_us
         self._own: deque[PendingEntry] = deque()
-        """Ascending by index, all of one term: a leader never overwrites its own log."""
+        """The current leadership's entries, by ascending index. A leader never overwrites its own entries."""
         self._orphans: deque[PendingEntry] = deque()
-        """Ascending by ``give_up_at``."""
+        """The entries from terms in which this replica is no longer the leader, by ascending ``give_up_at``.
+        """
         self._own_bytes = 0
 
     @property
     def own_bytes(self) -> int:
-        """Bytes of this leadership's entries that are not applied yet."""
+        """The size in bytes of the unapplied entries that were proposed during the current leadership."""
         return self._own_bytes
 
     def add(self, entry: PendingEntry) -> None:
@@ -642,7 +717,7 @@ class PendingTable:
         return sum(len(entry.dones) for entry in chain(self._own, self._orphans))
 
     def uncommitted_rounds(self, commit: Index) -> int:
-        """Own entries of this leadership above ``commit``."""
+        """Return the number of pending entries of the current leadership whose index is above ``commit``."""
         count = 0
         for entry in reversed(self._own):
             if entry.index <= commit:
@@ -651,7 +726,12 @@ class PendingTable:
         return count
 
     def lose_leadership(self, leading_in: Term | None, now: Instant) -> None:
-        """Entries of any other leadership than ``leading_in`` are decided by others now, within a bound."""
+        """Start the timeout of the pending entries if this replica is no longer the leader of their term.
+
+        Args:
+            leading_in: The term in which this replica is the leader, or None if it is not the leader.
+            now: The current time.
+        """
         if self._own and self._own[0].term != leading_in:
             for entry in self._own:
                 entry.give_up_at = Instant(now + self._undecided_wait_us)
@@ -660,9 +740,12 @@ class PendingTable:
             self._own_bytes = 0
 
     def decided(self, index: Index, term: Term) -> tuple[PendingEntry | None, list[PendingEntry]]:
-        """The entry (index, term) was applied: remove and return whose it is, and who lost that index.
+        """Remove and return the pending entries resolved by applying the entry (``index``, ``term``).
 
-        Matching by index alone would answer a client with the result of somebody else's command.
+        The term must match too. Matching by index alone could give a client another command's result.
+
+        Returns:
+            The pending entry that was applied or None, and the entries that can no longer be committed.
         """
         winner: PendingEntry | None = None
         losers: list[PendingEntry] = []
@@ -686,7 +769,7 @@ class PendingTable:
         return winner, losers
 
     def covered_by_snapshot(self, last: Index) -> list[PendingEntry]:
-        """A snapshot replaced the log up to ``last``: what it held of ours cannot be known any more."""
+        """Remove and return the pending entries up to ``last``, whose outcome a snapshot has hidden."""
         gone = [entry for entry in chain(self._own, self._orphans) if entry.index <= last]
         self._own = deque(entry for entry in self._own if entry.index > last)
         self._orphans = deque(entry for entry in self._orphans if entry.index > last)
@@ -694,10 +777,11 @@ class PendingTable:
         return gone
 
     def give_up_at(self) -> Instant | None:
+        """Return the time at which the next pending entry times out, or None if none has a timeout."""
         return self._orphans[0].give_up_at if self._orphans else None
 
     def give_up(self, now: Instant) -> list[PendingEntry]:
-        """Remove and return the entries that have waited long enough for a decision."""
+        """Remove and return the pending entries that have timed out."""
         late: list[PendingEntry] = []
         while self._orphans and (self._orphans[0].give_up_at or 0) <= now:
             late.append(self._orphans.popleft())
@@ -717,7 +801,7 @@ def unknown_outcome() -> RaftError:
 
 @dataclass(slots=True)
 class _Waiting:
-    """Reads that arrived in one turn share one confirmation."""
+    """The reads that arrived in one loop iteration, which share one confirmation."""
 
     dones: Sequence[ReadDone]
     give_up_at: Instant
@@ -726,9 +810,9 @@ class _Waiting:
 
 
 class ReadTable:
-    """Linearizable reads: confirmed by the leader, then applied here. Thesis §6.4.
+    """The linearizable reads that wait for the leader's confirmation or for their read index to be applied.
 
-    Every read ends exactly once: with an index that is applied here, or with `ReadFailed`.
+    Each read completes exactly once, with a locally applied index or with an error. Thesis §6.4.
     """
 
     def __init__(self, wait_us: int, reads_max: int) -> None:
@@ -737,7 +821,7 @@ class ReadTable:
         self._arriving: list[ReadDone] = []
         self._unconfirmed: dict[int, _Waiting] = {}
         self._confirmed: list[tuple[Index, int, _Waiting]] = []
-        """A heap by index; the number keeps equal indexes in order."""
+        """A min-heap ordered by read index. The sequence number preserves the order of equal indexes."""
         self._confirmed_count = 0
         self._by_age: deque[_Waiting] = deque()
         self._count = 0
@@ -746,14 +830,18 @@ class ReadTable:
         return self._count
 
     def arrive(self, done: ReadDone) -> None:
-        """:raises Busy: when too many reads wait."""
+        """Add a read, to be started by the next call of `ask`.
+
+        Raises:
+            Busy: If too many reads are pending.
+        """
         if self._count >= self._reads_max:
             raise Busy(f"{self._count} reads wait for confirmation")
         self._count += 1
         self._arriving.append(done)
 
     def ask(self, read: Callable[[], int], now: Instant) -> None:
-        """Ask for one confirmation for all that arrived since the last turn."""
+        """Call ``read`` to request one confirmation for all reads that arrived since the last call."""
         if not self._arriving:
             return
         waiting = _Waiting(self._arriving, Instant(now + self._wait_us))
@@ -767,6 +855,7 @@ class ReadTable:
         self._by_age.append(waiting)
 
     def confirmed(self, id: int, index: Index) -> None:
+        """Record the read index of the request ``id``. Its reads complete once that index is applied."""
         waiting = self._unconfirmed.pop(id, None)
         if waiting is not None:
             self._confirmed_count += 1
@@ -778,19 +867,20 @@ class ReadTable:
             self._finish(waiting, error)
 
     def release(self, applied: Index) -> None:
-        """Answer the confirmed reads whose index is applied."""
+        """Complete the confirmed reads whose read index is at most ``applied``."""
         confirmed = self._confirmed
         while confirmed and confirmed[0][0] <= applied:
             self._finish(heappop(confirmed)[2], applied)
 
     def give_up_at(self) -> Instant | None:
+        """Return the time at which the oldest pending read times out, or None if there is none."""
         by_age = self._by_age
         while by_age and by_age[0].answered:
             by_age.popleft()
         return by_age[0].give_up_at if by_age else None
 
     def give_up(self, now: Instant) -> None:
-        """Fail the reads that have waited too long: a lost message must not hang a client."""
+        """Fail the reads that have timed out, so that a lost message cannot block a client forever."""
         at = self.give_up_at()
         while at is not None and at <= now:
             waiting = self._by_age.popleft()

@@ -27,119 +27,153 @@ from raftcore.core.types import (
 )
 
 EMPTY = HardState(Term(0), NO_NODE, Index(0))
-"""Of a replica that has promised nothing yet."""
+"""The initial hard state: term 0, no vote and nothing committed."""
 
 
 @dataclass(slots=True, frozen=True)
 class HostIdentity:
-    """Who this host is, durable before it takes part in anything.
+    """The identity of a host, which must be durable before the host participates in a cluster.
 
-    Cluster and name are for ever; a replica is until the host is invited to be another.
+    The cluster id and name are permanent. A replica id is valid until the host is invited to rejoin that
+    shard as a new replica.
     """
 
     cluster_id: str
     name: str
     replicas: tuple[tuple[ShardId, NodeId], ...]
     former_cluster_ids: tuple[str, ...] = ()
-    """The clusters whose state this one goes on with: their members may still count on this host."""
+    """The clusters whose state this cluster continues.
+
+    Their members may still consider this host a member.
+    """
     is_removed: bool = False
-    """The cluster goes on without its replicas: they never run again."""
+    """Whether the host was removed from the cluster, in which case its replicas never run again."""
     begun: tuple[tuple[ShardId, Index], ...] = ()
-    """Of each shard that it ever joined: behind which entry the log of its newest replica began."""
+    """For each shard that the host ever joined, the index after which the log of its newest replica started.
+    """
     replaced_cluster_ids: tuple[str, ...] = ()
-    """Those of the former clusters that were given up, and not merely copied."""
+    """The former clusters that this cluster replaced, as opposed to those whose state it only copied."""
 
 
 @dataclass(slots=True, frozen=True)
 class Seed:
-    """A state that came from elsewhere: a host that belongs to no cluster forms one out of it."""
+    """A description of imported state, from which a host that belongs to no cluster forms a new one."""
 
     index: Index
-    """The entry that was applied last, and its term."""
+    """The index of the last entry applied to the imported state. ``term`` is the term of that entry."""
     term: Term
     former_cluster_ids: tuple[str, ...]
 
 
 class LogStore(Protocol):
-    """Durable logs and hard states. ``write`` never waits for the disk; ``sync`` does, in another thread.
+    """The interface for durable storage of Raft logs and hard states.
 
-    After a crash the log is a prefix of the written batches and holds everything synced. A method that writes
-    raises `Stalled` when it has written nothing and may be called again.
+    ``write`` never waits for the disk. ``sync`` does, and is called from another thread. After a crash, the
+    log is a prefix of the written batches that includes every synced batch. If a write method raises
+    `Stalled`, it has written nothing and may be retried.
     """
 
     def identity(self) -> HostIdentity | None: ...
 
     def set_identity(self, identity: HostIdentity) -> None:
-        """Durable on return."""
+        """Store the host's identity. It is durable on return."""
         ...
 
     def begin(
         self, identity: HostIdentity, shard: ShardId, node: NodeId, behind: SnapshotMeta | None
     ) -> None:
-        """Who this host is from now on, and the empty log of its new replica, all or nothing.
+        """Atomically store the host's identity and create the empty log of its new replica.
 
-        ``behind``: what the log begins behind, as if a snapshot had brought it. Durable after ``sync``.
+        If ``behind`` is given, the log starts after that snapshot, as if it had been installed. The change is
+        durable after the next ``sync``.
         """
         ...
 
     def bootstrap(self, shard: ShardId, node: NodeId, membership: Membership | None) -> None:
-        """Prepare an empty log; with ``membership`` its first entry (index 1, term 1) is that configuration.
+        """Initialize the log of a new replica. It is durable on return.
 
-        Durable on return. Refused when the log is not empty.
+        If ``membership`` is given, it becomes the first entry (index 1, term 1). Otherwise the log is empty.
+
+        Raises:
+            StorageError: If the replica already has a log.
         """
         ...
 
     def recover(self, shard: ShardId, node: NodeId, applied: Index, tail_bytes_max: int) -> Recovered:
-        """Read back what the core starts from. :raises Corrupt: when a kept entry fails its checksum."""
+        """Read the stored state of a replica, from which the Raft core is initialized.
+
+        Args:
+            shard: The shard's id.
+            node: The replica's id.
+            applied: The state machine's durable applied index.
+            tail_bytes_max: How many bytes of the newest entries to return.
+
+        Raises:
+            Corrupt: If a stored entry fails its checksum.
+        """
         ...
 
     def write(self, writes: Sequence[tuple[ShardId, NodeId, WriteSet]]) -> None:
-        """Append one atomic batch, without waiting for the disk.
+        """Write changes to the logs of one or more replicas as one atomic batch, without syncing.
 
-        :raises Stalled: nothing was written. :raises StorageError: stop the process.
+        Raises:
+            Stalled: If the store is temporarily rejecting writes. Nothing was written.
+            StorageError: If the store has failed. The process must stop.
         """
         ...
 
     def sync(self) -> None:
         """Make every earlier write durable.
 
-        :raises DiskFull: `mend` it. :raises StorageError: stop the process, never retry.
+        Raises:
+            DiskFull: If the disk is full. Call `mend` to recover.
+            StorageError: If the sync failed for another reason. The process must stop and must not retry.
         """
         ...
 
     def mend(self) -> None:
-        """After `DiskFull`: go on, with every earlier write durable; does nothing where none was raised.
+        """Recover from a `DiskFull` error, and make every earlier write durable.
 
-        :raises DiskFull: there is still no room. :raises StorageError: stop the process.
+        This does nothing if no such error has occurred.
+
+        Raises:
+            DiskFull: If there is still not enough free space.
+            StorageError: If the store has failed. The process must stop.
         """
         ...
 
     def entries(
         self, shard: ShardId, node: NodeId, lo: Index, hi: Index, bytes_max: int
     ) -> list[Entry] | None:
-        """Entries from ``lo`` on, at least one, up to ``bytes_max``; None when compacted away."""
+        """Return the entries in ``[lo, hi)``, or None if the entry at ``lo`` has been compacted.
+
+        The result is cut off at ``bytes_max``, but always includes the first entry.
+        """
         ...
 
     def compact(self, shard: ShardId, node: NodeId, first_index: Index) -> None:
-        """Drop entries below ``first_index``; its predecessor's term and membership stay known."""
+        """Delete the entries below ``first_index``, retaining the term and membership of the last of them."""
         ...
 
     def begin_install(self, shard: ShardId, node: NodeId, meta: SnapshotMeta) -> None:
-        """Note that the state is about to be replaced by a snapshot; durable after ``sync``."""
+        """Record that a snapshot installation has started. The record is durable after the next ``sync``."""
         ...
 
     def pending_install(self, shard: ShardId, node: NodeId) -> SnapshotMeta | None:
-        """What was begun and neither ended nor cancelled."""
+        """Return the snapshot whose installation was started but not completed or canceled, or None."""
         ...
 
     def cancel_install(self, shard: ShardId, node: NodeId) -> None:
-        """Forget what was begun; durable after ``sync``."""
+        """Delete the record written by `begin_install`. The change is durable after the next ``sync``."""
         ...
 
     def install(self, shard: ShardId, node: NodeId, meta: SnapshotMeta) -> bool:
-        """Begin the log behind ``meta``, and end what was begun; durable after ``sync``.
+        """Complete a snapshot installation by making the log start after the snapshot ``meta``.
 
-        Entries behind it stay when the log has its last entry. Returns whether it had. Thesis §5.
+        The change is durable after the next ``sync``. Thesis §5.
+
+        Returns:
+            True if the log had the snapshot's last entry, in which case the later entries are retained.
         """
         ...
 
@@ -164,13 +198,16 @@ def decode_identity(encoded: bytes) -> HostIdentity:
 
 
 def first_entry(membership: Membership) -> tuple[Entry, HardState]:
-    """The entry that a cluster begins with, and the hard state in which it is committed."""
+    """Return the first log entry of a new cluster, and a hard state in which that entry is committed."""
     entry = Entry(Term(1), Index(1), EntryKind.CONFIG, encode_membership(membership))
     return entry, HardState(Term(1), NO_NODE, Index(1))
 
 
 def hard_state_behind(meta: SnapshotMeta, state: HardState) -> HardState:
-    """The hard state once a snapshot is installed: nothing of ``state`` is taken back. Thesis §5."""
+    """Return the hard state after installing a snapshot. The term and commit index never decrease.
+
+    The vote is cleared only if the term increases. Thesis §5.
+    """
     vote = state.vote if state.term >= meta.term else NO_NODE
     return HardState(max(state.term, meta.term), vote, max(state.commit, meta.index))
 

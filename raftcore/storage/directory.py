@@ -1,4 +1,4 @@
-"""Directories as units: made durable, measured, and replaced so that a crash leaves the old or the new."""
+"""Helpers to sync, measure and atomically replace whole directories."""
 
 from __future__ import annotations
 
@@ -8,12 +8,19 @@ from pathlib import Path
 from typing import Final
 
 PRIVATE: Final = 0o700
-"""The mode of a directory for a host's data, which other users of the machine are not to read."""
+"""The permission mode for a host's data directories, which denies access to other users."""
 _FORMER = ".former"
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in ``path`` durable. :raises OSError:"""
+    """Fsync a directory, so that the creation, renaming and deletion of its files are durable.
+
+    Args:
+        path: The directory. The contents of its files are not synced.
+
+    Raises:
+        OSError: If the directory cannot be opened or synced.
+    """
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -22,7 +29,11 @@ def sync_directory(path: Path) -> None:
 
 
 def sync_tree(path: Path) -> None:
-    """Make every file below ``path``, and every name, durable. :raises OSError:"""
+    """Fsync ``path``, its parent directory, and every file and directory below it.
+
+    Raises:
+        OSError: If a file or directory cannot be opened or synced.
+    """
     for directory, _, names in os.walk(path):
         for name in names:
             descriptor = os.open(os.path.join(directory, name), os.O_RDONLY)
@@ -35,12 +46,17 @@ def sync_tree(path: Path) -> None:
 
 
 def replace_directory(source: Path, target: Path) -> None:
-    """Put ``source`` in the place of ``target``, durably; both on one file system.
+    """Durably replace the directory ``target`` with ``source``.
 
-    A crash leaves the old or the new content, which `settle_directory` finds. ``source`` is gone only once
-    ``target`` is the new one.
+    After a crash, call `settle_directory`, which leaves ``target`` with either the old or the new content.
+    ``source`` disappears only when ``target`` has the new content.
 
-    :raises OSError: when they are on different file systems, or the disk failed.
+    Args:
+        source: The directory to move. It must be on the same file system as ``target``.
+        target: The directory to replace. It does not have to exist.
+
+    Raises:
+        OSError: If the directories are on different file systems, or the disk failed.
     """
     former = _former(target)
     if target.exists():
@@ -54,7 +70,16 @@ def replace_directory(source: Path, target: Path) -> None:
 
 
 def settle_directory(target: Path) -> None:
-    """After a crash: bring ``target`` back if it was to be replaced and was not; else drop what it was."""
+    """Clean up after a crash that interrupted `replace_directory`. Call this before using ``target``.
+
+    If the new directory was not yet in place, the old one is restored. Otherwise the old one is deleted.
+
+    Args:
+        target: The directory that may have been in the process of being replaced.
+
+    Raises:
+        OSError: If the old directory cannot be restored.
+    """
     former = _former(target)
     if not former.exists():
         return
@@ -66,7 +91,15 @@ def settle_directory(target: Path) -> None:
 
 
 def directory_bytes(path: Path) -> int:
-    """How much the files below ``path`` take, hard links counted in full; what vanishes meanwhile is none."""
+    """Return the total size of the files in a directory tree.
+
+    Args:
+        path: The root of the tree.
+
+    Returns:
+        The size in bytes, or 0 if ``path`` does not exist. Each hard link counts in full, and files that are
+        deleted during the scan are skipped.
+    """
     total = 0
     for directory, _, names in os.walk(path):
         for name in names:

@@ -1,7 +1,8 @@
-"""An ordered key-value store on disk: the one module that sees RocksDB's binding and its untyped errors.
+"""An ordered key-value store on disk. Only this module uses the RocksDB binding and its untyped errors.
 
-The binding holds the GIL in everything but `flush`, `sync_wal` and `close`; those belong in a thread.
-One column family only: without a write-ahead log a flush of several families parts them.
+The binding holds the GIL in most calls. `flush`, `sync_wal` and `close` release it, and should run in a
+thread. A store has a single column family, because without a write-ahead log a flush could leave several
+families inconsistent with each other.
 """
 
 from __future__ import annotations
@@ -45,48 +46,67 @@ _Origin = tuple["Store", Any, int]
 _LOCK_PAUSE_S = 0.01
 _REOPEN_PATIENCE_S = 2.0
 _FULL = ("No space left", "quota exceeded", "Space limit", "Writer has previous error")
-"""The last is all that RocksDB says of a log that had no room for an earlier write. One that failed otherwise
-was told of then, and ended the process."""
+"""Substrings of RocksDB error messages that indicate a full disk.
+
+The last one is all that RocksDB reports after an earlier write found no space in the write-ahead log. If that
+write had failed for another reason, its error would already have stopped the process.
+"""
 _CLOSING = "Already mutably borrowed"
-"""What the binding says of a store that another thread is closing."""
+"""The binding's error message for a store that another thread is closing."""
 _GONE = ("No such file", "existing log file", "file size mismatch")
-"""A file is missing or cut short; RocksDB calls most of it corruption."""
+"""Substrings of RocksDB errors that indicate a missing or truncated file, often reported as corruption."""
 _WRITE_BUFFER_BYTES = 16 << 20
-"""Small: to insert into 64 MiB costs half as much again, and its memory is touched for the first time."""
+"""The maximum memtable size. Inserts into a 64 MiB memtable cost 50% more and touch fresh memory pages."""
 _WRITE_BUFFER_BYTES_MIN = 1 << 20
 _BUFFERS_PER_DISK = 64
-"""What waits in memory needs room once it is written: on small disks less may wait."""
+"""The minimum ratio of disk size to memtable size.
+
+Small disks need small memtables to have space to flush.
+"""
 _MANIFEST_BYTES = 256 << 10
-"""How much room a store takes for its list of files, in advance."""
+"""The disk space that a store preallocates for its MANIFEST, the list of its files."""
 _FLUSH_ANYWAY_S = 30.0
 _RECOVERY_S = 7.0
-"""After a flush without room RocksDB looks at the disk every 5 s, and waits until no other flush is tried."""
+"""The delay before retrying a flush that failed because the disk was full.
+
+RocksDB checks the free space every 5 s, and recovers only if no other flush is being attempted.
+"""
 _WRITE_BUFFERS = 16
 _WAL_BYTES_MAX = 512 << 20
 _INFO_LOG_BYTES_MAX = 4 << 20
 _RUNS = 8
-"""From how many sorted runs on some are merged."""
+"""The number of sorted runs at which compaction starts."""
 _RUNS_SLOW, _RUNS_MAX = 40, 56
-"""From how many on writes are refused as stalled: more than RocksDB's 20, which one long merge brings."""
+"""The numbers of sorted runs at which RocksDB slows down and stops writes, which then raise `Stalled`.
+
+RocksDB's default of 20 is too low, because a single long compaction lets that many runs accumulate.
+"""
 _RUN_SIZE_RATIO_PERCENT = 20
-"""How much larger than all newer ones together a run may be to be merged with them."""
+"""The percentage by which a sorted run may exceed the total of all newer runs and still be merged with them.
+"""
 _RECLAIMED_SHARE_MIN = 0.1
 _OPENING_BYTES = 512 << 10
 _VERIFY_STEP_ROWS = 256
 _VERIFY_READAHEAD_BYTES = 1 << 20
 _GARBAGE_PERCENT_MAX = 100
-"""Of the oldest run: when all newer ones together are larger, all are merged and what was deleted goes."""
+"""The total size of the newer runs, as a percentage of the oldest, above which a full compaction runs.
+
+A full compaction reclaims the space of deleted rows.
+"""
 
 
 @dataclass(slots=True, frozen=True)
 class StoreOptions:
-    """Memory and layout of one store."""
+    """RocksDB cache, file format and recovery options for one store."""
 
     block_cache_bytes: int = 64 << 20
     block_bytes: int = 16 << 10
     compressed: bool = True
     auto_compaction: bool = True
-    """False for data that is written in order and deleted in order: merging it by itself is wasted work."""
+    """Whether RocksDB compacts automatically.
+
+    This is wasted work for data written and deleted in key order.
+    """
     stop_at_damage: bool = False
     """Whether opening drops the write-ahead log from its first damaged record on, instead of failing."""
     direct_reads: bool = False
@@ -94,10 +114,15 @@ class StoreOptions:
 
 
 class Batch:
-    """Changes that `Store.write` makes atomically, in the order in which they were put here.
+    """A set of changes that `Store.write` applies atomically, in the order in which they were added.
 
-    Good for one write. ``put(key, value)``, ``delete(key)`` and ``delete_range(lo, hi)`` are the binding's
-    own bound methods, because they are called for every row.
+    A batch can be written only once. ``len(batch)`` is the number of changes. The three operations are bound
+    methods of the RocksDB binding, which avoids a Python call for every row.
+
+    Attributes:
+        put: ``put(key, value)`` inserts or replaces a row.
+        delete: ``delete(key)`` deletes a row.
+        delete_range: ``delete_range(lo, hi)`` deletes the rows with ``lo <= key < hi``.
     """
 
     __slots__ = ("_batch", "delete", "delete_range", "put")
@@ -122,7 +147,10 @@ class Batch:
 
 
 class _Walk(Iterator[_Row]):
-    """Rows of a key range, as of the moment when the walk was opened. ``iter(walk)`` is the fast way."""
+    """An iterator over a key range that sees the store as it was when the iterator was created.
+
+    Looping over it with ``for`` or ``iter()`` is faster than calling ``next()`` on it directly.
+    """
 
     __slots__ = ("_rows",)
 
@@ -136,26 +164,26 @@ class _Walk(Iterator[_Row]):
         return next(self._rows)
 
     def close(self) -> None:
-        """Let go of the files and memory that the walk pins."""
+        """Release the files and memory that the iterator pins."""
         self._rows.close()
 
 
 class Scan(_Walk[Item]):
-    """Keys with their values."""
+    """An iterator over the (key, value) pairs in a key range, as returned by `Store.scan`."""
 
     __slots__ = ()
 
 
 class Keys(_Walk[bytes]):
-    """Keys alone."""
+    """An iterator over the keys in a key range, as returned by `Store.keys`."""
 
     __slots__ = ()
 
 
 class StoreCursor:
-    """One item after another, wherever they lie, as of the moment when this was opened.
+    """A seekable, bidirectional cursor that sees the store as it was when the cursor was created.
 
-    To move it costs half of a `Scan`. At the end, or in front of the first item, it gives None.
+    Create one with `Store.cursor`. Repositioning it costs about half as much as opening a new `Scan`.
     """
 
     __slots__ = ("_iterator", "_options", "_store")
@@ -166,17 +194,53 @@ class StoreCursor:
         self._iterator = store._database.iter(self._options)
 
     def seek(self, key: bytes) -> Item | None:
-        """The first item at ``key`` or behind. :raises StorageError: as all other steps."""
+        """Move to the first row whose key is greater than or equal to ``key``.
+
+        Args:
+            key: The key to search for.
+
+        Returns:
+            The row's (key, value), or None if there is no such row.
+
+        Raises:
+            StorageError: If the store cannot be read.
+        """
         return self._moved(lambda: self._iterator.seek(key))
 
     def seek_before(self, key: bytes) -> Item | None:
-        """The last item in front of ``key``, which is no key in the store."""
+        """Move to the last row whose key is less than ``key``.
+
+        Args:
+            key: The upper bound. It must not exist in the store, or its own row is returned.
+
+        Returns:
+            The row's (key, value), or None if there is no such row.
+
+        Raises:
+            StorageError: If the store cannot be read.
+        """
         return self._moved(lambda: self._iterator.seek_for_prev(key))
 
     def next(self) -> Item | None:
+        """Move to the next row.
+
+        Returns:
+            The row's (key, value), or None if the cursor was at the last row.
+
+        Raises:
+            StorageError: If the store cannot be read.
+        """
         return self._moved(self._iterator.next)
 
     def previous(self) -> Item | None:
+        """Move to the previous row.
+
+        Returns:
+            The row's (key, value), or None if the cursor was at the first row.
+
+        Raises:
+            StorageError: If the store cannot be read.
+        """
         return self._moved(self._iterator.prev)
 
     def _moved(self, move: Callable[[], None]) -> Item | None:
@@ -191,10 +255,10 @@ class StoreCursor:
 
 
 class StoreSnapshot:
-    """Point reads of one store at one moment, whatever is written meanwhile.
+    """A consistent view of a store for point lookups, unaffected by later writes. See `Store.snapshot`.
 
-    No scans: the iterators of rocksdict 0.3.29's snapshots see later writes. A `Scan` that was opened at the
-    same moment, without a write between, is as consistent.
+    It does not support scans, because snapshot iterators in rocksdict 0.3.29 see later writes. Instead, open
+    a `Scan` together with the snapshot. If there is no write in between, both see the same data.
     """
 
     __slots__ = ("_source", "_store")
@@ -204,7 +268,17 @@ class StoreSnapshot:
         self._source = store._database.snapshot()
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of ``key``, or None. :raises StorageError: when it cannot be read."""
+        """Look up a key as of the time of the snapshot.
+
+        Args:
+            key: The key to look up.
+
+        Returns:
+            The value, or None if the key did not exist.
+
+        Raises:
+            StorageError: If the store cannot be read.
+        """
         try:
             value: bytes | None = self._source[key]
         except Exception as error:
@@ -215,7 +289,10 @@ class StoreSnapshot:
 
 
 class Store:
-    """One RocksDB directory. Every method maps the binding's errors to `StorageError` and its kin."""
+    """An ordered key-value store in one RocksDB directory. Create an instance with `Store.open`.
+
+    Every method converts the errors of the RocksDB binding to `StorageError` or one of its subclasses.
+    """
 
     __slots__ = (
         "_database",
@@ -237,15 +314,15 @@ class Store:
         self._get = database.get
         self.path = path
         self._flush_at_s = 0.0
-        """No flush is tried before: the last one found no room."""
+        """The monotonic time before which no flush is attempted, because the last one found the disk full."""
         self._short_since_s: float | None = None
-        """Since when there has been no room for what is in memory."""
+        """The monotonic time since which there has been too little disk space to flush, or None."""
         self.damage: StorageError | None = None
         """The first `Corrupt` or `DataLost` error that an operation raised, for the owner of the store."""
         self._write_options = WriteOptions()
-        # A stalled write would sleep inside RocksDB with the GIL held, and heartbeats with it.
+        # A stalled write would otherwise sleep inside RocksDB with the GIL held, and block heartbeats.
         self._write_options.no_slowdown = True
-        # What one batch writes lies close together: a fifth of the cost of the memory table is saved.
+        # The keys of one batch are close together, so the hint saves a fifth of the memtable insert cost.
         self._write_options.memtable_insert_hint_per_batch = True
         # The binding's stubs call this a method; it is a property.
         self._write_options.disable_wal = not wal  # type: ignore[method-assign,assignment,unused-ignore]
@@ -260,13 +337,25 @@ class Store:
         options: StoreOptions | None = None,
         patience_s: float = 0.0,
     ) -> Store:
-        """Open the store at ``path``, made when missing unless ``read_only``.
+        """Open a store, and create it if it does not exist and ``read_only`` is false.
 
-        Without ``wal`` a crash leaves a prefix of the writes, as far as the last `flush`. A `Scan` holds a
-        closed store's lock until its next step fails; ``patience_s`` is how long a thread waits for that.
+        Args:
+            path: The directory of the store.
+            wal: Whether to use a write-ahead log. Without one, a crash leaves a prefix of the writes that
+                includes everything up to the last `flush`.
+            read_only: Whether to open the store for reading only.
+            options: The RocksDB options, or None for the defaults.
+            patience_s: How long to block, in seconds, while this process still holds the store's lock. An
+                open `Scan` holds the lock of a closed store until its next step fails.
 
-        :raises Corrupt: when its log is damaged anywhere but at a torn tail.
-        :raises StorageError: when it cannot be opened, or is open elsewhere.
+        Returns:
+            The open store.
+
+        Raises:
+            Corrupt: If a file is corrupt. An incomplete last record in the write-ahead log is tolerated.
+            DataLost: If a file is missing or truncated.
+            StoreInUse: If another process has the store open.
+            StorageError: If the store cannot be opened for another reason.
         """
         path, options = Path(path), options or StoreOptions()
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
@@ -277,7 +366,7 @@ class Store:
         while True:
             opened = _open_options(options, path, create=not read_only)
             try:
-                # Unless told per family, what exists is opened as it was before, and with a cache of 8 MiB.
+                # Without per-family options, an existing store opens with its old options and an 8 MiB cache.
                 families = {"default": opened}
                 return cls(Rdict(str(path), opened, families, access), path, wal=wal, options=options)
             except Exception as error:
@@ -294,13 +383,16 @@ class Store:
         return problem
 
     def reopen(self) -> None:
-        """Close and open: RocksDB does not write or merge as before once it had no room.
+        """Close and reopen the store, which RocksDB needs to resume writes and compactions after a full disk.
 
-        Without a log only what was flushed is left. Whoever has this object goes on with it; a `Scan` ends
-        with an error. :raises StorageError: the store is closed.
+        This object remains usable, but an open `Scan` fails with an error. Without a write-ahead log, only
+        flushed data is retained.
+
+        Raises:
+            StorageError: If the store cannot be reopened. It then remains closed.
         """
         with suppress(StorageError):
-            # Closing raises the error of a failed write once more.
+            # Closing raises the error of an earlier failed write again.
             if self._wal:
                 self._cancel_merges()
             self.close()
@@ -308,14 +400,27 @@ class Store:
         self._database, self._get = fresh._database, fresh._get
 
     def _cancel_merges(self) -> None:
-        """Before a close by which nothing is lost. A flush without room makes it wait for a second."""
+        """Cancel background flushes and compactions. Call this only before a close that can lose no data.
+
+        A flush that is failing on a full disk would otherwise delay the close by a second.
+        """
         try:
             self._database.cancel_all_background(False)
         except Exception as error:
             raise self._note_error(error) from error
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of ``key``, or None."""
+        """Look up a key.
+
+        Args:
+            key: The key to look up.
+
+        Returns:
+            The value, or None if the key does not exist.
+
+        Raises:
+            StorageError: If the store cannot be read.
+        """
         try:
             value: bytes | None = self._get(key)
         except Exception as error:
@@ -323,7 +428,17 @@ class Store:
         return value
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """The values of ``keys``, in their order."""
+        """Look up several keys in one call.
+
+        Args:
+            keys: The keys to look up.
+
+        Returns:
+            The values in the order of ``keys``, with None for each key that does not exist.
+
+        Raises:
+            StorageError: If the store cannot be read.
+        """
         try:
             values: list[bytes | None] = self._get(list(keys))
         except Exception as error:
@@ -331,9 +446,16 @@ class Store:
         return values
 
     def write(self, batch: Batch) -> None:
-        """Make the batch's changes, all or none; durable after `sync_wal` (or `flush` without a log).
+        """Apply a batch of changes atomically, without waiting for the disk.
 
-        :raises Stalled: nothing was written.
+        The changes are durable after `sync_wal`, or after `flush` if the store has no write-ahead log.
+
+        Args:
+            batch: The changes. The batch cannot be reused.
+
+        Raises:
+            Stalled: If RocksDB is throttling writes or the disk is full. Nothing was written.
+            StorageError: If the write failed for another reason.
         """
         try:
             self._database.write(batch._batch, self._write_options)
@@ -342,9 +464,11 @@ class Store:
         self._flush_at_s = 0.0
 
     def sync_wal(self) -> None:
-        """fsync the write-ahead log: every write that ended before is durable. Releases the GIL.
+        """Fsync the write-ahead log, which makes all completed writes durable. Releases the GIL.
 
-        :raises StorageError: never call again: a second fsync may report success for lost pages.
+        Raises:
+            StorageError: If the sync failed. Do not retry, because a second fsync can report success even
+                though data was lost.
         """
         try:
             self._database.flush_wal(True)
@@ -352,10 +476,13 @@ class Store:
             raise self._note_error(error) from error
 
     def flush(self) -> None:
-        """Write everything in memory to files and fsync them. Releases the GIL.
+        """Write the memtables to table files and fsync them. Releases the GIL.
 
-        :raises DiskFull: mostly before it is tried. Once it failed, RocksDB refuses all writes, also of what
-            memory has room for, until it looks at the disk again five seconds later.
+        Raises:
+            DiskFull: If there is not enough free space. This is usually detected before the flush starts,
+                because after a failed flush RocksDB rejects all writes until it checks the disk again five
+                seconds later.
+            StorageError: If the flush failed for another reason.
         """
         self._check_room_to_flush()
         if time.monotonic() < self._flush_at_s:
@@ -369,7 +496,11 @@ class Store:
             raise problem from error
 
     def _check_room_to_flush(self) -> None:
-        """What is in memory needs no more room than there. After a purge it needs far less: try at times."""
+        """Raise `DiskFull` if the disk has less free space than the memtables occupy in memory.
+
+        That size is an upper bound, and after a purge a flush needs far less. One attempt is therefore
+        allowed every `_FLUSH_ANYWAY_S` seconds regardless.
+        """
         tables = ("active-mem-table", "imm-mem-tables")
         has_rows = any(self.property_int(f"rocksdb.num-entries-{table}") for table in tables)
         needed_bytes = (self.property_int("rocksdb.cur-size-all-mem-tables") or 0) + _MANIFEST_BYTES
@@ -384,14 +515,29 @@ class Store:
         self._short_since_s = now_s
 
     def compact(self, lo: bytes, hi: bytes) -> None:
-        """Give back the space of what was deleted in ``[lo, hi)``. Takes long; releases the GIL."""
+        """Compact a key range to reclaim the space of deleted rows. This is slow, and releases the GIL.
+
+        Args:
+            lo: The start of the range.
+            hi: The end of the range.
+
+        Raises:
+            StorageError: If the store is closed or RocksDB reports an error.
+        """
         try:
             self._database.compact_range(lo, hi)
         except Exception as error:
             raise self._note_error(error) from error
 
     def deleted_share(self) -> float:
-        """Which part of the rows on disk is deleted, 0 to 1: `compact` gives their space back."""
+        """Estimate the fraction of the rows on disk that are deleted, and that `compact` would reclaim.
+
+        Returns:
+            A number from 0 to 1.
+
+        Raises:
+            StorageError: If the store's statistics cannot be read.
+        """
         try:
             told = str(self._database.property_value("rocksdb.aggregated-table-properties"))
         except Exception as error:
@@ -401,9 +547,14 @@ class Store:
         return min(1.0, deletions / max(1, counted.get("entries", 0) - deletions))
 
     def mend(self) -> None:
-        """Open the store anew after writes or merges without room, where much is to be reclaimed.
+        """Reopen the store if a background job has failed and at least 10% of its rows are deleted.
 
-        Until then RocksDB merges nothing for which there is no room as long as it counts what was deleted.
+        Until it is reopened, RocksDB skips compactions that it estimates not to fit on the disk, and its
+        estimate includes deleted rows.
+
+        Raises:
+            DiskFull: If there is not enough free space to reopen the store.
+            StorageError: If the store cannot be reopened.
         """
         has_failed = self.property_int("rocksdb.background-errors")
         if has_failed and self.deleted_share() >= _RECLAIMED_SHARE_MIN:
@@ -411,9 +562,14 @@ class Store:
             self.reopen()
 
     def reclaim(self) -> bool:
-        """Give back the space of deleted rows if they are many; whether that was so. For a thread.
+        """Compact the store if at least 10% of its rows are deleted. This is slow, so call it in a thread.
 
-        :raises DiskFull: what is left is written anew, and there is no room for that.
+        Returns:
+            True if the store was compacted.
+
+        Raises:
+            DiskFull: If there is not enough free space to rewrite the remaining rows.
+            StorageError: If the store is closed or RocksDB reports an error.
         """
         share = self.deleted_share()
         if share < _RECLAIMED_SHARE_MIN:
@@ -473,13 +629,21 @@ class Store:
             raise DataLost(f"{self.path}: the MANIFEST is incomplete and does not list {unlisted[0]}")
 
     def _check_room(self, needed_bytes: int) -> None:
-        """:raises DiskFull:"""
+        """Raise `DiskFull` if the disk has fewer than ``needed_bytes`` free."""
         free_bytes = shutil.disk_usage(self.path).free
         if needed_bytes > free_bytes:
             raise DiskFull(f"{self.path}: {needed_bytes} bytes are needed for a while, {free_bytes} are free")
 
     def checkpoint(self, path: Path | str) -> None:
-        """Make ``path``, which must not exist, a copy by hard links; flushes first, without the GIL."""
+        """Flush the store, and create a consistent copy of it using hard links. The flush releases the GIL.
+
+        Args:
+            path: The directory to create. It must not exist.
+
+        Raises:
+            DiskFull: If there is not enough free space to flush.
+            StorageError: If the checkpoint cannot be created.
+        """
         self.flush()
         # RocksDB reports a missing target directory like a missing file of the store.
         Path(path).parent.mkdir(parents=True, exist_ok=True)
@@ -489,29 +653,79 @@ class Store:
             raise self._note_error(error) from error
 
     def snapshot(self) -> StoreSnapshot:
-        """Point reads as of now."""
+        """Take a snapshot for point lookups.
+
+        Returns:
+            A view of the current data that later writes do not affect.
+
+        Raises:
+            StorageError: If the store is closed.
+        """
         try:
             return StoreSnapshot(self)
         except Exception as error:
             raise self._note_error(error) from error
 
     def scan(self, lo: bytes, hi: bytes, *, backwards: bool = False) -> Scan:
-        """Items with ``lo <= key < hi``. :raises StorageError: also at the end, when it came too early."""
+        """Iterate over the rows in a key range, as they are at the time of this call.
+
+        Args:
+            lo: The inclusive lower bound.
+            hi: The exclusive upper bound.
+            backwards: Whether to iterate in descending key order.
+
+        Returns:
+            An iterator over (key, value) pairs. Close it if you do not exhaust it.
+
+        Raises:
+            StorageError: If the store cannot be read. The iterator also raises it if a read error ends the
+                scan early.
+        """
         return Scan(_items(self, lo, hi, backwards))
 
     def keys(self, lo: bytes, hi: bytes, *, backwards: bool = False) -> Keys:
-        """As `scan`, keys only."""
+        """Iterate over the keys in a range, as they are at the time of this call.
+
+        Args:
+            lo: The inclusive lower bound.
+            hi: The exclusive upper bound.
+            backwards: Whether to iterate in descending order.
+
+        Returns:
+            An iterator over the keys. Close it if you do not exhaust it.
+
+        Raises:
+            StorageError: If the store cannot be read. The iterator also raises it if a read error ends the
+                scan early.
+        """
         return Keys(_keys(self, lo, hi, backwards))
 
     def cursor(self) -> StoreCursor:
-        """To look at many places of the store as of now."""
+        """Create a cursor, which is cheaper than separate scans for seeking to many keys.
+
+        Returns:
+            An unpositioned cursor over the current data. Later writes do not affect it.
+
+        Raises:
+            StorageError: If the store is closed.
+        """
         try:
             return StoreCursor(self)
         except Exception as error:
             raise self._note_error(error) from error
 
     def property_int(self, name: str) -> int | None:
-        """One of RocksDB's integer properties ("rocksdb.estimate-num-keys"), None when it has none such."""
+        """Read an integer property of RocksDB.
+
+        Args:
+            name: The property's name, such as ``"rocksdb.estimate-num-keys"``.
+
+        Returns:
+            The value, or None if there is no such property.
+
+        Raises:
+            StorageError: If the store is closed.
+        """
         try:
             value: int | None = self._database.property_int_value(name)
         except Exception as error:
@@ -519,7 +733,13 @@ class Store:
         return value
 
     def close(self) -> None:
-        """Flush and close; closing again does nothing. What finds no room is left out; `flush` says so."""
+        """Flush and close the store. Do nothing if it is already closed.
+
+        If the disk is full, unflushed data is dropped without an error. Call `flush` first to detect that.
+
+        Raises:
+            StorageError: If closing fails for another reason and the store is not known to be damaged.
+        """
         try:
             self._database.close()
         except DbClosedError:
@@ -531,7 +751,10 @@ class Store:
 
 
 def storage_error(error: Exception, *, opening: Path | None = None) -> StorageError:
-    """The typed form of one of the binding's bare exceptions, told apart by RocksDB's status text."""
+    """Convert an exception of the RocksDB binding to a `StorageError` subclass, based on its message.
+
+    ``opening`` is the path to name in the message if the error occurred while a store was being opened.
+    """
     if isinstance(error, DbClosedError) or _CLOSING in str(error):
         return StoreClosed("the store was closed")
     text = str(error) if opening is None else f"{opening}: {error}"
@@ -549,7 +772,10 @@ def storage_error(error: Exception, *, opening: Path | None = None) -> StorageEr
 
 
 def _damaged_file(path: Path, error: Exception) -> Path:
-    """The log file that could not be replayed, which RocksDB names in its own log only; else ``path``."""
+    """Return the write-ahead log file that could not be replayed, or ``path`` if it is unknown.
+
+    RocksDB names that file only in its own LOG file, not in the error.
+    """
     if "Corruption" not in str(error):
         return path
     try:
@@ -582,7 +808,7 @@ def _walk_items(
             yield item
         _require_end(origin, lo, hi, last, backwards)
     finally:
-        # The binding lets options die first: its iterator then reads freed bounds, and ends early.
+        # Free the iterator before its options. Otherwise the binding reads freed bounds and stops early.
         del rows, options
 
 
@@ -641,9 +867,9 @@ def _require_end(origin: _Origin, lo: bytes, hi: bytes, last: bytes | None, back
 
 
 def _up_to(hi: bytes) -> Any:
-    """Options of a walk that ends below ``hi``.
+    """Return read options for an iterator with the exclusive upper bound ``hi``.
 
-    Only upper bounds: ``set_iterate_lower_bound`` of rocksdict 0.3.29 sets the upper bound instead.
+    No lower bound is set, because ``set_iterate_lower_bound`` in rocksdict 0.3.29 sets the upper bound.
     """
     options = ReadOptions()
     options.set_iterate_upper_bound(hi)
@@ -663,7 +889,7 @@ def _open_options(options: StoreOptions, path: Path, *, create: bool) -> Any:
     table.set_bloom_filter(10, False)
     opened = Options(raw_mode=True)
     opened.create_if_missing(create)
-    # The default, point-in-time, silently drops the synced writes behind a damaged byte inside the log.
+    # The default mode, point-in-time, silently drops all synced writes after a corrupt byte in the log.
     opened.set_wal_recovery_mode(
         DBRecoveryMode.point_in_time()
         if options.stop_at_damage
@@ -676,7 +902,7 @@ def _open_options(options: StoreOptions, path: Path, *, create: bool) -> Any:
     opened.set_write_buffer_size(_write_buffer_bytes(path))
     opened.set_manifest_preallocation_size(_MANIFEST_BYTES)
     opened.set_max_write_buffer_number(_WRITE_BUFFERS)
-    # One thread writes.
+    # There is only one writer thread.
     opened.set_allow_concurrent_memtable_write(False)
     if options.auto_compaction:
         _merge_by_size(opened)
@@ -690,10 +916,10 @@ def _open_options(options: StoreOptions, path: Path, *, create: bool) -> Any:
 
 
 def _merge_by_size(opened: Any) -> None:
-    """Merge files with files of about their size, so that what a write costs does not grow with the store.
+    """Configure universal (size-tiered) compaction, so that write cost does not grow with the store.
 
-    Keys of several kinds lie in every file, so all files overlap. Merged level by level, a few new files
-    would rewrite a whole level, however small they are. RocksDB wiki: Universal Compaction.
+    Every file contains keys of several kinds, so all files overlap. With leveled compaction, a few small new
+    files would cause a whole level to be rewritten. See "Universal Compaction" in the RocksDB wiki.
     """
     by_size = UniversalCompactOptions()
     by_size.size_ratio = _RUN_SIZE_RATIO_PERCENT
@@ -703,7 +929,8 @@ def _merge_by_size(opened: Any) -> None:
     opened.set_level_zero_file_num_compaction_trigger(_RUNS)
     opened.set_level_zero_slowdown_writes_trigger(_RUNS_SLOW)
     opened.set_level_zero_stop_writes_trigger(_RUNS_MAX)
-    # A flush, and a second merge while many runs wait; merges of everything have a thread of their own.
+    # Allow a flush, a compaction, and a second compaction if many runs are waiting. Full compactions run in a
+    # dedicated thread.
     opened.set_max_background_jobs(3)
     environment = Env()
     environment.set_bottom_priority_background_threads(1)

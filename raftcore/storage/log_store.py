@@ -1,9 +1,17 @@
-"""The logs and hard states of all shards of a host in one RocksDB: one write-ahead log, one fsync per round.
+"""A log store that holds the Raft logs and hard states of all shards of a host in one RocksDB database.
 
-Keys, numbers big-endian so that they sort: ``L`` shard replica index -> entry; ``C`` shard replica index ->
-membership; ``H`` shard replica -> hard state; ``B`` shard replica -> bounds of the log; ``S`` shard
-replica -> snapshot being installed; ``R`` shard replica -> repair target; ``I`` -> identity; ``F`` -> the
-state that a cluster is formed with; ``G`` -> generation (see `raftcore.storage.watermark`).
+The shards share one write-ahead log, so a single fsync covers all of them. Numbers in keys are big-endian, so
+that they sort correctly. The keys are:
+
+- ``L`` shard replica index: a log entry
+- ``C`` shard replica index: a membership
+- ``H`` shard replica: the hard state
+- ``B`` shard replica: the first index of the log and the term before it
+- ``S`` shard replica: the snapshot that is being installed
+- ``R`` shard replica: the repair target
+- ``I``: the host's identity
+- ``F``: the `Seed` from which a cluster is formed
+- ``G``: the generation (see `raftcore.storage.watermark`)
 """
 
 from __future__ import annotations
@@ -54,7 +62,7 @@ _INDEX = struct.Struct(">Q")
 _HARD_STATE = struct.Struct("<QQQ")
 _BOUNDS = struct.Struct("<QQ")
 _SNAPSHOT = struct.Struct("<QQQH")
-"""Index, term, index of the membership, length of the id; id and membership follow."""
+"""The header of snapshot metadata: index, term, membership index and id length. Id and membership follow."""
 _CRC = struct.Struct("<I")
 _IDENTITY_KEY = b"I"
 _SEED_KEY = b"F"
@@ -62,20 +70,21 @@ _GENERATION_KEY = b"G"
 _LOG_END = struct.Struct("<QQ")
 _INDEX_END = 2**64 - 1
 _OPENING_BYTES = 1 << 20
-"""What RocksDB writes to open a store, beside what the write-ahead log holds."""
+"""The disk space that RocksDB needs to open a store, in addition to the size of its write-ahead log."""
 
 _LOG_OPTIONS = StoreOptions(
     block_cache_bytes=8 << 20,
     block_bytes=64 << 10,
     compressed=False,
-    # Every file holds a hard state beside its entries, so all overlap: merges would rewrite the whole log.
+    # Every file has a hard state as well as entries, so all files overlap and each compaction would rewrite
+    # the whole log.
     auto_compaction=False,
 )
 
 
 @dataclass(slots=True)
 class _Log:
-    """What is known of one replica's log without reading it."""
+    """The keys and cached bounds of one replica's log."""
 
     entry_prefix: bytes
     config_prefix: bytes
@@ -91,9 +100,11 @@ class _Log:
 
 
 class RocksLogStore:
-    """A `LogStore` in one directory. For one thread, but for `sync` and `reclaim`.
+    """A `LogStore` that is backed by a RocksDB database in one directory.
 
-    What each method promises stands there; here is what RocksDB adds. What writes may raise `Stalled`.
+    Only `sync` and `reclaim` may be called from other threads. `LogStore` documents the contract of each
+    method, and the docstrings here add what is specific to RocksDB. Any method that writes may raise
+    `Stalled`.
     """
 
     def __init__(self, path: Path, *, stop_at_damage: bool = False) -> None:
@@ -114,15 +125,15 @@ class RocksLogStore:
         self._header: tuple[int, HostIdentity | None] | None = None
         """The cached generation and identity, or None if they must be read from the store."""
         self._is_away = False
-        """It was closed, and found no room to be opened anew."""
+        """Whether the store is closed because reopening it failed, for example on a full disk."""
         self._logs: dict[tuple[int, int], _Log] = {}
         self._syncing, self._reclaiming = threading.Lock(), threading.Lock()
-        """Held by other threads while they use the store: it stays open."""
+        """Locks that other threads hold while they use the store, so that it is not reopened meanwhile."""
         self._is_full = False
 
     @property
     def _store(self) -> Store:
-        """:raises DiskFull: it is away, until `mend` brings it back."""
+        """The open store. Raises `DiskFull` if a reopen has failed and `mend` has not succeeded since."""
         if self._is_away:
             raise DiskFull(f"{self.path} waits for room to be opened anew")
         return self._opened
@@ -134,7 +145,7 @@ class RocksLogStore:
     def set_identity(
         self, identity: HostIdentity, writes: Sequence[tuple[ShardId, NodeId, WriteSet]] = ()
     ) -> None:
-        """Who this host is from now on, and what its logs get with it, all or nothing; durable on return."""
+        """Atomically store the host's identity and apply ``writes`` to its logs. Durable on return."""
         batch = Batch()
         self._put_identity(batch, identity)
         self._write(batch, writes)
@@ -158,7 +169,7 @@ class RocksLogStore:
         log.watermark = None
 
     def seed(self) -> Seed | None:
-        """The state that a cluster is to be formed with, until there is an `identity`."""
+        """Return the `Seed` from which to form a cluster, or None. Storing an identity deletes the seed."""
         stored = self._store.get(_SEED_KEY)
         if stored is None:
             return None
@@ -166,16 +177,17 @@ class RocksLogStore:
         return Seed(fields["index"], fields["term"], tuple(fields["former_cluster_ids"]))
 
     def set_seed(self, seed: Seed) -> None:
-        """Durable on return."""
+        """Record the imported state from which this host will form a cluster. Durable on return."""
         batch = Batch()
         batch.put(_SEED_KEY, _summed(json.dumps(asdict(seed)).encode()))
         self._commit(batch)
         self._store.sync_wal()
 
     def bootstrap(self, shard: ShardId, node: NodeId, membership: Membership | None) -> None:
-        """Prepare an empty log; with ``membership`` its first entry, committed, is that configuration.
+        """Initialize the log of a new replica, with ``membership`` as its committed first entry if given.
 
-        :raises StorageError: when this replica has a log, or has promised anything.
+        Raises:
+            StorageError: If the replica already has log entries or a hard state.
         """
         log = self._log(shard, node)
         if log.last_index >= log.first_index or log.first_index > 1 or self._store.get(log.hard_state_key):
@@ -192,7 +204,7 @@ class RocksLogStore:
         log.watermark = None
 
     def discard(self, shard: ShardId, node: NodeId) -> None:
-        """Forget a replica that left the cluster for ever: replica ids are never used again."""
+        """Delete all records of a replica that has left the cluster. Replica ids are never reused."""
         log = self._log(shard, node)
         batch = Batch()
         for prefix in (log.entry_prefix, log.config_prefix):
@@ -203,16 +215,22 @@ class RocksLogStore:
         del self._logs[shard, node]
 
     def discard_all_but(self, replicas: Collection[tuple[ShardId, NodeId]]) -> None:
-        """Forget replicas that left when the host died before it could `discard` them."""
+        """Delete the records of all replicas except ``replicas``.
+
+        This cleans up if the host crashed between the removal of a replica and the call of `discard`.
+        """
         for key in list(self._store.keys(b"B", b"C")):
             _, shard, node = _REPLICA.unpack(key)
             if (shard, node) not in replicas:
                 self.discard(ShardId(shard), NodeId(node))
 
     def recover(self, shard: ShardId, node: NodeId, applied: Index, tail_bytes_max: int) -> Recovered:
-        """Read and check the whole log.
+        """Read and verify a replica's whole log, and return the state from which the Raft core starts.
 
-        :raises Corrupt: :raises OtherFormat: :raises DataLost: an entry is missing, or as `check_applied`.
+        Raises:
+            Corrupt: If a record fails its checksum.
+            OtherFormat: If a record was written by an incompatible version.
+            DataLost: If an entry is missing, or if ``applied`` is inconsistent with the log's bounds.
         """
         log = self._log(shard, node)
         hard_state = self._hard_state(log)
@@ -283,7 +301,7 @@ class RocksLogStore:
         self._logs.clear()
 
     def bounds(self, shard: ShardId, node: NodeId) -> tuple[Index, Index]:
-        """The first and the last index; the last one is that before the first where there are no entries."""
+        """Return the first and last index of a replica's log. In an empty log, last is first minus one."""
         log = self._log(shard, node)
         return Index(log.first_index), Index(log.last_index)
 
@@ -320,7 +338,7 @@ class RocksLogStore:
             log.last_index, log.watermark = last_index, watermarks[replica]
 
     def _commit(self, batch: Batch) -> None:
-        """:raises Stalled: nothing was written."""
+        """Write a batch, after recovering from any earlier full disk. If `Stalled`, nothing was written."""
         self.mend()
         try:
             self._store.write(batch)
@@ -337,10 +355,14 @@ class RocksLogStore:
                 raise
 
     def mend(self) -> None:
-        """Open the store anew, which writes what its write-ahead log holds to another file, and syncs that.
+        """Recover from a full disk by reopening the store. Do nothing if the disk has not been full.
 
-        RocksDB itself never goes on with a write-ahead log that had no room for a record. Nor would a second
-        sync of that file prove anything.
+        Reopening writes the contents of the write-ahead log to a new file and syncs it. RocksDB never resumes
+        a write-ahead log after a record did not fit, and a second fsync of that file would guarantee nothing.
+
+        Raises:
+            DiskFull: If there is still not enough space, or another thread is using the store.
+            DataLost: If entries that were written are missing after the reopen.
         """
         if not self._is_full:
             return
@@ -353,7 +375,7 @@ class RocksLogStore:
         free_bytes = shutil.disk_usage(self.path).free
         if free_bytes < needed_bytes:
             raise DiskFull(f"{self.path}: {free_bytes} bytes are free, and {needed_bytes} are needed")
-        # Somebody else may take the room meanwhile.
+        # The reopen can still fail, because another writer may use up the free space in the meantime.
         self._is_away = True
         self._opened.reopen()
         self._is_away = False
@@ -367,7 +389,14 @@ class RocksLogStore:
     def entries(
         self, shard: ShardId, node: NodeId, lo: Index, hi: Index, bytes_max: int
     ) -> list[Entry] | None:
-        """:raises Corrupt: :raises DataLost: when one is missing."""
+        """Return the entries in ``[lo, hi)``, or None if the entry at ``lo`` has been compacted.
+
+        The result is cut off at ``bytes_max``, but always includes the first entry.
+
+        Raises:
+            Corrupt: If an entry fails its checksum.
+            DataLost: If an entry is missing.
+        """
         log = self._log(shard, node)
         if lo < log.first_index:
             return None
@@ -407,7 +436,7 @@ class RocksLogStore:
             log.config_prefix, log.config_prefix + _INDEX.pack(first_index), backwards=True
         )
         newest = next(in_force, None)
-        # One that is open would keep the store from being opened anew when there is room again.
+        # An open iterator would prevent reopening the store if the write below finds the disk full.
         in_force.close()
         if newest is not None:
             batch.delete_range(log.config_prefix, newest)
@@ -453,9 +482,10 @@ class RocksLogStore:
         return kept
 
     def describe(self, shard: ShardId, node: NodeId, index: Index, id: str) -> SnapshotMeta:
-        """What a snapshot of everything up to ``index`` stands for.
+        """Return the metadata for a snapshot that is named ``id`` and includes the entries up to ``index``.
 
-        :raises DataLost: when the log does not know entry ``index``, or no membership in force there.
+        Raises:
+            DataLost: If the log lacks the term of that entry or the membership in effect there.
         """
         log = self._log(shard, node)
         term = self._term_at(log, index)
@@ -465,7 +495,10 @@ class RocksLogStore:
         return SnapshotMeta(index, Term(term), configs[-1][1], configs[-1][0], id)
 
     def reclaim(self) -> None:
-        """Give back the disk space of compacted entries; costs as much as what is left. For a thread."""
+        """Reclaim the disk space of compacted entries.
+
+        The cost is proportional to the remaining data, so call this in a thread.
+        """
         with self._reclaiming:
             self._store.compact(b"", b"\xff")
 
@@ -545,7 +578,7 @@ class RocksLogStore:
         return HardState(Term(term), NodeId(vote), Index(commit))
 
     def _term_at(self, log: _Log, index: Index) -> int | None:
-        """The term of entry ``index``; None when it is not known here."""
+        """Return the term of the entry at ``index``, or None if it is outside the log's bounds."""
         if index == log.first_index - 1:
             return log.previous_term
         if not log.first_index <= index <= log.last_index:
@@ -556,7 +589,7 @@ class RocksLogStore:
         return _stored_entry(stored, index).term
 
     def _read_log(self, log: _Log, tail_bytes_max: int) -> tuple[list[tuple[Index, Term]], list[Entry]]:
-        """Check every entry; return the runs of equal terms, and the newest entries."""
+        """Verify every entry, and return the (first index, term) of each term and the newest entries."""
         term_runs: list[tuple[Index, Term]] = []
         tail: deque[Entry] = deque()
         tail_bytes = 0
@@ -622,7 +655,7 @@ class RocksLogStore:
 
 @contextmanager
 def _at_once(lock: threading.Lock) -> Iterator[None]:
-    """Hold a lock that nobody else holds. :raises DiskFull: somebody does."""
+    """Hold ``lock`` without waiting for it. Raise `DiskFull` if another thread holds it."""
     if not lock.acquire(blocking=False):
         raise DiskFull("the store is still in use by another thread")
     try:
@@ -670,7 +703,7 @@ def _stored_entry(encoded: bytes, index: int) -> Entry:
 
 
 def _known_membership(encoded: bytes, what: str) -> Membership:
-    """One that passed its checksum. :raises OtherFormat:"""
+    """Decode a membership that passed its checksum. Raise `OtherFormat` if it cannot be decoded."""
     try:
         return decode_membership(encoded)
     except BadFrame as error:
@@ -678,7 +711,7 @@ def _known_membership(encoded: bytes, what: str) -> Membership:
 
 
 def _require_summed(stored: bytes, what: str) -> None:
-    """:raises OtherFormat: it is a membership from before they had checksums."""
+    """Raise `OtherFormat` if ``stored`` is a membership in the old format, which had no checksum."""
     with suppress(BadFrame):
         decode_membership(stored)
         raise OtherFormat(

@@ -1,8 +1,8 @@
-"""A log store in memory, which knows what a disk would still hold after a crash.
+"""An in-memory log store that simulates which writes a disk retains after a crash.
 
-Writes are kept as batches: those synced make the *durable* image of each log, the others only the *current*
-one. ``crash`` drops a suffix of the unsynced batches, as a disk may: what remains is a prefix of what was
-written and holds everything synced. ``lose_synced`` drops synced batches too, as a damaged disk does.
+Each log has two images. The *current* image includes all written batches, and the *durable* image only the
+synced ones. ``crash`` drops a suffix of the unsynced batches, so the result is a prefix of the writes that
+includes every synced one. ``lose_synced`` also drops synced batches, to simulate a damaged disk.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _ENTRY_OVERHEAD_BYTES = 25
 
 @dataclass(slots=True)
 class LogImage:
-    """One replica's log as it stands on some disk."""
+    """The stored contents of one replica's log: its hard state, entries and memberships."""
 
     hard_state: HardState
     first_index: Index
@@ -43,7 +43,7 @@ class LogImage:
     entries: list[Entry]
     configs: list[tuple[Index, Membership]]
     pending: SnapshotMeta | None = None
-    """The snapshot whose installation has begun."""
+    """The snapshot whose installation has started but not completed, or None."""
     repair_target: LogEnd = NO_LOG
 
     @classmethod
@@ -59,14 +59,14 @@ class LogImage:
         return LogEnd(self.entries[-1].term if self.entries else self.previous_term, self.last_index)
 
     def term_at(self, index: int) -> Term | None:
-        """The term of entry ``index``; None when it is not known here."""
+        """Return the term of the entry at ``index``, or None if it is outside the log's bounds."""
         at = index - self.first_index
         if 0 <= at < len(self.entries):
             return self.entries[at].term
         return self.previous_term if at == -1 else None
 
     def membership_at(self, index: int) -> tuple[Index, Membership] | None:
-        """The membership in force at ``index``, and the index that made it."""
+        """Return the membership in effect at ``index`` as (index of its entry, membership), or None."""
         at = bisect_right(self.configs, index, key=lambda config: config[0])
         return self.configs[at - 1] if at else None
 
@@ -96,7 +96,7 @@ class LogImage:
         del self.configs[bisect_left(self.configs, index, key=lambda config: config[0]) :]
 
     def compact(self, first_index: Index) -> None:
-        """Drop entries below ``first_index``; the membership in force before it stays known."""
+        """Delete the entries below ``first_index``, retaining the membership in effect before that index."""
         if first_index <= self.first_index:
             return
         require(
@@ -114,7 +114,10 @@ class LogImage:
         self.first_index = first_index
 
     def install(self, meta: SnapshotMeta) -> None:
-        """Begin behind a snapshot; entries behind it stay when the log matched it. Thesis §5.3."""
+        """Make the log start after a snapshot.
+
+        Later entries are retained if the log matches it. Thesis §5.3.
+        """
         if self.term_at(meta.index) == meta.term:
             self.compact(Index(meta.index + 1))
         else:
@@ -141,19 +144,25 @@ class LogImage:
 
 @dataclass(slots=True, frozen=True)
 class _Pending:
-    """An installation that begins, or with None ends."""
+    """A change that records the start of a snapshot installation, or cancels it if ``meta`` is None."""
 
     meta: SnapshotMeta | None
 
 
 _Change = WriteSet | Index | SnapshotMeta | _Pending | HostIdentity | Repair | LogImage
 _Batch = list[tuple[tuple[ShardId, NodeId], _Change]]
-"""What one batch does to each log: a write, a compaction to a first index, a (pending) installation, that
-this host has it from now on, the start of a repair, or its first image."""
+"""One atomic batch, as a list of (replica, change).
+
+A change is a write, a compaction up to a first index, a completed or pending snapshot installation, a new
+host identity, the start of a repair, or the initial image of a log.
+"""
 
 
 class MemoryLogStore:
-    """See the module's docstring. ``close`` and reopening are no events: use the same object again."""
+    """An in-memory `LogStore` that can simulate crashes and the loss of synced writes.
+
+    ``close`` does nothing. To simulate reopening the store, keep using the same object.
+    """
 
     def __init__(self) -> None:
         self._identity: HostIdentity | None = None
@@ -166,7 +175,7 @@ class MemoryLogStore:
         self._history: list[tuple[_Batch, int]] = []
         """Every batch that the disk holds or may hold, with the generation after it."""
 
-    # -- the interface of a log store
+    # The LogStore interface
 
     def identity(self) -> HostIdentity | None:
         return self._identity
@@ -246,7 +255,7 @@ class MemoryLogStore:
         self.sync_to(self.written_count)
 
     def mend(self) -> None:
-        """Memory does not fill up."""
+        """Do nothing, because the simulated disk is never full."""
 
     def entries(
         self, shard: ShardId, node: NodeId, lo: Index, hi: Index, bytes_max: int
@@ -279,17 +288,21 @@ class MemoryLogStore:
         self._append([((shard, node), _Pending(None))])
 
     def install(self, shard: ShardId, node: NodeId, meta: SnapshotMeta) -> bool:
-        """Begin the log behind ``meta``. Durable on return, with everything written before."""
+        """Make the log start after the snapshot ``meta``, and sync this and all earlier writes.
+
+        Returns:
+            True if the log had the snapshot's last entry, in which case the later entries are retained.
+        """
         kept = self.image(shard, node).term_at(meta.index) == meta.term
         self._append([((shard, node), meta)])
         self.sync()
         return kept
 
-    # -- the disk beneath it
+    # The simulated disk
 
     @property
     def written_count(self) -> int:
-        """How many batches were ever written; names the newest one for ``sync_to``."""
+        """The number of batches written so far. Pass it to `sync_to` to sync up to the newest batch."""
         return self._synced_count + len(self._unsynced)
 
     @property
@@ -297,7 +310,7 @@ class MemoryLogStore:
         return self._synced_count
 
     def sync_to(self, count: int) -> None:
-        """Make the first ``count`` batches durable: those written before the sync began."""
+        """Make the first ``count`` batches durable, like a sync that started when that many were written."""
         while self._synced_count < count and self._unsynced:
             for place, change in self._unsynced.popleft():
                 _change(self._image(self._durable, place), change)
@@ -306,7 +319,7 @@ class MemoryLogStore:
             self._synced_count += 1
 
     def crash(self, kept_count: int) -> None:
-        """Lose all but the first ``kept_count`` batches; synced ones cannot be lost."""
+        """Simulate a crash that loses the unsynced batches after the first ``kept_count`` batches."""
         self.sync_to(kept_count)
         del self._history[len(self._history) - len(self._unsynced) :]
         self._generation = self._history[-1][1] if self._history else 0
@@ -320,7 +333,7 @@ class MemoryLogStore:
         return len(self._history)
 
     def lose_synced(self, kept_count: int) -> None:
-        """Lose all but the first ``kept_count`` batches on the disk, after a `crash`."""
+        """Simulate disk damage that loses all but the first ``kept_count`` batches. Call `crash` first."""
         del self._history[kept_count:]
         self._durable = {place: LogImage.empty() for place in self._durable}
         for batch, _ in self._history:
@@ -332,11 +345,11 @@ class MemoryLogStore:
         self.crash(0)
 
     def image(self, shard: ShardId, node: NodeId) -> LogImage:
-        """The log as written."""
+        """Return a replica's log with all writes, including those that are not synced."""
         return self._image(self._current, (shard, node))
 
     def durable_image(self, shard: ShardId, node: NodeId) -> LogImage:
-        """The log as a crash would leave it at least."""
+        """Return a replica's log with only the synced writes, which are guaranteed to survive a crash."""
         return self._image(self._durable, (shard, node))
 
     def _append(self, batch: _Batch) -> None:
@@ -374,7 +387,7 @@ def _change(image: LogImage, change: _Change) -> None:
 
 
 def _newest(entries: list[Entry], bytes_max: int) -> list[Entry]:
-    """The newest entries within ``bytes_max``, at least one if there is any."""
+    """Return the newest entries that fit in ``bytes_max``, and at least one unless there are none."""
     size = 0
     for count, entry in enumerate(reversed(entries)):
         size += len(entry.data) + _ENTRY_OVERHEAD_BYTES

@@ -1,7 +1,8 @@
 """Tables for state machines: ordered maps from bytes to bytes, in RocksDB or in memory.
 
-What is put is read back at once, and kept by `commit` all or nothing. Ranges are half-open ``[lo, hi)``. The
-store has no log of its own: a crash leaves a prefix of the commits, and raft has the rest.
+Changes are visible to reads immediately, and `commit` applies them atomically. Key ranges are half-open,
+``[lo, hi)``. The underlying store has no write-ahead log, so a crash leaves a prefix of the commits. The
+remaining commits are replayed from the Raft log.
 """
 
 from __future__ import annotations
@@ -21,9 +22,12 @@ Row = tuple[bytes, bytes]
 
 
 class RocksTable:
-    """Rows in a store below ``directory``, and on top of them what is not committed yet.
+    """An ordered key-value table that is stored in RocksDB, with uncommitted changes buffered in memory.
 
-    The store is made for the first row: a table that nobody uses costs nothing.
+    The RocksDB store is created when the first row is committed, so an unused table has no cost.
+
+    Args:
+        directory: The directory for the table's files. `open` creates it if necessary.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -33,7 +37,11 @@ class RocksTable:
         self._changed: dict[bytes, bytes | None] = {}
 
     def open(self) -> None:
-        """:raises StorageError: when the state cannot be read."""
+        """Open the table, after cleaning up an `install` that a crash interrupted.
+
+        Raises:
+            StorageError: If the existing store cannot be opened.
+        """
         self.directory.mkdir(parents=True, exist_ok=True)
         settle_directory(self._place)
         if self._place.exists():
@@ -45,19 +53,52 @@ class RocksTable:
         return self._store
 
     def get(self, key: bytes) -> bytes | None:
+        """Look up a key, taking uncommitted changes into account.
+
+        Args:
+            key: The key to look up.
+
+        Returns:
+            The value, or None if the key does not exist.
+
+        Raises:
+            StorageError: If the store cannot be read.
+        """
         if key in self._changed:
             return self._changed[key]
         return None if self._store is None else self._store.get(key)
 
     def put(self, key: bytes, value: bytes) -> None:
+        """Insert or replace a row. The change is visible immediately, and is stored by `commit`.
+
+        Args:
+            key: The row's key.
+            value: The new value.
+        """
         self._changed[key] = value
 
     def delete(self, key: bytes) -> None:
+        """Delete a row if it exists. The change is visible immediately, and is stored by `commit`.
+
+        Args:
+            key: The row's key.
+        """
         self._changed[key] = None
 
     def scan(self, lo: bytes, hi: bytes) -> Iterator[Row]:
-        """Rows in the order of their keys. Nothing may be put or deleted until it is done."""
-        # A batch cannot be read before it is written: its rows are merged in.
+        """Iterate over a key range, including uncommitted changes. Do not modify the table meanwhile.
+
+        Args:
+            lo: The inclusive lower bound.
+            hi: The exclusive upper bound.
+
+        Yields:
+            (key, value) pairs in ascending key order.
+
+        Raises:
+            StorageError: If the store cannot be read.
+        """
+        # A RocksDB batch cannot be read before it is written, so merge the buffered changes in here.
         changed = sorted((key, value) for key, value in self._changed.items() if lo <= key < hi)
         with closing(self._stored(lo, hi)) as stored:
             for key, value in merge(changed, (row for row in stored if row[0] not in self._changed)):
@@ -70,9 +111,11 @@ class RocksTable:
                 yield from rows
 
     def commit(self) -> None:
-        """Keep what was put and deleted since the last time; durable after `sync`.
+        """Atomically write the changes since the last commit. They are durable after the next `sync`.
 
-        :raises Stalled: the store takes nothing for now; what was put and deleted is forgotten.
+        Raises:
+            Stalled: If the store is temporarily rejecting writes. The changes are discarded.
+            StorageError: If the store has failed.
         """
         try:
             self._write()
@@ -80,16 +123,33 @@ class RocksTable:
             self._changed.clear()
 
     def sync(self) -> None:
+        """Make all committed changes durable. Blocks until they are on disk.
+
+        Raises:
+            DiskFull: If there is not enough free space.
+            StorageError: If the store has failed.
+        """
         if self._store is not None:
             self._store.flush()
 
     def mend(self) -> None:
-        """See `Store.mend`."""
+        """Reopen the store after a background error, if that helps to reclaim space. See `Store.mend`.
+
+        Raises:
+            DiskFull: If there is not enough free space to reopen the store.
+        """
         if self._store is not None:
             self._store.mend()
 
     def reclaim(self) -> bool:
-        """See `Store.reclaim`."""
+        """Compact the store if many of its rows are deleted. See `Store.reclaim`.
+
+        Returns:
+            True if the store was compacted.
+
+        Raises:
+            DiskFull: If there is not enough free space to rewrite the remaining rows.
+        """
         return self._store is not None and self._store.reclaim()
 
     def _write(self) -> None:
@@ -106,32 +166,60 @@ class RocksTable:
         self._store.write(batch)
 
     def checkpoint(self, path: Path) -> None:
-        """Write a copy of what is durable to the new directory ``path``; something must be."""
+        """Create a checkpoint, which is a hard-linked copy of the table's store.
+
+        Args:
+            path: The directory to create. It must not exist.
+
+        Raises:
+            InvariantViolation: If the table is closed or has never stored a row.
+            StorageError: If the checkpoint cannot be written.
+        """
         require(self._store is not None, "a copy is made of rows that are there")
         assert self._store is not None
         self._store.checkpoint(path)
 
     def install(self, path: Path) -> None:
-        """Become the checkpoint at ``path``, whose files go. A crash leaves the old state or the new."""
+        """Replace the table's contents with a checkpoint. A crash leaves either the old or the new contents.
+
+        Args:
+            path: The checkpoint's directory. It is moved, so it must be on the same file system.
+
+        Raises:
+            OSError: If the directory cannot be moved.
+            StorageError: If the checkpoint cannot be opened.
+        """
         self.close()
         replace_directory(path, self._place)
         self.open()
 
     def close(self) -> None:
+        """Close the table, and discard its uncommitted changes."""
         self._changed.clear()
         if self._store is not None:
             self._store.close()
             self._store = None
 
     def discard(self) -> None:
-        """Delete all rows of a table that is closed, and its directory."""
+        """Delete the table's directory with all its rows. The table must be closed."""
         shutil.rmtree(self.directory, ignore_errors=True)
 
 
 class MemoryTable(RocksTable):
-    """All rows in a dict with sorted keys; the store is given them when it must be durable."""
+    """A table that serves all reads from memory, and writes its changes to RocksDB only in `sync`.
+
+    It has the same interface as `RocksTable`, and the whole table must fit in memory.
+
+    Args:
+        directory: The directory for the table's files. `open` creates it if necessary.
+    """
 
     def open(self) -> None:
+        """Open the table, and load its rows into memory.
+
+        Raises:
+            StorageError: If the existing store cannot be opened or read.
+        """
         super().open()
         self._rows = dict(self._stored(b"", b"\xff"))
         self._keys = sorted(self._rows)
@@ -155,10 +243,15 @@ class MemoryTable(RocksTable):
             yield self._keys[at], self._rows[self._keys[at]]
 
     def commit(self) -> None:
-        """Nothing: the rows are kept, and durable after `sync`."""
+        """Do nothing. The changes are already in memory, and become durable in `sync`."""
 
     def sync(self) -> None:
-        """:raises Stalled: the store takes nothing for now; the rows are kept for the next time."""
+        """Write all changes to RocksDB, and make them durable.
+
+        Raises:
+            Stalled: If the store is temporarily rejecting writes. The changes are retained for the next call.
+            StorageError: If the store has failed.
+        """
         self._write()
         self._changed.clear()
         super().sync()

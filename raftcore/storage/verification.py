@@ -21,7 +21,7 @@ from raftcore.storage.directory import directory_bytes
 from raftcore.storage.kv import Store, StoreOptions
 
 _MAX_THREAD_BYTES: Final = 512 << 10
-"""Reading a checkpoint of this size takes less time than starting a process."""
+"""The maximum checkpoint size to verify in a thread. Reading it is faster than starting a process."""
 _SCRUB_SLICE_S: Final = 0.01
 _SCRUB_PAUSE_RATIO: Final = 3
 """A scrub pauses three times as long as it reads, so it uses at most a quarter of a core and of the disk."""
@@ -60,7 +60,18 @@ def verify_checkpoint(path: Path, *, is_scrub: bool = False) -> None:
 
 
 async def verify_in_background(path: Path, *, is_scrub: bool = False) -> None:
-    """Run `verify_checkpoint` without blocking the event loop. The arguments and errors are the same."""
+    """Read a closed store completely and verify its checksums, without blocking the event loop.
+
+    A small store is read in a thread, and a large one in a child process.
+
+    Args:
+        path: The directory of the store, usually a checkpoint.
+        is_scrub: Whether to read slowly and, if the file system allows it, to bypass the page cache.
+
+    Raises:
+        Corrupt: If a file is missing, truncated or unreadable, or if a checksum does not match.
+        OSError: If the store could not be checked, for example because too many files are open.
+    """
     if await asyncio.to_thread(directory_bytes, path) <= _MAX_THREAD_BYTES:
         await asyncio.to_thread(verify_checkpoint, path, is_scrub=is_scrub)
         return

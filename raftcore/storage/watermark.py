@@ -22,7 +22,7 @@ ReplicaId = tuple[ShardId, NodeId]
 
 
 class Watermark(NamedTuple):
-    """The position of one replica's log."""
+    """A record of how far one replica's log has been written, used to detect lost entries after a restart."""
 
     hard_state: HardState
     end: LogEnd
@@ -34,7 +34,7 @@ class Watermark(NamedTuple):
 
 @dataclass(slots=True)
 class Watermarks:
-    """The position of a whole log store."""
+    """The watermarks of all logs in a log store, together with the host's identity."""
 
     generation: int
     """The number of writes that replaced entries or the identity. Within a generation, logs only grow."""
@@ -118,7 +118,7 @@ def make_watermark(
     repair_target: LogEnd,
     configs: Sequence[tuple[Index, Membership]],
 ) -> Watermark:
-    """Return the watermark of a log from what its store holds."""
+    """Build the watermark of one replica's log from its stored hard state, bounds and memberships."""
     # Compacted entries are committed, although the commit index is written lazily.
     commit = Index(max(hard_state.commit, first_index - 1))
     if end >= repair_target:
@@ -134,6 +134,6 @@ def _plan_repair(
     target = max(recorded.end, recorded.repair_target, current.repair_target)
     if current.end == target:
         return Repair(hard_state, Index(0), NO_LOG)
-    # A lost write may have replaced uncommitted entries, which the leader would now take for its own.
+    # A lost write may have replaced uncommitted entries. The leader would mistake the old ones for its own.
     is_suspect = has_lost_generation and hard_state.commit < current.end.last_index
     return Repair(hard_state, Index(hard_state.commit + 1 if is_suspect else 0), target)

@@ -30,9 +30,9 @@ DAMAGED = "damaged"
 _STORE_FILES = ("CURRENT", "MANIFEST-*", "OPTIONS-*", "*.sst", "*.log")
 _CRC = struct.Struct("<I")
 _HEADER = struct.Struct("<QII")
-"""Generation, number of records, length of the identity."""
+"""The file header: generation, number of records and length of the identity."""
 _RECORD = struct.Struct("<8Q?")
-"""Shard, replica, term, vote, end of the log, repair target, whether the replica is the only voter."""
+"""One replica's record: shard, replica id, term, vote, log end, repair target and sole-voter flag."""
 
 
 class WatermarkFile:
@@ -189,7 +189,7 @@ def _preserve_files(path: Path) -> None:
     for file in _list_store_files(path):
         # The suffix hides the file from tools that search the directory for RocksDB's files.
         link = place / f"{file.name}.{DAMAGED}"
-        # The links from an earlier attempt stay.
+        # Linking fails if an earlier attempt already created the link, which is then retained.
         with suppress(OSError):
             os.link(file, link)
 

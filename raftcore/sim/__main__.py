@@ -14,6 +14,7 @@ _QUIET_EVERY = 100
 
 
 def main() -> int:
+    """Run the seeds selected on the command line, and return exit status 1 if any failed, otherwise 0."""
     options = _options()
     clean_count, failed = 0, []
     following = options.first

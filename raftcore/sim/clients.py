@@ -1,4 +1,4 @@
-"""The clients and the operator of a simulated cluster: what they call, and who judges what they saw."""
+"""The simulated clients and operator of a cluster, and the oracle that checks the results they observe."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _KEYS = 3
 
 
 def propose(host: SimHost, oracle: Oracle, padding: int) -> int:
-    """One command at ``host``; returns the call's id."""
+    """Propose one write on ``host``, padded with ``padding`` bytes, and return the oracle's call id."""
     call = oracle.begin(host.node, host.life, CallKind.WRITE)
     replica = host.replica
     if replica is None:
@@ -34,7 +34,7 @@ def propose(host: SimHost, oracle: Oracle, padding: int) -> int:
 
 
 def read(host: SimHost, oracle: Oracle) -> int:
-    """One linearizable read at ``host``; returns the call's id."""
+    """Start one linearizable read on ``host``, and return the oracle's call id."""
     call = oracle.begin(host.node, host.life, CallKind.READ)
     replica = host.replica
     if replica is None:
@@ -52,7 +52,7 @@ def read(host: SimHost, oracle: Oracle) -> int:
 
 
 def change_membership(host: SimHost, oracle: Oracle, change: ConfigChange, based_on: Index) -> str:
-    """One change at ``host``; returns how it began, for the trace."""
+    """Propose a membership change on ``host``, and return a description of the attempt for the trace."""
     replica = host.replica
     if replica is None:
         return "down"
@@ -66,7 +66,7 @@ def change_membership(host: SimHost, oracle: Oracle, change: ConfigChange, based
 
 
 class Clients:
-    """Random callers, who mostly find the leader, and sometimes everybody."""
+    """A generator of random client and operator requests, most of which are sent to the leader."""
 
     def __init__(self, rng: Random, oracle: Oracle) -> None:
         self._rng = rng
@@ -74,7 +74,10 @@ class Clients:
         self._added_count = 0
 
     def pick(self, hosts: list[SimHost]) -> SimHost | None:
-        """Whom a client calls: some leader, if there is one, four times out of five."""
+        """Choose a running host for a request, or return None if there is none.
+
+        With 80% probability the choice is restricted to leaders, if there are any.
+        """
         up = [host for host in hosts if host.replica is not None and not host.paused]
         leading = [host for host in up if host.leads]
         if leading and self._rng.random() < 0.8:
@@ -82,7 +85,7 @@ class Clients:
         return self._rng.choice(up) if up else None
 
     def call(self, hosts: list[SimHost]) -> None:
-        """A burst of commands, or a read."""
+        """Send a read, a write or a burst of writes to a randomly chosen host."""
         host = self.pick(hosts)
         if host is None:
             return
@@ -95,7 +98,11 @@ class Clients:
         host.need_turn()
 
     def operate(self, hosts: list[SimHost]) -> tuple[NodeId, str] | None:
-        """Some membership change, sensible or not, at some host."""
+        """Propose a random, possibly invalid membership change on a randomly chosen host.
+
+        Returns:
+            The host's replica id and a description for the trace, or None if no host is running.
+        """
         host = self.pick(hosts)
         if host is None or host.replica is None:
             return None
@@ -119,7 +126,11 @@ class Clients:
         return host.node, how
 
     def transfer(self, hosts: list[SimHost]) -> tuple[NodeId, str] | None:
-        """Ask some host to hand leadership to some voter."""
+        """Ask a randomly chosen host to transfer leadership to a random voter.
+
+        Returns:
+            The host's replica id and a description for the trace, or None if no request was made.
+        """
         host = self.pick(hosts)
         if host is None or host.replica is None:
             return None
@@ -140,32 +151,35 @@ class _Call:
     node: NodeId
     life: int
     floor: Index = Index(0)  # noqa: RUF009
-    """What was committed when the call began."""
+    """The cluster's commit index when the call started."""
     outcome: bytes | Index | RaftError | None = None
     kind: CallKind | None = None
-    """None is a change of the membership."""
+    """The type of the call, or None for a membership change."""
     invoked_at: int = 0
     returned_at: int | None = None
     seen: int | None = None
-    """What a read has read."""
+    """The value that a read returned."""
 
 
 class Oracle:
-    """Judges what clients saw by what was committed.
+    """A checker that compares the results observed by clients with the committed log.
 
-    Acknowledged writes are never lost, refused ones never appear, none appears twice, reads are fresh; in the
-    end the whole history must be linearizable. Every command carries an id of its own, which is also the
-    value that it writes to one of a few registers. A write that failed is *unknown* unless the error says
-    `NotAccepted`.
+    It checks that acknowledged writes are never lost, rejected writes are never committed, no write is
+    committed twice and reads are not stale. At the end of a run, the whole history must be linearizable. Each
+    command has a unique id, which is also the value that it writes to one of a few registers. A failed write
+    has an *unknown* outcome unless the error is `NotAccepted`.
     """
 
     def __init__(self, committed_end: Callable[[], Index]) -> None:
         self._commit = committed_end
         self._calls: list[_Call] = []
         self._event_count = 0
-        """The clock of the history: each beginning and each end has an instant of its own."""
+        """The logical clock of the history.
+
+        Every start and completion of a call gets a distinct timestamp.
+        """
         self._placed: dict[int, bytes] = {}
-        """Where each command was committed: ``index.position``."""
+        """The location at which each command was committed, as ``index.position``, by call id."""
         self._refused: set[int] = set()
         self.acknowledged_count = 0
         self.refused_count = 0
@@ -174,21 +188,21 @@ class Oracle:
         self.change_count = 0
 
     def begin(self, node: NodeId, life: int, kind: CallKind | None = None) -> int:
-        """A client call starts at ``node``; returns its id."""
+        """Record the start of a client call on incarnation ``life`` of host ``node``, and return its id."""
         self._event_count += 1
         self._calls.append(_Call(node, life, self._commit(), None, kind, self._event_count))
         return len(self._calls) - 1
 
     @staticmethod
     def key_of(call: int) -> int:
-        """The register that the call is about."""
+        """Return the key of the register that a call reads or writes."""
         return call % _KEYS
 
     def command(self, call: int, padding: int) -> bytes:
         return encode_command(call, self.key_of(call), padding)
 
     def committed(self, index: Index, entry: Entry) -> None:
-        """``entry`` is the truth at ``index`` from now on."""
+        """Record the commands of a committed entry, and check that none is a duplicate or was rejected."""
         if entry.kind != EntryKind.COMMANDS:
             return
         for position, command in enumerate(decode_group(entry.data)):
@@ -198,11 +212,12 @@ class Oracle:
             self._placed[call] = b"%d.%d" % (index, position)
 
     def refused(self, call: int) -> None:
-        """The call was refused at once: nothing will ever be heard of it."""
+        """Record that a call was rejected synchronously, so it must never complete or take effect."""
         self._end(call, NotAccepted("at once"))
         self._refuse(call)
 
     def write_ended(self, call: int, outcome: bytes | RaftError) -> None:
+        """Record the outcome of a write, and check it against the committed log."""
         self._end(call, outcome)
         if isinstance(outcome, bytes):
             self.acknowledged_count += 1
@@ -220,7 +235,14 @@ class Oracle:
             self.unknown_count += 1
 
     def read_ended(self, call: int, outcome: Index | RaftError, applied: Index, register: int | None) -> None:
-        """``register`` is what the machine, which stands at ``applied``, holds of the call's key."""
+        """Record the outcome of a read, and check that it is not stale.
+
+        Args:
+            call: The call's id.
+            outcome: The read index, or the error.
+            applied: The applied index of the state machine that served the read.
+            register: The value of the call's key in that state machine.
+        """
         self._end(call, outcome)
         self._calls[call].seen = register
         if isinstance(outcome, RaftError):
@@ -243,7 +265,7 @@ class Oracle:
             demand(outcome <= self._commit(), "a finished change is committed", call=call, index=outcome)
 
     def stopped(self, node: NodeId, life: int) -> None:
-        """The process ended in order: its clients have heard of everything."""
+        """Check that a graceful shutdown of incarnation ``life`` of host ``node`` completed all its calls."""
         open_calls = [
             number
             for number, call in enumerate(self._calls)
@@ -252,23 +274,24 @@ class Oracle:
         demand(not open_calls, "stopping ends every call", node=node, open=open_calls[:10])
 
     def crashed(self, node: NodeId, life: int) -> None:
-        """The process died: its clients hear nothing any more."""
+        """Mark all open calls on incarnation ``life`` of the crashed host ``node`` as unknown."""
         for call in self._calls:
             if call.outcome is None and call.node == node and call.life == life:
                 call.outcome = OutcomeUnknown("the peer died")
                 self.unknown_count += 1
 
     def succeeded(self, call: int) -> bool:
-        """The call has ended, and not with an error."""
+        """Return True if the call has completed without an error."""
         outcome = self._calls[call].outcome
         return outcome is not None and not isinstance(outcome, RaftError)
 
     def all_ended(self) -> None:
+        """Raise `Violation` if any call has not completed."""
         open_calls = [number for number, call in enumerate(self._calls) if call.outcome is None]
         demand(not open_calls, "every call ends", open=open_calls[:10], count=len(open_calls))
 
     def linearizable(self) -> None:
-        """Some order of all calls explains what every client saw."""
+        """Raise `Violation` if the history is not linearizable, or if the checker cannot decide that."""
         try:
             violation = check(self.history())
         except Undecided as error:
@@ -277,7 +300,7 @@ class Oracle:
             raise Violation(f"what clients saw is linearizable: {violation}")
 
     def history(self) -> list[Operation]:
-        """The calls that may have had an effect, or have seen one."""
+        """Return the reads and writes for the linearizability check, except those that definitely failed."""
         operations = []
         for number, call in enumerate(self._calls):
             is_read = call.kind is CallKind.READ

@@ -1,4 +1,4 @@
-"""A simulated host: the real replica, driven in turns as a host does, over a simulated disk and machine."""
+"""A simulated host, which drives a real `Replica` on a simulated disk and state machine."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from raftcore.storage.watermark import Watermarks, reconcile
 from raftcore.transport.frames import decode_frame
 
 _PULL_ATTEMPTS = 10
-"""After so many the source is told that the pull has failed."""
+"""The number of failed snapshot download attempts after which the failure is reported to the sender."""
 _WATERMARK_SYNC_EVERY = 16
 """The number of recorded watermarks for each one that survives a power cut."""
 
@@ -52,7 +52,7 @@ class Damage(Enum):
 
 
 class Surroundings(Protocol):
-    """What a host sees of its world."""
+    """The interface through which a simulated host uses the simulation: time, network, checkers and peers."""
 
     now: int
     rng: Random
@@ -76,7 +76,7 @@ class Surroundings(Protocol):
 
 @dataclass(slots=True)
 class AwaitedSync:
-    """What may happen once the first ``batch_count`` batches are durable."""
+    """Messages to send and a write token to report once the first ``batch_count`` batches are durable."""
 
     batch_count: int
     token: Token | None
@@ -84,7 +84,10 @@ class AwaitedSync:
 
 
 class SimHost:
-    """``start`` gives it a life, ``crash`` ends it; disk and machine outlive both."""
+    """A simulated process that runs one replica. Its disk and state machine persist across restarts.
+
+    ``life`` identifies the current incarnation of the process. It increases on every ``start`` and ``crash``.
+    """
 
     def __init__(
         self,
@@ -93,7 +96,14 @@ class SimHost:
         membership: Membership | None,
         store: MemoryLogStore | None = None,
     ) -> None:
-        """``store``: that of a host which has a log for this replica already."""
+        """Create a host that is not yet running.
+
+        Args:
+            world: The simulation that the host runs in.
+            node: The replica's id.
+            membership: The initial membership, or None if the replica joins an existing cluster.
+            store: A log store that already has a log for this replica, or None to bootstrap a new store.
+        """
         faults = world.swarm.faults
         self.node = node
         self.shard = ShardId(world.swarm.core.shard)
@@ -115,7 +125,7 @@ class SimHost:
         self._forget()
 
     def _forget(self) -> None:
-        """What only a running process knows."""
+        """Reset the volatile state that a process loses when it restarts."""
         self._inbox: list[bytes] = []
         self._awaiting: deque[AwaitedSync] = deque()
         self._apply_queue: deque[Entry] = deque()
@@ -127,9 +137,10 @@ class SimHost:
         self._pulling: SnapshotMeta | None = None
         self._shown: tuple[int, ...] = ()
 
-    # -- life and death
+    # Starting and stopping
 
     def start(self) -> None:
+        """Start the process, and recover its replica from the simulated disk."""
         self.life += 1
         self.open_log()
         self._finish_install()
@@ -166,13 +177,13 @@ class SimHost:
         self._world.trace.note(self._world.now, damage.value, self.node, f"the log ends at {tuple(end)}")
 
     def recover(self) -> Recovered:
-        """What a restart finds on disk."""
+        """Return the replica's state as it is recovered from the simulated disk at startup."""
         return self.store.recover(
             self.shard, self.node, self.machine.applied, self._world.swarm.core.tail_bytes_max
         )
 
     def crash(self) -> None:
-        """Power is lost: unsynced batches and unflushed state go, as far as chance has it."""
+        """Simulate a power failure, which loses a random part of the unsynced writes and unflushed state."""
         self._world.trace.note(self._world.now, "crash", self.node)
         self.replica = None
         self.paused = False
@@ -183,14 +194,14 @@ class SimHost:
         self._world.host_died(self)
 
     def stop(self) -> None:
-        """The process ends in order: every call is answered, everything is synced."""
+        """Simulate a graceful shutdown, which completes every call and syncs the log and the state."""
         if self.replica is not None:
             self.replica.stop()
             self.store.sync()
             self.machine.sync()
 
     def pause(self) -> None:
-        """The process stands still while its clock, its disk and its network go on."""
+        """Suspend the process. Its clock, its disk and the network keep running."""
         self.paused = True
         self._world.trace.note(self._world.now, "pause", self.node)
 
@@ -201,15 +212,16 @@ class SimHost:
             self._has_turn = False
             self.need_turn()
 
-    # -- the host's clock
+    # The host's clock
 
     def local_time(self) -> Instant:
+        """Return the time on this host's clock, which may be offset from virtual time and drift."""
         return Instant(self._clock_offset + self._world.now * self._clock_rate_ppm // 1_000_000)
 
     def _true_time(self, local: Instant) -> int:
         return (local - self._clock_offset) * 1_000_000 // self._clock_rate_ppm + 1
 
-    # -- turns
+    # The event loop
 
     def receive(self, frame: bytes) -> None:
         if self.replica is not None:
@@ -217,13 +229,13 @@ class SimHost:
             self.need_turn()
 
     def peer_is_down(self, peer: NodeId) -> None:
-        """The transport could not deliver."""
+        """Notify the replica that a message to ``peer`` could not be delivered."""
         if self.replica is not None and not self.paused:
             self.replica.unreachable(peer)
             self.need_turn()
 
     def need_turn(self) -> None:
-        """Take a turn soon; what arrives until then is part of it."""
+        """Schedule an iteration of the host's loop, which handles all input that has arrived by then."""
         if not self._has_turn and not self.paused:
             self._has_turn = True
             self._in_this_life(self._world.rng.randint(0, 200), self._turn)
@@ -246,7 +258,7 @@ class SimHost:
         self._finish_turn()
 
     def _finish_turn(self) -> None:
-        """Carry out whatever the replica wants by now, and look at it with the eyes of the checkers."""
+        """Perform the replica's pending actions, check the invariants and schedule the next timer."""
         replica = self.replica
         if replica is None:
             return
@@ -282,9 +294,10 @@ class SimHost:
         else:
             self.need_turn()
 
-    # -- carrying out a turn, in its order
+    # Performing the actions of a turn
 
     def carry_out(self, turn: Turn) -> None:
+        """Perform the actions in ``turn`` in the required order: send, write, sync, apply, load, snapshot."""
         self.send(turn.messages)
         if turn.write is not None:
             store = self.store
@@ -321,7 +334,7 @@ class SimHost:
             self._in_this_life(self.disk.sync_duration_us(), lambda: self._synced(written, watermarks))
 
     def _synced(self, batch_count: int, watermarks: Watermarks) -> None:
-        """A sync covers the batches that were written when it began."""
+        """Complete a sync of the ``batch_count`` batches written before it started, or make it fail."""
         if self.disk.sync_fails():
             self._sync_failed()
             return
@@ -332,7 +345,7 @@ class SimHost:
         self.need_turn()
 
     def _sync_failed(self) -> None:
-        """What the disk holds is not known any more: the process ends, and nothing leaves it."""
+        """Kill the process without sending anything, because the disk's contents are now unknown."""
         self._world.trace.note(self._world.now, "sync failed", self.node)
         self._world.kill(self)
 
@@ -344,7 +357,7 @@ class SimHost:
             if awaiting.token is not None:
                 replica.persisted(awaiting.token)
 
-    # -- applying, in slices
+    # Applying entries in batches
 
     def _apply_soon(self) -> None:
         if not self._is_applying and self._apply_queue:
@@ -370,7 +383,7 @@ class SimHost:
         self._apply_soon()
         self._finish_turn()
 
-    # -- reading the log back, compaction
+    # Log reads and compaction
 
     def _load_soon(self, load: LoadEntries) -> None:
         self._in_this_life(self._world.rng.randint(1, 5_000), lambda: self._load(load))
@@ -388,7 +401,7 @@ class SimHost:
         self._finish_turn()
 
     def compact(self) -> None:
-        """Flush some of the state, and drop the log below it but for a random rest."""
+        """Flush part of the state, and compact the log up to there except for a random number of entries."""
         replica = self.replica
         if replica is None or self.paused:
             return
@@ -401,7 +414,7 @@ class SimHost:
             replica.compacted(first)
             self._finish_turn()
 
-    # -- snapshots
+    # Snapshots
 
     def _snapshot_soon(self, wanted: SnapshotWanted | InstallSnapshot) -> None:
         rng = self._world.rng
@@ -449,7 +462,7 @@ class SimHost:
                 self._world.forget_snapshot(wanted.source, wanted.meta.id)
                 state = None
         if state is None:
-            # The core asks for a snapshot once: whoever pulls goes on for as long as it is wanted.
+            # The core requests a snapshot only once, so the host retries for as long as it is needed.
             self._pull_soon(wanted, attempt + 1)
             if attempt % _PULL_ATTEMPTS == _PULL_ATTEMPTS - 1:
                 self._world.snapshot_pulled(wanted.source, self.node, ok=False)
@@ -461,7 +474,10 @@ class SimHost:
             self._finish_turn()
 
     def _install(self, replica: Replica, meta: SnapshotMeta, state: MachineState) -> bool:
-        """Replace state and log under a marker on disk; False when the process died at one of the steps."""
+        """Install a snapshot, guarded by a marker on disk.
+
+        Return False if a simulated crash interrupts it.
+        """
         self._world.trace.note(self._world.now, "install", self.node, f"{meta.id} at {meta.index}")
         self._world.invariants.installing(self, replica.state, meta)
         store = self.store
@@ -489,7 +505,7 @@ class SimHost:
         return dies
 
     def _finish_install(self) -> None:
-        """What an earlier life began and has marked on disk."""
+        """Complete or cancel a snapshot installation that a crash interrupted."""
         store = self.store
         meta = store.pending_install(self.shard, self.node)
         if meta is None or self.disk.received is None:
@@ -503,7 +519,7 @@ class SimHost:
             store.sync()
 
     def _in_this_life(self, delay_us: int, action: Callable[[], None]) -> None:
-        """Do something later, unless the process has died by then."""
+        """Schedule ``action`` to run after ``delay_us``, unless the process crashes first."""
         life = self.life
 
         def act() -> None:
@@ -518,7 +534,7 @@ class SimHost:
 
 
 class SimDisk:
-    """A host's disk: says how long a sync of ``store`` takes, and which unsynced writes a crash leaves."""
+    """A simulated disk, which decides how long syncs take and which unsynced writes survive a crash."""
 
     def __init__(
         self,
@@ -530,7 +546,7 @@ class SimDisk:
     ) -> None:
         self.store = store or MemoryLogStore()
         self.received: MachineState | None = None
-        """The files of the snapshot that is being installed."""
+        """The downloaded contents of the snapshot that is being installed."""
         self.watermarks: Watermarks | None = None
         self._synced_watermarks: Watermarks | None = None
         self._record_count = 0
@@ -543,14 +559,14 @@ class SimDisk:
         self._failure_chance = failure_chance
 
     def calm(self) -> None:
-        """No more slow syncs, and none that fails."""
+        """Stop injecting slow and failed syncs."""
         self._slow_chance = self._failure_chance = 0.0
 
     def sync_fails(self) -> bool:
         return self._rng.random() < self._failure_chance
 
     def sync_duration_us(self) -> int:
-        """Mostly near the disk's pace; now and then two orders of magnitude above."""
+        """Return a random sync duration, which is occasionally 100 times longer than usual."""
         scale = 100 if self._rng.random() < self._slow_chance else 1
         return 1 + int(self._rng.expovariate(1.0) * self._sync_us) * scale
 
@@ -574,9 +590,9 @@ class SimDisk:
             self._synced_watermarks = watermarks
 
     def damage(self, damage: Damage) -> None:
-        """Keep only what a host salvages after ``damage``.
+        """Simulate ``damage`` by discarding the batches that a real host could not salvage.
 
-        That is the write-ahead log up to its first bad batch, or nothing if a table file is bad.
+        The write-ahead log survives up to its first bad batch. Nothing survives if a table file is bad.
         """
         stored, flushed = self.store.stored_count, self._flushed_count
         match damage:

@@ -1,8 +1,9 @@
-"""What must hold after every event, checked on the host that the event touched.
+"""Raft's safety invariants, checked after every event on the host that the event affected.
 
-The checks are incremental. *Log matching* is an induction: for every entry ever written, (index, term) leads
-to one term before it and one content. So two logs that agree on an entry agree on everything before it. What
-is committed first, by whichever leader, is the truth that every other host must repeat.
+The checks are incremental. Log Matching is checked by induction: every entry ever written with a given
+(index, term) must have the same content and the same preceding term. Two logs that agree on an entry
+therefore agree on all earlier entries. The first entry that any leader commits at an index is recorded in
+``Invariants.truth``, and every other host must commit the same entry.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ _LEADER = Role.LEADER
 
 @dataclass(slots=True, frozen=True)
 class Committed:
-    """One index of the truth: the entry, and the term of the leader that first committed it."""
+    """A committed entry's term and checksum, and the term of the leader that first committed it."""
 
     term: Term
     digest: int
@@ -49,7 +50,7 @@ class Committed:
 
 @dataclass(slots=True)
 class _Seen:
-    """What a host showed last time: within one life, these only grow."""
+    """A host's Raft state at the previous check, used to detect values that decrease without a restart."""
 
     life: int
     term: Term = Term(0)  # noqa: RUF009
@@ -62,7 +63,7 @@ class _Seen:
 
 
 class CheckedHost(Protocol):
-    """What the checks see of a host: what is on its disk, and what its machine has applied."""
+    """The parts of a simulated host that the checks inspect: its log store and its state machine."""
 
     node: NodeId
     shard: ShardId
@@ -72,7 +73,7 @@ class CheckedHost(Protocol):
 
 
 class Invariants:
-    """Safety as a function of the whole world's state. Raises `Violation`."""
+    """A checker of Raft's safety invariants across all hosts. Its hooks raise `Violation` on a failure."""
 
     def __init__(
         self, hosts: Mapping[NodeId, CheckedHost], committed: Callable[[Index, Entry], None]
@@ -91,24 +92,27 @@ class Invariants:
         self._before_damage: dict[NodeId, list[LogImage]] = {}
         """The logs of each host before they were damaged. Acknowledgements of them may still arrive."""
         self._acknowledged: dict[NodeId, LogEnd] = {}
-        """The end up to which each host has last told a leader that their logs match."""
+        """The last entry that each host has acknowledged to a leader."""
         self._lost: dict[NodeId, LogEnd] = {}
         """The acknowledged end of each damaged log, until the log reaches it again."""
 
     def begin(self, behind: SnapshotMeta) -> None:
-        """The log begins behind an entry that has nothing to do with it, with members that are there."""
+        """Initialize the checker for a new shard, whose log starts after the snapshot ``behind``.
+
+        The earlier indexes belong to another shard, and are filled with placeholders.
+        """
         self.truth += [Committed(behind.term, 0, behind.term)] * behind.index
         self._members = everybody(behind.membership)
 
     @property
     def commit(self) -> Index:
-        """The newest index that anybody ever committed."""
+        """The highest log index that any replica has committed."""
         return Index(len(self.truth))
 
-    # -- hooks, in the order in which a host passes them
+    # Hooks, in the order in which a host calls them
 
     def started(self, host: CheckedHost, raft: RaftState) -> None:
-        """A host came up: what it promised before still binds it."""
+        """Check that a host that has just started still has its durable term and its vote."""
         demand(
             raft.term >= self._durable_terms.get(host.node, 0),
             "a restart keeps the term that was durable",
@@ -129,7 +133,7 @@ class Invariants:
         seen.term = raft.term
 
     def damaging(self, host: CheckedHost) -> None:
-        """The log of ``host``, which is down, is about to lose synced writes."""
+        """Save a copy of the log of a stopped host, before a fault deletes synced writes from it."""
         image = host.store.durable_image(host.shard, host.node)
         self._before_damage.setdefault(host.node, []).append(image.copy())
         if (acknowledged := self._acknowledged.get(host.node)) is not None:
@@ -137,7 +141,7 @@ class Invariants:
             self._lost[host.node] = max(self._lost.get(host.node, NO_LOG), min(acknowledged, image.end))
 
     def writing(self, host: CheckedHost, image: LogImage, write: WriteSet) -> None:
-        """``write`` is about to change ``image``."""
+        """Check that applying ``write`` to the log ``image`` is safe. Call this before the write."""
         if write.truncate_from:
             self._keeps_committed(host.node, image, write.truncate_from, "truncation")
         state = write.hard_state
@@ -163,7 +167,7 @@ class Invariants:
             demand(len(in_flight) <= 1, "one membership change is in flight", node=host.node, at=in_flight)
 
     def sent(self, host: CheckedHost, message: Message) -> None:
-        """``message`` leaves ``host``: what it promises must be durable. Thesis §3.8."""
+        """Check that any vote or acknowledgement in an outgoing message is already durable. Thesis §3.8."""
         durable = host.store.durable_image(host.shard, host.node)
         if host.node in self._lost:
             self._abstains(host, message)
@@ -175,7 +179,8 @@ class Invariants:
                 self._vote(host.node, term, host.node)
                 self._vote_is_durable(host.node, durable.hard_state, term, host.node)
             case AppendReply(rejected=False, match=match):
-                # A write may add an entry and replace it by a later leader's: no majority has counted on it.
+                # One write may add an entry and replace it with a later leader's. No majority depended on the
+                # replaced entry.
                 is_replaced = (durable.term_at(durable.last_index) or 0) > message.term
                 demand(
                     (durable.last_index >= match or is_replaced) and durable.hard_state.term >= message.term,
@@ -189,7 +194,7 @@ class Invariants:
                 pass
 
     def installing(self, host: CheckedHost, raft: RaftState, meta: SnapshotMeta) -> None:
-        """``meta`` is about to replace the log, unless the log goes on behind it."""
+        """Check that a snapshot about to be installed matches the committed log and loses none of it."""
         image = host.store.image(host.shard, host.node)
         keeps_log = image.term_at(meta.index) == meta.term
         demand(keeps_log == raft.keeps_log(meta), "core and store agree on what a snapshot leaves", meta=meta)
@@ -202,7 +207,7 @@ class Invariants:
         )
 
     def applied(self, host: CheckedHost, entries: list[Entry]) -> None:
-        """``host``'s machine has just applied ``entries``."""
+        """Check that the entries just applied are committed, durable and yield the same state everywhere."""
         durable = host.store.durable_image(host.shard, host.node)
         for entry in entries:
             demand(
@@ -226,7 +231,7 @@ class Invariants:
             )
 
     def after(self, host: CheckedHost, raft: RaftState) -> None:
-        """The event is over, and everything that it produced is on its way."""
+        """Check a host's Raft state after it has handled an event and performed the resulting actions."""
         seen = self._seen[host.node]
         image = host.store.image(host.shard, host.node)
         self._pointers(host, raft, seen, image)
@@ -255,7 +260,7 @@ class Invariants:
         seen.commit, seen.applied, seen.durable = log.commit, log.applied, log.durable
         self._durable_terms[host.node] = host.store.durable_image(host.shard, host.node).hard_state.term
 
-    # -- the rules
+    # Individual rules
 
     def _abstains(self, host: CheckedHost, message: Message) -> None:
         is_granted = isinstance(message, VoteReply | PreVoteReply) and message.granted
@@ -270,7 +275,10 @@ class Invariants:
             )
 
     def _pointers(self, host: CheckedHost, raft: RaftState, seen: _Seen, image: LogImage) -> None:
-        """Runs after every event: facts are gathered only where a rule is broken."""
+        """Check that a host's term and log indexes are consistent and do not move backward.
+
+        This runs after every event, so the details for the message are collected only on a failure.
+        """
         log, machine = raft.log, host.machine
         broken = ""
         if not (
@@ -305,7 +313,7 @@ class Invariants:
 
     @staticmethod
     def _is_durable(host: CheckedHost, index: Index, image: LogImage) -> bool:
-        """Whether the entry at ``index`` would survive a crash, or was compacted away."""
+        """Return True if the entry at ``index`` would survive a crash or has been compacted."""
         durable = host.store.durable_image(host.shard, host.node)
         return durable.last_index >= index and (
             index < max(image.first_index, durable.first_index)
@@ -397,7 +405,10 @@ class Invariants:
             self._on_committed(Index(index), entry)
 
     def _names_are_new(self, index: Index, entry: Entry) -> None:
-        """A removed replica is gone for good: its id would vouch for what its disk held. Thesis §4.1."""
+        """Check that a committed membership does not reuse the id of a removed replica.
+
+        A new replica with that id would be credited with the old replica's data. Thesis §4.1.
+        """
         membership = membership_of(entry)
         if membership is None:
             return
@@ -408,7 +419,7 @@ class Invariants:
         self._members = members
 
     def _on_a_quorum(self, leader: NodeId, index: Index, term: Term, image: LogImage) -> None:
-        """The entry is on the disks of a majority of a membership that its leader may have counted by."""
+        """Check that a committed entry is durable on a quorum of a membership the leader may have used."""
         configs = [membership for at, membership in image.configs if at >= index]
         in_force = image.membership_at(index)
         if in_force is not None:
@@ -430,7 +441,10 @@ class Invariants:
         return any(index < image.first_index or image.term_at(index) == term for image in images)
 
     def _keeps_committed(self, node: NodeId, image: LogImage, lost_from: Index, what: str) -> None:
-        """Nothing committed is lost from ``lost_from`` on: its first entry decides, by log matching."""
+        """Check that deleting the entries from ``lost_from`` on loses no committed entry.
+
+        By the Log Matching property, it is enough to check the first of them.
+        """
         if image.first_index <= lost_from <= min(image.last_index, len(self.truth)):
             demand(
                 image.term_at(lost_from) != self.truth[lost_from - 1].term,
@@ -466,7 +480,7 @@ class Invariants:
 
 
 def membership_of(entry: Entry) -> Membership | None:
-    """The membership that a CONFIG entry makes."""
+    """Return the membership in a CONFIG entry, or None for any other kind of entry."""
     return decode_membership(entry.data) if entry.kind == EntryKind.CONFIG else None
 
 

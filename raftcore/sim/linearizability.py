@@ -1,14 +1,16 @@
-"""Whether a history of client calls on a key-value store is linearizable.
+"""A linearizability checker for histories of client calls on a key-value store.
 
-Wing and Gong's search with Lowe's memory of visited configurations ("Testing for linearizability", 2017). One
-key at a time, since linearizability is local (Herlihy and Wing 1990). Nothing here knows the simulator: any
-test that records `Operation` calls `check`. Times may be of any one clock; only their order counts.
+It uses Wing and Gong's search with Lowe's memoization of visited configurations ("Testing for
+linearizability", 2017). Each key is checked separately, since linearizability is a local property (Herlihy
+and Wing, 1990). The module does not depend on the simulator, so any test can record `Operation` objects and
+call `check`. Timestamps may come from any single clock, because only their order matters.
 
-What to record:
+When recording a history:
 
-- a call that surely had no effect (refused) is left out;
-- a call whose outcome is unknown has ``returned_at=None``: it may take effect at any time, or never;
-- a read without an answer is left out, or recorded as unknown: it proves nothing.
+- Omit a call that definitely had no effect, such as a rejected one.
+- Record a call whose outcome is unknown with ``returned_at=None``. It may take effect at any later time, or
+  never.
+- Omit a read that got no response, or record it as unknown. It does not constrain the order.
 """
 
 from __future__ import annotations
@@ -20,34 +22,37 @@ from itertools import pairwise
 from typing import NamedTuple, assert_never
 
 STEPS_MAX = 2_000_000
-"""Configurations that one check may visit: a minute at most, and the same verdict on every machine."""
+"""The maximum number of configurations that one check visits, which takes up to a minute.
+
+Unlike a timeout, a step limit gives the same result on every machine.
+"""
 _EXPLAINED_STEPS_MAX = 20_000
-"""Configurations that are visited for the sake of a message, when the verdict is known."""
+"""The maximum number of configurations visited to explain a violation that is already known."""
 
 _ILLEGAL = object()
 
 
 class CallKind(StrEnum):
-    """What a call does to its key; an absent key has the value None."""
+    """The type of a client call on one key. A key that does not exist has the value None."""
 
     READ = "read"
-    """The result is the value."""
+    """A read, whose result is the key's value."""
     WRITE = "write"
-    """Set ``value``; the result is not looked at."""
+    """An unconditional write of ``value``. The result is ignored."""
     CREATE = "create"
-    """Set ``value`` if the key is absent; the result is whether it was."""
+    """A write of ``value`` if the key does not exist. The result is True if the key was created."""
     SWAP = "swap"
-    """``value`` is (expected, new): set new if the key holds expected; the result is whether it did."""
+    """A compare-and-swap whose ``value`` is (expected, new). The result is True if the key was updated."""
     DELETE = "delete"
-    """Remove the key; the result is whether it was there, or None when the store does not tell."""
+    """A deletion. The result is whether the key existed, or None if the store does not report that."""
 
 
 @dataclass(slots=True, frozen=True)
 class Operation:
-    """One call as its client saw it.
+    """One call in a history, as the client observed it.
 
-    ``process`` names the client and is for people only. Written values are best unique per key: the search is
-    then almost linear, and a violation can be read.
+    ``process`` identifies the client, and is used only in error messages. Written values should be unique per
+    key, which makes the check almost linear in time and its reports easier to read.
     """
 
     process: Hashable
@@ -56,7 +61,7 @@ class Operation:
     value: Hashable
     invoked_at: float
     returned_at: float | None
-    """None when the outcome is unknown."""
+    """The time at which the call returned, or None if its outcome is unknown."""
     result: Hashable = None
 
     def __post_init__(self) -> None:
@@ -67,7 +72,14 @@ class Operation:
 
 @dataclass(slots=True, frozen=True)
 class NotLinearizable:
-    """A key whose calls fit no order: the longest order found, and the calls of which none can come next."""
+    """A report that the calls on one key have no valid sequential order.
+
+    Attributes:
+        key: The affected key.
+        order: The longest valid sequence of calls that was found.
+        value: The key's value after that sequence.
+        stuck: The calls that could come next in time, but do not extend the sequence validly.
+    """
 
     key: Hashable
     order: tuple[Operation, ...]
@@ -85,13 +97,22 @@ class NotLinearizable:
 
 
 class Undecided(Exception):
-    """The search was given up: the history has too many concurrent or unknown calls on one key."""
+    """The check reached its step limit, because one key has too many concurrent or unknown calls."""
 
 
 def check(history: Iterable[Operation], steps_max: int = STEPS_MAX) -> NotLinearizable | None:
-    """None when every key's calls can be put in an order that respects time and explains each result.
+    """Check whether a history of calls is linearizable.
 
-    :raises Undecided: when ``steps_max`` configurations did not decide it.
+    Args:
+        history: The calls, in any order.
+        steps_max: The maximum number of configurations that the search may visit.
+
+    Returns:
+        None if each key's calls have an order that respects real time and explains every result. Otherwise, a
+        report on the first key that has no such order.
+
+    Raises:
+        Undecided: If the search exceeds ``steps_max``.
     """
     by_key: dict[Hashable, list[Operation]] = {}
     for operation in history:
@@ -140,7 +161,7 @@ def _register_violation(key: Hashable, operations: list[Operation]) -> NotLinear
 
 
 def _value_after(operation: Operation, before: Hashable) -> Hashable:
-    """The key's value when ``operation`` has taken effect; `_ILLEGAL` when its result denies that."""
+    """Return the key's value after ``operation``, or `_ILLEGAL` if its result contradicts ``before``."""
     is_known = operation.returned_at is not None
     result, value = operation.result, operation.value
     match operation.kind:
@@ -169,15 +190,19 @@ def _value_after(operation: Operation, before: Hashable) -> Hashable:
 
 @dataclass(slots=True)
 class _Configuration:
-    """Part of an order: all answered calls below ``low`` and those in ``done``, unknown ones in ``taken``."""
+    """A search state: the calls that have been linearized so far, and the key's resulting value.
+
+    It includes the completed calls below index ``low``, the completed calls in the bit set ``done``, and the
+    calls with an unknown outcome in the bit set ``taken``.
+    """
 
     low: int
     done: int
-    """Bit 0 is the answered call at ``low``, which is never set."""
+    """A bit set of the linearized completed calls. Bit 0 is the call at ``low``, and is never set."""
     taken: int
     value: Hashable
     order: tuple[Operation, object] | None
-    """The last call and what came before it, as a linked list."""
+    """The linearized calls as a linked list, newest first."""
     length: int
 
 
@@ -191,7 +216,7 @@ class _Search:
         self._steps_max = steps_max
 
     def run(self) -> NotLinearizable | None:
-        """Depth first; a configuration that was met before leads nowhere new."""
+        """Search depth-first for a valid order. Return None if one exists, or else a report."""
         answered = self._answered
         start = self._settle(_Configuration(0, 0, 0, None, None, 0))
         best = start
@@ -215,7 +240,10 @@ class _Search:
         return NotLinearizable(self._key, _listed(best.order), best.value, tuple(stuck))
 
     def _candidates(self, at: _Configuration) -> tuple[list[int], list[int]]:
-        """Calls that may come next: none that is still missing had returned before they were invoked."""
+        """Return the indexes of the completed calls and of the unknown calls that may be linearized next.
+
+        A call qualifies unless another call that is not yet linearized returned before it was invoked.
+        """
         answered, first_return = self._answered, float("inf")
         candidates = []
         done, index = at.done, at.low
@@ -238,7 +266,10 @@ class _Search:
         return may_come, unknown
 
     def _next(self, at: _Configuration) -> list[_Configuration]:
-        """What may follow, the likeliest last: the answered call that returned first."""
+        """Return the successors of a search state, with the most promising one last.
+
+        That is the successor that linearizes the completed call with the earliest return time.
+        """
         candidates, unknown = self._candidates(at)
         following = []
         for index in reversed(unknown):
@@ -257,7 +288,10 @@ class _Search:
         return following
 
     def _settle(self, at: _Configuration) -> _Configuration:
-        """Take every call at once that explains its result and changes nothing: waiting could not help it."""
+        """Linearize every eligible call that is valid now and leaves the value unchanged.
+
+        Deferring such a call cannot help the search.
+        """
         while True:
             for index in self._candidates(at)[0]:
                 if _value_after(self._answered[index], at.value) == at.value:
@@ -275,10 +309,10 @@ class _Search:
 
 
 def _telling(operations: list[Operation]) -> list[Operation]:
-    """The unknown calls that the search needs.
+    """Return the calls with an unknown outcome that the search has to consider.
 
-    A plain write whose value nobody saw may as well not have happened. Creates, swaps and deletes are another
-    matter: by having had no effect they tell of a value that nobody read.
+    A plain write whose value was never read can be assumed not to have happened. That does not hold if the
+    history has creates, swaps or deletes, because their results can reveal a value that was never read.
     """
     seen: set[Hashable] = set()
     is_told = False
@@ -314,25 +348,26 @@ def _formatted(operation: Operation) -> str:
     )
 
 
-# Plain registers, each written value unique: O(n log n).
+# An O(n log n) check for plain registers in which every written value is unique.
 #
-# Gibbons and Korach, "Testing shared memories" (1997), section 4. A value's cluster is its write and the
-# reads that saw it. If the first of them returned before the last was invoked, the register must hold the
-# value all that time: a forward zone. Otherwise one instant lies in every call of the cluster, and it fits at
-# any instant of its backward zone. The history is linearizable exactly when no read precedes its write,
-# forward zones do not overlap, and no backward zone lies inside a forward one.
+# See Gibbons and Korach, "Testing shared memories" (1997), section 4. A value's cluster consists of its write
+# and the reads that returned it. If the first of these calls returned before the last was invoked, the
+# register must hold the value throughout that interval, which is called a forward zone. Otherwise all calls
+# of the cluster overlap in an interval called a backward zone, and can be linearized at any point in it. The
+# history is linearizable if and only if no read precedes its write, no forward zones overlap, and no backward
+# zone is contained in a forward zone.
 
 
 class RegisterAccess(NamedTuple):
-    """A read or a write as its client saw it: ``value`` was read or written."""
+    """A read or write of a register, as the client observed it. ``value`` is the value read or written."""
 
     is_write: bool
     value: Hashable
     invoked_at: float
     returned_at: float
-    """Infinity when the outcome of a write is unknown."""
+    """The time at which the call returned, or infinity for a write whose outcome is unknown."""
     position: int
-    """Of the call in its history, for whoever reports on it."""
+    """The index of the call in the caller's history, for use in reports."""
 
 
 @dataclass(slots=True)
@@ -355,9 +390,17 @@ class _Cluster:
 
 
 def conflict(accesses: Iterable[RegisterAccess], initial: Hashable) -> list[RegisterAccess] | None:
-    """Accesses that fit no order together, or None when all of them do.
+    """Check the history of a register in which every written value is unique.
 
-    :raises ValueError: when a value is written twice; this check tells nothing of such a history.
+    Args:
+        accesses: The reads and writes, in any order.
+        initial: The register's value before the first write.
+
+    Returns:
+        A set of accesses that cannot be linearized together, or None if the history is linearizable.
+
+    Raises:
+        ValueError: If a value is written twice, in which case this algorithm does not apply.
     """
     clusters: dict[Hashable, _Cluster] = {}
     before_all = RegisterAccess(True, initial, float("-inf"), float("-inf"), -1)
@@ -369,7 +412,7 @@ def conflict(accesses: Iterable[RegisterAccess], initial: Hashable) -> list[Regi
     for cluster in clusters.values():
         if cluster.written_at is None or cluster.first_return < cluster.written_at:
             return _shown(cluster)
-    # Nothing can lie inside the time before the history: a lone initial value takes part in no conflict.
+    # An initial value that was never read cannot conflict, because its zone precedes the whole history.
     zones = [cluster for value, cluster in clusters.items() if value != initial or len(cluster.accesses) > 1]
     return _overlapping(zones)
 
@@ -382,7 +425,7 @@ def _overlapping(zones: list[_Cluster]) -> list[RegisterAccess] | None:
     backward = sorted((zone for zone in zones if not zone.is_forward), key=lambda zone: zone.last_invocation)
     at = 0
     for zone in backward:
-        # Forward zones are disjoint now: only the last that began before this one can contain it.
+        # The forward zones are disjoint, so only the last one that starts before this zone can contain it.
         while at + 1 < len(forward) and forward[at + 1].first_return < zone.last_invocation:
             at += 1
         if not forward:

@@ -1,6 +1,6 @@
-"""A tiny deterministic state machine: registers, and a hash chain over everything that it applied.
+"""The simulator's deterministic state machine: a set of registers and a hash chain of the applied entries.
 
-Two machines at the same applied index have the same chain, or they differ in what they applied.
+If two machines have different hashes at the same applied index, they have applied different entries.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ from raftcore.sim.trace import demand
 _COMMAND = struct.Struct("<QB")
 _CREATION = b"birth"
 NEW_SHARD = ShardId(2)
-"""The one that a command may name."""
+"""The id of the shard that a shard-creation command creates."""
 
 
 def encode_command(value: int, key: int, padding: int) -> bytes:
-    """Set register ``key`` to ``value``; ``padding`` makes it longer."""
+    """Encode a command that sets register ``key`` to ``value``, followed by ``padding`` zero bytes."""
     return _COMMAND.pack(value, key) + bytes(padding)
 
 
 def decode_command(command: bytes | memoryview) -> tuple[int, int]:
-    """The (value, key) of `encode_command`."""
+    """Return the (value, key) of a command that was built by `encode_command`."""
     value, key = _COMMAND.unpack_from(command)
     return value, key
 
 
 def naming_a_shard(command: bytes, membership: Membership) -> bytes:
-    """The command, and that another shard begins with these members."""
+    """Extend ``command`` so that it also creates a new shard with the given initial membership."""
     return command + _CREATION + encode_membership(membership)
 
 
 def created_shard_in(entry: Entry) -> CreatedShard | None:
-    """What the first command says of a new shard that says anything of one."""
+    """Return the shard created by the first shard-creation command in ``entry``, or None if there is none."""
     for command in decode_group(entry.data) if entry.kind == EntryKind.COMMANDS else ():
         named = bytes(command[_COMMAND.size :])
         if named.startswith(_CREATION):
@@ -52,7 +52,7 @@ def created_shard_in(entry: Entry) -> CreatedShard | None:
 
 @dataclass(slots=True, frozen=True)
 class MachineState:
-    """A copy of the machine at ``index``: what a snapshot carries."""
+    """A snapshot of the simulated state machine at log index ``index``."""
 
     index: Index
     chain: bytes
@@ -61,19 +61,19 @@ class MachineState:
 
 
 class SimMachine:
-    """State in memory, of which a crash leaves some prefix that holds at least what was flushed."""
+    """An in-memory state machine. A crash rolls it back to a random index at or after the last flush."""
 
     def __init__(self) -> None:
         self._base = Index(0)
         self._chains: list[bytes] = [b""]
-        """The chain at ``_base`` and at every index after it."""
+        """The hash chain's value at index ``_base`` and at every later index."""
         self._written: dict[int, list[tuple[Index, int]]] = {}
-        """By register: the (index, value) of each write, oldest first."""
+        """The (index, value) of each write, oldest first, by register key."""
         self.flushed = Index(0)
         self.created_shards: tuple[CreatedShard, ...] = ()
 
     def begin(self, index: Index) -> None:
-        """Stand, empty, where the log of a new shard begins."""
+        """Set the applied index of an empty machine to ``index``, after which a new shard's log starts."""
         self._base = self.flushed = index
 
     @property
@@ -84,12 +84,15 @@ class SimMachine:
         return self._chains[index - self._base]
 
     def register(self, key: int) -> int | None:
-        """The newest value; None when it was never set."""
+        """Return the current value of register ``key``, or None if it was never set."""
         written = self._written.get(key)
         return written[-1][1] if written else None
 
     def apply(self, entries: Sequence[Entry]) -> list[tuple[Index, list[bytes]]]:
-        """Results per entry with commands: each command's is its place, ``index.position``."""
+        """Apply consecutive entries, and return (index, results) for each entry that contains commands.
+
+        The result of a command is its location in the log, as ``index.position``.
+        """
         results = []
         for entry in entries:
             demand(
@@ -111,16 +114,17 @@ class SimMachine:
         return results
 
     def flush(self, rng: Random) -> Index:
-        """Some prefix of the state becomes durable, as memtables are flushed; returns its index."""
+        """Simulate a memtable flush: make the state durable up to a random index, and return that index."""
         self.flushed = Index(rng.randint(self.flushed, self.applied))
         return self.flushed
 
     def sync(self) -> Index:
+        """Make the whole state durable, and return its applied index."""
         self.flushed = self.applied
         return self.flushed
 
     def state(self) -> MachineState:
-        """A copy of the durable state."""
+        """Return a snapshot of the durable part of the state."""
         registers = {}
         for key, written in self._written.items():
             durable = [value for index, value in written if index <= self.flushed]

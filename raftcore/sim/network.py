@@ -1,4 +1,4 @@
-"""Messages as frames between hosts: lost, duplicated, reordered, late, cut off in one direction or both."""
+"""A simulated network that drops, duplicates, reorders and delays frames, and cuts links one or both ways."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _SLOW_LINK_FACTOR = 50
 
 
 class SimNetwork:
-    """Everything goes through the wire's own codec, so that no two hosts share an object."""
+    """The simulated network between hosts. It uses the real wire encoding, so hosts share no objects."""
 
     def __init__(self, rng: Random, faults: Faults, schedule: Schedule, deliver: Deliver) -> None:
         self._rng = rng
@@ -29,7 +29,7 @@ class SimNetwork:
         self._free_at: dict[tuple[NodeId, NodeId], int] = {}
 
     def send(self, now: int, src: NodeId, messages: Sequence[Message]) -> None:
-        """Messages of one turn: one frame per receiver, or one per message where the world says so."""
+        """Send messages in one frame per receiver, or separately if ``one_frame_per_message`` is set."""
         if self._faults.one_frame_per_message:
             for message in messages:
                 self._send_frame(now, src, message.dst, encode_frame((message,)))
@@ -41,6 +41,7 @@ class SimNetwork:
             self._send_frame(now, src, dst, encode_frame(group))
 
     def connected(self, src: NodeId, dst: NodeId) -> bool:
+        """Return True if the link between two hosts works in both directions."""
         return (src, dst) not in self._cut and (dst, src) not in self._cut
 
     def is_cut(self, src: NodeId, dst: NodeId) -> bool:
@@ -55,12 +56,12 @@ class SimNetwork:
         self._slow.clear()
 
     def separate(self, side: set[NodeId], nodes: Iterable[NodeId]) -> None:
-        """Cut all links between ``side`` and all others, the earlier cuts healed."""
+        """Replace any existing partition with one that separates ``side`` from the rest of ``nodes``."""
         others = [node for node in nodes if node not in side]
         self._cut = {link for one in side for other in others for link in ((one, other), (other, one))}
 
     def partition(self, nodes: Sequence[NodeId]) -> str:
-        """Cut a random set of links, the earlier cuts healed; returns what was cut, for the trace."""
+        """Replace any existing partition with a random one, and return its description for the trace."""
         rng = self._rng
         self._cut.clear()
         side = rng.sample(nodes, rng.randint(1, max(1, len(nodes) // 2)))

@@ -1,8 +1,9 @@
-"""A simulated cluster that reconciles itself with its desired state, in two shards and under every fault.
+"""A simulation of a two-shard cluster that reconciles its replica placement while faults are injected.
 
-Hosts join, some of them only to read. They are drained, and the number of voters changes. The second shard is
-everywhere, or has as many copies as its seed wants. Leaders take the steps of `raftcore.cluster.placement`.
-In the end the desired state must be reached, and nothing moves.
+Hosts join (some as read-only hosts) and are drained, and the desired number of voters changes. Depending on
+the seed, the second shard has a replica on every host or a fixed number of replicas. Leaders execute the
+steps that `raftcore.cluster.placement` computes. At the end, the cluster must reach the desired state and
+take no further steps.
 """
 
 from __future__ import annotations
@@ -49,11 +50,11 @@ _REST_US: Final = 10 * ELECTION_TIMEOUT_US
 _RESTS_WITHIN_US: Final = 100 * ELECTION_TIMEOUT_US
 _MEMBERS_MAX: Final = 6
 _COPIES: Final = (0, 3, 2, 0, 1)
-"""Of the second shard, by the seed; 0: it is everywhere."""
+"""The replica counts of the second shard that a seed can select. 0 means a replica on every host."""
 
 
 class PlacementWorld(ParentWorld):
-    """Members change as `next_step` says, and in no other way."""
+    """A simulation in which `next_step` drives membership changes toward a changing desired state."""
 
     flags = " --cluster"
 
@@ -69,7 +70,10 @@ class PlacementWorld(ParentWorld):
         return swarm
 
     def founders(self, host: SimHost) -> Membership:
-        """As many as there are to be copies; one where nobody is fit."""
+        """Return the initial membership of the second shard, as the placement rules choose it on ``host``.
+
+        It has up to the desired number of replicas, or only the leader if no host is eligible.
+        """
         assert host.replica is not None
         first = host.replica.state.membership
         observed = self._observe(host)
@@ -89,7 +93,7 @@ class PlacementWorld(ParentWorld):
         return _ChildPlacementWorld(self, created)
 
     def _change_members(self) -> None:
-        """The desired state changes, or a host joins; leaders reconcile more often than that."""
+        """Randomly change the desired state or add a host, and then run several reconciliation steps."""
         names = [member.name for member in self._membership.members]
         name = self.rng.choice(names)
         match self.rng.randrange(4):
@@ -113,7 +117,11 @@ class PlacementWorld(ParentWorld):
         self.desired = replace(self.desired, hosts={**self.desired.hosts, name: host})
 
     def reconcile(self) -> bool:
-        """Each leader of the first shard takes a step; whether one has nothing to do."""
+        """Let each leader of the first shard execute one placement step.
+
+        Returns:
+            True if a leader observed both shards and had no step to execute.
+        """
         rests = False
         for host in self._leaders():
             observed = self._observe(host)
@@ -130,7 +138,7 @@ class PlacementWorld(ParentWorld):
         return rests
 
     def _leaders(self) -> list[ParentHost]:
-        """Those that lead, or think so, and know of all shards that were created before."""
+        """Return the hosts that consider themselves the leader and know of every earlier shard creation."""
         return [
             host
             for host in self._all_hosts()
@@ -143,7 +151,7 @@ class PlacementWorld(ParentWorld):
         ]
 
     def _observe(self, host: SimHost) -> ObservedState | None:
-        """What ``host`` knows; None when it is no member any more."""
+        """Return the cluster state as ``host`` observes it, or None if the host is no longer a member."""
         assert host.replica is not None
         raft = host.replica.state
         names = {member.id: member.name for member in raft.membership.members}
@@ -166,7 +174,7 @@ class PlacementWorld(ParentWorld):
         )
 
     def _leader_of_copies(self) -> SimHost | None:
-        """Who leads the second shard, wherever that is."""
+        """Return the second shard's running leader with the highest term, or None if there is none."""
         hosts = () if self.child is None else self.child.hosts.values()
         leaders = [
             (host.replica.state.term, host.node, host)
@@ -176,7 +184,10 @@ class PlacementWorld(ParentWorld):
         return max(leaders)[2] if leaders else None
 
     def _other(self, name: str) -> SimHost | None:
-        """The new shard's replica of the host ``name``, if it leads; otherwise it is asked to."""
+        """Return the second shard's replica on the host ``name`` if it is that shard's leader.
+
+        Otherwise, take one step toward making it the leader (add, promote or transfer), and return None.
+        """
         for host in () if self.child is None else self.child.hosts.values():
             if host.replica is None or host.paused or not host.leads:
                 continue
@@ -222,7 +233,11 @@ class PlacementWorld(ParentWorld):
         host.need_turn()
 
     def _finish(self) -> None:
-        """:raises Violation: the desired state is not reached, steps do not end, or as in other worlds."""
+        """Reconcile until no more steps are needed, then check the placement and run the usual final checks.
+
+        Raises:
+            Violation: If the steps do not stop, the desired state is not reached or a final check fails.
+        """
         deadline, rests_since, look_at = self.now + _RESTS_WITHIN_US, self.now, self.now
         while self.now - rests_since < _REST_US:
             demand(self.now < deadline, "there is an end of steps", steps=self.steps[-6:])
@@ -280,7 +295,7 @@ class PlacementWorld(ParentWorld):
 
 
 class _ChildPlacementWorld(ChildWorld):
-    """The shard that was created: its members are changed by the leader of the first one."""
+    """The simulation of the second shard, whose membership only the first shard's leader changes."""
 
     def _change_members(self) -> None:
         pass
@@ -291,7 +306,7 @@ def _node(membership: Membership, name: str) -> NodeId:
 
 
 def _name(host: SimHost) -> str:
-    """Of a member; empty when it is none any more."""
+    """Return the member name of ``host``, or an empty string if it is down or no longer a member."""
     members = () if host.replica is None else host.replica.state.membership.members
     return next((member.name for member in members if member.id == host.node), "")
 

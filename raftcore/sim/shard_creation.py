@@ -1,7 +1,8 @@
-"""A simulated shard that is created from another one, on the same hosts: with their disks and crashes.
+"""A simulation of a child shard that is created by a parent shard, on the same hosts.
 
-Each shard is a whole world, with its own clients, links and checkers; both share one virtual time. What
-decides who gets a replica, and what is written then, is `raftcore.host.shard_creation` as it is.
+The two shards share disks, crashes and virtual time. Each is a separate `World` with its own clients, network
+links and checkers. The production code in `raftcore.host.shard_creation` decides which hosts get a replica
+and what they write.
 """
 
 from __future__ import annotations
@@ -26,18 +27,18 @@ _CREATED_WITHIN_US = 100 * ELECTION_TIMEOUT_US
 
 
 class ParentHost(SimHost):
-    """Looks for a new shard in its state whenever that may have come to name one."""
+    """A host of the parent shard that creates its replica of a new shard once its state machine lists one."""
 
     def __init__(self, world: Surroundings, node: NodeId, membership: Membership | None) -> None:
         super().__init__(world, node, membership)
         assert isinstance(world, ParentWorld)
         self._parent_world = world
         self.is_creating = False
-        """A command that names a new shard, and its members, is on its way."""
+        """Whether this host has proposed a shard-creation command that has not completed yet."""
 
     @property
     def _child(self) -> SimHost | None:
-        """This host's replica of the new shard."""
+        """This host's replica of the child shard, or None if it has none."""
         child = self._parent_world.child
         return None if child is None else child.hosts.get(self.node)
 
@@ -75,6 +76,7 @@ class ParentHost(SimHost):
         return installed
 
     def look_for_created_shards(self) -> None:
+        """Create a log for each new shard in the state machine that should have a replica on this host."""
         identity = self.store.identity()
         if self.replica is None or identity is None:
             return
@@ -85,7 +87,7 @@ class ParentHost(SimHost):
                 self.await_creation(self.store.written_count)
 
     def await_creation(self, written_count: int) -> None:
-        """Take part in the new shard once that is durable."""
+        """Sync the first ``written_count`` batches after a delay, and then start the new shard's replica."""
 
         def synced() -> None:
             self.store.sync_to(written_count)
@@ -94,7 +96,11 @@ class ParentHost(SimHost):
         self._in_this_life(self.disk.sync_duration_us(), synced)
 
     def may_change_members(self) -> bool:
-        """Whoever leads knows all shards that were created before, and creates none meanwhile."""
+        """Return True if this host may change the parent shard's membership.
+
+        It must have applied an entry of its current term, so that it knows of every earlier shard creation.
+        No shard may have been created, and no creation may be in progress.
+        """
         if self.replica is None or self.is_creating or self.machine.created_shards:
             return False
         raft = self.replica.state
@@ -102,7 +108,7 @@ class ParentHost(SimHost):
 
 
 class ParentWorld(World):
-    """At some moment the leader names a new shard, again and again until that is committed."""
+    """A simulation whose leader proposes a new shard at a random time, and retries until it is committed."""
 
     damages_logs = False
 
@@ -119,12 +125,12 @@ class ParentWorld(World):
         super().__init__(seed, duration_us=duration_us, without=without, host=host, echo=echo)
 
     def replica_created(self, parent: SimHost) -> None:
-        """The host has, durably, a log for its replica of the new shard."""
+        """Start the child shard's replica on host ``parent``, whose log for it is now durable."""
         assert self.child is not None
         self.child.start(parent)
 
     def create_shard(self, hosts: list[SimHost]) -> None:
-        """Have a leader name the new shard, with the members that are there and stay."""
+        """Propose the child shard on each leader in ``hosts`` whose membership is committed."""
         for host in hosts:
             replica = host.replica
             if replica is None or host.paused or not host.leads or not isinstance(host, ParentHost):
@@ -142,7 +148,7 @@ class ParentWorld(World):
             host.need_turn()
 
     def founders(self, host: SimHost) -> Membership:
-        """The members that the shard begins with, as a leader sees it: all that there are."""
+        """Return the initial membership of the child shard, which is the parent's membership on ``host``."""
         assert host.replica is not None
         return host.replica.state.membership
 
@@ -178,6 +184,7 @@ class ParentWorld(World):
             self.child = self._child_world(created)
 
     def is_founded_well(self, members: Membership) -> bool:
+        """Return True if ``members`` is a valid initial membership for the child shard."""
         return members == self._membership
 
     def _child_world(self, created: CreatedShard) -> ChildWorld:
@@ -189,7 +196,7 @@ class ParentWorld(World):
             self.child.calm_down()
 
     def _choose_dead(self) -> set[NodeId]:
-        """Nobody: the two shards can spare different hosts."""
+        """Restart all hosts and return an empty set, because the two shards tolerate different failures."""
         self._bring_up()
         return set()
 
@@ -207,7 +214,11 @@ class ParentWorld(World):
 
 
 class ChildWorld(World):
-    """The new shard. Its hosts live and die with those of the first one, but for members that come later."""
+    """The simulation of the child shard.
+
+    Its initial replicas start and crash with the parent shard's hosts. Members added later get separate
+    hosts.
+    """
 
     def __init__(self, parent: ParentWorld, created: CreatedShard) -> None:
         self._parent = parent
@@ -221,7 +232,7 @@ class ChildWorld(World):
         self._schedule_troubles()
 
     def choose(self, duration_us: int) -> Swarm:
-        """What goes wrong in the first shard does so here."""
+        """Return the parent's configuration and faults, with the child's shard id."""
         swarm = self._parent.swarm
         return replace(swarm, core=replace(swarm.core, shard=NEW_SHARD))
 
@@ -238,7 +249,7 @@ class ChildWorld(World):
         self.event_count += 1
 
     def start(self, parent: SimHost) -> None:
-        """Run the replica that a host of the first shard has here."""
+        """Start the child shard's replica on the host ``parent``, sharing that host's log store."""
         self.now = self._parent.now
         host = self.hosts.get(parent.node)
         if host is None:
@@ -258,7 +269,11 @@ class ChildWorld(World):
         self._calm_down()
 
     def converge(self) -> None:
-        """:raises Violation: somebody got no replica, or the shard does not work, within a bound."""
+        """Run until every initial member has its replica and the child shard serves requests.
+
+        Raises:
+            Violation: If that does not happen within the time limit.
+        """
         deadline = self._parent.now + _CREATED_WITHIN_US
         for host in self._all_hosts():
             if not self._is_founder(host.node):
@@ -275,7 +290,7 @@ class ChildWorld(World):
         return self._created.membership
 
     def _add_host(self, node: NodeId, membership: Membership | None) -> None:
-        """Only those that come later are told who they are."""
+        """Create a host for a member that was added later. Initial members use the parent shard's hosts."""
         if not self._is_founder(node):
             super()._add_host(node, membership)
 
@@ -287,7 +302,7 @@ class ChildWorld(World):
         return node in everybody(self._created.membership)
 
     def _schedule_troubles(self) -> None:
-        """Hosts crash and pause with the first shard."""
+        """Schedule client calls and faults, except for crashes and pauses, which the parent injects."""
         faults = self.swarm.faults
         self._repeat(self.swarm.command_interval_us, lambda: self._clients.call(self._all_hosts()))
         self._repeat(faults.partition_interval_us, self._partition)

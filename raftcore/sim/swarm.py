@@ -1,6 +1,6 @@
-"""Swarm testing: each seed chooses its own topology, timings and subset of faults.
+"""Swarm testing: each seed selects its own topology, timings and subset of faults.
 
-Swarm testing: a world where *everything* goes wrong hides the bugs that need one fault alone for long enough.
+Enabling every fault in every run would hide the bugs that appear only when one fault persists on its own.
 """
 
 from __future__ import annotations
@@ -14,12 +14,15 @@ from raftcore.replica import ReplicaLimits
 ELECTION_TIMEOUT_US = 200_000
 HEARTBEAT_INTERVAL_US = 60_000
 CLOCK_RATES_PPM = (850_000, 1_180_000)
-"""Where clocks are skewed: microseconds that a host's clock counts in a second, at least and at most."""
+"""The minimum and maximum rate of a skewed clock, in clock microseconds per second of virtual time."""
 
 
 @dataclass(slots=True)
 class Faults:
-    """What goes wrong in one world. Intervals are means in microseconds of virtual time; 0 is never."""
+    """The faults to inject in one simulation run.
+
+    Intervals are means, in microseconds of virtual time. An interval of 0 disables the fault.
+    """
 
     loss: float = 0.0
     duplication: float = 0.0
@@ -40,22 +43,25 @@ class Faults:
     transfer_interval_us: int = 0
     compaction_interval_us: int = 0
     snapshot_loss: float = 0.0
-    """How often a snapshot cannot be made, or is gone before it was pulled."""
+    """The probability that a snapshot cannot be created, or is deleted before it is downloaded."""
     small_limits: bool = False
     slow_apply: bool = False
     sync_failure: float = 0.0
-    """How often a sync fails, which ends the process."""
+    """The probability that a sync fails, which kills the process."""
     install_crash: float = 0.0
-    """How often the process dies at a step of the installation of a snapshot."""
+    """The probability that the process crashes at each step of a snapshot installation."""
     single_turns: bool = False
-    """Hosts look after other things between one turn of a replica and the next."""
+    """Whether a host handles other events between consecutive calls of `Replica.turn`."""
     bit_flip_interval_us: int = 0
     truncation_interval_us: int = 0
     lost_file_interval_us: int = 0
-    """These three damage the synced part of a log, on a minority of the hosts at a time."""
+    """The mean time between losses of a log file.
+
+    This fault and the two above damage synced data, on only a minority of the hosts at a time.
+    """
 
     def calm(self) -> None:
-        """From now on nothing goes wrong any more."""
+        """Disable the faults that could prevent the cluster from making progress."""
         for faults_field in fields(self):
             if faults_field.name.endswith("_interval_us") or faults_field.name in (
                 "loss",
@@ -87,7 +93,7 @@ FAULT_NAMES = tuple(field.name for field in fields(Faults))
 
 @dataclass(slots=True)
 class Swarm:
-    """One seed's choices."""
+    """The configuration that a seed selects: cluster size, faults, limits and client load."""
 
     voter_count: int
     faults: Faults
@@ -98,7 +104,13 @@ class Swarm:
 
 
 def choose(rng: Random, duration_us: int, *, damages_logs: bool = False) -> Swarm:
-    """The world of a seed whose generator is ``rng``."""
+    """Generate a random simulation configuration from ``rng``.
+
+    Args:
+        rng: The random number generator of the seed.
+        duration_us: How long faults are injected, in microseconds of virtual time.
+        damages_logs: Whether faults may damage the synced part of logs.
+    """
 
     def perhaps(chance: float) -> bool:
         return rng.random() < chance

@@ -1,4 +1,4 @@
-"""The trace of a run: the last events as text, and a hash of all of them."""
+"""The trace of a simulation run, and the exceptions that report failed checks."""
 
 from __future__ import annotations
 
@@ -11,21 +11,24 @@ LINES_KEPT = 200
 
 
 class SimulationFailed(AssertionError):
-    """A property does not hold. ``str()`` holds the seed, its faults, the end of the trace, how to replay."""
+    """A simulation run failed. The message has the seed, its faults, the last events and a replay command."""
 
 
 class Violation(AssertionError):
-    """What a checker raises: the property, and the facts against it."""
+    """A checker found a violated property. The message has the property and the relevant values."""
 
 
 def demand(condition: object, what: str, **facts: object) -> None:
-    """:raises Violation: when ``condition`` is false."""
+    """Raise `Violation` if ``condition`` is false, with ``what`` and ``facts`` as its message."""
     if not condition:
         raise Violation(what + "".join(f" {name}={value!r}" for name, value in facts.items()))
 
 
 class Trace:
-    """The same seed gives the same ``hash``, or the world is not deterministic."""
+    """A record of the most recent events of a simulation run, and a hash of all its events.
+
+    Two runs with the same seed must have the same ``hash``. Otherwise the simulation is not deterministic.
+    """
 
     def __init__(self, echo: bool = False) -> None:
         self.hash = 0
@@ -34,7 +37,7 @@ class Trace:
         self._lines: deque[tuple[int, str, int, object]] = deque(maxlen=LINES_KEPT)
 
     def note(self, time: int, kind: str, node: int, detail: bytes | str | tuple[int, ...] = b"") -> None:
-        """``detail`` is a frame, a text, or a host's state."""
+        """Record an event. ``detail`` is an encoded frame, a string or a tuple with a host's Raft state."""
         data = detail if isinstance(detail, bytes) else str(detail).encode()
         self.hash = crc32(data, crc32(b"%d %s %d" % (time, kind.encode(), node), self.hash))
         self.count += 1

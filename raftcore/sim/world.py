@@ -1,11 +1,12 @@
-"""A deterministic world: virtual time, hosts, network, disks, clients, faults, and the checkers that watch.
+"""A deterministic simulation of a cluster, with virtual time, hosts, network, clients, faults and checkers.
 
 A run has three phases:
 
-1. *Safety*: everything that the seed has chosen goes wrong for a while, and nothing may break.
-2. *Liveness of a majority*: faults stop, and a random minority stays down. Within a bound there must be a
-   leader, everybody who is up must have applied what it has, and a new write and a new read must succeed.
-3. *Liveness of all*: the same once everybody is up.
+1. *Safety*: The faults that the seed selected are injected, and all invariants must hold.
+2. *Liveness of a majority*: The faults stop, but a random minority of the hosts stays down. Within a time
+   limit there must be a leader, every running member must have applied the leader's whole log, and a new
+   write and a new read must succeed.
+3. *Liveness of all hosts*: The same conditions must hold after all hosts are restarted.
 """
 
 from __future__ import annotations
@@ -33,13 +34,14 @@ from raftcore.sim.trace import SimulationFailed, Trace, Violation, demand
 DURATION_US = 8_000_000
 _LIVENESS_BOUND_US = 150 * ELECTION_TIMEOUT_US
 _QUEUED_COMMAND_US = 40_000
-"""One command a round, on the slowest disk and the slowest state machine of a calm world."""
+"""The time allowed per backlogged command, assuming one command per entry and the slowest disk and machine.
+"""
 _FINAL_ATTEMPT_US = 4 * ELECTION_TIMEOUT_US
 
 
 @dataclass(slots=True, frozen=True)
 class Summary:
-    """What one seed went through."""
+    """Statistics of one successful simulation run."""
 
     seed: int
     trace_hash: int
@@ -57,12 +59,20 @@ class Summary:
 
 
 class World:
-    """One seed's world. ``without`` names faults to omit; ``host`` may be a subclass under test."""
+    """A simulated cluster whose configuration and events are determined by a seed.
+
+    Args:
+        seed: The seed for all random choices.
+        duration_us: How long faults are injected, in microseconds of virtual time.
+        without: The names of `Faults` fields to disable.
+        host: The class of the simulated hosts. A test can pass a subclass.
+        echo: Whether to print each event as it happens.
+    """
 
     flags = ""
-    """What ``python -m raftcore.sim`` is given to run such a world."""
+    """The extra arguments that select this kind of simulation in ``python -m raftcore.sim``."""
     damages_logs = True
-    """Whether even seeds may damage the synced part of logs."""
+    """Whether runs with an even-numbered seed may damage the synced part of logs."""
 
     def __init__(
         self,
@@ -100,14 +110,18 @@ class World:
             self._add_host(node, self._membership)
 
     def choose(self, duration_us: int) -> Swarm:
-        """What this seed has chosen; a test's world may choose otherwise."""
+        """Return the configuration and faults for this seed. Tests can override this method."""
         damages_logs = self.damages_logs and self.seed % 2 == 0
         return choose(self.rng, duration_us, damages_logs=damages_logs)
 
-    # -- running
+    # Running
 
     def run(self) -> Summary:
-        """All phases. :raises SimulationFailed: with everything needed to replay."""
+        """Run the safety phase and both liveness phases, and return the run's statistics.
+
+        Raises:
+            SimulationFailed: If a check fails. The message includes the command that replays the run.
+        """
         try:
             for node in list(self.hosts):
                 self.hosts[node].start()
@@ -138,7 +152,7 @@ class World:
         )
 
     def schedule(self, delay_us: int, action: Callable[[], None]) -> None:
-        """Do ``action`` at ``now + delay_us``; what falls on one instant keeps its order."""
+        """Schedule ``action`` at ``now + delay_us``. Actions with the same time run in scheduling order."""
         self._scheduled_count += 1
         heappush(self._events, (self.now + delay_us, self._scheduled_count, action))
 
@@ -161,7 +175,7 @@ class World:
             f" --duration-ms {self.swarm.duration_us // 1000} --trace{self.flags}"
         )
 
-    # -- hosts
+    # Hosts
 
     def _first_membership(self) -> Membership:
         nodes = [NodeId(number) for number in range(1, self.swarm.voter_count + 1)]
@@ -181,7 +195,7 @@ class World:
                 self.hosts[src].peer_is_down(dst)
 
     def _committed(self, index: Index, entry: Entry) -> None:
-        """Something new is committed: the oracle learns of it, and newcomers' hosts are set up."""
+        """Report a newly committed entry to the oracle, and create hosts for any members that it adds."""
         self.oracle.committed(index, entry)
         membership = membership_of(entry)
         if membership is None:
@@ -192,7 +206,7 @@ class World:
                 self._invite(member.id)
 
     def _invite(self, node: NodeId) -> None:
-        """A new member's host is told who it is, after a while."""
+        """Create the host of a new member, and start it after a random delay."""
         self._add_host(node, None)
         self.schedule(self.rng.randint(1_000, 200_000), partial(self._restart, self.hosts[node]))
 
@@ -200,6 +214,7 @@ class World:
         self.oracle.crashed(host.node, host.life - 1)
 
     def snapshot_of(self, source: NodeId, id: str) -> MachineState | None:
+        """Return the snapshot ``id`` of host ``source``, or None if it is missing or the host is down."""
         host = self.hosts.get(source)
         return host.snapshots.get(id) if host is not None and host.replica is not None else None
 
@@ -207,7 +222,10 @@ class World:
         self.hosts[source].snapshots.pop(id, None)
 
     def snapshot_pulled(self, source: NodeId, peer: NodeId, *, ok: bool) -> None:
-        """Tell the sender how it went, as the end of the stream would."""
+        """Report the result of a snapshot download to its sender.
+
+        The report is delayed and sometimes lost.
+        """
         self.snapshot_count += ok
         host = self.hosts[source]
         life = host.life
@@ -220,7 +238,7 @@ class World:
         if self.rng.random() < 0.9:
             self.schedule(self.rng.randint(1, 5_000), tell)
 
-    # -- troubles
+    # Fault injection
 
     def _schedule_troubles(self) -> None:
         faults = self.swarm.faults
@@ -236,7 +254,7 @@ class World:
         self._repeat(faults.lost_file_interval_us, partial(self._damage_log, Damage.LOST_FILE))
 
     def _repeat(self, interval_us: int, action: Callable[[], None]) -> None:
-        """``action`` again and again until the faults stop, at random intervals."""
+        """Run ``action`` at random intervals with mean ``interval_us`` until faults stop. 0 disables it."""
         if not interval_us:
             return
 
@@ -287,13 +305,13 @@ class World:
         return all(2 * len(nodes & each.voters) < len(each.voters) for each in memberships)
 
     def kill(self, host: SimHost) -> None:
-        """It dies at once, and starts again after a while."""
+        """Crash ``host`` immediately, and restart it after a random delay."""
         host.crash()
         self.schedule(self.rng.choice((1_000, 100_000, 600_000)), partial(self._restart, host))
 
     @staticmethod
     def _restart(host: SimHost) -> None:
-        """Bring it up, unless something else has done so already."""
+        """Start ``host`` unless it is already running."""
         if host.replica is None:
             host.start()
 
@@ -324,7 +342,7 @@ class World:
         if done is not None:
             self.trace.note(self.now, kind, *done)
 
-    # -- liveness
+    # Liveness
 
     def _calm_down(self) -> None:
         self._is_calm = True
@@ -336,7 +354,10 @@ class World:
             host.resume()
 
     def _choose_dead(self) -> set[NodeId]:
-        """Hosts that stay down at first: no more than every membership that may be in force can spare."""
+        """Choose and return the hosts that stay down in the first liveness phase, and start all others.
+
+        Every membership that may be in effect retains a majority.
+        """
         dead: set[NodeId] = set()
         for node in self.rng.sample(sorted(self.hosts), len(self.hosts)):
             more = dead | {node}
@@ -357,7 +378,11 @@ class World:
             self._restart(host)
 
     def _converge(self, dead: set[NodeId]) -> None:
-        """:raises Violation: when what is not ``dead`` is no working cluster within the bound."""
+        """Run until the hosts that are not in ``dead`` have caught up and have served a write and a read.
+
+        Raises:
+            Violation: If that does not happen within the time limit.
+        """
         deadline = self.now + _LIVENESS_BOUND_US + self._backlog() * _QUEUED_COMMAND_US
         written = seen = None
         attempt_until = 0
@@ -379,9 +404,9 @@ class World:
                 reader.need_turn()
 
     def _backlog(self) -> int:
-        """How much has to be worked off first.
+        """Return the amount of pending work, which extends the time limit of a liveness phase.
 
-        That is what the fullest host has taken and not written, and what the slowest member has not applied.
+        It is the longest command queue of any host, plus the entries that the slowest member has not applied.
         """
         up = [host.replica for host in self._all_hosts() if host.replica is not None]
         queued_count = max((replica.status().queued_commands for replica in up), default=0)
@@ -390,7 +415,7 @@ class World:
         return queued_count + self.invariants.commit - applied
 
     def _settled_leader(self, dead: set[NodeId]) -> SimHost | None:
-        """The leader, when every member that is not ``dead`` stands where it stands."""
+        """Return the leader if every member outside ``dead`` has applied its whole log, otherwise None."""
         voters = self._membership.voters
         leaders = [host for host in self.hosts.values() if host.leads and host.node in voters]
         if len(leaders) != 1 or leaders[0].replica is None:
@@ -402,7 +427,7 @@ class World:
         return leaders[0]
 
     def _finish(self) -> None:
-        """Everybody has everything that was acknowledged, and every call has ended."""
+        """Check that all members have every committed write, and all calls completed and are linearizable."""
         last = self.invariants.commit
         for node in sorted(self._membership.voters | self._membership.learners):
             machine = self.hosts[node].machine
@@ -437,21 +462,23 @@ class World:
 
 @dataclass(slots=True, frozen=True)
 class Result:
+    """The outcome of running one seed. ``is_clean`` is true if no check failed."""
+
     seed: int
     is_clean: bool
     text: str
-    """A summary, or what failed and how to replay it."""
+    """The summary of the run, or the failure and the command that replays it."""
 
 
 @dataclass(slots=True, frozen=True)
 class Job:
-    """What to do with each seed. Called with one, it runs it."""
+    """The options for running seeds. Calling a job with a seed runs that seed and returns its `Result`."""
 
     duration_us: int
     without: tuple[str, ...] = ()
     echo: bool = False
     is_brief: bool = False
-    """A failure is told without its trace."""
+    """Whether to omit the trace from failure reports."""
     shrinks: bool = False
     world: type[World] = World
 
@@ -471,7 +498,10 @@ class Job:
 
 @contextmanager
 def running(job: Job, seeds: range, process_count: int) -> Iterator[Iterator[Result]]:
-    """The results in the order of the seeds, as they come; leaving early stops the rest."""
+    """Run ``job`` for each seed in up to ``process_count`` processes, and provide an iterator of results.
+
+    The results are in seed order. Leaving the ``with`` block stops the remaining runs.
+    """
     if min(process_count, len(seeds)) <= 1:
         yield map(job, seeds)
         return
@@ -480,7 +510,11 @@ def running(job: Job, seeds: range, process_count: int) -> Iterator[Iterator[Res
 
 
 def shrink(seed: int, duration_us: int, world: type[World] = World) -> str:
-    """Switch off one fault after the other while the seed goes on failing."""
+    """Minimize a failing seed by disabling, one at a time, each fault that the failure does not need.
+
+    Returns:
+        A description of the faults that remain.
+    """
     without: list[str] = []
     for name in FAULT_NAMES:
         try:

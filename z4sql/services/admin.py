@@ -1,6 +1,6 @@
-"""The Admin service: health, members and leadership. Namespaces, placement and others have modules beside.
+"""The Admin RPCs for health, membership and leadership. Other Admin RPCs have separate modules.
 
-Any peer answers; the leader carries changes out.
+Any peer accepts these calls, and forwards changes to the leader.
 """
 
 from __future__ import annotations
@@ -38,9 +38,11 @@ from z4sql.tasks.model import MemberAddresses
 from z4sql.versions import NEWEST, RELEASE
 
 CHANGE_TIMEOUT_S: Final = 60.0
-"""For a change of the members whose caller sets no deadline."""
+"""Maximum duration of a membership change, in seconds. It also applies if the caller sets no deadline."""
 _MOVE_S: Final = 5.0
-"""For leadership to move: whoever is to lead has all of the log within an election timeout, or does not."""
+"""Timeout for a leadership transfer, in seconds. The target catches up within an election timeout or
+fails.
+"""
 _NAME_BYTES_MAX: Final = 255
 
 _log = structlog.get_logger()
@@ -80,9 +82,10 @@ class Admin:
         methods.unary(Rpc.REGISTER_MEMBER, self.register_member)
 
     async def check_health(self, data: bytes, _context: Context) -> bytes:
+        """Handle CheckHealth, which fails with INTERNAL if this peer knows of no leader."""
         parse(pb.CheckHealthRequest, data)
         if self._host.leader() is None:
-            # The first generation's code, which its callers look for.
+            # Clients of the original Go API expect this status code.
             raise CallError(StatusCode.INTERNAL, "peer has no leader", reason=NO_LEADER)
         return b""
 
@@ -92,6 +95,9 @@ class Admin:
         ).SerializeToString()
 
     async def get_cluster_info(self, data: bytes, context: Context) -> bytes:
+        """Describe the members and shards as this peer sees them, or as the leader does if ``from_leader``
+        is set.
+        """
         if parse(pb.GetClusterInfoRequest, data).from_leader:
             forwarded = await self._passed_on(Rpc.GET_CLUSTER_INFO, data, context)
             if forwarded is not None:
@@ -206,7 +212,7 @@ class Admin:
         return pb.MoveLeaderResponse(leader_id=moved[0].name).SerializeToString()
 
     async def register_member(self, data: bytes, context: Context) -> bytes:
-        """Write a peer's addresses to the replicated state, unless they stand there."""
+        """Write a peer's addresses to the replicated state, unless they are already stored there."""
         request = parse(pb.MemberAddresses, data)
         _check_name(request.member_id)
         answer = await self._passed_on(Rpc.REGISTER_MEMBER, data, context)
@@ -227,8 +233,9 @@ class Admin:
         return b""
 
     async def _passed_on(self, rpc: Rpc, data: bytes, context: Context) -> bytes | None:
-        """The leader's answer; None when this peer leads and must carry the call out itself."""
-        # Without a deadline a newcomer may take its time: the leader ends the call when it stands still.
+        """Forward the call and return the leader's response, or None if this peer must execute it itself."""
+        # Set no default timeout, because a new member can take long to catch up. The leader fails the call if
+        # it makes no progress.
         answer = await self._forwarding.unary(rpc, data, context, timeout_s=None)
         return None if answer is None else answer.data
 

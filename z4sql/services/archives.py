@@ -22,10 +22,10 @@ from z4sql.urls import strip_credentials
 PAGE_SIZE: Final = 500
 PAGE_SIZE_MAX: Final = 1_000
 PAGE_BYTES: Final = 2 << 20
-"""A page ends behind the task that reaches it."""
+"""Target size of a page, in bytes. The task that reaches it is the last one in the page."""
 _DAY_US: Final = 86_400_000_000
 _SET: Final = ("location", "after", "file", "cluster_id")
-"""What archivers say of an archive."""
+"""The fields of an archive that the archiver sets."""
 
 
 class Archives:
@@ -50,6 +50,9 @@ class Archives:
         return self._message(request.namespace) if passed is None else passed.data
 
     async def set(self, data: bytes, context: Context) -> bytes:
+        """Update a namespace's archive record if its revision matches. An empty location removes the
+        record.
+        """
         asked = parse(pb.SetArchiveRequest, data).archive
         if asked.file and not is_part_of(asked.namespace, asked.file):
             raise invalid(
@@ -83,6 +86,7 @@ class Archives:
         return self._message(asked.namespace)
 
     async def read(self, data: bytes, context: Context) -> bytes:
+        """Return the next page of finished tasks. All tasks in a page finished on the same UTC day."""
         request = parse(pb.ReadFinishedRequest, data)
         if request.page_size > PAGE_SIZE_MAX:
             raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
@@ -108,7 +112,11 @@ class Archives:
         return response.SerializeToString()
 
     def _check_namespace(self, namespace: str) -> None:
-        """:raises CallError: it is not there: it may be misspelt."""
+        """Check that `namespace` exists, so that a misspelled name is reported.
+
+        Raises:
+            CallError: NOT_FOUND if it does not exist, or INVALID_ARGUMENT if the name is invalid.
+        """
         try:
             found = opened(self._state.reader()).settings(namespace)
         except InvalidTask as problem:
@@ -119,7 +127,7 @@ class Archives:
             )
 
     def _message(self, namespace: str) -> bytes:
-        """How the namespace is archived, as this peer has it."""
+        """Return the encoded Archive message of `namespace`, from the local replica."""
         try:
             archive = opened(self._state.reader()).archive(namespace)
         except InvalidTask as problem:

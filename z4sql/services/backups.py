@@ -1,6 +1,6 @@
-"""Backups over the API: a copy of this peer's state, by hard links, that is sent and then removed.
+"""The Backup RPC, which creates a hard-linked checkpoint of this peer's state, streams it and deletes it.
 
-What it has no copy of comes from the peers that do.
+Shards that have no replica on this peer are fetched from other peers.
 """
 
 from __future__ import annotations
@@ -30,14 +30,19 @@ from z4sql.services.context import ServiceContext
 from z4sql.versions import RELEASE
 
 _CHUNK_BYTES: Final = 3 << 20
-"""A message of less than 4 MiB, which every gRPC client takes."""
+"""Bytes of file content per message, which stays below the 4 MiB that gRPC clients accept by default."""
 _BYTES_PER_S: Final = 256 << 20
 _UNREAD_S: Final = 300.0
-"""A copy keeps what is purged meanwhile on the disk: who takes nothing for so long is given up."""
+"""Time after which a backup is aborted if its client reads nothing, in seconds.
+
+The checkpoint keeps purged data on disk for as long as it exists.
+"""
 _CURRENT_S: Final = 2.0
-"""Whoever leads has answered by then."""
+"""Timeout for catching up with a shard that has no known leader, in seconds. A leader would respond by
+then.
+"""
 _LED_S: Final = 5.0
-"""As long is waited where a leader is heard."""
+"""Timeout for catching up with a shard whose leader is known, in seconds."""
 
 
 class Backups:
@@ -55,13 +60,21 @@ class Backups:
         methods.stream(Rpc.BACKUP, self.backup)
 
     def start(self) -> None:
-        """Remove what an earlier life left. :raises OSError:"""
+        """Empty the checkpoint directory, which may contain leftovers from an earlier run.
+
+        Raises:
+            OSError: If the directory cannot be deleted or created.
+        """
         if self._directory.exists():
             shutil.rmtree(self._directory)
         self._directory.mkdir(parents=True)
 
     async def backup(self, context: Context) -> None:
-        """:raises CallError: UNAVAILABLE while this peer holds no state."""
+        """Stream a backup of all shards, or only of the shard that the request specifies.
+
+        Raises:
+            CallError: UNAVAILABLE if this peer has no state yet, or if a shard cannot be obtained.
+        """
         data = await context.read()
         only = ShardId(parse(pb.BackupRequest, data).shard if isinstance(data, bytes) else 0)
         copy = self._directory / secrets.token_hex(8)
@@ -75,7 +88,8 @@ class Backups:
                     copies[shard] = copy.with_name(f"{copy.name}-{shard}")
                     await self._host.checkpoint(copies[shard], shard)
             self._require_intact(only)
-            # A copy that has nothing may be of an empty store, or on its way here: then it is not current.
+            # An empty replica either belongs to an empty store or is still being filled. In the latter case
+            # it is not current.
             there = copies.keys() | current
             lacking = [shard for shard in created if shard not in there]
             is_led = self._host.leader() is not None
@@ -100,7 +114,7 @@ class Backups:
             await _send(_parts(copies), context)
             names = NAMES | {shard: wanted.name for shard, wanted in self._registry.shards().items()}
             for shard in lacking:
-                # Where nobody leads, a survivor that has nothing of a store will get nothing.
+                # Without a leader, a surviving peer's empty replica will never be filled, so skip the shard.
                 if shard in names and (is_led or self._host.status(shard) is None):
                     await self._pass_on(shard, names[shard], context)
         except RaftError as error:
@@ -116,11 +130,14 @@ class Backups:
                 raise StateDamaged(f"this peer's replica of shard {shard} is damaged: {damage.error}")
 
     async def _catch_up(self) -> set[ShardId]:
-        """Have all that was acknowledged before; of which other shards this peer has that now.
+        """Try to apply all acknowledged writes, and return the non-task shards that are now up to date.
 
-        `z4t` says so where nobody leads. :raises NotLeader: this peer is a member of nothing.
+        A missing leader is not an error here. ``z4t`` reports it to the user.
+
+        Raises:
+            NotLeader: If this peer is not a member of a cluster.
         """
-        # From then on it knows which others there are.
+        # Catch up with the task shard first, because it records which other shards exist.
         await self._is_current(TASKS)
         shards = [each.shard for each in self._host.created_shards()]
         are_current = await asyncio.gather(*map(self._is_current, shards))
@@ -136,19 +153,24 @@ class Backups:
         return True
 
     def _has_state(self, shard: ShardId) -> bool:
-        """Whether this peer has a copy that holds anything, and is not just being replaced."""
+        """Return True if this peer has a non-empty replica of `shard` that is not being replaced."""
         try:
             return not _is_blank(self._host.machine(shard))
         except (NotLeader, ReadFailed):
             return False
 
     async def _pass_on(self, shard: ShardId, name: str, context: Context) -> None:
-        """Send what another peer has of a shard. :raises CallError: none answers, and it would be missing."""
+        """Relay the files of `shard` from another peer to the client.
+
+        Raises:
+            CallError: If no peer with a replica responds, which would leave the backup incomplete, or if the
+                transfer fails after it has started.
+        """
         for other in self._stores.others(shard):
             call = other.stream_stream(Rpc.BACKUP)()
             has_begun = False
             try:
-                with suppress(asyncio.InvalidStateError):  # It has ended: why is told where it is read.
+                with suppress(asyncio.InvalidStateError):  # The call has ended. Reading it reports why.
                     await call.write(pb.BackupRequest(shard=shard).SerializeToString())
                 while (part := await call.read()) is not grpc.aio.EOF:
                     has_begun = True
@@ -168,7 +190,12 @@ class Backups:
 
 
 def used_shards(host: Host) -> list[ShardId]:
-    """Shards beside that of tasks that hold anything here. :raises NotLeader: :raises ReadFailed: not now."""
+    """Return the shards other than the task shard that have a non-empty replica on this peer.
+
+    Raises:
+        NotLeader: If this peer is not a member of a cluster.
+        ReadFailed: If a replica is temporarily unreadable.
+    """
     shards = [created.shard for created in host.created_shards() if host.status(created.shard) is not None]
     return [shard for shard in shards if not _is_blank(host.machine(shard))]
 
@@ -178,7 +205,9 @@ def _is_blank(machine: StateMachine) -> bool:
 
 
 def _parts(copies: Mapping[ShardId, Path]) -> Iterator[bytes]:
-    """The files of all shards, each with its name before it."""
+    """Yield the files of all checkpoints as encoded BackupPart messages, each file's name before its
+    content.
+    """
     for shard, directory in copies.items():
         for path in sorted(directory.iterdir()):
             file = pb.BackupFile(name=file_of(shard, path.name), size_bytes=path.stat().st_size)
@@ -189,11 +218,12 @@ def _parts(copies: Mapping[ShardId, Path]) -> Iterator[bytes]:
 
 
 async def _send(parts: Iterator[bytes], context: Context) -> None:
-    """A thread reads the next part meanwhile: where the loop is busy, each wait for it takes long.
+    """Write `parts` to the stream, throttled so that the event loop has over half its time for other work.
 
-    Not faster than leaves the loop to others for more than half of its time.
+    A thread reads the next part during each write, because waiting for the thread is slow on a busy loop.
 
-    :raises CallError: nobody took a part for `_UNREAD_S`.
+    Raises:
+        CallError: DEADLINE_EXCEEDED if the client reads nothing for `_UNREAD_S` seconds.
     """
     loop = asyncio.get_running_loop()
     free_at_s = loop.time()

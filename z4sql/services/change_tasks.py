@@ -109,6 +109,10 @@ class TaskChanges:
         return response.SerializeToString()
 
     async def change_tasks(self, data: bytes, context: Context) -> bytes:
+        """Apply one change to the tasks in a time range or a list of IDs, or only count them in a dry run.
+
+        The change uses several commands, so it is not atomic.
+        """
         request = parse(pb.ChangeTasksRequest, data)
         kind = _RANGE_KINDS.get(request.change)
         if kind is None:

@@ -1,7 +1,7 @@
-"""Fault injection: a peer loses or delays messages, or refuses its clients, because somebody asked for it.
+"""Fault injection, which makes a peer drop or delay messages or reject its clients on request.
 
-Each peer has its own, in its memory: it is well when it starts again. They work only where somebody has
-allowed them, and never together with credentials.
+Each peer keeps its faults in memory, so a restart clears them. Fault injection must be enabled explicitly,
+and cannot be combined with an access file or certificates.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import CallHeaders, Context, Methods
 
 _ADMIN: Final = "/z4.Admin/"
-"""Calls that go on, so that faults are seen and ended."""
+"""Path prefix of the calls that are never rejected, so that faults can still be inspected and cleared."""
 _REMIND_S: Final = 60.0
 _DELAY_MS_MAX: Final = 60_000
 _OTHERS: Final = "all other peers"
@@ -55,12 +55,12 @@ class FaultSwitches:
         methods.unary(Rpc.SET_FAULTS, self.set_faults)
 
     def told(self) -> Sequence[str]:
-        """What is wrong with this peer, in words for people."""
+        """Return a human-readable description of each fault that is active on this peer."""
         faults = [f"{what} {other}" for other, what in sorted(self._links.items())]
         return (*faults, "it refuses its clients") if self._refuses_clients else faults
 
     def refusal(self, path: str, headers: CallHeaders) -> CallError | None:
-        """What a call of the method ``path`` is answered instead; peers pass theirs on as before."""
+        """Return the injected error for a call of `path`, or None. Admin and forwarded calls are exempt."""
         if not self._refuses_clients or path.startswith(_ADMIN) or is_forwarded(headers):
             return None
         return CallError(
@@ -70,6 +70,7 @@ class FaultSwitches:
         )
 
     async def set_faults(self, data: bytes, context: Context) -> bytes:
+        """Inject or clear faults on the peer ``member_id``, or on all peers if it is empty."""
         request = parse(pb.SetFaultsRequest, data)
         is_own = is_forwarded(context) or request.member_id in ("", self._name)
         if is_own and not self._are_allowed:
@@ -106,13 +107,17 @@ class FaultSwitches:
         return Empty().SerializeToString()
 
     def _members(self) -> dict[str, str]:
-        """Addresses of the peers by name."""
+        """Return the peer address of each member, by name."""
         status = self._host.status()
         members = () if status is None else status.membership.members
         return {member.name: member.address for member in members}
 
     async def _pass_on(self, request: pb.SetFaultsRequest, name: str, timeout_s: float) -> None:
-        """:raises CallError: as the peer said."""
+        """Forward `request` to the peer `name`.
+
+        Raises:
+            CallError: The error that the peer returned.
+        """
         address = self._state.service_address_of(name)
         call = self._leadership.channel(address).unary_unary(Rpc.SET_FAULTS)
         try:
@@ -146,6 +151,6 @@ class FaultSwitches:
             _log.warning("faults_off", peer=self._name)
 
     def _remind(self) -> None:
-        """Say it loudly, and each minute again: nobody is to look for another reason."""
+        """Log the active faults now and every minute, so that operators do not search for another cause."""
         _log.warning("faults_on", peer=self._name, faults=list(self.told()), remedy="z4t fault none")
         self._reminder = asyncio.get_running_loop().call_later(_REMIND_S, self._remind)

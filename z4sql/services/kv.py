@@ -1,7 +1,7 @@
-"""The service `KeyValue`: keys and values beside the tasks, in replicated stores of their own.
+"""The `KeyValue` service, which stores keys and values in replicated shards separate from the tasks.
 
-A store has a leader of its own, too. Other peers pass writes on to it, with their request ids and as often as
-it takes: callers do not notice an election. A peer that has no copy of a store passes reads on as well.
+Each store has its own leader. Other peers forward writes to it and retry them with the same request ID, so
+clients do not notice elections. A peer without a replica of a store also forwards reads.
 """
 
 from __future__ import annotations
@@ -42,19 +42,21 @@ from z4sql.services.context import ServiceContext
 from z4sql.services.watch_responses import WatchResponses
 
 KEY_CHANGED: Final = "KEY_CHANGED"
-"""The reason of an error: a key was not as it was expected."""
+"""The error reason for a key whose version or value does not match the request's condition."""
 _LIMIT: Final = 100
 _PAUSE_S: Final = 0.03
 _ASKED_PAUSE_S: Final = 0.2
-"""After a peer was asked that knows no leader either."""
+"""Delay before a retry after querying a peer that knows of no leader either, in seconds."""
 _FOR_HERE: Final = "1"
 _FOR_LEADER: Final = "leader"
-"""A call that was forwarded so may be forwarded once more, to the leader that its receiver knows."""
+"""Value of the forwarding header that lets the receiver forward the call once more, to the leader it
+knows.
+"""
 _TRY_S: Final = 2.0
-"""For one peer to answer, while there is time to ask another."""
+"""Timeout for one forwarded attempt, in seconds. It leaves time to try another peer."""
 
 Answer = Callable[[KvShard, float], Awaitable[Message]]
-"""What a store answers within some seconds."""
+"""An operation on a store. It takes the store and a timeout in seconds, and returns the response."""
 
 
 class KeyValue:
@@ -153,7 +155,7 @@ class KeyValue:
         )
 
     async def watch(self, context: Context) -> None:
-        """Until the client leaves, or this peer hears no leader any more."""
+        """Stream changes of keys until the client disconnects or this peer loses contact with the leader."""
         data = await context.read()
         if not isinstance(data, bytes):
             raise malformed("a watch begins with a request")
@@ -175,13 +177,13 @@ class KeyValue:
             raise _refused(error) from None
 
     async def _watch_elsewhere(self, shard: ShardId, data: bytes, context: Context) -> None:
-        """Pass on what a peer tells that has a copy."""
+        """Relay a watch from another peer that has a replica of `shard`."""
         others = self._stores.others(shard)
         if not others:
             raise no_leader()
         call = others[0].stream_stream(Rpc.WATCH_KEYS)(metadata=((FORWARDED, "1"),))
         try:
-            with suppress(asyncio.InvalidStateError):  # It has ended: why is told where it is read.
+            with suppress(asyncio.InvalidStateError):  # The call has ended. Reading it reports why.
                 await call.write(data)
             while (told := await call.read()) is not grpc.aio.EOF:
                 await self._watch_responses.write(told, context)
@@ -218,7 +220,7 @@ class KeyValue:
         context: Context,
         answer: Callable[[kv.WriteResult], Message],
     ) -> bytes:
-        """Have the leader carry out ``command``: here, or there what ``data`` asks for."""
+        """Execute `command` if this peer is the store's leader, or else forward the request `data`."""
         command.scope_request_id = command.bound_reads = self._builder.cluster_version() >= 4
 
         async def write(store: KvShard, left_s: float) -> Message:
@@ -237,12 +239,16 @@ class KeyValue:
         *,
         sets: bool = False,
     ) -> bytes:
-        """What the store answers here or, if that takes another peer, what that one says to ``data``.
+        """Run `answer` on the local store, or forward the request `data` if another peer must handle it.
 
-        Asked again while nobody leads and the caller has time left. Writes carry a request id, so that they
-        are done once. ``sets``: the store is given more to keep.
+        While there is no leader, the call is retried until its deadline. Writes carry a request ID, so they
+        are applied at most once. If `sets` is True, the call adds data, so disk space is checked first.
 
-        :raises CallError:
+        Returns:
+            The encoded response.
+
+        Raises:
+            CallError: If the store rejects the call, no leader is found in time, or the outcome is unknown.
         """
         loop, tries = asyncio.get_running_loop(), count()
         deadline_s = loop.time() + time_left(context)
@@ -282,12 +288,16 @@ class KeyValue:
 
 
 def _is_for_here(context: Context) -> bool:
-    """Whether another peer took this one for the leader."""
+    """Return True if another peer forwarded the call because it considers this peer the store's leader."""
     return (FORWARDED, _FOR_HERE) in (context.invocation_metadata() or ())
 
 
 async def _passed_on(other: grpc.aio.Channel, rpc: Rpc, data: bytes, timeout_s: float, whom: str) -> bytes:
-    """``whom`` it is for. :raises CallError: as the other peer said."""
+    """Forward a call to another peer. `whom` is `_FOR_HERE` or `_FOR_LEADER`.
+
+    Raises:
+        CallError: The error that the other peer returned.
+    """
     call = other.unary_unary(rpc)
     try:
         answer: bytes = await call(data, timeout=timeout_s, metadata=((FORWARDED, whom),))
@@ -297,7 +307,7 @@ async def _passed_on(other: grpc.aio.Channel, rpc: Rpc, data: bytes, timeout_s: 
 
 
 def _refused(error: RaftError) -> CallError:
-    """An error of the store, as callers are told."""
+    """Convert an error of a key-value store into the error for the client."""
     match error:
         case BadRequest():
             field, _, problem = str(error).partition(": ")
@@ -315,7 +325,11 @@ def _refused(error: RaftError) -> CallError:
 
 
 def _check_done(command: kv.Command, result: kv.WriteResult) -> None:
-    """:raises CallError: a condition did not hold, or a lease was missing."""
+    """Raise an error if `result` shows that the write was rejected.
+
+    Raises:
+        CallError: If a condition failed, a lease does not exist, or the request ID was reused.
+    """
     if result.done:
         return
     if result.reused:
@@ -349,7 +363,7 @@ def _identify(
     request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.WriteKeysRequest | pb.EndLeaseRequest,
     command: kv.Command,
 ) -> None:
-    """One id for both, so that a repeated request is known wherever it was carried out."""
+    """Give `request` and `command` the same request ID, so that a retry is recognized on any peer."""
     request.request_id = request.request_id or secrets.token_hex(8)
     command.request_id = request.request_id.encode()
 

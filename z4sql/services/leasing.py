@@ -1,7 +1,7 @@
-"""Queue/Lease and Queue/Settle: consuming by plain calls, for workers that are a loop.
+"""The Lease and Settle RPCs, which let polling workers consume tasks with unary calls.
 
-The dispatcher, its leases and its sessions are those of `ConsumeStream`. A lease outlasts the
-call that gave it: it ends when it is settled, or its time is over.
+They use the same dispatcher, leases and sessions as `ConsumeStream`. A lease outlives the call that granted
+it, and lasts until it is settled or expires.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from z4sql.services.read_tasks import ANSWER_S, WAIT_MS_MAX
 
 TASKS_MAX: Final = 1_000
 _POLL_S: Final = 0.1
-"""The shortest wait: it takes a moment until the dispatcher has looked for due tasks."""
+"""Minimum wait of a Lease call, in seconds. The dispatcher needs a moment to find due tasks."""
 
 
 class Leasing:
@@ -45,6 +45,7 @@ class Leasing:
         methods.unary(Rpc.SETTLE, self.settle)
 
     async def lease(self, data: bytes, context: Context) -> bytes:
+        """Lease up to ``tasks_max`` due tasks, waiting up to ``wait_ms`` for the first one."""
         request = parse(pb.LeaseRequest, data)
         if request.wait_ms > WAIT_MS_MAX:
             raise invalid("wait_ms", f"must not exceed {WAIT_MS_MAX}: call again")
@@ -82,7 +83,13 @@ class Leasing:
         return b"".join(deliveries_bytes(deliveries))
 
     async def _first(self, consumer: Consumer, end: StreamEnd, wait_s: float) -> Sequence[Delivery]:
-        """What is leased to ``consumer`` within ``wait_s``, or was about to be then. :raises CallError:"""
+        """Wait up to `wait_s` for tasks to be leased to `consumer`, and return them.
+
+        A lease that is being committed when the time runs out is still awaited.
+
+        Raises:
+            CallError: If the dispatcher closes the consumer.
+        """
         loop = asyncio.get_running_loop()
         until_s = loop.time() + wait_s
         while True:
@@ -101,7 +108,7 @@ class Leasing:
                     await end.wake.wait()
 
     async def settle(self, data: bytes, context: Context) -> bytes:
-        """As a stream that has one message to say."""
+        """Apply acks, nacks and extensions by running them as a Consume stream with a single message."""
         request = parse(pb.SettleRequest, data)
         try:
             passed = await self._forwarding.unary(Rpc.SETTLE, data, context)
@@ -126,7 +133,7 @@ class Leasing:
 
 
 class _OneMessage:
-    """The context of a stream with a single message, which gathers what is answered."""
+    """A stream context that supplies one request and collects the settlement results in `answer`."""
 
     def __init__(self, message: pb.ConsumeRequest, context: Context) -> None:
         self.answer = pb.SettleResponse()

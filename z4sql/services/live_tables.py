@@ -1,6 +1,6 @@
-"""Rows of the tables that live outside the replicated state: members, consumers, leases, metrics.
+"""Provides the SQL tables that are not in the replicated state: members, consumers, leases and metrics.
 
-All but metrics are the leader's to tell; the other peers ask it. Metrics are each peer's own.
+Each peer reports its own metrics. The other tables come from the leader, which followers query.
 """
 
 from __future__ import annotations
@@ -31,12 +31,14 @@ from z4sql.tasks.record import State
 Row = dict[str, object]
 _TIMEOUT_S: Final = 2.0
 _APPLIED_TIMEOUT_S: Final = 0.5
-"""For a member to say what it has applied; one that is down must not hold the table back."""
+"""Timeout for querying a member's applied index, in seconds. A member that is down must not delay the
+table.
+"""
 _TABLES: Final = ("members", "consumers", "leases")
 _MAX_CONSUMER_ROWS: Final = 20_000
 _LEASES_MAX: Final = 5_000
 _LEASES_IN_ONE_GO: Final = 250
-"""Then others have their turn: the leader reads these while it delivers."""
+"""Number of leases read before yielding to the event loop, so that the leader keeps delivering tasks."""
 
 
 class LiveTables:
@@ -70,8 +72,11 @@ class LiveTables:
         return pb.GetRowsResponse(rows=json.dumps(rows)).SerializeToString()
 
     async def rows(self, table: str) -> str:
-        """As JSON. Without a leader the members are told as this peer knows them, and an empty text stands
-        for the rest, not an empty list: nobody may take what is not known for "there are none".
+        """Return the rows of `table` as a JSON array.
+
+        Without a leader, ``members`` is built from this peer's own view. For ``consumers`` and ``leases``,
+        the result is then an empty string instead of an empty array, so that "unknown" is not mistaken for
+        "no rows".
         """
         if table == "metrics":
             return json.dumps(list(self._metrics()))
@@ -85,7 +90,7 @@ class LiveTables:
         return json.dumps(await asyncio.gather(*map(self._with_applied, json.loads(rows))))
 
     async def _with_applied(self, row: Row) -> Row:
-        """``row`` with what its member says it has applied: only each peer knows its own."""
+        """Return `row` with the member's applied index added, which only that member knows."""
         address = row["service_address"]
         applied: int | None = None
         if row["id"] == self._name:

@@ -1,4 +1,4 @@
-"""The Admin service's calls for namespaces: their settings, their quotas, and the limits of keys in them."""
+"""The Admin RPCs for namespace settings, quotas and per-key limits."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ MAX_ATOMIC_MATCHES: Final = 1_000
 _NAMES_PER_STEP: Final = 2_000
 _MESSAGES_PER_STEP: Final = 50
 _SETTINGS: Final = tuple(name for name in SettingsChange.__slots__ if name != "paused_until_us")
-"""They have the same names in requests."""
+"""The settings that have the same name in `SettingsChange` and in UpdateNamespaceRequest."""
 
 
 class Namespaces:
@@ -64,7 +64,11 @@ class Namespaces:
         return self._message(name, settings).SerializeToString()
 
     def _settings(self, name: str) -> NamespaceSettings:
-        """:raises CallError:"""
+        """Return the settings of namespace `name` from the local replica.
+
+        Raises:
+            CallError: NOT_FOUND if it does not exist, or INVALID_ARGUMENT if the name is invalid.
+        """
         try:
             settings = opened(self._state.reader()).settings(name)
         except InvalidTask as problem:
@@ -215,7 +219,7 @@ class Namespaces:
         ).SerializeToString()
 
     def _limit(self, namespace: str, limit_key: str) -> pb.Limit:
-        """How a limit key stands here now."""
+        """Return the effective limits and current task counts of a limit key, from the local replica."""
         reader = opened(self._state.reader())
         lane, group = (reader.lane(namespace, name(limit_key)) for name in (limit_key_lane, group_lane))
         settings = reader.settings(namespace) or NamespaceSettings()
@@ -231,7 +235,7 @@ class Namespaces:
         )
 
     async def list(self, data: bytes, context: Context) -> bytes:
-        """Those that the caller may know of."""
+        """Return a page of the namespaces that the caller has access to, sorted by name."""
         request = parse(pb.ListNamespacesRequest, data)
         if request.page_size > PAGE_SIZE_MAX:
             raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
@@ -251,7 +255,7 @@ class Namespaces:
         return response.SerializeToString()
 
     def _message(self, name: str, settings: NamespaceSettings) -> pb.Namespace:
-        """Settings, and how the namespace's tasks stand here now."""
+        """Build the Namespace message from `settings` and the local task counts and archive status."""
         reader = opened(self._state.reader())
         message = namespace_message(name, settings, reader.clock())
         for state, count in reader.counts(name).items():
@@ -278,7 +282,10 @@ def _quota_message(quota: Quota) -> pb.Quota:
 
 
 def _change(request: pb.UpdateNamespaceRequest) -> SettingsChange:
-    """What is given. A pause until a time that is not past the epoch lasts until it is ended."""
+    """Return the settings that `request` specifies.
+
+    A ``paused_until`` at or before the epoch means that a pause lasts until it is lifted explicitly.
+    """
     given = {name: getattr(request, name) for name in _SETTINGS if request.HasField(name)}
     if request.HasField("paused_until"):
         given["paused_until_us"] = instant_us(request.paused_until)

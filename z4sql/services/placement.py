@@ -1,4 +1,4 @@
-"""The Admin service's calls for placement: which peers vote and lead, and the plan of what comes next."""
+"""The Admin RPCs that control which peers vote and lead, and that report the planned placement steps."""
 
 from __future__ import annotations
 
@@ -53,12 +53,13 @@ class PlacementCalls:
         methods.unary(Rpc.SET_PLACEMENT, self.set_placement)
 
     async def get_plan(self, data: bytes, context: Context) -> bytes:
+        """Return the placement steps that the leader plans to take, and any obstacles to them."""
         parse(pb.GetPlanRequest, data)
         answer = await self._forwarding.unary(Rpc.GET_PLAN, data, context)
         if answer is not None:
             return answer.data
         with suppress(RaftError):
-            # What was asked for a moment ago; without a leader the registry still says what it knew last.
+            # Include recent changes if possible. If the registry has no leader, use its last known state.
             await self._host.barrier(_CURRENT_S, REGISTRY)
         try:
             planned = await self._reconciler.plan()
@@ -80,6 +81,7 @@ class PlacementCalls:
         ).SerializeToString()
 
     async def drain_member(self, data: bytes, context: Context) -> bytes:
+        """Mark a peer as draining so that its roles move to other peers, or undo that."""
         request = parse(pb.DrainMemberRequest, data)
         answer = await self._forwarding.unary(Rpc.DRAIN_MEMBER, data, context)
         if answer is not None:
@@ -108,6 +110,7 @@ class PlacementCalls:
         return Empty().SerializeToString()
 
     async def set_placement(self, data: bytes, context: Context) -> bytes:
+        """Set the number of voters, and the time after which an unreachable voter is replaced."""
         request = parse(pb.Placement, data)
         if request.voters > _VOTERS_MAX:
             raise invalid("voters", f"must not exceed {_VOTERS_MAX}")
@@ -126,7 +129,7 @@ class PlacementCalls:
         return Empty().SerializeToString()
 
     def _check_registry(self) -> None:
-        """:raises CallError: the cluster keeps nothing of itself yet."""
+        """Raise `CallError` if the cluster has not created its registry shard yet."""
         if self._host.status(REGISTRY) is None:
             raise old_members("there is no registry")
 

@@ -1,6 +1,6 @@
-"""The Schedules service: tasks that are made again and again. `z4sql.tasks.schedules` says how.
+"""The Schedules service, which manages recurring tasks. `z4sql.tasks.schedules` defines their behavior.
 
-Any peer answers; the leader carries changes out.
+Any peer accepts these calls, and forwards changes to the leader.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _PLANNED: Final = (
     *("cron", "time_zone", "every_ms", "first_day", "last_day", "jitter_ms", "overlap", "catch_up"),
     *("catch_up_within_ms", "metadata", "payload", "priority", "group", "limit_key"),
 )
-"""What callers say of a schedule, by the names that both messages have."""
+"""The schedule fields that clients set. They have the same names in the API and in the log command."""
 
 
 class Schedules:
@@ -76,7 +76,7 @@ class Schedules:
         return self._message(found).SerializeToString()
 
     async def list(self, data: bytes, context: Context) -> bytes:
-        """Those of namespaces that the caller may know of."""
+        """Return a page of the schedules in the namespaces that the caller has access to."""
         request = parse(pb.ListSchedulesRequest, data)
         if request.page_size > PAGE_SIZE_MAX:
             raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
@@ -105,6 +105,7 @@ class Schedules:
         return response.SerializeToString()
 
     async def set(self, data: bytes, context: Context) -> bytes:
+        """Create or update a schedule. Its name defaults to the name of its namespace."""
         request = parse(pb.SetScheduleRequest, data)
         given = request.schedule
         passed = await self._forwarding.unary(Rpc.SET_SCHEDULE, data, context)
@@ -124,6 +125,7 @@ class Schedules:
             return self._message(self._found(given.namespace, name)).SerializeToString()
 
     async def change(self, data: bytes, context: Context) -> bytes:
+        """Pause, resume or delete a schedule, or run it immediately."""
         request = parse(pb.ChangeScheduleRequest, data)
         kind = request.WhichOneof("change")
         if kind is None:
@@ -170,7 +172,7 @@ class Schedules:
         return self._turns.setdefault((namespace, name), asyncio.Lock())
 
     async def _run_now(self, schedule: Schedule, request_id: str, context: Context) -> str:
-        """The id of a task beside those of the schedule's times."""
+        """Create one extra task from `schedule`, outside its regular times, and return the task's ID."""
         self._reports.check_room()
         command = self._builder.create_tasks([task_of(schedule)], request_id)
         result = None

@@ -1,4 +1,4 @@
-"""The Admin service's calls for key-value stores on some of the peers: create, place, query and delete."""
+"""The Admin RPCs that create, place, query and delete key-value shards on a subset of the peers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _LOOK_S: Final = 0.1
 _LOOKS_MAX: Final = 40
 _VOTERS_MAX: Final = 7
-"""Each of them takes part in every write."""
+"""Maximum number of voters in a shard. It is limited because every voter takes part in every write."""
 
 
 class ShardCalls:
@@ -56,6 +56,10 @@ class ShardCalls:
         methods.unary(Rpc.QUERY_SHARD, self.query)
 
     async def create_shard(self, data: bytes, context: Context) -> bytes:
+        """Create a key-value shard, or change its placement if ``change`` is set.
+
+        Creating a shard that already exists with the same settings succeeds.
+        """
         request = parse(pb.CreateShardRequest, data)
         if not _NAME.fullmatch(request.name):
             raise invalid("name", "must be letters, digits, _, . or -, up to 64, and not begin with a sign")
@@ -92,7 +96,11 @@ class ShardCalls:
         return Empty().SerializeToString()
 
     async def _find_hosts(self, wanted: DesiredShard) -> None:
-        """A new leader has yet to hear its peers. :raises CallError: none can take a copy"""
+        """Wait until some peer can host a replica. A new leader may not have contacted its peers yet.
+
+        Raises:
+            CallError: FAILED_PRECONDITION if no peer is suitable.
+        """
         for _ in range(_LOOKS_MAX):
             if self._reconciler.hosts_for(wanted):
                 return
@@ -127,7 +135,7 @@ class ShardCalls:
             return answer.data
         await self._see_all(context)
         if self._registry.is_deleted(request.name):
-            # Whoever lost the leader, and with it the answer, asks again.
+            # Succeed, because a client retries if it lost the response in a leader change.
             return Empty().SerializeToString()
         shard, wanted = await self._find(request.name, "name", context)
         try:
@@ -138,6 +146,7 @@ class ShardCalls:
         return Empty().SerializeToString()
 
     async def place_replica(self, data: bytes, context: Context) -> bytes:
+        """Add a replica of a shard on a specific peer, or remove that replica if ``undo`` is set."""
         request = parse(pb.PlaceReplicaRequest, data)
         answer = await self._forwarding.unary(Rpc.PLACE_REPLICA, data, context)
         if answer is not None:
@@ -164,7 +173,7 @@ class ShardCalls:
         return Empty().SerializeToString()
 
     async def propose(self, data: bytes, context: Context) -> bytes:
-        """From any peer, whether it has the shard or not."""
+        """Propose a raw command to a key-value shard. This works on any peer, even one without a replica."""
         request = parse(pb.ShardCall, data)
         sets = _checked_sets(request.data)
         shard = await self._stores.find(request.shard)
@@ -177,7 +186,7 @@ class ShardCalls:
         return pb.ShardAnswer(data=answer).SerializeToString()
 
     async def query(self, data: bytes, context: Context) -> bytes:
-        """As `propose`."""
+        """Run a raw query on a key-value shard. This works on any peer, even one without a replica."""
         request = parse(pb.ShardCall, data)
         shard = await self._stores.find(request.shard)
         try:
@@ -189,7 +198,11 @@ class ShardCalls:
         return pb.ShardAnswer(data=answer).SerializeToString()
 
     async def _find(self, name: str, field: str, context: Context) -> tuple[ShardId, DesiredShard]:
-        """:raises CallError: nobody created one of that name."""
+        """Return the ID and desired placement of the user-created shard `name`.
+
+        Raises:
+            CallError: NOT_FOUND for the request field `field` if there is no such shard.
+        """
         await self._see_all(context)
         shard = self._registry.shard(name)
         if shard is None:
@@ -203,7 +216,11 @@ class ShardCalls:
         return shard, self._registry.shards()[shard]
 
     async def _see_all(self, context: Context) -> None:
-        """Know what was written before. :raises CallError: there is no registry, or nobody leads it."""
+        """Wait until the local replica of the registry has applied all acknowledged writes.
+
+        Raises:
+            CallError: If the registry does not exist yet or has no leader.
+        """
         if self._host.status(REGISTRY) is None:
             raise old_members("there is no registry")
         try:
@@ -227,7 +244,11 @@ def _no_host(wanted: DesiredShard) -> CallError:
 def _with(
     wanted: DesiredShard, name: str, host: DesiredHost, place: ShardPlace, *, is_reader: bool
 ) -> DesiredShard:
-    """One more copy, on the host ``name``. :raises CallError: it has one, or may not have it."""
+    """Return `wanted` with an additional replica on the peer `name`.
+
+    Raises:
+        CallError: If the peer already has a conflicting replica or is not allowed to have this one.
+    """
     if name in wanted.readers | wanted.voters:
         if (name in wanted.readers) == is_reader:
             return wanted
@@ -248,11 +269,16 @@ def _with(
 
 
 def _without(wanted: DesiredShard, name: str, place: ShardPlace) -> DesiredShard:
-    """Without the copy that `_with` added. :raises CallError: it is there for another reason."""
+    """Return `wanted` without the replica that `_with` added on the peer `name`.
+
+    Raises:
+        CallError: If the replica was placed automatically rather than by name.
+    """
     if name in wanted.readers:
         return replace(wanted, readers=wanted.readers - {name})
     if name in wanted.voters:
-        # Fewer copies may have been asked for since; none at all would be one everywhere.
+        # The replica count may have been lowered since. Keep at least 1, because 0 means a replica on every
+        # peer.
         return replace(
             wanted,
             copies=max(1, wanted.copies - 1),
@@ -267,9 +293,12 @@ def _without(wanted: DesiredShard, name: str, place: ShardPlace) -> DesiredShard
 
 
 def _checked_sets(data: bytes) -> list[kv.Set]:
-    """What a command sets. Everybody else is told the names of keys and leases as texts.
+    """Return the set operations in an encoded command, after checking its key and lease names.
 
-    :raises CallError: one is none.
+    The names must be UTF-8, because the other APIs return them as strings.
+
+    Raises:
+        CallError: INVALID_ARGUMENT if the command is malformed or a name is not UTF-8.
     """
     command = parse(kv.Command, data)
     operations = command.batch.operations
@@ -283,7 +312,7 @@ def _checked_sets(data: bytes) -> list[kv.Set]:
 
 
 def _told(error: RaftError) -> CallError:
-    """An error of the bus."""
+    """Convert an error from the shard bus into the error for the client."""
     if isinstance(error, CommandRefused) and not isinstance(error, NotLeader):
         return invalid("data", str(error))
     return from_raft(error)

@@ -1,4 +1,4 @@
-"""Admin/CheckState: hashes a peer's state at an index, to compare it with that of the others."""
+"""The CheckState RPC, which hashes a peer's state so that it can be compared with that of other peers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from z4sql.services.backups import used_shards
 from z4sql.services.context import ServiceContext
 
 _APPLIED_WAIT_S: Final = 5.0
-"""For the entry that a state is to be hashed at."""
+"""Maximum time to wait until the requested log index has been applied, in seconds."""
 _APPLIED_POLL_S: Final = 0.02
 
 
@@ -43,7 +43,12 @@ class StateCheck:
         methods.unary(Rpc.CHECK_STATE, self.check_state)
 
     async def check_state(self, data: bytes, context: Context) -> bytes:
-        """:raises CallError: UNAVAILABLE when this peer holds no state, or not that far, in time."""
+        """Wait until the requested index is applied, and return a hash of each shard's state.
+
+        Raises:
+            CallError: UNAVAILABLE if this peer has no state or does not reach the index in time, or DATA_LOSS
+                if the state cannot be read.
+        """
         request = parse(pb.CheckStateRequest, data)
         await self._wait_applied(request.applied_index, context.time_remaining())
         async with self._hashing:
@@ -69,7 +74,7 @@ class StateCheck:
         return response.SerializeToString()
 
     async def _hashed(self, shard: ShardId) -> pb.ShardState:
-        """Of another shard than that of tasks: of a copy, which nobody writes to."""
+        """Hash a key-value shard, using a temporary checkpoint so that concurrent writes do not interfere."""
         copy = self._directory / f"check-{shard}"
         try:
             applied = await self._host.checkpoint(copy, shard)
@@ -93,7 +98,11 @@ class StateCheck:
 
 
 def _hash_of(directory: Path) -> str:
-    """Of every key and value of a store. For a thread. :raises StorageError:"""
+    """Hash every key and value of the store in `directory`. This blocks, so run it in a thread.
+
+    Raises:
+        StorageError: If the store cannot be read.
+    """
     state = blake2b(digest_size=16)
     store = Store.open(directory, wal=False, read_only=True)
     try:

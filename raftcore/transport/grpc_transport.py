@@ -305,7 +305,7 @@ class GrpcTransport:
             async with asyncio.timeout(min(timeout_s, _CONNECT_S)):
                 call = await channel.call(f"/{SERVICE}/Call", metadata)
         except (OSError, ValueError) as error:
-            raise Unreachable(f"{address} cannot be reached: {error or 'nobody answers in time'}") from error
+            raise Unreachable(f"{address} cannot be reached: {str(error) or 'timed out'}") from error
         try:
             async with asyncio.timeout(timeout_s):
                 call.write(request, last=True)

@@ -23,7 +23,7 @@ from tests.system.releases import ROOT, run_source, source_of
 from z4sql.access.certificates import make_set
 from z4sql.access.users import AccessFileError, new_token, token_hash
 from z4sql.backup.restore import CannotRecover, Survivor, who_goes_on
-from z4sql.cli import z4
+from z4sql.cli import z4, z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
 from z4sql.server.config import load
@@ -104,6 +104,11 @@ def test_client_certificate_neither_opens_the_peer_port_nor_obtains_the_token(tm
         cluster.wait_until_all_write()
         assert {cluster.hello(peer) for peer in cluster.peers} == {grpc.StatusCode.UNAUTHENTICATED}
 
+        keys, token_file = cluster.keys, tmp_path / "token"
+        token_file.write_text(ADMIN)
+        top = f"-t {cluster.peers[0].service_address} --token-file {token_file} --ca {keys}/ca.crt top --once"
+        top += f" --cert {keys}/mallory.crt --key {keys}/mallory.key"
+        until(lambda: z4t.main(top.split()) == 0, "`z4t top` presents the client certificate")
         # `z4 recover` must not mistake peers that reject it for lost ones.
         found = Survivor("peer0", cluster.info(cluster.peers[0]).cluster_id, False, (), (), (), 0, 0)
         addresses = [peer.peer_address for peer in cluster.peers]

@@ -112,6 +112,8 @@ def _overview(options: argparse.Namespace, shown: Access) -> Told:
         connection = HTTPConnection(host.strip("[]"), int(port), timeout=ANSWER_TIMEOUT_S)
     else:
         context = ssl.create_default_context(cafile=shown.tls.ca_file)
+        if shown.tls.certificate_file:
+            context.load_cert_chain(shown.tls.certificate_file, shown.tls.key_file)
         connection = HTTPSConnection(host.strip("[]"), int(port), timeout=ANSWER_TIMEOUT_S, context=context)
     try:
         connection.request(

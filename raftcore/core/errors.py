@@ -87,13 +87,11 @@ class Busy(NotAccepted):
 
 
 class TransferInProgress(NotAccepted):
-    # The request was rejected because leadership is being transferred. Retry it on the new leader.
-    pass
+    """The request was rejected because leadership is being transferred. Retry it on the new leader."""
 
 
 class PayloadTooLarge(NotAccepted):
-    # The command was rejected because it exceeds the size limit. A retry would fail again.
-    pass
+    """The command was rejected because it exceeds the size limit. A retry would fail again."""
 
 
 class OutcomeUnknown(RaftError):
@@ -101,8 +99,7 @@ class OutcomeUnknown(RaftError):
 
 
 class ReadFailed(RaftError):
-    # A read could not be served, for example after a leader change or a timeout. It is safe to retry.
-    pass
+    """A read could not be served, for example after a leader change or a timeout. It is safe to retry."""
 
 
 class MembershipError(RaftError):
@@ -110,28 +107,23 @@ class MembershipError(RaftError):
 
 
 class ChangePending(MembershipError):
-    # An earlier membership change, or the leader's first entry of its term, is not yet committed.
-    pass
+    """An earlier membership change, or the leader's first entry of its term, is not yet committed."""
 
 
 class ConfigMoved(MembershipError):
-    # The membership change was based on a membership that is no longer current.
-    pass
+    """The membership change was based on a membership that is no longer current."""
 
 
 class NotCaughtUp(MembershipError):
-    # The learner cannot be promoted because it lags too far behind the leader or is unreachable.
-    pass
+    """The learner cannot be promoted because it lags too far behind the leader or is unreachable."""
 
 
 class UnknownMember(MembershipError):
-    # The replica is not a member of the shard, or is not the voter or learner that the request requires.
-    pass
+    """The replica is not a member of the shard, or is not the voter or learner that the request requires."""
 
 
 class WouldRemoveLastVoter(MembershipError):
-    # The membership change would leave the shard without a voter.
-    pass
+    """The membership change would leave the shard without a voter."""
 
 
 class StorageError(RaftError):
@@ -182,20 +174,16 @@ class Diverged(DataLost):
 
 
 class RemoteError(RaftError):
-    # A peer sent an invalid message, which was dropped.
-    pass
+    """A peer sent an invalid message, which was dropped."""
 
 
 class WrongCluster(RemoteError):
-    # This host and a peer disagree about which cluster the host belongs to.
-    pass
+    """This host and a peer disagree about which cluster the host belongs to."""
 
 
 class WrongReplica(RemoteError):
-    # A message was addressed to another replica or shard.
-    pass
+    """A message was addressed to another replica or shard."""
 
 
 class BadFrame(RemoteError):
-    # Encoded data is truncated, malformed or fails its checksum.
-    pass
+    """Encoded data is truncated, malformed or fails its checksum."""

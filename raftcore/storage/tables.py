@@ -217,6 +217,8 @@ class MemoryTable(RocksTable):
     def open(self) -> None:
         """Open the table, and load its rows into memory.
 
+        Keys that start with the byte 0xFF are not loaded, so a state machine must not use them.
+
         Raises:
             StorageError: If the existing store cannot be opened or read.
         """

@@ -1,4 +1,4 @@
-"""What the tests with processes share."""
+"""Shared fixtures for the tests that run hosts as separate processes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.raftcore.host.peers import Peer
 
 @pytest.fixture
 async def peers(tmp_path: Path) -> AsyncIterator[list[Peer]]:
-    """Three hosts, none of them started."""
+    """Yield three host processes that have not been started, and kill them after the test."""
     made = [Peer(f"peer{number}", tmp_path / f"peer{number}") for number in (1, 2, 3)]
     yield made
     for peer in made:

@@ -1,6 +1,7 @@
-"""A state machine for tests: a dict of counters and values in a file, written whole when synced.
+"""A state machine for tests that stores counters and values in a dict.
 
-Commands are JSON lists: ["set", key, value], ["add", key, number], ["get", key]; the answer is JSON too.
+Each sync writes the whole dict to one file. Commands are JSON lists: ["set", key, value], ["add", key,
+number] and ["get", key]. Results are also JSON.
 """
 
 from __future__ import annotations

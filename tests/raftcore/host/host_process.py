@@ -1,9 +1,10 @@
-"""One host with a dict machine as a process, driven by JSON lines: a request in, an answer out.
+"""A program that runs one host and is controlled through JSON lines on stdin and stdout.
 
 Usage: host_process.py NAME ADDRESS DIRECTORY BOOTSTRAP(0|1)
 
-HOST_MACHINE=rocks gives it a machine on disk; HOST_CONFIG is a JSON object of settings; HOST_DIE_AT names a
-function, and the process ends, as by kill -9, before that is called.
+The host uses `DictMachine`, or `RocksMachine` if HOST_MACHINE=rocks. HOST_CONFIG is a JSON object of host
+settings. If HOST_DIE_AT names a function, the process exits abruptly, as with kill -9, just before that
+function would run.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class Driver:
             listen=address,
             data_dir=directory / "log",
             core=CoreConfig(
-                # What the processes of other tests take from these must not look like a dead leader.
+                # The timeout is long so that CPU contention from other tests does not cause an election.
                 election_timeout_us=1_000_000,
                 heartbeat_interval_us=50_000,
             ),
@@ -134,7 +135,7 @@ class Driver:
         self.adding = asyncio.create_task(self.host.add_member(name, address, timeout_s))
 
     async def added(self):
-        """How `begin_add` ended."""
+        """Wait for the operation started by `begin_add`, and return the new member's node ID."""
         return (await self.adding).id
 
     async def remove(self, name, timeout_s):
@@ -151,7 +152,11 @@ class Driver:
 
 
 def die_at(step: str) -> None:
-    """``step`` is "module:name", or "module:name:2" for the second call."""
+    """Patch a function so that calling it terminates the process with exit code 9.
+
+    Args:
+        step: The function as "module:name", or as "module:name:2" to exit on the second call.
+    """
     module_name, name, *count = step.split(":")
     module = importlib.import_module(module_name)
     *holders, attribute = name.split(".")
@@ -193,6 +198,6 @@ async def main() -> None:
 structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
 if os.environ.get("HOST_DIE_AT"):
     die_at(os.environ["HOST_DIE_AT"])
-# Both kinds of loop take part in every test.
+# Run peer2 on uvloop so that the tests cover both event loop implementations.
 run = uvloop.run if sys.argv[1] == "peer2" else asyncio.run
 run(main())

@@ -1,7 +1,9 @@
-"""Hosts that join by themselves, in virtual time: what decides is real, what it moves is a model.
+"""A simulation of automatic cluster formation and joining, in virtual time.
 
-`Joining` and `HostAdmission` run as they are. Network, disks and the clusters themselves are modelled: a
-cluster has a leader while a majority of its voters runs, with its disks. Everything comes from a seed.
+`Joining` and `HostAdmission` run unmodified. The network, the disks and the clusters are modeled. A cluster
+has a leader while a majority of its voters are running with their data. All random choices derive from the
+seed.
+
 Usage: python -m tests.raftcore.host.joining_world SEED
 """
 
@@ -28,11 +30,15 @@ TROUBLE_S = 25.0
 CALM_S = 60.0
 _TOLD_MAX = 60
 LIST_KINDS = ("all", "all", "all", "one", "some", "others")
-"""Which hosts are on the list that all are given; "others": they are given lists that share an address."""
+"""Kinds of join list.
+
+With "all", "one" or "some", every host gets the same list, which names that many hosts. With "others", the
+hosts get different lists that share one address.
+"""
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """Never waits: when nothing is to be done, it is later."""
+    """An event loop that advances a virtual clock to the next timer instead of sleeping."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -66,7 +72,7 @@ class Cluster:
 
 
 class SimHost:
-    """A disk that lasts, and lives on it."""
+    """A simulated host whose stored replica survives crashes and restarts."""
 
     def __init__(self, world: World, name: str, address: str, join: tuple[str, ...]) -> None:
         self.world = world
@@ -87,7 +93,7 @@ class SimHost:
         self.life = 0
         self.has_failed = False
 
-    # -- what `Joining` and `HostAdmission` see as their context
+    # -- The context interface used by `Joining` and `HostAdmission`
 
     @property
     def process(self) -> str:
@@ -145,7 +151,7 @@ class SimHost:
         host = await self.world.reach(self, address, timeout_s)
         await host.admission.requested(request)
 
-    # -- its lives
+    # -- Process lifecycle
 
     def start(self) -> None:
         if self.runs:
@@ -183,7 +189,7 @@ class SimHost:
 
 
 class _Context:
-    """A host as its own parts see it: ``hello`` without an address says who it is."""
+    """A view of a `SimHost` for its own components, in which ``hello`` returns the host's own info."""
 
     def __init__(self, host: SimHost) -> None:
         self._host = host
@@ -193,7 +199,7 @@ class _Context:
 
 
 class SimMembers:
-    """What a leader does to a membership: each change needs that it still leads."""
+    """Simulated membership operations. Each raises `NotLeader` unless the host is still the leader."""
 
     def __init__(self, host: SimHost) -> None:
         self._host = host
@@ -263,7 +269,8 @@ class World:
                 join = [shared, *(each for each in addresses if each != shared and rng.random() < 0.5)]
             rng.shuffle(join)
             self.hosts.append(SimHost(self, name, address, tuple(join)))
-        # Who is not told of all cannot ask them whether there was a cluster.
+        # A host with an incomplete join list cannot detect an earlier cluster, so old data and disk loss are
+        # simulated only with complete lists.
         self.has_old_data = kind == "all" and rng.random() < 0.3
         self.wipes = rng.choice((0.0, 0.1, 0.3)) if kind == "all" else 0.0
 
@@ -281,7 +288,7 @@ class World:
         return host
 
     def holder(self, cluster: Cluster, node: NodeId) -> SimHost | None:
-        """The running host that has the replica."""
+        """Return the running host that holds replica ``node`` of ``cluster``, or None."""
         return next((host for host in self.hosts if host.runs and host.replica == (cluster, node)), None)
 
     def leader(self, cluster: Cluster) -> SimHost | None:
@@ -289,7 +296,7 @@ class World:
         return there[0] if 2 * len(there) > len(cluster.voters) else None
 
     def can_lead(self, cluster: Cluster) -> bool:
-        """Whether a majority has its disks still, running or not."""
+        """Return True if a majority of the voters still have their data, even if they are not running."""
         kept = [host for host in self.hosts if host.replica and host.replica[0] is cluster]
         return 2 * sum(host.replica[1] in cluster.voters for host in kept) > len(cluster.voters)
 
@@ -300,7 +307,10 @@ class World:
         assert len(able) <= 1, f"two clusters: {able}"
 
     def claim(self) -> None:
-        """Members dial those whom they count on, and name them."""
+        """Simulate members contacting their configured peers.
+
+        A reachable peer that is not in the member's cluster receives a `MembershipClaim`.
+        """
         for host in self.hosts:
             if host.runs and host.replica is not None and host.view is not None:
                 for member in host.view.members:
@@ -312,7 +322,7 @@ class World:
                         )
 
     def bring_old_data(self) -> None:
-        """Some hosts were clusters by themselves, before they were given a list."""
+        """Give one or two hosts the data of a single-host cluster that predates the join list."""
         for host in self.rng.sample(self.hosts, self.rng.randint(1, min(2, len(self.hosts)))):
             member = Member(NodeId(1), host.config.name, host.address)
             cluster = Cluster(f"old{host.config.name[-1]}", {member.id: member}, {member.id})
@@ -322,7 +332,7 @@ class World:
             host.view = cluster.membership()
 
     async def live(self) -> None:
-        """Trouble, then calm; what comes of it is checked all the while."""
+        """Run a period of random faults and then a fault-free period, checking invariants throughout."""
         loop, rng = asyncio.get_running_loop(), self.rng
         if self.has_old_data:
             self.bring_old_data()
@@ -348,7 +358,8 @@ class World:
         self.cut = set()
         known = {host.cluster_id for host in self.hosts} - {""}
         is_able = any(map(self.can_lead, self.clusters))
-        # Where two have left their data, it is not for a program to say which one counts.
+        # If data from two clusters exists, an operator must choose between them, so convergence is not
+        # expected.
         expects_one = is_able and len(known) == 1 or not (known or self.is_mixed)
         for host in self.hosts:
             host.has_failed = False
@@ -369,14 +380,19 @@ class World:
             host.crash()
 
     def is_whole(self) -> bool:
-        """Whether all hosts vote in one cluster."""
+        """Return True if all hosts are voters in the same cluster."""
         clusters = {host.cluster_id for host in self.hosts}
         cluster = self.hosts[0].replica
         return len(clusters) == 1 and cluster is not None and len(cluster[0].voters) == len(self.hosts)
 
 
 def run(seed: int) -> World:
-    """:raises AssertionError: with the history, and how to see it again."""
+    """Run the simulation for ``seed`` and return its final state.
+
+    Raises:
+        AssertionError: If an invariant is violated. The message includes the event history and the command
+            that reproduces the failure.
+    """
     world = World(seed)
     try:
         with capture_logs(), asyncio.Runner(loop_factory=VirtualLoop) as runner:

@@ -1,4 +1,4 @@
-"""A host in the test's own process, and waiting for it."""
+"""Helpers to configure hosts inside the test process and to wait for their state."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FIRST = ShardId(1)
 
 
 def config_of(directory: Path, **settings: Any) -> HostConfig:
-    """Of a host that leads soon, and listens where nobody looks."""
+    """Return a host configuration with short election timeouts and an ephemeral listening port."""
     return HostConfig(
         name="peer1",
         address="127.0.0.1:1",
@@ -38,7 +38,7 @@ async def until(condition: Callable[[], object], timeout_s: float = 60.0) -> Non
 
 
 async def led(host: Host) -> Host:
-    """Wait until it leads."""
+    """Wait until ``host`` is the leader, and return it."""
     await until(lambda: (status := host.status()) is not None and status.role is Role.LEADER)
     return host
 
@@ -49,7 +49,7 @@ def leads(host: Host, shard: ShardId = FIRST) -> bool:
 
 
 def names(host: Host, shard: ShardId = FIRST) -> set[str]:
-    """Of the members, as the log of this host has them."""
+    """Return the names of the shard's members according to this host's log."""
     status = host.status(shard)
     return set() if status is None else {member.name for member in status.membership.members}
 
@@ -61,9 +61,11 @@ async def ask_leader(
     *,
     is_done: Callable[[Host], object] = lambda _: False,
 ) -> T | None:
-    """What whoever leads answers; asked again while leadership moves.
+    """Run ``request`` on the current leader and return its result, retrying across leader changes.
 
-    ``is_done``: whether an earlier request, whose outcome nobody told, was carried out; then None.
+    Args:
+        is_done: Checks on the leader whether an earlier attempt with an unknown outcome took effect. If it
+            did, the request is not repeated and the result is None.
     """
     async with asyncio.timeout(60):
         while True:
@@ -75,7 +77,7 @@ async def ask_leader(
 
 
 async def caught_up(host: Host, shard: ShardId = FIRST) -> Any:
-    """The machine of a host, once that has all that was written before."""
+    """Wait until ``host`` has applied all earlier writes, and return its state machine."""
     async with asyncio.timeout(60):
         while True:
             with suppress(NotAccepted, ReadFailed):

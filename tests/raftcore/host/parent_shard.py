@@ -1,4 +1,4 @@
-"""Hosts in the test's own process whose first shard can create another one."""
+"""Helpers for in-process clusters whose first shard can create a second shard."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ CHILD = ShardId(2)
 
 
 class Parent(TableMachine):
-    """Adds numbers up; a command that begins with "b" names a new shard by its id."""
+    """A state machine that sums numbers. A command that starts with "b" creates a new shard."""
 
     created_shards: tuple[CreatedShard, ...] = ()
     terms: Mapping[Index, Term] = {}
@@ -69,7 +69,7 @@ def host_at(place: Path, name: str, address: str, join: Sequence[str] = ()) -> H
 
 
 def applied(place: Path, shard: ShardId, node: NodeId) -> Index:
-    """Of the state of a host that is stopped."""
+    """Return the applied index stored in the state directory of a stopped host."""
     machine = Parent(MemoryTable(state_directory(place, shard, node)))
     try:
         return machine.open()
@@ -78,7 +78,7 @@ def applied(place: Path, shard: ShardId, node: NodeId) -> Index:
 
 
 async def hand_over(hosts: Sequence[Host], heir: Host, shard: ShardId = FIRST) -> None:
-    """Have ``heir`` lead, whoever does now."""
+    """Transfer leadership of ``shard`` to ``heir``, retrying until it is the leader."""
     name = heir.config.name
     async with asyncio.timeout(60):
         while not leads(heir, shard):
@@ -87,7 +87,7 @@ async def hand_over(hosts: Sequence[Host], heir: Host, shard: ShardId = FIRST) -
 
 
 async def create(hosts: Sequence[Host]) -> Host:
-    """Create the other shard; returns who leads it."""
+    """Create the `CHILD` shard and return the host that is its leader."""
     await ask_leader(
         hosts,
         lambda leader: leader.create_shard(create_child),
@@ -98,10 +98,10 @@ async def create(hosts: Sequence[Host]) -> Host:
 
 
 async def add_up_to(number: int, hosts: Sequence[Host], shard: ShardId) -> None:
-    """Have the numbers of a shard add up to ``number``."""
+    """Bring the shard's running total to ``number``."""
 
     async def add(leader: Host) -> None:
-        # It comes behind all that was in doubt, and tells the sum.
+        # Adding zero returns the current total, ordered after any commands with an unknown outcome.
         missing = number - int(await leader.apply(b"0", 20, shard))
         if missing:
             await leader.apply(b"%d" % missing, 20, shard)
@@ -110,7 +110,7 @@ async def add_up_to(number: int, hosts: Sequence[Host], shard: ShardId) -> None:
 
 
 async def total(host: Host, shard: ShardId) -> bytes | None:
-    """What the host has, once it has all that was written before."""
+    """Return the shard's total on ``host`` after the host has applied all earlier writes."""
     return (await caught_up(host, shard)).table.get(b"total")
 
 
@@ -134,12 +134,12 @@ async def join(
     new: Host,
     add_member: Callable[[Host, str, str, float], Awaitable[object]] = Host.add_member,
 ) -> None:
-    """Add a host to the first shard, where it votes."""
+    """Add the host ``new`` to the first shard as a voter."""
     name, address = new.config.name, new.config.address
 
     async def add(leader: Host) -> None:
         if name in names(leader, FIRST):
-            # Leadership moved before it voted.
+            # An earlier attempt added the host, but the leader changed before it was promoted.
             await leader.promote_member(name, 60)
         else:
             await add_member(leader, name, address, 60)

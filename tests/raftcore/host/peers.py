@@ -1,4 +1,4 @@
-"""Hosts as processes of their own: what starts, asks, and kills them."""
+"""Helpers to start, call and kill hosts that run as separate processes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class CallFailed(Exception):
 
 
 class Peer:
-    """A host process and the pipe to it."""
+    """A host process that is controlled through its stdin and stdout."""
 
     def __init__(self, name: str, directory: Path) -> None:
         self.name = name
@@ -53,11 +53,11 @@ class Peer:
             pass
 
     def _log_file(self) -> int:
-        """Of this life only; the process keeps it open."""
+        """Truncate the log file and return a descriptor for the new process to inherit."""
         return os.open(self._log_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
 
     def log_text(self) -> str:
-        """What this life has said so far."""
+        """Return the log output of the process since it was last started."""
         return self._log_path.read_text(errors="replace")
 
     async def _line(self) -> bytes:
@@ -81,7 +81,7 @@ class Peer:
         await self.process.wait()
 
     async def until(self, condition, timeout_s: float = 60.0):
-        """Wait until ``condition`` holds for the status; return it."""
+        """Wait until the host's status satisfies ``condition``, and return that status."""
         status = None
         try:
             async with asyncio.timeout(timeout_s):
@@ -95,7 +95,7 @@ class Peer:
 
 
 async def form(peers: list[Peer], **environment: str) -> Peer:
-    """Make the three peers a cluster led by the first."""
+    """Start the peers and form a cluster. Return the first peer, which is the leader."""
     first, *others = peers
     await asyncio.gather(
         first.start(bootstrap=True, **environment), *(peer.start(**environment) for peer in others)

@@ -1,7 +1,8 @@
-"""A state machine for tests whose state is larger than memory wants: keys and values in a store on disk.
+"""A key-value state machine for tests whose state is too large to hold in memory.
 
-Commands are JSON lists: ["set", key, value], ["add", key, number], ["get", key], and ["fill", key, count,
-size] for ``count`` values of ``size`` random bytes that the key decides. The answer is JSON too.
+Commands are JSON lists: ["set", key, value], ["add", key, number], ["get", key] and ["fill", key, count,
+size]. The last one writes ``count`` values of ``size`` random bytes, seeded by the key. Results are also
+JSON.
 """
 
 from __future__ import annotations
@@ -84,7 +85,7 @@ class RocksMachine:
         return self.open()
 
     def digest(self) -> str:
-        """Of everything that was set."""
+        """Return a hash of all stored keys and values, excluding the applied index."""
         summed = hashlib.blake2b()
         for key, value in self.store.scan(b"", b"\xff" * 8):
             if key == APPLIED:

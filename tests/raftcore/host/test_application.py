@@ -1,4 +1,4 @@
-"""What a host offers applications beside callbacks: results and indexes to await, its machine, its place."""
+"""Tests for the application API of `Host`: awaitable results, state access and extra services."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def test_a_command_is_refused_where_nobody_leads(host: Host) -> None:
 
 
 async def test_waiting_for_an_index_ends_when_it_is_applied_and_not_before(host: Host) -> None:
-    await host.apply(adding(1), 10)  # Behind it no entry of the election is left to be applied.
+    await host.apply(adding(1), 10)  # This ensures that all entries from the election are applied.
     index = host.status().applied
     assert await host.until_applied(index, 0)
     waiting = [asyncio.create_task(host.until_applied(Index(index + 1 + n), 10)) for n in range(3)]

@@ -1,4 +1,4 @@
-"""Changes of the membership that name the one they were decided on."""
+"""Tests for membership changes that are conditional on the current membership index."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from z4sql.testing.ports import free_address
 
 @pytest.fixture
 async def hosts(tmp_path: Path) -> AsyncIterator[list[Host]]:
-    """The first leads a cluster of one; the others wait to be invited."""
+    """Yield three hosts. The first leads a single-host cluster, and the others await an invitation."""
     made = []
     for number in (1, 2, 3):
         address = free_address()

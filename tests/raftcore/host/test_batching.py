@@ -1,6 +1,7 @@
-"""Commands of a busy host gather for some milliseconds, unless all callers are there already.
+"""Tests for command batching.
 
-Those of an idle host do not.
+A busy host collects commands for a few milliseconds, unless every caller has already submitted one. An idle
+host proposes commands immediately.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ SHARD = ShardId(1)
 
 
 class Watched:
-    """Gathered commands on a clock of the test's own, and what of them was proposed."""
+    """A `CommandBatcher` with fake clocks that records the commands it proposes."""
 
     def __init__(self) -> None:
         self.now_s = self.processor_s = 0.0
@@ -43,7 +44,7 @@ class Watched:
         return outcomes
 
     async def had_callers(self, count: int) -> None:
-        """So many were there at once, a moment ago."""
+        """Simulate a recent burst of ``count`` concurrent callers."""
         for _ in range(count):
             self.add(b"earlier")
         while len(self.proposed) < count:
@@ -115,7 +116,7 @@ async def test_commands_of_a_busy_host_are_proposed_together_and_in_order() -> N
 
 
 class Always(BatchDelay):
-    """As busy as can be."""
+    """A `BatchDelay` that always returns the same delay, as on a fully loaded host."""
 
     def __init__(self, delay_s: float) -> None:
         super().__init__()
@@ -126,7 +127,7 @@ class Always(BatchDelay):
 
 
 class Batches:
-    """Those of callers who wait for their answers, each of which takes a day to be complete by itself."""
+    """An `OpenBatch` that records its batch sizes. Its delay is one day, so its timer never fires."""
 
     def __init__(self) -> None:
         self.gathered = 0
@@ -134,7 +135,7 @@ class Batches:
         self.batch = OpenBatch(self._propose, Always(86_400.0))
 
     async def come(self, count: int) -> None:
-        """One in each turn of the loop."""
+        """Add ``count`` commands, one per event loop iteration."""
         for _ in range(count):
             self.gathered += 1
             self.batch.add()
@@ -213,7 +214,7 @@ async def test_a_batch_waits_longer_while_nobody_in_it_waits_for_an_answer(
         await ended.wait()
         while len(seen) < 2:
             await asyncio.sleep(0.001)
-    # Timers of one loop come in their order, however late the loop is.
+    # Timers on one event loop fire in order, even if the loop is delayed.
     assert seen == [False, is_soon]
     ended.clear()
     await asyncio.sleep(DELAY_S * PIPELINED_FACTOR)

@@ -1,4 +1,7 @@
-"""A newcomer has time for as long as it gets nearer, unless it is seen to be slower than the writes."""
+"""Tests for the catch-up timeout of a new member.
+
+The timeout is extended while the member makes progress, unless it is consistently slower than the write rate.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ NODE = NodeId(7)
 
 
 class Newcomer:
-    """What a leader's host knows of a newcomer, and whether that gives it more time."""
+    """A stub of the leader's view of a new member, which records whether the timeout is extended."""
 
     def __init__(self) -> None:
         self.match = self.last_index = self.sent_bytes = self.being_made = 0
@@ -63,7 +66,7 @@ async def test_whoever_is_slower_than_the_writes_has_ten_rounds() -> None:
     newcomer.last_index = 100
     assert not await newcomer.has_more_time()
     for step in range(1, 10_000):
-        # Of three entries that are written it gets two.
+        # The new member receives two of every three entries written.
         newcomer.last_index += 3
         newcomer.match += 2
         if not await newcomer.has_more_time():

@@ -1,4 +1,4 @@
-"""What the clocks of some hosts come to, and how hosts tell each other the time."""
+"""Tests for how hosts agree on cluster time and exchange clock readings."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_when_all_clocks_are_set_the_clock_follows_or_time_has_passed(
         assert agree(set_by, 0, offset_us) == Agreed(max(by_us, 0), 0)
     else:
         assert agree(set_by, 0, offset_us) == Agreed(0, by_us)
-    # Nobody was told the count: all were stopped.
+    # No host has received the monotonic cluster time, as after a restart of the whole cluster.
     untold = [answer._replace(told=False) for answer in set_by]
     if by_us > 0:
         assert agree(untold, 0, offset_us) == Agreed(by_us, 0)

@@ -1,4 +1,4 @@
-"""How much of the log lies above an index, as far as a host knows."""
+"""Tests for `LogSizes`, which estimates the size of the log after an index."""
 
 from __future__ import annotations
 

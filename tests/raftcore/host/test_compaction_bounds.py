@@ -1,4 +1,7 @@
-"""What of a log a host may drop: never what its state does not hold durably, nor what a peer needs."""
+"""Property test for the limits of log compaction.
+
+A host must retain the entries that are not durable in its state, and the entries that a reachable peer needs.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ def test_a_log_is_cut_below_what_is_durable_and_what_present_peers_lack(
     offered: list[tuple[int, int]],
     peers: list[tuple[int, ProgressState, int, bool]],
 ) -> None:
-    """``peers``: what each has, how it stands, since when it is silent, and whether it is a reader."""
+    """Each item of ``peers`` is (match index, progress state, microseconds since contact, is reader)."""
     sizes = LogSizes()
     for index in range(1, LAST + 1):
         sizes.note(Index(index), index * entry_bytes)
@@ -74,7 +77,7 @@ def test_a_log_is_cut_below_what_is_durable_and_what_present_peers_lack(
     first = compactor._first_needed(runner)
 
     assert 1 <= first <= durable + 1
-    # A limit in bytes may cut into the trailing entries, and nothing else may.
+    # Only the byte limit may reduce the number of trailing entries that are retained.
     if trailing_bytes >= LAST * entry_bytes:
         assert first <= max(1, durable - trailing_entries + 1)
     present = [

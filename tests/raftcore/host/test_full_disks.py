@@ -1,4 +1,4 @@
-"""A host whose disk has no room: whichever write fails, it stays up, and answers what it could keep."""
+"""Tests that a host survives a full disk and acknowledges only the writes that it stored."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ WRITES = ("write", "sync_wal", "flush", "compact")
 
 
 class Disk:
-    """Fails the calls of every `Store` that are named in ``failing``, as RocksDB does without room."""
+    """A simulated disk that raises `DiskFull` from the `Store` methods named in ``failing``."""
 
     def __init__(self) -> None:
         self.failing: set[str] = set()
@@ -64,7 +64,7 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[Disk]:
 
 
 class Sum(TableMachine):
-    """Adds numbers up; a command's result is the sum so far."""
+    """A state machine that sums numbers and returns the running total for each command."""
 
     total = 0
 

@@ -1,4 +1,4 @@
-"""Invitations that nobody's leader sent: a host throws no replica away that its cluster still has."""
+"""Tests that an invitation cannot make a host discard a replica that its cluster still uses."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def ask(peer: Peer, method: str, request: bytes) -> bytes:
 
 
 async def invite(peer: Peer, node: int) -> None:
-    """As anybody can who reaches the port: who listens there says what cluster it is of."""
+    """Send a forged invitation, using the cluster ID that the host reports to any caller on its port."""
     hello = json.loads(await ask(peer, "Hello", b"{}"))
     fields = {"cluster_id": hello["cluster_id"], "shard": 1, "node": node, "name": hello["name"]}
     await ask(peer, "Join", json.dumps(fields).encode())
@@ -89,7 +89,7 @@ async def test_a_learner_that_was_removed_while_it_was_away_comes_back(peers: li
 
 
 async def test_a_replica_that_ends_while_an_invitation_waits_for_that_is_replaced(tmp_path: Path) -> None:
-    """As when a removed host learns it from the members just when it is added again."""
+    """This happens when a removed host learns of its removal just as it is being added again."""
     host = Host(config_of(tmp_path), lambda shard, node: DictMachine(tmp_path / f"state-{shard}-{node}"))
     await host.start(bootstrap=True)
     node = NodeId((await led(host)).status().node + 1)

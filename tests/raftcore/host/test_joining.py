@@ -1,4 +1,4 @@
-"""Hosts that are given the same addresses and nothing else: they become one cluster, or none."""
+"""Tests for automatic cluster formation by hosts that share a join list."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 class Hosts:
-    """Hosts in this process, by name; each may be started, stopped, wiped and moved."""
+    """Named in-process hosts that a test can start, stop, wipe and move to other addresses."""
 
     def __init__(self, directory: Path, count: int) -> None:
         self._directory = directory
@@ -41,7 +41,12 @@ class Hosts:
         is_reader: bool = False,
         enough_vote: Callable[[], bool] = lambda: False,
     ) -> None:
-        """``join``: the addresses of all hosts, unless others are given; ``called``: by another name."""
+        """Start the named hosts.
+
+        Args:
+            join: The join list. Defaults to the addresses of all hosts.
+            called: A name to configure instead of the host's usual one.
+        """
         for name in names:
             place = self._directory / name
             config = HostConfig(
@@ -67,7 +72,7 @@ class Hosts:
         shutil.rmtree(self._directory / name)
 
     def recover(self, name: str) -> None:
-        """Make a stopped host go on alone with what it has."""
+        """Recover a stopped host as a single-member cluster with its existing data."""
         place = self._directory / name
         store = RocksLogStore(place / "log")
         (state,) = place.glob("state-*")
@@ -75,7 +80,7 @@ class Hosts:
         store.close()
 
     async def until_all_vote(self, *names: str) -> None:
-        """Wait until those that run are the voters of one cluster; ``names``: unless others are."""
+        """Wait until ``names`` (default: all running hosts) are exactly the voters of one cluster."""
         expected = set(names or self.running)
         there = [self.running[name] for name in expected]
 
@@ -89,7 +94,7 @@ class Hosts:
         assert len({host.cluster_id for host in there}) == 1
 
     async def until_at_their_addresses(self) -> None:
-        """Wait until every member knows from the log where all of them are now."""
+        """Wait until the membership on every running host lists the current address of each host."""
 
         def known(host: Host) -> dict[str, str]:
             status = host.status()
@@ -98,14 +103,14 @@ class Hosts:
         await until(lambda: all(known(host) == self.addresses for host in self.running.values()))
 
     async def leader(self) -> Host:
-        """The one that leads, for as long as it does."""
+        """Wait for a leader and return it. Leadership may change afterward."""
         await until(lambda: any(map(leads, self.running.values())))
         return next(filter(leads, self.running.values()))
 
     async def ask(
         self, request: Callable[[Host], Awaitable[T]], is_done: Callable[[Host], object] = lambda _: False
     ) -> T | None:
-        """See `ask_leader`."""
+        """Run ``request`` on the leader among the running hosts. See `ask_leader`."""
         return await ask_leader(list(self.running.values()), request, is_done=is_done)
 
     async def add(self, name: str) -> None:
@@ -160,7 +165,7 @@ async def test_members_are_found_at_other_addresses_one_alone_and_all_at_once(ho
     await hosts.until_all_vote()
     await hosts.stop("peer3")
     hosts.addresses["peer3"] = free_address()
-    # It knows the others, and they it once it has called.
+    # peer3 knows the other addresses, and the others learn its new address when it contacts them.
     await hosts.start("peer3", join=())
     await hosts.until_at_their_addresses()
 
@@ -191,7 +196,7 @@ async def test_a_removed_host_says_so_and_lives_on_only_when_it_is_added_again(h
     await hosts.add(name)
     await hosts.until_all_vote()
 
-    # While it is away, too; and a leader that removes itself.
+    # Also cover the removal of a stopped host, and a leader that removes itself.
     await hosts.stop(name)
     leader = await hosts.leader()
     await hosts.remove(name)

@@ -1,4 +1,7 @@
-"""Whatever the order of starts, crashes and lost disks: never two clusters, and one whenever it can be."""
+"""Simulation tests for cluster formation under random starts, crashes and disk losses.
+
+The hosts must never form two clusters, and must form one whenever that is possible.
+"""
 
 from __future__ import annotations
 

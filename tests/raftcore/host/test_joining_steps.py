@@ -1,4 +1,4 @@
-"""What a host without a cluster does next, by what the hosts of its list say; and why, in words."""
+"""Tests for the decisions that a host makes from the responses of the hosts on its join list."""
 
 from __future__ import annotations
 
@@ -103,13 +103,13 @@ def test_a_restored_state_does_not_give_way_without_a_word() -> None:
 
 
 def test_the_name_of_a_load_balancer_is_nobodys_address() -> None:
-    """Each host reaches itself there, and would form a cluster of its own."""
+    """Each host could reach itself through the load balancer and then form a separate cluster."""
     for own in (replace(A, join=("z4:1",)), replace(B, join=("z4:1",))):
         assert isinstance(step(own, own, at=("z4:1",)), Wait)
 
 
 def test_a_copy_ends_nobody_and_is_not_joined_for_its_original() -> None:
-    """As in a drill with a backup, at the address of a member that is down."""
+    """This happens when a backup is restored for a drill at the address of a member that is down."""
     original = replace(MEMBER, members=(1, 2))
     copy = replace(C, cluster_id="y", members=(1,), commit=9, leader="c:1", former_cluster_ids=("x",))
     alone = replace(original, members=(1,), commit=3)
@@ -120,7 +120,7 @@ def test_a_copy_ends_nobody_and_is_not_joined_for_its_original() -> None:
 
 
 def test_a_copy_on_one_list_with_its_original_gives_way_once_that_has_a_leader() -> None:
-    """As when the others come back after a backup was restored in their cluster's place."""
+    """This happens when the original members return after a backup was restored to replace them."""
     copy = replace(A, cluster_id="y", members=(1,), commit=9, leader="a:1", former_cluster_ids=("x",))
     for members in ((1, 2, 3), (2,)):
         original = replace(MEMBER, members=members)

@@ -1,4 +1,4 @@
-"""Rounds of the log: what is said when, against a real store whose syncs the test holds back."""
+"""Tests for when `LogWriter` releases messages, using a real store whose syncs the test controls."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.raftcore.storage.conformance import NODE, SHARD, entries_in, write_of
 
 
 class GatedStore(RocksLogStore):
-    """Syncs one by one, as the test lets them through."""
+    """A log store in which each sync blocks until the test releases ``gate``."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)

@@ -1,4 +1,4 @@
-"""One host in this process: what it promises about order, durability and failure of its disk."""
+"""Tests for the ordering, durability and disk failure handling of a single in-process host."""
 
 from __future__ import annotations
 
@@ -111,7 +111,8 @@ async def test_an_invitation_is_accepted_once_and_never_from_another_cluster(tmp
     assert host.status().node == 7
     await host._replicas.join(Invitation("c1", 1, 9, "peer1"))
     assert host.status().node == 9
-    # A restored cluster's log begins that far on; whoever was sent nothing of it yet may be invited again.
+    # The log of a restored cluster starts at an index this high. A host that has not received any entries yet
+    # can be invited again.
     for node in (2**32 + 5, 2**32 + 2**31):
         await host._replicas.join(Invitation("c1", 1, node, "peer1"))
     with pytest.raises(PeerRefused, match="no replica has id"):
@@ -369,7 +370,7 @@ async def test_how_busy_a_host_is_can_be_read(host: Host) -> None:
     assert shares.syncs_s and min(shares.syncs_s) > 0
     again = host.shares()
     assert len(again.syncs_s) < len(shares.syncs_s) and not again.refused
-    # A machine that others use may have cost it the lead meanwhile.
+    # On a loaded machine, the host may have lost leadership by now.
     with pytest.raises((PayloadTooLarge, NotLeader)) as refused:
         host.propose(b"x" * (64 << 20), lambda _: None)
     assert host.shares().refused == {refused.typename: 1}

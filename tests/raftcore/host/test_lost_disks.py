@@ -1,4 +1,4 @@
-"""Hosts whose disk is gone while they are members: they never become a cluster of their own."""
+"""Tests that a member that loses its disk never becomes a separate cluster."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LISTENING = {"HOST_CONFIG": json.dumps({"formation_wait_s": 1.0})}
 
 
 async def wiped(peer: Peer) -> None:
-    """kill -9, and nothing is left of what it had."""
+    """Kill the peer with SIGKILL and delete all its data."""
     await peer.kill()
     shutil.rmtree(peer.directory)
 
@@ -64,7 +64,7 @@ async def test_a_cluster_of_one_ends_when_another_cluster_counts_on_its_name(pee
     await wiped(victim)
     address = victim.address
     victim.address = free_address()
-    # Nobody reaches it: it cannot know better.
+    # At an address that the cluster does not know, the host cannot detect that it is still a member.
     await victim.start(bootstrap=True)
     await victim.until(lambda status: status["role"] == "LEADER")
     await propose(victim, 0, 10)

@@ -1,4 +1,4 @@
-"""A follower's log loses synced entries behind its back, and when it is back somebody else leads.
+"""Tests for a follower that loses synced log entries while it is down and returns to a new leader.
 
 The follower detects the loss by its watermarks, and the leader sends the entries again. If the watermarks are
 lost too, a follower whose state is ahead of its log refuses to run.
@@ -25,7 +25,7 @@ def environment(state_sync_interval_s: float) -> dict[str, str]:
 
 
 async def write_one_by_one(peer: Peer, lo: int, hi: int) -> None:
-    """Each in an entry of its own, and each acknowledged."""
+    """Write the keys ``lo`` to ``hi - 1``, each in a separate acknowledged log entry."""
     for number in range(lo, hi):
         (outcome,) = await peer.call("propose", [["set", f"key{number}", number]])
         assert outcome == number, outcome
@@ -36,7 +36,11 @@ async def reached(peer: Peer, index: int) -> None:
 
 
 async def without_its_tail(peers: list[Peer], *, state_is_durable: bool) -> tuple[Peer, Peer]:
-    """A follower that is down and whose log has lost a third, and the leader of the others, a new one."""
+    """Form a cluster, kill a follower, truncate its write-ahead log and transfer leadership.
+
+    Returns:
+        The stopped follower and the new leader.
+    """
     settings = environment(0.2 if state_is_durable else 600)
     former = await form(peers, **settings)
     victim = peers[2]

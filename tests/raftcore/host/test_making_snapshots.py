@@ -1,4 +1,4 @@
-"""A host that makes a snapshot while everything else goes on: writes, compaction, invitations, its end."""
+"""Tests for creating a snapshot concurrently with writes, compaction, invitations and shutdown."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PEER = NodeId(99)
 
 @pytest.fixture
 async def host(tmp_path: Path) -> AsyncIterator[Host]:
-    """It keeps next to no log: what it has made durable is compacted away."""
+    """Yield a leader that compacts almost all log entries as soon as they are durable in its state."""
     config = config_of(
         tmp_path,
         state_sync_interval_s=0.05,
@@ -81,7 +81,7 @@ async def test_a_host_that_is_told_to_end_makes_no_snapshot_and_does_not_fail(ho
 
 
 def knows_that_it_is_removed(runner: ReplicaRunner) -> None:
-    """As if its cluster had told it so."""
+    """Mark the replica as removed, as if its cluster had notified it."""
     core = runner.replica.core
     core.state.is_removed = True
     core._follow(core.state.term, NodeId(0))

@@ -1,4 +1,4 @@
-"""What snapshots consist of, and chunks on the wire."""
+"""Tests for snapshot manifests and the wire format of snapshot chunks."""
 
 from __future__ import annotations
 

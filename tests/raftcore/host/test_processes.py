@@ -1,4 +1,4 @@
-"""Hosts as processes on loopback: electing, replicating, dying by kill -9, joining and leaving."""
+"""Tests for elections, replication, kill -9 and membership changes with real host processes."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ async def test_a_clean_stop_hands_leadership_to_a_voter_that_is_there(peers: lis
     peers[1].process.send_signal(signal.SIGSTOP)
     await asyncio.sleep(0.5)
     await leader.call("stop")
-    # An election that nobody was asked for would begin an election timeout later.
+    # Without a leadership transfer, the election would start only after an election timeout.
     assert (await peers[2].call("status"))["role"] == "LEADER"
     peers[1].process.send_signal(signal.SIGCONT)
     await propose(peers[2], 100, 200)

@@ -29,7 +29,7 @@ long = pytest.mark.long
 
 
 class RowMachine(Parent):
-    """Adds two commands: "fill" writes `ROWS`, and "read" reads them."""
+    """A `Parent` machine with two more commands: "fill" writes `ROWS`, and "read" verifies them."""
 
     def command(self, data: bytes) -> bytes:
         if data == b"fill":
@@ -107,7 +107,7 @@ def flip_table(store: Path) -> None:
 
 
 def cut_manifest(store: Path) -> None:
-    """RocksDB opens the store without an error, at an older version."""
+    """Truncate the manifest so that RocksDB opens the store at an older version without an error."""
     manifest = max(store.glob("MANIFEST-*"))
     truncate(manifest, manifest.stat().st_size - 100)
 

@@ -1,4 +1,4 @@
-"""How regularly a follower hears its leader: counted once for each silence, and told how long it was."""
+"""Tests for how a follower counts and measures gaps between messages from its leader."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_silences_of_a_leader_are_measured_and_counted_once() -> None:
             core.step(Heartbeat(ShardId(1), NodeId(1), NodeId(2), Term(1), Index(0), 0))
 
     turn(5 * BEAT_US, heard=True)
-    # Until a leader is known nobody is silent.
+    # No gap is measured until a leader is known.
     assert (saturation.silences, saturation.silence_us) == (0, 0)
     for _ in range(5):
         turn(BEAT_US, heard=True)

@@ -1,4 +1,7 @@
-"""A shard that begins out of another one: alike on every host, once, and whatever each of them has missed."""
+"""Tests for creating a shard from a log entry of another shard.
+
+Every host must create the same shard exactly once, even if it missed the entry.
+"""
 
 from __future__ import annotations
 
@@ -172,7 +175,7 @@ async def test_a_founder_that_the_entry_names_without_a_host_begins_alone_and_le
 async def test_a_survivor_that_had_no_replica_begins_anew_and_lets_others_in(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # As if there were many entries between the creation and the survivor's arrival.
+    # Simulate a large number of entries between the shard's creation and the survivor's joining.
     monkeypatch.setattr(leader, "_ID_GAP_MAX", 0)
     async with cluster(tmp_path, 1) as hosts:
         await hosts[0].create_shard(create_child)

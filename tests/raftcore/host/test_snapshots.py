@@ -1,4 +1,4 @@
-"""Hosts as processes: logs are compacted, and whoever they do not reach any more gets a snapshot."""
+"""Tests for log compaction and snapshot transfer between real host processes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def write(peer: Peer, lo: int, hi: int) -> None:
 
 
 async def compacted(peer: Peer) -> int:
-    """Write until the log begins after everything that was in it; returns its first index."""
+    """Write padding until all current entries are compacted, and return the log's new first index."""
     last_index = (await peer.call("report"))["last_index"]
     async with asyncio.timeout(30):
         number = 0
@@ -62,7 +62,7 @@ async def assert_same_digest(peers: list[Peer]) -> None:
 
 
 async def writing(peer: Peer, stop: asyncio.Event) -> int:
-    """Write one command after the other until told to stop; how many were acknowledged."""
+    """Write commands one at a time until ``stop`` is set, and return the number acknowledged."""
     count = 0
     while not stop.is_set():
         (outcome,) = await peer.call("propose", [["add", "sum", 1]])
@@ -141,7 +141,7 @@ STEPS = (
     "raftcore.host.runner:ReplicaRunner.installed",
     "raftcore.host.snapshots:shutil.rmtree:2",
 )
-"""What is about to be done when the process dies."""
+"""The steps of a snapshot installation at which the process is killed, in HOST_DIE_AT format."""
 
 
 @pytest.mark.parametrize("steps", [STEPS[2::4], pytest.param(STEPS, marks=pytest.mark.long)])
@@ -243,7 +243,7 @@ async def test_a_follower_killed_while_it_receives_goes_on_where_it_was_and_find
 
 
 async def with_a_slow_snapshot(leader: Peer, newcomer: Peer, *, bytes_per_s: int = 4 << 20) -> None:
-    """The leader has 12 MiB that the log does not hold any more, and sends them slowly."""
+    """Start both peers, giving the leader 12 MiB of compacted state and a snapshot rate limit."""
     slow = {**ENVIRONMENT, "HOST_CONFIG": json.dumps({**SETTINGS, "snapshot_bytes_per_s": bytes_per_s})}
     await leader.start(bootstrap=True, **slow)
     await leader.until(lambda status: status["role"] == "LEADER")
@@ -274,14 +274,14 @@ async def test_a_newcomer_may_take_longer_than_the_timeout_but_not_stand_still(p
 
 
 async def sent(leader: Peer, size_bytes: int) -> None:
-    """Wait until so much of a snapshot has left."""
+    """Wait until the leader has sent at least ``size_bytes`` of a snapshot."""
     async with asyncio.timeout(30):
         while not any(done >= size_bytes for *_, done, _ in (await leader.call("report"))["snapshots"]):
             await asyncio.sleep(0.02)
 
 
 async def received(peer: Peer, size_bytes: int) -> None:
-    """Wait until so much of a snapshot is here, or all of it is installed."""
+    """Wait until the peer has received ``size_bytes`` of a snapshot or has installed the snapshot."""
     async with asyncio.timeout(30):
         while (report := await peer.call("report"))["first_index"] < 8:
             if any(done >= size_bytes for _, _, done, _ in report["snapshots"]):
@@ -301,7 +301,7 @@ async def test_peers_killed_at_random_moments_of_compaction_and_installation_agr
         leader = await leader_of(peers)
         victim = random.choice(peers)
         if victim is not leader and random.random() < 0.7:
-            # Away while the log is cut: it needs a snapshot when it is back.
+            # The log is compacted while the victim is down, so it needs a snapshot when it restarts.
             await victim.kill()
             acknowledged += await add(leader, 20)
             await compacted(leader)
@@ -322,6 +322,6 @@ async def test_peers_killed_at_random_moments_of_compaction_and_installation_agr
 
 
 async def add(leader: Peer, count: int) -> int:
-    """Add one to the sum ``count`` times; how many were acknowledged."""
+    """Increment the sum ``count`` times, and return the number of acknowledged increments."""
     outcomes = await leader.call("propose", [["add", "sum", 1]] * count)
     return sum(isinstance(outcome, int) for outcome in outcomes)

@@ -1,4 +1,4 @@
-"""A loop that stood still says so, and the host goes on."""
+"""Tests that a host reports an event loop stall and continues to work."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def test_a_loop_that_stood_still_is_counted_and_said_and_goes_on(tmp_path:
     with structlog.testing.capture_logs() as events:
         async with asyncio.timeout(20):
             while not any(event["event"] == "loop_stalled" for event in events):
-                # Longer than a heartbeat's interval: whatever timer there is comes late.
+                # Block for longer than the heartbeat interval, so that a timer is certain to fire late.
                 time.sleep(0.06)  # noqa: ASYNC251
                 await asyncio.sleep(0.005)
     said = next(event for event in events if event["event"] == "loop_stalled")

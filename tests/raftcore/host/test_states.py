@@ -1,4 +1,4 @@
-"""Log and states of a host belong together: nothing is removed before that is known."""
+"""Tests that a host deletes no data until it has verified that its log and its state match."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def test_hosts_whose_states_were_exchanged_refuse_them_and_keep_them(tmp_p
     exchange(*places)
     found = states(tmp_path)
     assert len(found) > 2
-    # Services are started again and again.
+    # Start each host twice, because a service manager restarts failed services.
     for host in (*hosts, *hosts):
         with pytest.raises(StorageError, match=r"are directories of two hosts mixed up\?") as refused:
             await host.start()

@@ -1,4 +1,4 @@
-"""A replica whose state and log are being replaced: what it answers meanwhile, what it keeps for later."""
+"""Tests for the messages that a replica handles or defers while it installs a snapshot."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from z4sql.testing.ports import free_address
 
 
 class SlowMachine(DictMachine):
-    """Installs when it is let."""
+    """A state machine whose ``install`` blocks until the test sets ``go_on``."""
 
     installing = threading.Event()
     go_on = threading.Event()
@@ -50,7 +50,7 @@ def make(name: str, address: str, directory: Path) -> Host:
 
 @pytest.fixture
 async def hosts(tmp_path: Path) -> AsyncIterator[list[Host]]:
-    """The first leads; the second is about to install a snapshot, and does when it is let."""
+    """Yield three hosts. The first is the leader, and the second is blocked in installing a snapshot."""
     SlowMachine.go_on.set()
     addresses = [free_address() for _ in range(3)]
     made = [make(f"peer{number}", address, tmp_path) for number, address in enumerate(addresses, start=1)]

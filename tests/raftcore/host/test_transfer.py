@@ -1,4 +1,4 @@
-"""Moving leadership to somebody by name succeeds when that one leads, and says so when another does."""
+"""Tests that a leadership transfer succeeds only if the named member becomes the leader."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ STATUS = SimpleNamespace(
 
 
 def members(next_leader: Member) -> Members:
-    """Those of a host that leads until it hands over: then ``next_leader`` leads, whoever was asked."""
+    """Return the `Members` of a stub leader on which any transfer makes ``next_leader`` the leader."""
     leading = [MEMBERS[0]]
     replica = SimpleNamespace(transfer_leadership=lambda _: leading.append(next_leader))
     context = SimpleNamespace(

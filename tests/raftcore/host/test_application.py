@@ -35,14 +35,14 @@ def adding(number: int) -> bytes:
     return json.dumps(["add", "sum", number]).encode()
 
 
-async def test_a_command_that_is_awaited_gives_its_result(host: Host) -> None:
+async def test_apply_returns_the_command_result(host: Host) -> None:
     answers = await asyncio.gather(*(host.apply(adding(1), 10) for _ in range(20)))
     assert sorted(map(json.loads, answers)) == list(range(1, 21))
     with pytest.raises(PayloadTooLarge):
         await host.apply(b"x" * (host.config.limits.command_bytes_max + 1), 10)
 
 
-async def test_a_command_that_is_not_applied_in_time_has_an_unknown_outcome(host: Host) -> None:
+async def test_apply_raises_outcome_unknown_on_timeout(host: Host) -> None:
     async with host._context.runner().held():
         with pytest.raises(OutcomeUnknown, match=r"within 0\.05 s"):
             await host.apply(adding(1), 0.05)
@@ -50,13 +50,13 @@ async def test_a_command_that_is_not_applied_in_time_has_an_unknown_outcome(host
     assert json.loads(await host.apply(adding(1), 10)) == 2
 
 
-async def test_a_command_is_refused_where_nobody_leads(host: Host) -> None:
+async def test_apply_raises_not_leader_when_host_is_stopped(host: Host) -> None:
     await host.stop()
     with pytest.raises(NotLeader):
         await host.apply(adding(1), 10)
 
 
-async def test_waiting_for_an_index_ends_when_it_is_applied_and_not_before(host: Host) -> None:
+async def test_until_applied_returns_only_once_the_index_is_applied(host: Host) -> None:
     await host.apply(adding(1), 10)  # This ensures that all entries from the election are applied.
     index = host.status().applied
     assert await host.until_applied(index, 0)
@@ -73,7 +73,7 @@ async def test_waiting_for_an_index_ends_when_it_is_applied_and_not_before(host:
     await host.apply(adding(1), 10)
 
 
-async def test_waiting_ends_with_the_replica(host: Host) -> None:
+async def test_until_applied_raises_not_leader_when_host_stops(host: Host) -> None:
     waiting = asyncio.create_task(host.until_applied(Index(1_000), 10))
     await asyncio.sleep(0)
     await host.stop()
@@ -81,7 +81,7 @@ async def test_waiting_ends_with_the_replica(host: Host) -> None:
         await asyncio.wait_for(waiting, 10)
 
 
-async def test_the_machine_is_not_handed_out_while_a_snapshot_replaces_it(host: Host) -> None:
+async def test_machine_is_unavailable_while_a_snapshot_replaces_it(host: Host) -> None:
     assert isinstance(host.machine(), DictMachine)
     runner = host._context.runner()
     assert await host._loop.suspend(runner)
@@ -91,7 +91,7 @@ async def test_the_machine_is_not_handed_out_while_a_snapshot_replaces_it(host: 
     assert isinstance(host.machine(), DictMachine)
 
 
-async def test_a_service_of_the_application_is_served_where_members_come(tmp_path: Path) -> None:
+async def test_application_service_is_served_on_the_peer_port(tmp_path: Path) -> None:
     async def upper(data: bytes, _context: object) -> bytes:
         return data.upper()
 
@@ -111,7 +111,7 @@ async def test_a_service_of_the_application_is_served_where_members_come(tmp_pat
     await host.stop()
 
 
-def test_the_example_of_the_readme_counts_and_goes_on_after_a_restart(tmp_path: Path) -> None:
+def test_readme_example_keeps_its_count_across_a_restart(tmp_path: Path) -> None:
     text = (Path(raftcore.__path__[0]) / "README.md").read_text()
     program = text.split("```python\n")[1].split("```")[0].replace("127.0.0.1:7400", free_address())
     for printed in ("b'2' b'5'\n", "b'7' b'10'\n"):

@@ -42,7 +42,7 @@ async def hosts(tmp_path: Path) -> AsyncIterator[list[Host]]:
         await host.stop()
 
 
-async def test_a_change_is_made_to_the_membership_it_was_decided_on_or_to_none(hosts: list[Host]) -> None:
+async def test_membership_change_is_rejected_when_based_on_a_stale_index(hosts: list[Host]) -> None:
     leader, second, third = hosts
     decided_on = leader.status().membership_index
     await leader.add_learner("peer2", second.config.address, 20, decided_on)
@@ -62,7 +62,7 @@ async def test_a_change_is_made_to_the_membership_it_was_decided_on_or_to_none(h
     assert [member.name for member in leader.status().membership.members] == ["peer1"]
 
 
-async def test_of_two_changes_decided_on_one_membership_one_is_made(hosts: list[Host]) -> None:
+async def test_only_one_of_two_changes_based_on_the_same_index_succeeds(hosts: list[Host]) -> None:
     leader, second, third = hosts
     decided_on = leader.status().membership_index
     outcomes = await asyncio.gather(

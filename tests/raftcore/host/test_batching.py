@@ -70,7 +70,7 @@ class Watched:
         (1.0, DELAY_S_MAX),
     ],
 )
-def test_commands_gather_longer_the_busier_the_loop_is(share: float, wait_s: float) -> None:
+def test_batch_delay_grows_with_cpu_usage(share: float, wait_s: float) -> None:
     watched = Watched()
     watched.busy(share / 2)
     watched.now_s -= SAMPLE_S / 2
@@ -80,7 +80,7 @@ def test_commands_gather_longer_the_busier_the_loop_is(share: float, wait_s: flo
     assert watched.delay.wait_s() == pytest.approx(wait_s)
 
 
-def test_a_loop_that_became_idle_makes_nobody_wait() -> None:
+def test_batch_delay_drops_to_zero_when_loop_becomes_idle() -> None:
     watched = Watched()
     for share, wait_s in ((1.0, DELAY_S_MAX), (0.01, 0.0)):
         watched.busy(share)
@@ -88,7 +88,7 @@ def test_a_loop_that_became_idle_makes_nobody_wait() -> None:
 
 
 @pytest.mark.parametrize(("share", "callers"), [(0.1, 9), (0.3, 9), (1.0, 1)])
-async def test_an_idle_host_and_a_lone_caller_wait_for_nobody(share: float, callers: int) -> None:
+async def test_command_is_not_delayed_when_host_is_idle_or_has_one_caller(share: float, callers: int) -> None:
     watched = Watched()
     await watched.had_callers(callers)
     watched.busy(share)
@@ -97,7 +97,7 @@ async def test_an_idle_host_and_a_lone_caller_wait_for_nobody(share: float, call
         watched.commands.answered()
 
 
-async def test_commands_of_a_busy_host_are_proposed_together_and_in_order() -> None:
+async def test_busy_host_proposes_commands_together_and_in_order() -> None:
     watched = Watched()
     await watched.had_callers(9)
     watched.busy(0.9)
@@ -147,7 +147,7 @@ class Batches:
         self.gathered = 0
 
 
-async def test_a_batch_waits_for_nobody_once_all_callers_are_there() -> None:
+async def test_batch_closes_immediately_when_all_callers_have_submitted() -> None:
     batches = Batches()
     batches.gathered = 64
     for _ in range(64):
@@ -161,7 +161,7 @@ async def test_a_batch_waits_for_nobody_once_all_callers_are_there() -> None:
     assert batches.sizes == [64] * 6
 
 
-async def test_two_batches_take_turns_and_do_not_fall_apart_into_smaller_ones() -> None:
+async def test_alternating_batches_do_not_fragment() -> None:
     batches = Batches()
     batches.gathered = 64
     for _ in range(64):
@@ -195,7 +195,7 @@ DELAY_S = 0.05
         ([True, True, False, False], True),
     ],
 )
-async def test_a_batch_waits_longer_while_nobody_in_it_waits_for_an_answer(
+async def test_batch_stays_open_longer_when_all_commands_are_pipelined(
     pipelined: list[bool], is_soon: bool
 ) -> None:
     loop, ended = asyncio.get_running_loop(), asyncio.Event()
@@ -228,7 +228,7 @@ async def test_a_batch_waits_longer_while_nobody_in_it_waits_for_an_answer(
 
 
 @pytest.mark.parametrize("error", [NotLeader(), Busy("full")])
-async def test_a_command_that_is_not_accepted_says_so_once(error: Exception) -> None:
+async def test_rejected_command_reports_its_error_once(error: Exception) -> None:
     watched = Watched()
     watched.error = error
     assert watched.add(b"a") == [error]

@@ -40,7 +40,7 @@ class Newcomer:
         return self._prolonged
 
 
-async def test_bytes_and_entries_that_are_new_give_time_and_nothing_else_does() -> None:
+async def test_timeout_is_extended_only_by_new_snapshot_bytes_or_entries() -> None:
     newcomer = Newcomer()
     newcomer.last_index = 1_000
     assert not await newcomer.has_more_time()
@@ -52,7 +52,7 @@ async def test_bytes_and_entries_that_are_new_give_time_and_nothing_else_does() 
         assert await newcomer.has_more_time() is expected, match
 
 
-async def test_the_first_snapshot_is_made_in_the_leaders_time_and_no_other() -> None:
+async def test_timeout_is_extended_only_while_the_first_snapshot_is_built() -> None:
     newcomer = Newcomer()
     newcomer.last_index = 1_000
     for being_made, expected in ((0, False), (4, True), (4, True), (0, False), (5, False), (4, True)):
@@ -60,7 +60,7 @@ async def test_the_first_snapshot_is_made_in_the_leaders_time_and_no_other() -> 
         assert await newcomer.has_more_time() is expected, being_made
 
 
-async def test_whoever_is_slower_than_the_writes_has_ten_rounds() -> None:
+async def test_extensions_stop_when_new_member_is_slower_than_the_writes() -> None:
     newcomer = Newcomer()
     rounds = 0
     newcomer.last_index = 100
@@ -78,7 +78,7 @@ async def test_whoever_is_slower_than_the_writes_has_ten_rounds() -> None:
     assert not await newcomer.has_more_time(), "the rounds are over for good"
 
 
-def test_a_timeout_is_moved_by_its_length() -> None:
+def test_timeout_is_extended_by_its_full_duration() -> None:
     async def moved() -> float:
         newcomer = Newcomer()
         newcomer.sent_bytes = 1

@@ -22,7 +22,7 @@ OFFSETS = st.integers(-HOUR_US, HOUR_US)
 
 
 @given(st.lists(ERRORS, min_size=3, max_size=7), st.data(), OFFSETS)
-def test_a_minority_of_wrong_clocks_has_no_say_whoever_is_silent(
+def test_minority_of_wrong_clocks_is_ignored_when_any_majority_responds(
     errors: list[int], data: st.DataObject, offset_us: int
 ) -> None:
     wrong = (len(errors) - 1) // 2
@@ -32,7 +32,7 @@ def test_a_minority_of_wrong_clocks_has_no_say_whoever_is_silent(
 
 
 @given(st.integers(1, 5), ERRORS, OFFSETS)
-def test_when_all_clocks_are_set_the_clock_follows_or_time_has_passed(
+def test_step_of_all_clocks_changes_the_offset_or_counts_as_elapsed_time(
     count: int, by_us: int, offset_us: int
 ) -> None:
     set_by = [ClockAnswer(0, offset_us + by_us)] * count
@@ -46,13 +46,13 @@ def test_when_all_clocks_are_set_the_clock_follows_or_time_has_passed(
         assert agree(untold, 0, offset_us) == Agreed(by_us, 0)
 
 
-def test_an_answer_that_took_long_is_no_proof_of_a_step() -> None:
+def test_slow_response_is_not_treated_as_a_clock_step() -> None:
     slow = ClockAnswer(0, 400_000, doubt_us=380_000)
     assert agree([slow] * 3, 0, 0).offset_us == 0
     assert agree([slow._replace(doubt_us=0)] * 3, 0, 0).offset_us == 400_000
 
 
-def test_a_host_that_was_told_the_time_goes_on_from_there() -> None:
+def test_host_continues_from_the_cluster_time_it_received() -> None:
     passed_us = [5_000]
     ours = ClusterTime(HostClocks(lambda: 70_000 + passed_us[0], lambda: 9_000_000 + passed_us[0]))
     theirs = ClusterTime(HostClocks(lambda: passed_us[0], lambda: 1_000_000 + passed_us[0]))
@@ -69,7 +69,7 @@ def test_a_host_that_was_told_the_time_goes_on_from_there() -> None:
     assert theirs.count_us() == 8_000_010, "it never runs backwards"
 
 
-def test_little_is_made_up_slowly_and_what_stood_still_is_in_doubt() -> None:
+def test_small_lag_is_corrected_gradually_and_a_pause_makes_time_uncertain() -> None:
     passed_us, wall_us = [0], [0]
     count = ClusterTime(HostClocks(lambda: passed_us[0], lambda: wall_us[0]))
     assert count.is_in_doubt, "nobody told it"
@@ -87,17 +87,17 @@ def test_little_is_made_up_slowly_and_what_stood_still_is_in_doubt() -> None:
 
 
 @pytest.mark.parametrize("question", [b"", b"[]", b"{", b'{"count_us": "x"}', b'{"count_us": null}', b"7"])
-def test_what_is_no_question_is_refused(question: bytes) -> None:
+def test_malformed_clock_request_is_rejected(question: bytes) -> None:
     with pytest.raises(ValueError, match="."):
         ClusterTime(HostClocks()).answer(question)
 
 
-def test_the_machines_clocks_are_read_together() -> None:
+def test_host_clocks_are_consistent_with_the_wall_clock() -> None:
     clocks = HostClocks()
     assert abs(clocks.wall_ahead_us() + clocks.passed_us() - time.time_ns() // 1000) < 1_000_000
 
 
-async def test_a_new_leader_does_not_wait_for_the_clock_of_the_dead_one(
+async def test_new_leader_does_not_wait_for_the_clock_of_a_dead_host(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     members = tuple(Member(NodeId(node), f"peer{node}", "") for node in (1, 2, 3))

@@ -12,7 +12,7 @@ MEGABYTE = 1 << 20
 
 
 @given(st.lists(st.integers(0, 3 * MEGABYTE), min_size=1, max_size=60), st.integers(0, 80 * MEGABYTE))
-def test_sizes_are_right_to_a_megabyte_and_an_entry(sizes: list[int], wanted_bytes: int) -> None:
+def test_log_size_estimate_is_within_its_error_bound(sizes: list[int], wanted_bytes: int) -> None:
     known = LogSizes()
     total_bytes = 0
     for index, size in enumerate(sizes, 1):

@@ -36,7 +36,7 @@ peers = st.lists(
     offered=st.lists(st.tuples(indexes, st.integers(0, 1 << 29)), max_size=2),
     peers=peers,
 )
-def test_a_log_is_cut_below_what_is_durable_and_what_present_peers_lack(
+def test_compaction_retains_entries_not_yet_durable_or_needed_by_reachable_peers(
     durable: int,
     entry_bytes: int,
     trailing: tuple[int, int],

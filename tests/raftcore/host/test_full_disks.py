@@ -95,7 +95,7 @@ async def add(host: Host, number: int) -> int:
 
 
 @pytest.mark.parametrize("failing", [{"write"}, {"sync_wal"}, {"flush", "compact"}, set(WRITES)], ids=sorted)
-async def test_a_host_without_room_stays_up_and_goes_on_where_it_was(
+async def test_host_survives_a_full_disk_and_resumes_when_space_is_freed(
     tmp_path: Path, disk: Disk, failing: set[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     host = host_in(tmp_path)
@@ -127,7 +127,9 @@ async def test_a_host_without_room_stays_up_and_goes_on_where_it_was(
     await host.stop()
 
 
-async def test_nothing_acknowledged_is_lost_whatever_fails_before_a_crash(tmp_path: Path, disk: Disk) -> None:
+async def test_acknowledged_writes_survive_random_disk_failures_and_a_restart(
+    tmp_path: Path, disk: Disk
+) -> None:
     seed = 15
     random = Random(seed)
     host = host_in(tmp_path)
@@ -153,7 +155,7 @@ async def test_nothing_acknowledged_is_lost_whatever_fails_before_a_crash(tmp_pa
     await host.stop()
 
 
-async def test_a_host_without_room_can_leave_its_cluster(tmp_path: Path, disk: Disk) -> None:
+async def test_host_can_leave_its_cluster_when_disk_is_full(tmp_path: Path, disk: Disk) -> None:
     host = host_in(tmp_path)
     await host.start(bootstrap=True)
     await led(host)

@@ -33,7 +33,7 @@ async def invite(peer: Peer, node: int) -> None:
     await ask(peer, "Join", json.dumps(fields).encode())
 
 
-async def test_members_that_hear_each_other_take_no_invitation(peers: list[Peer]) -> None:
+async def test_members_in_contact_with_each_other_reject_invitations(peers: list[Peer]) -> None:
     await form(peers)
     await propose(peers[0], 0, 300)
     before = [await peer.call("status") for peer in peers]
@@ -56,7 +56,7 @@ async def test_members_that_hear_each_other_take_no_invitation(peers: list[Peer]
     await assert_same_state(peers)
 
 
-async def test_a_voter_that_hears_nobody_keeps_its_replica(peers: list[Peer]) -> None:
+async def test_isolated_voter_rejects_an_invitation_and_keeps_its_replica(peers: list[Peer]) -> None:
     await form(peers)
     await propose(peers[0], 0, 300)
     await assert_same_state(peers)
@@ -71,7 +71,7 @@ async def test_a_voter_that_hears_nobody_keeps_its_replica(peers: list[Peer]) ->
     await assert_same_state(peers)
 
 
-async def test_a_learner_that_was_removed_while_it_was_away_comes_back(peers: list[Peer]) -> None:
+async def test_learner_can_rejoin_after_being_removed_while_paused(peers: list[Peer]) -> None:
     one, two, _ = peers
     await asyncio.gather(one.start(bootstrap=True), two.start())
     await one.until(lambda status: status["role"] == "LEADER")
@@ -88,7 +88,7 @@ async def test_a_learner_that_was_removed_while_it_was_away_comes_back(peers: li
     await assert_same_state([one, two])
 
 
-async def test_a_replica_that_ends_while_an_invitation_waits_for_that_is_replaced(tmp_path: Path) -> None:
+async def test_replica_is_replaced_when_it_stops_while_an_invitation_is_pending(tmp_path: Path) -> None:
     """This happens when a removed host learns of its removal just as it is being added again."""
     host = Host(config_of(tmp_path), lambda shard, node: DictMachine(tmp_path / f"state-{shard}-{node}"))
     await host.start(bootstrap=True)

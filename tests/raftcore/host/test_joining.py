@@ -134,7 +134,7 @@ async def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     await made.stop(*made.running)
 
 
-async def test_hosts_form_one_cluster_once_all_are_there_and_take_back_one_that_lost_its_disk(
+async def test_cluster_forms_once_all_hosts_are_up_and_readmits_a_wiped_host(
     hosts: Hosts,
 ) -> None:
     await hosts.start("peer3", "peer2")
@@ -160,7 +160,7 @@ async def test_hosts_form_one_cluster_once_all_are_there_and_take_back_one_that_
     assert hosts.running["peer1"].cluster_id == cluster_id
 
 
-async def test_members_are_found_at_other_addresses_one_alone_and_all_at_once(hosts: Hosts) -> None:
+async def test_members_reconnect_when_one_or_all_addresses_change(hosts: Hosts) -> None:
     await hosts.start("peer1", "peer2", "peer3")
     await hosts.until_all_vote()
     await hosts.stop("peer3")
@@ -176,7 +176,7 @@ async def test_members_are_found_at_other_addresses_one_alone_and_all_at_once(ho
     await hosts.until_all_vote()
 
 
-async def test_a_removed_host_says_so_and_lives_on_only_when_it_is_added_again(hosts: Hosts) -> None:
+async def test_removed_host_reports_its_removal_and_rejoins_only_when_added(hosts: Hosts) -> None:
     await hosts.start("peer1", "peer2", "peer3")
     await hosts.until_all_vote()
     leader = await hosts.leader()
@@ -206,7 +206,7 @@ async def test_a_removed_host_says_so_and_lives_on_only_when_it_is_added_again(h
     await until(lambda: "was removed" in leader.absence)
 
 
-async def test_who_joins_where_enough_vote_listens_and_asks_no_more_when_it_starts_again(
+async def test_host_joins_and_restarts_as_learner_when_there_are_enough_voters(
     hosts: Hosts,
 ) -> None:
     former, wished = ("peer1", "peer2"), 3
@@ -227,7 +227,7 @@ async def test_who_joins_where_enough_vote_listens_and_asks_no_more_when_it_star
         await hosts.stop("peer3")
 
 
-async def test_a_reader_listens_whoever_asks_it_to_vote_until_it_is_started_as_none(hosts: Hosts) -> None:
+async def test_reader_is_not_promoted_until_restarted_as_a_regular_host(hosts: Hosts) -> None:
     reader, voters = "peer1", ("peer2", "peer3")
     await hosts.start(reader, is_reader=True)
     await hosts.start(*voters)
@@ -252,7 +252,7 @@ async def test_a_reader_listens_whoever_asks_it_to_vote_until_it_is_started_as_n
     await hosts.until_all_vote()
 
 
-async def test_a_host_is_not_let_in_by_the_name_of_a_member_that_is_there_or_without_the_secret(
+async def test_join_is_rejected_when_name_is_taken_or_secret_is_wrong(
     hosts: Hosts,
 ) -> None:
     await hosts.start("peer1", join=[hosts.addresses["peer1"]])
@@ -266,7 +266,7 @@ async def test_a_host_is_not_let_in_by_the_name_of_a_member_that_is_there_or_wit
 
 @pytest.mark.parametrize("has_led", [False, True])
 @pytest.mark.long_after(1)
-async def test_a_host_does_not_take_the_place_of_its_namesake_that_is_started_again(
+async def test_host_with_a_duplicate_name_does_not_replace_a_restarting_member(
     hosts: Hosts, has_led: bool
 ) -> None:
     await hosts.start("peer1", "peer2", "peer3")
@@ -285,7 +285,7 @@ async def test_a_host_does_not_take_the_place_of_its_namesake_that_is_started_ag
 
 
 @pytest.mark.long
-async def test_a_host_without_its_data_comes_back_to_its_place_by_another_name_of_that(hosts: Hosts) -> None:
+async def test_wiped_host_rejoins_under_an_alias_of_its_address(hosts: Hosts) -> None:
     await hosts.start("peer1", "peer2", "peer3")
     await hosts.until_all_vote()
     listed = [*hosts.addresses.values()]
@@ -297,7 +297,7 @@ async def test_a_host_without_its_data_comes_back_to_its_place_by_another_name_o
 
 
 @pytest.mark.long
-async def test_former_members_of_a_recovered_cluster_end_whichever_of_it_is_there(hosts: Hosts) -> None:
+async def test_former_members_exit_when_they_reach_any_host_of_the_recovered_cluster(hosts: Hosts) -> None:
     await hosts.start("peer1", "peer2", "peer3")
     await hosts.until_all_vote()
     await hosts.stop(*hosts.running)
@@ -320,7 +320,7 @@ async def test_former_members_of_a_recovered_cluster_end_whichever_of_it_is_ther
     await hosts.until_all_vote()
 
 
-async def test_of_two_hosts_that_were_clusters_by_themselves_one_ends_and_leaves_its_data(
+async def test_one_of_two_single_host_clusters_exits_when_they_share_a_join_list(
     hosts: Hosts,
 ) -> None:
     for name in ("peer1", "peer2"):

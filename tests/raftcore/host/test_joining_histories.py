@@ -18,7 +18,7 @@ from tests.raftcore.host.joining_world import run
 SEEDS = int(os.environ.get("JOIN_SEEDS", "60"))
 
 
-def test_hosts_that_join_by_themselves_never_form_two_clusters() -> None:
+def test_automatic_joining_never_forms_two_clusters() -> None:
     outcomes = {tuple(cluster.id for cluster in run(seed).clusters) for seed in range(SEEDS)}
     assert len(outcomes) > 1, "every history was alike"
 
@@ -32,7 +32,9 @@ def without_the_silent(own: HostInfo, answers: Sequence[AddressAnswer]) -> Step:
     [("next_step", without_the_silent), ("_disagreement", lambda own, answers: "")],
     ids=["the silent are left out", "lists may differ"],
 )
-def test_a_rule_that_is_left_out_is_missed(monkeypatch: pytest.MonkeyPatch, name: str, wrong: object) -> None:
+def test_simulation_finds_two_clusters_when_a_joining_rule_is_removed(
+    monkeypatch: pytest.MonkeyPatch, name: str, wrong: object
+) -> None:
     monkeypatch.setattr(joining, name, wrong)
     with pytest.raises(AssertionError, match=r"seed \d+: two clusters"):
         for seed in range(500):

@@ -31,7 +31,7 @@ def step(own: HostInfo, *hosts: HostInfo, at: tuple[str, ...] = LIST) -> Step:
     return next_step(own, [AddressAnswer(address, host) for address, host in zip(at, hosts, strict=False)])
 
 
-def test_one_of_hosts_that_are_all_new_forms_the_cluster_whatever_their_order() -> None:
+def test_exactly_one_new_host_forms_the_cluster_regardless_of_order() -> None:
     assert step(A, A, B, C) == step(A, C, B, A) == Form()
     shuffled = replace(A, join=("C:1", "a:1", "b:1"))
     assert step(shuffled, shuffled, B, C) == Form()
@@ -39,20 +39,20 @@ def test_one_of_hosts_that_are_all_new_forms_the_cluster_whatever_their_order() 
         assert step(other, A, B, C) == Wait("peer1 at a:1 is about to form the cluster")
 
 
-def test_a_reader_forms_no_cluster() -> None:
+def test_reader_does_not_form_a_cluster() -> None:
     reader = replace(A, is_reader=True)
     assert step(B, reader, B, C) == Form()
     assert step(reader, reader, B, C) == Wait("peer2 at b:1 is about to form the cluster")
 
 
-def test_a_cluster_that_is_there_is_joined_whoever_is_silent() -> None:
+def test_existing_cluster_is_joined_even_when_some_hosts_are_unreachable() -> None:
     assert next_step(
         A, [AddressAnswer("a:1", A), AddressAnswer("b:1", MEMBER), AddressAnswer("c:1", None, "?")]
     ) == Ask(("c:1",))
     assert step(A, A, replace(MEMBER, leader="")) == Wait("the cluster of peer2 has no leader")
 
 
-def test_a_host_with_a_restored_state_forms_the_cluster() -> None:
+def test_host_with_restored_state_forms_the_cluster() -> None:
     restored = replace(C, has_seed=True)
     assert step(restored, A, B, restored) == Form()
     assert step(A, A, B, restored) == Wait("peer3 at c:1 is about to form the cluster")
@@ -76,13 +76,13 @@ def test_a_host_with_a_restored_state_forms_the_cluster() -> None:
         ),
     ],
 )
-def test_nobody_forms_a_cluster_where_there_could_be_two(hosts: tuple[HostInfo, ...], reason: str) -> None:
+def test_hosts_wait_when_forming_could_create_two_clusters(hosts: tuple[HostInfo, ...], reason: str) -> None:
     answers = [step(own, *hosts) for own in hosts if not own.cluster_id]
     assert all(isinstance(answer, Wait) for answer in answers)
     assert reason in answers[0].reason
 
 
-def test_of_two_clusters_on_one_list_one_goes_on() -> None:
+def test_only_one_of_two_clusters_on_a_join_list_continues() -> None:
     many = replace(MEMBER, members=(1, 2))
     alone, less = (
         replace(host, cluster_id=host.name, members=(1,), commit=commit) for host, commit in ((A, 7), (C, 3))
@@ -96,19 +96,19 @@ def test_of_two_clusters_on_one_list_one_goes_on() -> None:
     assert not conflict(alone, B) and not conflict(alone, replace(many, is_removed=True))
 
 
-def test_a_restored_state_does_not_give_way_without_a_word() -> None:
+def test_host_with_restored_state_waits_instead_of_joining_a_cluster() -> None:
     restored = replace(A, has_seed=True)
     answer = step(restored, restored, MEMBER)
     assert isinstance(answer, Wait) and "peer1 holds a restored state" in answer.reason
 
 
-def test_the_name_of_a_load_balancer_is_nobodys_address() -> None:
+def test_load_balancer_address_does_not_let_a_host_form_a_cluster() -> None:
     """Each host could reach itself through the load balancer and then form a separate cluster."""
     for own in (replace(A, join=("z4:1",)), replace(B, join=("z4:1",))):
         assert isinstance(step(own, own, at=("z4:1",)), Wait)
 
 
-def test_a_copy_ends_nobody_and_is_not_joined_for_its_original() -> None:
+def test_restored_copy_neither_stops_nor_replaces_the_original_cluster() -> None:
     """This happens when a backup is restored for a drill at the address of a member that is down."""
     original = replace(MEMBER, members=(1, 2))
     copy = replace(C, cluster_id="y", members=(1,), commit=9, leader="c:1", former_cluster_ids=("x",))
@@ -119,7 +119,7 @@ def test_a_copy_ends_nobody_and_is_not_joined_for_its_original() -> None:
     assert isinstance(answer, Wait) and "two clusters" in answer.reason
 
 
-def test_a_copy_on_one_list_with_its_original_gives_way_once_that_has_a_leader() -> None:
+def test_restored_copy_yields_when_original_on_its_join_list_has_a_leader() -> None:
     """This happens when the original members return after a backup was restored to replace them."""
     copy = replace(A, cluster_id="y", members=(1,), commit=9, leader="a:1", former_cluster_ids=("x",))
     for members in ((1, 2, 3), (2,)):
@@ -130,7 +130,7 @@ def test_a_copy_on_one_list_with_its_original_gives_way_once_that_has_a_leader()
         assert not conflict(replace(copy, replaced_cluster_ids=("x",)), original), "it was recovered"
 
 
-def test_who_starts_with_old_data_ends_where_a_backup_was_put_in_its_clusters_place() -> None:
+def test_host_with_old_data_is_superseded_when_a_backup_replaced_its_cluster() -> None:
     copy = replace(A, cluster_id="y", members=(1,), leader="a:1", former_cluster_ids=("x",))
     old, other = replace(MEMBER, leader=""), replace(C, cluster_id="x")
     assert "peer1 at a:1 goes on as cluster y with a backup" in superseded(old, [copy, other])
@@ -144,7 +144,7 @@ def test_who_starts_with_old_data_ends_where_a_backup_was_put_in_its_clusters_pl
     assert not superseded(A, [copy]) and not superseded(copy, [old, other])
 
 
-def test_who_has_a_copy_of_a_members_data_ends_where_that_runs() -> None:
+def test_copied_member_data_is_detected_when_the_original_is_running() -> None:
     original = replace(MEMBER, replica=7, members=(1, 7))
     copy = replace(original, address="d:1", process="another life")
     assert "peer2 runs at b:1, and the data here is a copy" in duplicated(copy, original)

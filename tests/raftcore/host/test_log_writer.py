@@ -85,7 +85,7 @@ async def bench(tmp_path: Path):
     await bench.close()
 
 
-async def test_nothing_is_said_before_the_disk_has_it_and_one_sync_covers_what_gathered(bench: Bench) -> None:
+async def test_messages_wait_for_sync_and_one_sync_covers_all_queued_writes(bench: Bench) -> None:
     bench.turn(1, "a")
     bench.turn(2, "b")
     bench.turn(3, "c")
@@ -99,7 +99,7 @@ async def test_nothing_is_said_before_the_disk_has_it_and_one_sync_covers_what_g
     assert bench.store.begun == 2
 
 
-async def test_what_needs_no_sync_waits_for_what_came_before_it_only(bench: Bench) -> None:
+async def test_write_without_sync_waits_only_for_earlier_writes(bench: Bench) -> None:
     bench.turn(1, "a", must_sync=False)
     assert bench.said == ["a"]
     bench.turn(2, "b")
@@ -111,7 +111,7 @@ async def test_what_needs_no_sync_waits_for_what_came_before_it_only(bench: Benc
     assert bench.store.begun == 1
 
 
-async def test_after_a_failed_sync_nothing_is_said_and_no_sync_is_tried(bench: Bench) -> None:
+async def test_failed_sync_stops_all_messages_and_further_syncs(bench: Bench) -> None:
     bench.store.failure = StorageError("IO error")
     bench.turn(1, "a")
     bench.turn(2, "b")
@@ -123,7 +123,7 @@ async def test_after_a_failed_sync_nothing_is_said_and_no_sync_is_tried(bench: B
     assert bench.store.begun == 1
 
 
-async def test_a_replica_that_stopped_is_told_nothing(bench: Bench) -> None:
+async def test_stopped_replica_is_not_notified(bench: Bench) -> None:
     bench.turn(1, "a")
     bench.runner.stopped = True
     bench.store.gate.release()
@@ -131,7 +131,7 @@ async def test_a_replica_that_stopped_is_told_nothing(bench: Bench) -> None:
     assert bench.said == []
 
 
-async def test_whoever_waits_for_the_disk_is_told_when_all_that_was_written_is_there(bench: Bench) -> None:
+async def test_durable_returns_once_all_earlier_writes_are_synced(bench: Bench) -> None:
     bench.turn(1, "a")
     waiting = asyncio.create_task(bench.writer.durable())
     await bench.until(lambda: bench.store.begun == 1)
@@ -142,7 +142,7 @@ async def test_whoever_waits_for_the_disk_is_told_when_all_that_was_written_is_t
     await asyncio.wait_for(waiting, 10)
 
 
-async def test_whoever_waits_for_a_disk_that_fails_is_told(bench: Bench) -> None:
+async def test_durable_raises_when_sync_fails(bench: Bench) -> None:
     bench.store.failure = StorageError("IO error")
     waiting = asyncio.create_task(bench.writer.durable())
     await bench.until(lambda: bench.store.begun == 1)
@@ -154,7 +154,7 @@ async def test_whoever_waits_for_a_disk_that_fails_is_told(bench: Bench) -> None
     assert len(bench.failures) == 1
 
 
-async def test_what_waits_to_be_written_is_known(bench: Bench) -> None:
+async def test_has_unwritten_reports_queued_writes(bench: Bench) -> None:
     assert not bench.writer.has_unwritten(bench.runner)
     bench.writer.add(bench.runner, None, ["a"])
     assert bench.writer.has_unwritten(bench.runner)

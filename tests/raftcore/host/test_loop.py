@@ -37,14 +37,14 @@ async def command(host: Host, *words) -> object:
     return json.loads(outcome)
 
 
-async def test_a_command_is_answered_with_its_result(host: Host) -> None:
+async def test_proposed_command_returns_its_result(host: Host) -> None:
     assert await command(host, "set", "a", 1) == 1
     assert await command(host, "add", "a", 2) == 3
     assert host.leader().name == "peer1"
     assert len(host.cluster_id) == 32
 
 
-async def test_applied_entries_are_told_in_order_and_can_be_read_again(host: Host) -> None:
+async def test_applied_entries_are_reported_in_order_and_can_be_read_again(host: Host) -> None:
     told: list[Entry] = []
     host.on_apply(told.extend)
     lo = host.status().applied + 1
@@ -57,7 +57,7 @@ async def test_applied_entries_are_told_in_order_and_can_be_read_again(host: Hos
     assert host.entries(told[-1].index + 1, 1 << 20) == []
 
 
-async def test_a_checkpoint_holds_all_that_was_applied(host: Host, tmp_path: Path) -> None:
+async def test_checkpoint_contains_all_applied_entries(host: Host, tmp_path: Path) -> None:
     await command(host, "set", "a", 1)
     index = await host.checkpoint(tmp_path / "copy")
     copy = DictMachine(tmp_path / "copy")
@@ -66,13 +66,13 @@ async def test_a_checkpoint_holds_all_that_was_applied(host: Host, tmp_path: Pat
     assert await command(host, "get", "a") == 1
 
 
-async def test_a_barrier_covers_every_acknowledged_command(host: Host) -> None:
+async def test_barrier_covers_every_acknowledged_command(host: Host) -> None:
     await command(host, "set", "a", 1)
     applied = host.status().applied
     assert await host.barrier(5) >= applied
 
 
-async def test_role_changes_are_told(tmp_path: Path) -> None:
+async def test_role_changes_are_reported(tmp_path: Path) -> None:
     host = Host(config_of(tmp_path), lambda shard, node: DictMachine(tmp_path / "state"))
     roles = []
     host.on_role_change(lambda status: roles.append(status.role))
@@ -83,7 +83,7 @@ async def test_role_changes_are_told(tmp_path: Path) -> None:
     await host.stop()
 
 
-async def test_a_fresh_host_waits_and_refuses_calls(tmp_path: Path) -> None:
+async def test_new_host_without_a_cluster_rejects_calls(tmp_path: Path) -> None:
     host = Host(config_of(tmp_path), lambda shard, node: DictMachine(tmp_path / "state"))
     await host.start()
     assert host.status() is None
@@ -97,7 +97,7 @@ async def test_a_fresh_host_waits_and_refuses_calls(tmp_path: Path) -> None:
     await host.stop()
 
 
-async def test_an_invitation_is_accepted_once_and_never_from_another_cluster(tmp_path: Path) -> None:
+async def test_invitation_is_idempotent_and_rejected_from_another_cluster(tmp_path: Path) -> None:
     host = Host(config_of(tmp_path), lambda shard, node: DictMachine(tmp_path / f"state-{node}"))
     await host.start()
     with pytest.raises(PeerRefused, match="is called peer1"):
@@ -124,7 +124,7 @@ async def test_an_invitation_is_accepted_once_and_never_from_another_cluster(tmp
     await host.stop()
 
 
-async def test_a_leader_takes_no_invitation(host: Host) -> None:
+async def test_leader_rejects_invitations(host: Host) -> None:
     await command(host, "set", "a", 1)
     with pytest.raises(PeerRefused, match="peer1 still leads"):
         await host._replicas.join(Invitation(host.cluster_id, 1, host.status().last_index + 1, "peer1"))
@@ -132,7 +132,7 @@ async def test_a_leader_takes_no_invitation(host: Host) -> None:
     assert await command(host, "get", "a") == 1
 
 
-async def test_no_answer_comes_before_the_disk_has_it(tmp_path: Path, monkeypatch) -> None:
+async def test_command_is_not_acknowledged_before_the_log_is_synced(tmp_path: Path, monkeypatch) -> None:
     gate = threading.Event()
     gate.set()
     sync = RocksLogStore.sync
@@ -156,9 +156,7 @@ async def test_no_answer_comes_before_the_disk_has_it(tmp_path: Path, monkeypatc
     await host.stop()
 
 
-async def test_a_failed_sync_is_fatal_and_nothing_is_acknowledged_afterwards(
-    tmp_path: Path, monkeypatch
-) -> None:
+async def test_failed_sync_is_fatal_and_stops_acknowledgments(tmp_path: Path, monkeypatch) -> None:
     broken = threading.Event()
     calls_after = []
     sync = RocksLogStore.sync
@@ -185,7 +183,7 @@ async def test_a_failed_sync_is_fatal_and_nothing_is_acknowledged_afterwards(
     await host.stop()
 
 
-async def test_a_machine_that_fails_is_fatal(tmp_path: Path) -> None:
+async def test_state_machine_exception_is_fatal(tmp_path: Path) -> None:
     host = Host(config_of(tmp_path), lambda shard, node: DictMachine(tmp_path / "state"))
     await host.start(bootstrap=True)
     await led(host)
@@ -195,7 +193,7 @@ async def test_a_machine_that_fails_is_fatal(tmp_path: Path) -> None:
     await host.stop()
 
 
-async def test_a_stalled_log_is_written_later_and_heartbeats_go_on(tmp_path: Path, monkeypatch) -> None:
+async def test_stalled_log_write_is_retried(tmp_path: Path, monkeypatch) -> None:
     stalled = 0
     write = RocksLogStore.write
 
@@ -217,7 +215,7 @@ async def test_a_stalled_log_is_written_later_and_heartbeats_go_on(tmp_path: Pat
     await host.stop()
 
 
-async def test_applying_is_sliced_so_that_the_loop_stays_free(tmp_path: Path) -> None:
+async def test_entries_are_applied_in_short_slices(tmp_path: Path) -> None:
     class SlowMachine(DictMachine):
         def apply(self, entries):
             deadline = asyncio.get_running_loop().time() + 0.002 * len(entries)
@@ -238,7 +236,7 @@ async def test_applying_is_sliced_so_that_the_loop_stays_free(tmp_path: Path) ->
     await host.stop()
 
 
-async def test_a_machine_that_stalls_is_given_again_what_it_did_not_take(tmp_path: Path) -> None:
+async def test_stalled_state_machine_receives_unapplied_entries_again(tmp_path: Path) -> None:
     class StallingMachine(DictMachine):
         stalls = 0
 
@@ -265,7 +263,7 @@ async def test_a_machine_that_stalls_is_given_again_what_it_did_not_take(tmp_pat
 
 
 @pytest.mark.parametrize("allows_it", [True, False])
-async def test_entries_are_applied_during_a_sync_if_the_machine_allows_it(
+async def test_entries_are_applied_during_a_sync_only_if_the_machine_allows_it(
     tmp_path: Path, allows_it: bool
 ) -> None:
     begun, gate = threading.Event(), threading.Event()
@@ -291,7 +289,7 @@ async def test_entries_are_applied_during_a_sync_if_the_machine_allows_it(
     await host.stop()
 
 
-async def test_a_log_is_compacted_below_what_the_state_holds_but_for_a_trailing_rest(tmp_path: Path) -> None:
+async def test_log_is_compacted_up_to_the_trailing_entries(tmp_path: Path) -> None:
     settings = {"state_sync_interval_s": 0.05, "trailing_entries": 20}
     host = Host(config_of(tmp_path, **settings), lambda shard, node: DictMachine(tmp_path / "state"))
     await host.start(bootstrap=True)
@@ -314,12 +312,12 @@ async def test_a_log_is_compacted_below_what_the_state_holds_but_for_a_trailing_
     await host.stop()
 
 
-def test_settings_out_of_range_are_all_named(tmp_path: Path) -> None:
+def test_config_error_names_every_out_of_range_setting(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="reclaim_bytes.*trailing_entries"):
         config_of(tmp_path, reclaim_bytes=0, trailing_entries=-1)
 
 
-async def test_a_restart_replays_only_what_the_state_lacks(tmp_path: Path) -> None:
+async def test_restart_replays_only_unapplied_entries(tmp_path: Path) -> None:
     machines = []
 
     def factory(shard: int, node: int) -> DictMachine:
@@ -342,7 +340,7 @@ async def test_a_restart_replays_only_what_the_state_lacks(tmp_path: Path) -> No
     store.close()
 
 
-async def test_a_host_that_cannot_start_leaves_nothing_open(host: Host, tmp_path: Path) -> None:
+async def test_failed_start_releases_all_resources(host: Host, tmp_path: Path) -> None:
     config = config_of(tmp_path / "other")
     other = Host(replace(config, listen="256.0.0.1:1"), lambda shard, node: DictMachine(tmp_path / "other"))
     with pytest.raises(OSError, match="cannot listen"):
@@ -359,7 +357,7 @@ async def test_a_host_that_cannot_start_leaves_nothing_open(host: Host, tmp_path
     await other.stop()
 
 
-async def test_how_busy_a_host_is_can_be_read(host: Host) -> None:
+async def test_shares_reports_utilization_and_rejected_commands(host: Host) -> None:
     host.shares()
     for _ in range(20):
         await command(host, "add", "a", 1)

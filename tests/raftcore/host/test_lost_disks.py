@@ -36,7 +36,7 @@ async def said(peer: Peer, words: str, timeout_s: float = 60.0) -> None:
     ],
 )
 @pytest.mark.long_after(1)
-async def test_a_member_whose_disk_is_gone_forms_no_cluster_and_comes_back_by_remove_and_add(
+async def test_wiped_member_forms_no_cluster_and_rejoins_after_remove_and_add(
     peers: list[Peer], bootstrap: bool, was_leader: bool
 ) -> None:
     leader = await form(peers)
@@ -58,7 +58,7 @@ async def test_a_member_whose_disk_is_gone_forms_no_cluster_and_comes_back_by_re
     assert sum((await victim.call("values")).values()) == sum(range(500))
 
 
-async def test_a_cluster_of_one_ends_when_another_cluster_counts_on_its_name(peers: list[Peer]) -> None:
+async def test_single_host_cluster_exits_when_another_cluster_claims_its_name(peers: list[Peer]) -> None:
     leader = await form(peers)
     victim = peers[2]
     await wiped(victim)
@@ -77,7 +77,9 @@ async def test_a_cluster_of_one_ends_when_another_cluster_counts_on_its_name(pee
     await propose(leader, 0, 10)
 
 
-async def test_a_newcomer_that_may_form_a_cluster_takes_an_invitation_instead(peers: list[Peer]) -> None:
+async def test_bootstrapping_host_accepts_an_invitation_instead_of_forming_a_cluster(
+    peers: list[Peer],
+) -> None:
     one, two, _ = peers
     await one.start(bootstrap=True)
     await one.until(lambda status: status["role"] == "LEADER")
@@ -88,7 +90,7 @@ async def test_a_newcomer_that_may_form_a_cluster_takes_an_invitation_instead(pe
     assert "name_claimed" not in two.log_text()
 
 
-async def test_a_host_that_formed_its_own_cluster_is_not_taken_into_another(peers: list[Peer]) -> None:
+async def test_host_with_its_own_cluster_cannot_be_added_to_another(peers: list[Peer]) -> None:
     one, two, _ = peers
     await asyncio.gather(one.start(bootstrap=True), two.start(bootstrap=True))
     await one.until(lambda status: status["role"] == "LEADER")

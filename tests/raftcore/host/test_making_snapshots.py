@@ -47,7 +47,7 @@ async def write(host: Host, key: str, size: int = 10) -> None:
     assert isinstance(await asyncio.wait_for(future, 10), bytes)
 
 
-async def test_a_log_that_is_compacted_while_files_are_summed_up_ends_nobody(host: Host, monkeypatch) -> None:
+async def test_compaction_during_snapshot_checksumming_is_not_fatal(host: Host, monkeypatch) -> None:
     summing, go_on = threading.Event(), threading.Event()
     of = Manifest.of
 
@@ -73,7 +73,7 @@ async def test_a_log_that_is_compacted_while_files_are_summed_up_ends_nobody(hos
     await write(host, "last")
 
 
-async def test_a_host_that_is_told_to_end_makes_no_snapshot_and_does_not_fail(host: Host) -> None:
+async def test_stopping_during_snapshot_creation_is_not_fatal(host: Host) -> None:
     await write(host, "first")
     host._snapshots.outgoing.provide(host._context.runner(), PEER)
     await host.stop()
@@ -87,7 +87,7 @@ def knows_that_it_is_removed(runner: ReplicaRunner) -> None:
     core._follow(core.state.term, NodeId(0))
 
 
-async def test_a_replica_that_is_replaced_is_gone_for_good(host: Host, monkeypatch) -> None:
+async def test_discarding_a_replaced_replica_is_synced_to_disk(host: Host, monkeypatch) -> None:
     calls: list[object] = []
     discard, sync = RocksLogStore.discard, Store.sync_wal
 
@@ -107,7 +107,7 @@ async def test_a_replica_that_is_replaced_is_gone_for_good(host: Host, monkeypat
     assert "sync" in calls[calls.index(former.node) :]
 
 
-async def test_a_replica_that_is_replaced_makes_no_snapshot_and_its_successor_can(host: Host) -> None:
+async def test_replacing_a_replica_cancels_its_snapshot_creation(host: Host) -> None:
     await write(host, "first")
     former = host._context.runner()
     knows_that_it_is_removed(former)
@@ -119,7 +119,7 @@ async def test_a_replica_that_is_replaced_makes_no_snapshot_and_its_successor_ca
     assert not host._snapshots.outgoing.being_made(successor.shard)
 
 
-async def test_what_a_replica_left_whose_host_died_while_it_was_replaced_is_removed(
+async def test_leftover_log_is_removed_after_a_crash_during_replica_replacement(
     host: Host, tmp_path: Path, monkeypatch
 ) -> None:
     await write(host, "first")
@@ -146,9 +146,7 @@ async def test_what_a_replica_left_whose_host_died_while_it_was_replaced_is_remo
         await again.stop()
 
 
-async def test_a_state_whose_store_takes_nothing_for_now_is_synced_later(
-    host: Host, tmp_path: Path, monkeypatch
-) -> None:
+async def test_stalled_state_sync_is_retried(host: Host, tmp_path: Path, monkeypatch) -> None:
     sync, refused = DictMachine.sync, 0
 
     def stalling_sync(machine: DictMachine) -> Index:

@@ -14,7 +14,7 @@ from raftcore.host.snapshots import Manifest, checksum
 from raftcore.transport.snapshot_stream import decode_chunk, encode_chunk
 
 
-def test_a_manifest_names_every_file_with_size_and_checksum(tmp_path: Path) -> None:
+def test_manifest_lists_every_file_with_size_and_checksum(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"x" * 3_000_000)
     (tmp_path / "below").mkdir()
     (tmp_path / "below" / "é").write_bytes(b"")
@@ -28,7 +28,7 @@ def test_a_manifest_names_every_file_with_size_and_checksum(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("path", ["../a", "/a", "a/../../b", "", ".", "a//b", "./a", "a/", "a\0", 7])
-def test_a_manifest_whose_paths_lead_out_is_refused(path: object) -> None:
+def test_manifest_with_an_unsafe_path_is_rejected(path: object) -> None:
     with pytest.raises(BadFrame):
         Manifest.decode(json.dumps({"files": [[path, 1, 2]]}).encode())
 
@@ -44,13 +44,13 @@ def test_a_manifest_whose_paths_lead_out_is_refused(path: object) -> None:
         b'{"files": [["a", 1, 2], ["a", 1, 2]]}',
     ],
 )
-def test_what_is_no_manifest_is_refused(data: bytes) -> None:
+def test_malformed_manifest_is_rejected(data: bytes) -> None:
     with pytest.raises(BadFrame):
         Manifest.decode(data)
 
 
 @given(st.binary(max_size=200), st.integers(0, 203), st.integers(1, 255))
-def test_a_damaged_chunk_is_refused(data: bytes, at: int, flipped: int) -> None:
+def test_corrupt_chunk_is_rejected(data: bytes, at: int, flipped: int) -> None:
     chunk = bytearray(encode_chunk(data))
     assert decode_chunk(bytes(chunk)) == data
     chunk[at % len(chunk)] ^= flipped

@@ -11,7 +11,7 @@ from tests.raftcore.host.peers import CallFailed, Peer, assert_same_state, form,
 from z4sql.testing.ports import free_address
 
 
-async def test_a_cluster_of_one_keeps_its_state_through_kill_9(peers: list[Peer]) -> None:
+async def test_single_host_cluster_keeps_its_state_after_kill_9(peers: list[Peer]) -> None:
     one = peers[0]
     await one.start(bootstrap=True)
     await one.until(lambda status: status["role"] == "LEADER")
@@ -27,7 +27,7 @@ async def test_a_cluster_of_one_keeps_its_state_through_kill_9(peers: list[Peer]
 
 
 @pytest.mark.long
-async def test_ten_thousand_commands_reach_all_and_survive_a_killed_follower(peers: list[Peer]) -> None:
+async def test_commands_replicate_to_all_hosts_despite_a_killed_follower(peers: list[Peer]) -> None:
     leader = await form(peers)
     for lo in range(0, 5_000, 500):
         await propose(leader, lo, lo + 500)
@@ -40,7 +40,7 @@ async def test_ten_thousand_commands_reach_all_and_survive_a_killed_follower(pee
     assert sum(values.values()) == sum(range(10_000))
 
 
-async def test_a_killed_leader_is_replaced_and_comes_back(peers: list[Peer]) -> None:
+async def test_killed_leader_is_replaced_and_catches_up_after_restart(peers: list[Peer]) -> None:
     leader = await form(peers)
     await propose(leader, 0, 1_000)
     await leader.kill()
@@ -53,7 +53,7 @@ async def test_a_killed_leader_is_replaced_and_comes_back(peers: list[Peer]) -> 
     assert sum((await leader.call("values")).values()) == sum(range(2_000))
 
 
-async def test_an_unreachable_address_is_named_and_changes_nothing(peers: list[Peer]) -> None:
+async def test_adding_an_unreachable_address_fails_and_leaves_membership_unchanged(peers: list[Peer]) -> None:
     one = peers[0]
     await one.start(bootstrap=True)
     await one.until(lambda status: status["role"] == "LEADER")
@@ -65,7 +65,7 @@ async def test_an_unreachable_address_is_named_and_changes_nothing(peers: list[P
     await propose(one, 0, 10)
 
 
-async def test_names_addresses_and_clusters_are_checked_before_a_member_is_added(peers: list[Peer]) -> None:
+async def test_add_member_validates_name_address_and_cluster(peers: list[Peer]) -> None:
     one, two, three = peers
     await asyncio.gather(one.start(bootstrap=True), two.start(), three.start(bootstrap=True))
     for leading in (one, three):
@@ -83,7 +83,7 @@ async def test_names_addresses_and_clusters_are_checked_before_a_member_is_added
     assert (await one.call("status"))["members"] == ["peer1"]
 
 
-async def test_a_removed_peer_comes_back_under_its_name_with_a_new_id(peers: list[Peer]) -> None:
+async def test_removed_peer_rejoins_under_its_name_with_a_new_id(peers: list[Peer]) -> None:
     leader = await form(peers)
     await propose(leader, 0, 500)
     former = (await peers[2].call("status"))["node"]
@@ -99,7 +99,7 @@ async def test_a_removed_peer_comes_back_under_its_name_with_a_new_id(peers: lis
     await assert_same_state(peers)
 
 
-async def test_a_clean_stop_hands_leadership_over(peers: list[Peer]) -> None:
+async def test_graceful_stop_transfers_leadership(peers: list[Peer]) -> None:
     leader = await form(peers)
     await propose(leader, 0, 100)
     await leader.call("stop")
@@ -112,7 +112,7 @@ async def test_a_clean_stop_hands_leadership_over(peers: list[Peer]) -> None:
 
 
 @pytest.mark.long
-async def test_a_clean_stop_hands_leadership_to_a_voter_that_is_there(peers: list[Peer]) -> None:
+async def test_graceful_stop_transfers_leadership_to_a_reachable_voter(peers: list[Peer]) -> None:
     leader = await form(peers)
     await propose(leader, 0, 100)
     await assert_same_state(peers)
@@ -126,7 +126,7 @@ async def test_a_clean_stop_hands_leadership_to_a_voter_that_is_there(peers: lis
     await assert_same_state(peers[1:])
 
 
-async def test_leadership_moves_when_asked_to(peers: list[Peer]) -> None:
+async def test_leadership_is_transferred_on_request(peers: list[Peer]) -> None:
     leader = await form(peers)
     assert await leader.call("transfer", "peer2", 10) == "peer2"
     await peers[1].until(lambda status: status["role"] == "LEADER")
@@ -136,7 +136,7 @@ async def test_leadership_moves_when_asked_to(peers: list[Peer]) -> None:
         await leader.call("remove", "peer3", 20)
 
 
-async def test_a_follower_answers_linearizable_reads(peers: list[Peer]) -> None:
+async def test_follower_serves_linearizable_reads(peers: list[Peer]) -> None:
     leader = await form(peers)
     await propose(leader, 0, 1_000)
     expected = await leader.call("values")
@@ -145,7 +145,7 @@ async def test_a_follower_answers_linearizable_reads(peers: list[Peer]) -> None:
 
 
 @pytest.mark.long
-async def test_a_stopped_follower_holds_up_nobody_and_catches_up(peers: list[Peer]) -> None:
+async def test_paused_follower_does_not_block_writes_and_catches_up(peers: list[Peer]) -> None:
     leader = await form(peers)
     peers[2].process.send_signal(signal.SIGSTOP)
     for lo in range(0, 3_000, 500):
@@ -158,7 +158,7 @@ async def test_a_stopped_follower_holds_up_nobody_and_catches_up(peers: list[Pee
 
 @pytest.mark.parametrize("rounds", [4])
 @pytest.mark.long
-async def test_peers_killed_at_random_agree_and_lose_nothing_acknowledged(
+async def test_randomly_killed_peers_converge_and_keep_acknowledged_writes(
     peers: list[Peer], rounds: int
 ) -> None:
     await form(peers)

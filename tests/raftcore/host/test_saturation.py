@@ -10,7 +10,7 @@ from tests.raftcore.core.cluster import CONFIG, START, core_of, recovered_of
 BEAT_US = CONFIG.heartbeat_interval_us
 
 
-def test_silences_of_a_leader_are_measured_and_counted_once() -> None:
+def test_gaps_in_leader_contact_are_measured_and_counted_once() -> None:
     core = core_of(recovered_of(2, term=1))
     saturation = Saturation()
     now_us = START

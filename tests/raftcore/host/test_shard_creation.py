@@ -35,7 +35,7 @@ from tests.raftcore.host.parent_shard import (
 from z4sql.testing.ports import free_address
 
 
-async def test_all_members_get_a_replica_of_the_new_shard_and_it_works(tmp_path: Path) -> None:
+async def test_all_members_get_a_working_replica_of_a_new_shard(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as hosts:
         await add_up_to(5, hosts, FIRST)
         (created,) = (await create(hosts)).created_shards()
@@ -47,7 +47,7 @@ async def test_all_members_get_a_replica_of_the_new_shard_and_it_works(tmp_path:
             assert (await total(host, ShardId(1)), await total(host, CHILD)) == (b"5", b"3")
 
 
-async def test_it_goes_on_after_a_restart_and_takes_no_store_of_its_own_until_it_is_used(
+async def test_new_shard_survives_restart_and_creates_its_store_on_first_use(
     tmp_path: Path,
 ) -> None:
     async with cluster(tmp_path, 1) as (host,):
@@ -63,7 +63,7 @@ async def test_it_goes_on_after_a_restart_and_takes_no_store_of_its_own_until_it
     assert list(tmp_path.glob("*/state-2-1/*"))
 
 
-async def test_a_shard_that_rests_takes_no_part_in_the_turns_of_another(
+async def test_idle_shard_is_not_stepped_by_activity_in_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     turns: Counter[ShardId] = Counter()
@@ -87,7 +87,7 @@ async def test_a_shard_that_rests_takes_no_part_in_the_turns_of_another(
 
 
 @pytest.mark.parametrize("lacking", ["log", "state"])
-async def test_a_creation_waits_for_room_and_keeps_nobody_from_stopping(
+async def test_shard_creation_waits_for_disk_space_without_blocking_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lacking: str
 ) -> None:
     def refuse(*_: object) -> None:
@@ -117,7 +117,7 @@ async def test_a_creation_waits_for_room_and_keeps_nobody_from_stopping(
         await until(lambda: leads(again, CHILD))
 
 
-async def test_who_was_sent_a_snapshot_from_behind_the_entry_gets_its_replica_too(tmp_path: Path) -> None:
+async def test_host_creates_its_replica_when_a_snapshot_skips_the_creation_entry(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as hosts:
         *there, away = hosts
         await away.stop()
@@ -138,7 +138,7 @@ async def test_who_was_sent_a_snapshot_from_behind_the_entry_gets_its_replica_to
         assert await total(back, CHILD) == b"7"
 
 
-async def test_a_newcomer_joins_the_new_shard_without_a_snapshot(tmp_path: Path) -> None:
+async def test_new_member_joins_a_new_shard_without_a_snapshot(tmp_path: Path) -> None:
     async with cluster(tmp_path, 1) as hosts:
         await hosts[0].create_shard(create_child)
         await until(lambda: leads(hosts[0], CHILD))
@@ -156,7 +156,7 @@ async def test_a_newcomer_joins_the_new_shard_without_a_snapshot(tmp_path: Path)
         assert not installed
 
 
-async def test_a_founder_that_the_entry_names_without_a_host_begins_alone_and_lets_others_in(
+async def test_founder_listed_only_by_node_id_starts_alone_and_admits_others(
     tmp_path: Path,
 ) -> None:
     async with cluster(tmp_path, 2) as hosts:
@@ -172,7 +172,7 @@ async def test_a_founder_that_the_entry_names_without_a_host_begins_alone_and_le
 
 
 @pytest.mark.long
-async def test_a_survivor_that_had_no_replica_begins_anew_and_lets_others_in(
+async def test_recovered_host_without_a_replica_recreates_the_shard_and_admits_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Simulate a large number of entries between the shard's creation and the survivor's joining.
@@ -200,7 +200,7 @@ async def test_a_survivor_that_had_no_replica_begins_anew_and_lets_others_in(
         assert await total(new, CHILD) == b"7"
 
 
-async def test_who_left_the_shard_does_not_get_a_replica_again(tmp_path: Path) -> None:
+async def test_host_removed_from_a_shard_does_not_recreate_its_replica(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as hosts:
         await create(hosts)
         await until(lambda: hosts[1].status(CHILD) is not None)

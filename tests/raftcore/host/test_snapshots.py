@@ -70,7 +70,7 @@ async def writing(peer: Peer, stop: asyncio.Event) -> int:
     return count
 
 
-async def test_a_newcomer_joins_by_snapshot_while_writes_go_on(peers: list[Peer]) -> None:
+async def test_new_member_joins_by_snapshot_during_writes(peers: list[Peer]) -> None:
     leader = await alone(peers[0])
     await write(leader, 0, 1_000)
     await compacted(leader)
@@ -88,7 +88,7 @@ async def test_a_newcomer_joins_by_snapshot_while_writes_go_on(peers: list[Peer]
     await assert_same_digest(peers[:2])
 
 
-async def test_two_newcomers_share_a_snapshot_and_it_is_removed_afterwards(peers: list[Peer]) -> None:
+async def test_two_new_members_share_a_snapshot_that_is_then_deleted(peers: list[Peer]) -> None:
     leader = await alone(peers[0])
     await write(leader, 0, 1_000)
     await compacted(leader)
@@ -113,7 +113,7 @@ async def form(peers: list[Peer]) -> Peer:
     return leader
 
 
-async def test_a_follower_that_was_down_during_compaction_catches_up_by_snapshot(peers: list[Peer]) -> None:
+async def test_follower_catches_up_by_snapshot_when_it_was_down_during_compaction(peers: list[Peer]) -> None:
     leader = await form(peers)
     await write(leader, 0, 100)
     await peers[2].kill()
@@ -145,7 +145,7 @@ STEPS = (
 
 
 @pytest.mark.parametrize("steps", [STEPS[2::4], pytest.param(STEPS, marks=pytest.mark.long)])
-async def test_a_follower_that_dies_at_any_step_of_an_installation_has_the_old_state_or_the_new(
+async def test_follower_recovers_from_a_crash_at_any_step_of_snapshot_installation(
     peers: list[Peer], steps: tuple[str, ...]
 ) -> None:
     await form(peers)
@@ -164,7 +164,7 @@ async def test_a_follower_that_dies_at_any_step_of_an_installation_has_the_old_s
 
 
 @pytest.mark.long
-async def test_log_and_snapshots_take_bounded_space(peers: list[Peer]) -> None:
+async def test_log_size_stays_bounded(peers: list[Peer]) -> None:
     leader = await alone(peers[0])
     most_bytes = 0
     for _ in range(12):
@@ -179,7 +179,7 @@ async def test_log_and_snapshots_take_bounded_space(peers: list[Peer]) -> None:
 
 
 @pytest.mark.parametrize("megabytes", [24, pytest.param(208, marks=pytest.mark.long)])
-async def test_a_large_snapshot_is_pulled_without_an_election_while_writes_go_on(
+async def test_large_snapshot_transfer_causes_no_election_and_does_not_block_writes(
     peers: list[Peer], megabytes: int
 ) -> None:
     leader, follower = peers[0], peers[1]
@@ -209,7 +209,7 @@ async def test_a_large_snapshot_is_pulled_without_an_election_while_writes_go_on
 
 
 @pytest.mark.long
-async def test_a_follower_killed_while_it_receives_goes_on_where_it_was_and_finds_damage(
+async def test_killed_follower_resumes_snapshot_transfer_and_detects_corruption(
     peers: list[Peer],
 ) -> None:
     leader, follower = peers[0], peers[1]
@@ -254,7 +254,7 @@ async def with_a_slow_snapshot(leader: Peer, newcomer: Peer, *, bytes_per_s: int
 
 
 @pytest.mark.long
-async def test_a_newcomer_may_take_longer_than_the_timeout_but_not_stand_still(peers: list[Peer]) -> None:
+async def test_add_member_times_out_only_when_the_new_member_makes_no_progress(peers: list[Peer]) -> None:
     leader, newcomer = peers[:2]
     await with_a_slow_snapshot(leader, newcomer, bytes_per_s=2 << 20)
     await leader.call("begin_add", "peer2", newcomer.address, 3.0)
@@ -291,7 +291,7 @@ async def received(peer: Peer, size_bytes: int) -> None:
 
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 3), pytest.param(2, 30, marks=pytest.mark.long)])
 @pytest.mark.long
-async def test_peers_killed_at_random_moments_of_compaction_and_installation_agree_and_lose_nothing(
+async def test_random_kills_during_compaction_and_installation_lose_no_writes(
     peers: list[Peer], seed: int, rounds: int
 ) -> None:
     random = Random(seed)

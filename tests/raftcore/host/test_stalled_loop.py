@@ -13,7 +13,7 @@ from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.test_loop import command, config_of, led
 
 
-async def test_a_loop_that_stood_still_is_counted_and_said_and_goes_on(tmp_path: Path) -> None:
+async def test_loop_stall_is_counted_and_logged_and_the_host_continues(tmp_path: Path) -> None:
     host = Host(config_of(tmp_path), lambda shard, node: DictMachine(tmp_path / "state"))
     await host.start(bootstrap=True)
     await led(host)

@@ -23,7 +23,7 @@ def exchange(one: Path, other: Path) -> None:
             state.rename(target / state.name)
 
 
-async def test_hosts_whose_states_were_exchanged_refuse_them_and_keep_them(tmp_path: Path) -> None:
+async def test_hosts_with_swapped_state_directories_fail_to_start_and_keep_the_data(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as hosts:
         await add_up_to(4, hosts, FIRST)
     places = [tmp_path / host.config.name for host in hosts]
@@ -47,7 +47,7 @@ async def test_hosts_whose_states_were_exchanged_refuse_them_and_keep_them(tmp_p
         await host.stop()
 
 
-async def test_a_host_without_a_log_forms_no_cluster_beside_the_state_of_one(tmp_path: Path) -> None:
+async def test_host_with_state_but_no_log_does_not_form_a_cluster(tmp_path: Path) -> None:
     (state := tmp_path / "peer1" / "state-1-7").mkdir(parents=True)
     host = host_at(tmp_path, "peer1", "127.0.0.1:1")
     await host.start(bootstrap=True)
@@ -57,7 +57,7 @@ async def test_a_host_without_a_log_forms_no_cluster_beside_the_state_of_one(tmp
     assert state.exists()
 
 
-async def test_what_a_host_held_before_it_was_removed_goes_when_it_is_added_again(tmp_path: Path) -> None:
+async def test_old_state_of_a_removed_host_is_deleted_when_it_is_added_again(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as hosts:
         former = hosts[1].status().node
         await hosts[0].remove_member("peer2", 20)

@@ -82,7 +82,9 @@ async def write(host: Host, size: int = 10) -> None:
     assert isinstance(await asyncio.wait_for(future, 10), bytes)
 
 
-async def test_a_leader_that_needs_a_replica_that_installs_goes_on_to_lead(hosts: list[Host]) -> None:
+async def test_leader_keeps_quorum_through_a_follower_that_is_installing_a_snapshot(
+    hosts: list[Host],
+) -> None:
     leader, follower, other = hosts
     term = leader.status().term
     await other.stop()
@@ -96,7 +98,7 @@ async def test_a_leader_that_needs_a_replica_that_installs_goes_on_to_lead(hosts
     assert leader.status().term == term
 
 
-async def test_what_arrives_meanwhile_takes_bounded_memory(hosts: list[Host]) -> None:
+async def test_messages_deferred_during_installation_use_bounded_memory(hosts: list[Host]) -> None:
     leader, follower, _ = hosts
     runner = follower._context.runner()
     core = leader._context.runner().replica.core

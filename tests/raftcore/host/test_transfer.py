@@ -30,10 +30,10 @@ def members(next_leader: Member) -> Members:
     return Members(context, SimpleNamespace(wake=lambda: None), None, FIRST_SHARD)
 
 
-async def test_who_was_named_leads() -> None:
+async def test_transfer_returns_the_target_when_it_becomes_leader() -> None:
     assert await members(MEMBERS[1]).transfer("n2", 1) == MEMBERS[1]
 
 
-async def test_that_another_one_leads_is_an_error_that_names_both() -> None:
+async def test_transfer_error_names_both_members_when_another_becomes_leader() -> None:
     with pytest.raises(MembershipError, match="n3 leads now, not n2"):
         await members(MEMBERS[2]).transfer("n2", 1)

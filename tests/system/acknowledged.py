@@ -1,4 +1,4 @@
-"""What writers were told, and whether every replica holds it: no acknowledged task missing, none double."""
+"""Records acknowledged writes, and checks that every replica has each of them exactly once."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ _PAGE_SIZE = 1000
 
 
 class Ledger:
-    """Every write that was tried, and the id of each that was acknowledged; for several threads."""
+    """A thread-safe record of all attempted writes, with the task ID of each acknowledged one."""
 
     def __init__(self) -> None:
         self.tried: set[str] = set()
         self.acknowledged: dict[str, str] = {}
         self.acknowledged_at: list[float] = []
-        """By `time.monotonic`, in order."""
+        """The `time.monotonic` timestamp of each acknowledgment, in ascending order."""
         self._lock = threading.Lock()
         self._numbers = itertools.count()
 
@@ -45,18 +45,22 @@ class Ledger:
         assert known == task_id, f"{request_id} was answered with {known}, then with {task_id}"
 
     def first_after(self, moment: float) -> float | None:
-        """When the first write after ``moment`` was acknowledged."""
+        """Return the time of the first acknowledgment after `moment`, or None if there is none."""
         with self._lock:
             return min((at for at in self.acknowledged_at if at > moment), default=None)
 
     def write(self, client: Client, count: int) -> None:
-        """Write tasks one by one. :raises Z4Error: the last one's outcome may be unknown."""
+        """Create `count` tasks sequentially and record them.
+
+        Raises:
+            Z4Error: If a create fails. The outcome of that create may be unknown.
+        """
         for _ in range(count):
             request_id = self.new_request()
             self.acknowledge(request_id, create(client, request_id))
 
     def verify(self, peers: Sequence[PeerProcess]) -> None:
-        """Each peer holds every acknowledged task, each request once, and nothing that nobody asked for."""
+        """Assert that each peer has every acknowledged task, no duplicates and no unrequested tasks."""
         for peer in peers:
             found: dict[str, str] = {}
             requests: Counter[str] = Counter()
@@ -77,7 +81,10 @@ class Ledger:
 
 
 class Writer:
-    """A thread that writes to the ledger until the context ends, and retries by request id."""
+    """A context manager that creates tasks in a thread and records them in a `Ledger`.
+
+    A failed create is retried with the same request ID.
+    """
 
     def __init__(
         self, ledger: Ledger, peers: Sequence[PeerProcess], *, timeout_s: float = 2.0, pause_s: float = 0.005
@@ -103,7 +110,7 @@ class Writer:
             raise self._failure
 
     def wait_acknowledged(self, count: int, timeout_s: float = 10.0) -> float:
-        """Wait for ``count`` further acknowledged writes; returns how long they took, in seconds."""
+        """Wait for `count` more acknowledged writes, and return the elapsed time in seconds."""
         started, wanted = time.monotonic(), len(self._ledger.acknowledged) + count
         while len(self._ledger.acknowledged) < wanted:
             assert self._failure is None, self._failure
@@ -134,7 +141,7 @@ class Writer:
 
 
 def task_of(request_id: str) -> NewTask:
-    """A task that can be told by its request; far in the future, so that nothing happens to it."""
+    """Build a task tagged with `request_id` and due in 2100, so that its state never changes."""
     return NewTask(
         NAMESPACE,
         deliver_at=datetime(2100, 1, 1, tzinfo=UTC),
@@ -145,7 +152,7 @@ def task_of(request_id: str) -> NewTask:
 
 
 def create(client: Client, request_id: str) -> str:
-    """Write `task_of` the request; returns its id."""
+    """Create the task that `task_of` builds for `request_id`, and return its task ID."""
     (outcome,) = client.create_many([task_of(request_id)])
     if isinstance(outcome, Z4Error):
         raise outcome
@@ -153,7 +160,7 @@ def create(client: Client, request_id: str) -> str:
 
 
 def tasks_of(peer: PeerProcess) -> list[pb.Task]:
-    """All tasks that this peer itself holds."""
+    """Return all tasks of `NAMESPACE` from the peer's local replica."""
     found: list[pb.Task] = []
     token = ""
     with grpc.insecure_channel(peer.service_address) as channel:

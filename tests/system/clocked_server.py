@@ -1,7 +1,7 @@
-"""``z4 server`` whose wall clock is the machine's plus what a file says; monotonic clocks stay right.
+"""Runs ``z4 server`` with its wall clock shifted by an offset that is read from a file.
 
-Only `time.time_ns` is changed, which stamps are made of: gRPC subtracts `time.time` from deadlines that it
-made in C, where the clock would have to jump as well.
+Monotonic clocks are unaffected. Only `time.time_ns`, the source of timestamps, is patched. `time.time` is
+not, because gRPC subtracts it from deadlines that it computes in C, where the clock would have to jump too.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 
 OFFSET_FILE = "CLOCK_OFFSET_FILE"
 OFFSET = struct.Struct("<q")
-"""Nanoseconds."""
+"""The format of the offset file: a signed number of nanoseconds."""
 
 
 def change_clock(path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Disks that a test can fill, cut from power, and damage."""
+"""File systems and helpers that simulate full disks, power loss and file corruption."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from typing import Self
 import pytest
 
 _SHUTDOWN = 2 << 30 | 4 << 16 | ord("X") << 8 | 125
-"""_IOR('X', 125, u32): EXT4_IOC_SHUTDOWN, and XFS_IOC_GOINGDOWN before it."""
+"""The ioctl _IOR('X', 125, u32): EXT4_IOC_SHUTDOWN, originally XFS_IOC_GOINGDOWN."""
 _WITHOUT_FLUSHING = struct.pack("I", 2)
 
 
 def newest_wal(store: Path) -> Path:
-    """The write-ahead log that a store wrote last."""
+    """Return the path of the most recent write-ahead log file under the directory `store`."""
     return max(store.rglob("[0-9]*.log"), key=lambda path: int(path.stem))
 
 
@@ -35,12 +35,12 @@ def flip_byte(path: Path, at: int) -> None:
 
 
 def truncate(path: Path, missing_bytes: int) -> None:
-    """Take the last bytes of the file away."""
+    """Remove the last `missing_bytes` bytes from a file."""
     os.truncate(path, max(0, path.stat().st_size - missing_bytes))
 
 
 class SmallDisk:
-    """A file system of a few MiB at ``path``, in memory."""
+    """A context manager that mounts a small in-memory file system (tmpfs) at `path`."""
 
     def __init__(self, path: Path, *, mebibytes: int) -> None:
         self.path = path
@@ -55,7 +55,7 @@ class SmallDisk:
         subprocess.run(["umount", "--lazy", str(self.path)], check=True)
 
     def fill(self, left_bytes: int = 0) -> None:
-        """Take the space that is left, but for so much."""
+        """Fill the disk with a padding file until at most `left_bytes` are free."""
         with (self.path / "taken").open("ab", buffering=0) as taken:
             try:
                 while shutil.disk_usage(self.path).free > left_bytes:
@@ -65,7 +65,7 @@ class SmallDisk:
 
     @contextmanager
     def shared(self, left_bytes: int) -> Iterator[None]:
-        """Somebody else writes to the disk until the context ends, and leaves no more than so much."""
+        """Simulate another program that keeps filling the disk, leaving at most `left_bytes` free."""
         ending = threading.Event()
 
         def write() -> None:
@@ -81,12 +81,12 @@ class SmallDisk:
             writing.join()
 
     def empty(self) -> None:
-        """Give it back."""
+        """Delete the padding file that `fill` wrote."""
         (self.path / "taken").unlink()
 
 
 class LoopDisk:
-    """An ext4 file system in a file, that can lose what is not synced."""
+    """An ext4 file system on a loop device, which loses unsynced data in a simulated power cut."""
 
     def __init__(self, directory: Path, *, mebibytes: int) -> None:
         self.path = directory / "disk"
@@ -106,7 +106,7 @@ class LoopDisk:
         self._image.unlink()
 
     def cut_power(self) -> None:
-        """Nothing reaches the disk any more, not even the file system's own journal."""
+        """Shut the file system down without flushing anything, including its journal."""
         opened = os.open(self.path, os.O_RDONLY)
         try:
             fcntl.ioctl(opened, _SHUTDOWN, _WITHOUT_FLUSHING)
@@ -116,7 +116,7 @@ class LoopDisk:
             os.close(opened)
 
     def restore_power(self) -> None:
-        """Mount what is there. Nobody may have a file open."""
+        """Remount the file system after a power cut. All files on it must have been closed."""
         deadline = time.monotonic() + 60
         while subprocess.run(["umount", str(self.path)], capture_output=True, check=False).returncode:
             assert time.monotonic() < deadline, f"{self.path} stays busy"
@@ -124,7 +124,8 @@ class LoopDisk:
         self._mount()
 
     def _mount(self) -> None:
-        # A device of its own each time: another mount namespace may hold on to the one that lost its power.
+        # Use a new device each time, because another mount namespace may still hold the one that was shut
+        # down.
         device = _run_or_skip("losetup", "--find", "--show", str(self._image)).strip()
         try:
             _run_or_skip("mount", device, str(self.path))

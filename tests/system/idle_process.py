@@ -1,4 +1,4 @@
-"""How long the machine keeps processes waiting, so that nobody else is blamed for it."""
+"""Measures scheduling delays, so that timing assertions tolerate an overloaded machine."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ print(latest_s)
 
 
 class IdleProcess:
-    """Does nothing but sleep: how late it wakes is what the machine keeps any process waiting."""
+    """A child process that only sleeps, and measures how late the operating system wakes it."""
 
     def __init__(self) -> None:
         self._process = subprocess.Popen(
@@ -29,13 +29,13 @@ class IdleProcess:
         )
 
     def latest_s(self) -> float:
-        """Ends it; the latest that it woke."""
+        """Stop the process and return its longest wake-up delay, in seconds."""
         return float(self._process.communicate()[0])
 
 
 @contextmanager
 def within(limit_s: float, what: str = "this") -> Iterator[None]:
-    """The block takes no longer, but for what the machine keeps every process waiting."""
+    """Assert that the block finishes within `limit_s` plus ten times the worst scheduling delay."""
     idle, began_s = IdleProcess(), time.monotonic()
     try:
         yield

@@ -1,7 +1,8 @@
-"""What producers and consumers did to a cluster, what they were told and when; and what was there at the end.
+"""Data model for a test history: the clients' operations, their results and the final state.
 
-Instants are microseconds of the harness' wall clock, except where they are said to be the leader's. A request
-whose answer never came has the outcome UNKNOWN and ended when its caller gave up.
+Timestamps are in microseconds on the test harness's wall clock, unless they are documented as coming from the
+leader. A request that received no response has the outcome UNKNOWN, and its end time is when the caller gave
+up.
 """
 
 from __future__ import annotations
@@ -17,23 +18,23 @@ from pathlib import Path
 from z4sql.tasks.events import EVENTS_MAX
 
 NEVER_US = 1 << 62
-"""Stands for the end of what has not ended."""
+"""The end time of something that has not ended."""
 OCCURRENCE_US = 1_000_000
-"""So often a schedule makes a task, from the beginning of a history to its end."""
+"""The interval, in microseconds, of the schedule that creates tasks throughout a history."""
 KEY_RUNNING_MAX = 2
-"""So many tasks of a limit key run at once."""
+"""The maximum number of tasks with the same limit key that may run concurrently."""
 _FINISHED = {"done", "dead", "canceled", "expired"}
 
 
 class Outcome(StrEnum):
     OK = "ok"
     FAIL = "fail"
-    """Nothing was done."""
+    """The request definitely had no effect."""
     UNKNOWN = "unknown"
 
 
 class Word(StrEnum):
-    """What a consumer says of a lease."""
+    """An operation that a consumer performs on a lease."""
 
     ACK = "ack"
     NACK = "nack"
@@ -43,9 +44,10 @@ class Word(StrEnum):
 
 @dataclass(slots=True)
 class Created:
-    """One try to create a task; several may carry the same ``request_id``.
+    """One attempt to create a task. Several attempts may have the same `request_id`.
 
-    ``deliver_at_us`` None and ``tts_s`` 0: now. ``task_id``: what was made, or else has the unique key.
+    The task is due immediately if `deliver_at_us` is None and `tts_s` is 0. `task_id` identifies the created
+    task, or the existing task that holds the unique key.
     """
 
     request_id: str
@@ -62,11 +64,11 @@ class Created:
     group: str = ""
     limit_key: str = ""
     priority: int = 0
-    """Only of tasks that have neither."""
+    """The task's priority. Set only for tasks without a group or a limit key."""
 
     @property
     def due_us(self) -> int:
-        """Before this the task that this try would make is not due."""
+        """Return the earliest time at which a task created by this attempt can be due."""
         if self.tts_s > 0:
             return self.invoked_us + self.tts_s * 1_000_000
         return self.invoked_us if self.deliver_at_us is None else self.deliver_at_us
@@ -74,7 +76,10 @@ class Created:
 
 @dataclass(slots=True)
 class Delivered:
-    """``leased_us``, ``lease_until_us`` and ``task_due_us`` (its deliver_at) are the leader's."""
+    """One delivery of a task to a consumer.
+
+    `leased_us`, `lease_until_us` and `task_due_us` (the task's `deliver_at`) come from the leader.
+    """
 
     consumer: str
     task_id: str
@@ -90,7 +95,10 @@ class Delivered:
 
 @dataclass(slots=True)
 class Said:
-    """``span_us``: the delay of a nack, the length of an extension."""
+    """An ack, nack, dead-letter request or lease extension that a consumer sent, with its outcome.
+
+    `span_us` is the retry delay of a nack, or the duration of an extension.
+    """
 
     consumer: str
     task_id: str
@@ -112,7 +120,7 @@ class Canceled:
 
 @dataclass(slots=True)
 class Left:
-    """A consumer went, without a word about what it held."""
+    """The disconnection of a consumer that did not settle its remaining leases."""
 
     consumer: str
     invoked_us: int
@@ -120,7 +128,7 @@ class Left:
 
 @dataclass(slots=True)
 class Fault:
-    """``ended_us``: when all peers answered again."""
+    """An injected fault. `ended_us` is the time when all peers were responding again."""
 
     name: str
     started_us: int
@@ -129,7 +137,7 @@ class Fault:
 
 @dataclass(slots=True)
 class Step:
-    """An event of a task's life as the cluster recorded it."""
+    """One event in a task's lifecycle, as recorded by the cluster."""
 
     kind: str
     at_us: int
@@ -139,7 +147,10 @@ class Step:
 
 @dataclass(slots=True)
 class Final:
-    """A task as a peer holds it in the end; ``steps`` oldest first, the newest of them, or none."""
+    """A task as stored on one peer at the end of a run.
+
+    `steps` holds its events, oldest first. It may be empty, or lack older events of a long history.
+    """
 
     task_id: str
     request_id: str
@@ -157,16 +168,16 @@ class Final:
 
     @property
     def over_us(self) -> int:
-        """When it was finished."""
+        """Return the time when the task finished, or `NEVER_US` if it is unfinished or has no events."""
         return self.steps[-1].at_us if self.is_finished and self.steps else NEVER_US
 
     @property
     def whole_life(self) -> bool:
-        """Whether no step is missing: of long lives only the newest are kept, besides the first."""
+        """Return True if no event is missing. A long history retains only its first and newest events."""
         return 0 < len(self.steps) < EVENTS_MAX
 
     def was_leased(self, at_us: int) -> bool:
-        """Whether a consumer held it then, or may have: of a long life steps after the first are missing."""
+        """Return True if the task was leased at `at_us`, or if the events for that time were dropped."""
         before = [step.kind for step in self.steps if step.at_us <= at_us]
         is_untold = len(before) == 1 and not self.whole_life
         return is_untold or before[-1:] in (["leased"], ["extended"])
@@ -174,11 +185,15 @@ class Final:
 
 @dataclass(slots=True)
 class Ending:
-    """What was found when all had been at rest; ``ended_us`` when that was.
+    """The state of the cluster after all activity has stopped.
 
-    ``tasks`` by peer, ``counts`` of states as each peer's SQL tells them, ``hashes`` of the peers' states at
-    one index, ``audits``: what does not fit together in the store of each peer that was stopped.
-    ``occurrences``: the times of the tasks that the schedule made, by peer.
+    Attributes:
+        ended_us: The time when the state was collected.
+        tasks: The tasks on each peer.
+        counts: The number of tasks in each state, as reported by each peer's SQL server.
+        hashes: The hash of each peer's state, all taken at the same log index.
+        audits: The inconsistencies found in the store of each stopped peer.
+        occurrences: The due times of the tasks that the schedule created, for each peer.
     """
 
     ended_us: int
@@ -191,9 +206,13 @@ class Ending:
 
 @dataclass(slots=True)
 class History:
-    """``calm_us``: when the last fault had ended. ``attempts_max`` is the namespace's setting.
+    """All client operations and injected faults of one run.
 
-    ``first_occurrence_us``: of the schedule; never where the cluster does not know schedules yet.
+    Attributes:
+        attempts_max: The namespace's maximum number of attempts per task.
+        calm_us: The time when the last fault ended.
+        first_occurrence_us: The time of the schedule's first occurrence, or `NEVER_US` if the cluster does
+            not support schedules.
     """
 
     attempts_max: int
@@ -207,15 +226,15 @@ class History:
     first_occurrence_us: int = NEVER_US
 
     def disturbed(self, from_us: int, to_us: int, aftermath_us: int) -> bool:
-        """Whether some fault, or what came of it, touches the time."""
+        """Return True if a fault, extended by `aftermath_us`, overlaps the given time range."""
         return any(one.started_us <= to_us and from_us <= one.ended_us + aftermath_us for one in self.faults)
 
     def save(self, path: Path, ending: Ending | None) -> None:
-        """As JSON, for eyes."""
+        """Write the history and the final state to `path` as JSON, for manual inspection."""
         path.write_text(json.dumps({"history": asdict(self), "ending": ending and asdict(ending)}, indent=1))
 
     def summary(self) -> str:
-        """How much of what happened, in one line."""
+        """Return a one-line summary with the operation counts and the names of the faults."""
         said = [f"{count} {name}" for name, count in _counted(one.word.value for one in self.sayings)]
         told = [f"{name} {count}" for name, count in _counted(one.outcome.value for one in self.sayings)]
         made = [f"{name} {count}" for name, count in _counted(one.outcome.value for one in self.creates)]

@@ -1,4 +1,4 @@
-"""Producers and consumers that do what they like, and write down what they did and were told."""
+"""Producers and consumers that perform random operations and record them with their results."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _OUTCOMES = {Told.DONE: Outcome.OK, Told.STALE: Outcome.FAIL, Told.UNKNOWN: Outc
 
 
 class Actors:
-    """All of one run; ``seed`` decides what they do, the cluster what comes of it."""
+    """The producers and consumers of one run. `seed` determines their random choices."""
 
     def __init__(self, addresses: Sequence[str], namespace: str, attempts_max: int, seed: int) -> None:
         self.namespace = namespace
@@ -31,25 +31,28 @@ class Actors:
         self.producing = True
         self.consuming = True
         self.finishing = True
-        """Steady consumers stay so long."""
+        """Steady consumers keep running while this is True."""
         self._addresses = list(addresses)
         self._seed = seed
         self._later: list[str] = []
-        """Tasks that a canceler may find before their time."""
+        """IDs of tasks that were not yet due when they were created, which `cancel` chooses from."""
 
     def generator(self, name: str) -> random.Random:
-        """Chances of one actor."""
+        """Return a random number generator derived from the run's seed and the actor's name."""
         return random.Random(f"{self._seed} {name}")
 
     @contextlib.asynccontextmanager
     async def client(self, generator: random.Random) -> AsyncIterator[AsyncClient]:
-        """A client of its own, which asks the peers in an order of its own."""
+        """Open a dedicated client that tries the peers in a random order."""
         addresses = generator.sample(self._addresses, len(self._addresses))
         async with AsyncClient(addresses, timeout_s=_CLIENT_TIMEOUT_S) as client:
             yield client
 
     async def produce(self, name: str) -> None:
-        """Create tasks until told to stop; each until it is acknowledged, some by two callers at once."""
+        """Create tasks while `producing` is True, retrying those whose outcome is unknown.
+
+        Some tasks are sent by two clients concurrently, with the same request ID.
+        """
         generator = self.generator(name)
         number = 0
         async with self.client(generator) as client, self.client(generator) as other:
@@ -111,7 +114,7 @@ class Actors:
             except UniqueKeyHeld as held:
                 attempt.task_id, attempt.outcome = held.task_id, Outcome.FAIL
             except Z4Error:
-                # Whatever it says, an earlier try below the client may have come through.
+                # Whatever the error is, one of the client's internal retries may have succeeded.
                 await asyncio.sleep(0.1)
             finally:
                 attempt.ended_us = now_us()
@@ -121,7 +124,7 @@ class Actors:
                 return
 
     async def cancel(self, name: str) -> None:
-        """Cancel some of what is not due yet, now and then too late."""
+        """Cancel random future tasks while `producing` is True. Some cancellations arrive too late."""
         generator = self.generator(name)
         async with self.client(generator) as client:
             while self.producing:
@@ -141,7 +144,7 @@ class Actors:
                     canceled.ended_us = now_us()
 
     async def consume(self, name: str, *, steady: bool = False) -> None:
-        """Consumers one after the other until told to stop; steady ones stay and acknowledge everything."""
+        """Run consecutive consumers until stopped. A `steady` one stays connected and acks every task."""
         generator = self.generator(name)
         number = 0
         async with self.client(generator) as client:
@@ -157,7 +160,7 @@ class Actors:
     async def _session(
         self, client: AsyncClient, name: str, generator: random.Random, *, steady: bool
     ) -> None:
-        """One consumer's time; in the end it leaves without a word about what it still holds."""
+        """Run one consumer session, then disconnect without settling its remaining leases."""
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + (3600 if steady else generator.uniform(0.5, 4))
         handling: set[asyncio.Task[None]] = set()
@@ -208,12 +211,12 @@ class Actors:
         )
 
     async def call(self, name: str) -> None:
-        """Take tasks by plain calls, one after the other, until told to stop."""
+        """Lease tasks with sequential unary `Lease` calls while `consuming` is True."""
         generator, loop = self.generator(name), asyncio.get_running_loop()
         session, calls = generator.randbytes(16), itertools.count(1)
         handling: set[asyncio.Task[None]] = set()
         held: set[int] = set()
-        """Also what it says no more of."""
+        """The tokens of unsettled leases, including those that this consumer has abandoned."""
         async with self.client(generator) as client:
             while self.consuming:
                 request = pb.LeaseRequest(
@@ -245,7 +248,7 @@ class Actors:
                 await asyncio.wait(handling)
 
     async def _handle(self, name: str, delivery: Delivery, chance: float) -> None:
-        """What one consumer does with one task."""
+        """Ack, nack, dead-letter, extend or abandon a delivery, as selected by `chance` (0 to 1)."""
         generator = random.Random(chance)
         await asyncio.sleep(generator.random() * 0.05)
         if chance < 0.5:

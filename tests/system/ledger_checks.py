@@ -1,35 +1,33 @@
-"""Does a history keep what is promised of tasks? Pure: a history in, violations out.
+"""Checks a recorded history against the task guarantees. The checker performs no I/O.
 
-The rules, by their numbers:
+The invariants are:
 
-- I1 *Nothing is lost.* A task whose creation was acknowledged is on every peer in the end. If it is finished
-  there is somebody who finished it: done needs an ack, dead a last attempt or a consumer who said so,
-  canceled a cancel, expired an expire_at that has passed. And what was acknowledged stays: after a confirmed
-  ack it is done, after a confirmed dead or cancel it is that.
-- I2 *Nothing is invented.* What is delivered, or there in the end, was asked for, with that content.
-- I3 *A request id gives one task*, however often it was sent and whoever answered.
-- I4 *Done is done.* After an end of a lease was confirmed (ack, dead, nack, cancel) that lease is worth
-  nothing: no later lease of a finished task, no second confirmed end of one lease, and no end confirmed for a
-  lease that a later one had replaced.
-- I5 *Never early.* No lease before deliver_at, before the delay of a confirmed nack is over, or at or after
-  expire_at; by the leader's stamps and by the clock of whoever receives it.
-- I6 *One owner at a time.* A task is leased again only when the former lease ran out (with its confirmed
-  extensions), was given up by its consumer, or the cluster saw the consumer leave; a recorded reason is there
-  for each. Tokens never repeat, and attempts count up with them.
-- I7 *In order.* Tasks that one command leased to a consumer come by their time; and of two fresh tasks that
-  both had long been there, the one due clearly earlier is leased first. So it is within a group, and among
-  the tasks of one priority that have neither group nor limit key.
-- I8 *Nothing gets stuck.* After the faults everything due is finished within the patience.
-- I9 *SQL counts the same* tasks in each state on every peer.
-- I10 *Replicas agree*: one hash, one list of tasks, and no store contradicts itself.
-- I11 *A unique key has one task at a time.* None is made while another one has the key and is unfinished,
-  except by a replacement of one that runs. Whoever asks for a task is told one that has the key and was not
-  over, and what replaced another one's content stays until something newer does.
-- I12 *Each occurrence of a schedule has one task*, from the first one to the end.
-- I13 *Groups and limit keys keep their limits.* While a task of a group is leased no other one of it is,
-  and of a limit key no more than its limit.
-- I14 *The highest priority goes first.* While a task waits that was long there and long due, of ten starts
-  one goes to a lower priority.
+- I1 *No task is lost.* Every acknowledged task is on every peer at the end. A finished task has a cause:
+  done requires an ack, dead requires a last attempt or a consumer's request, canceled requires a cancel, and
+  expired requires an `expire_at` in the past. A confirmed ack, dead or cancel determines the final state.
+- I2 *No task is fabricated.* Every delivered or stored task was requested, with the same content.
+- I3 *A request ID creates one task*, regardless of how often it was sent and which peer responded.
+- I4 *Settlements are final.* A confirmed ack, dead, nack or cancel invalidates the lease. A finished task is
+  not leased again, a lease is not settled twice, and a lease that was superseded cannot be settled.
+- I5 *No task is early.* A task is not leased before `deliver_at`, before the delay of a confirmed nack has
+  elapsed, or at or after `expire_at`. This is checked with the leader's timestamps and the consumer's clock.
+- I6 *A task has one owner at a time.* It is leased again only if the previous lease expired (counting its
+  confirmed extensions), its consumer released it, or the cluster saw the consumer disconnect. Each case has a
+  recorded reason. Tokens never repeat, and the attempt number increases with the token.
+- I7 *Tasks are delivered in order.* The tasks that one command leases to a consumer are ordered by due time.
+  Of two first attempts whose tasks have both existed for a while, the one that is due clearly earlier is
+  leased first. This holds within a group, and among tasks of one priority without a group or a limit key.
+- I8 *No task is stuck.* After the last fault, every due task finishes within `Limits.patience_us`.
+- I9 *SQL counts are correct.* On every peer, SQL reports the stored number of tasks in each state.
+- I10 *Replicas agree.* They have the same hash and the same tasks, and every store is internally consistent.
+- I11 *A unique key has one task at a time.* No task is created while an unfinished task holds its key, unless
+  it replaces a running task. A create returns a task that has the key and had not finished. Replaced content
+  remains until a newer request replaces it.
+- I12 *Each occurrence of a schedule creates one task*, from the first occurrence to the end of the run.
+- I13 *Concurrency limits are enforced.* At most one task of a group is leased at a time, and at most
+  `KEY_RUNNING_MAX` tasks of a limit key.
+- I14 *The highest priority goes first.* While a task that has long existed and long been due is waiting, only
+  one in ten starts goes to a lower priority.
 """
 
 from __future__ import annotations
@@ -58,16 +56,21 @@ from z4sql.delivery.levels import LOWER_EVERY
 from z4sql.tasks.keys import SEQUENCE_BITS
 
 GIVEN_BACK = "the consumer left without an answer"
-"""What the cluster records when it takes a lease back from a consumer whose stream ended."""
+"""The event detail that the cluster records when it releases a disconnected consumer's lease."""
 _ENDS = {Word.ACK: "done", Word.DEAD: "dead"}
 
 
 @dataclass(slots=True, frozen=True)
 class Limits:
-    """``skew_us``: how far any two clocks may be apart. ``behind_us``: how far the cluster's clock, which
-    stamps leases, may be behind them: a new leader makes up for that slowly. ``aftermath_us``: how long after
-    a fault streams may still break. ``order_us``: what "clearly earlier" is, and how late a schedule may be.
-    ``patience_us``: see I8.
+    """The checker's timing tolerances, in microseconds.
+
+    Attributes:
+        skew_us: The maximum difference between any two clocks.
+        behind_us: How far the cluster's clock, which timestamps leases, may lag behind the other clocks. A
+            new leader catches up gradually.
+        aftermath_us: How long after a fault streams may still break.
+        order_us: The difference that counts as "clearly earlier" in I7, and the maximum delay of a schedule.
+        patience_us: The time within which due tasks must finish after the last fault (I8).
     """
 
     skew_us: int = 1_000
@@ -78,7 +81,7 @@ class Limits:
 
 
 def violations(history: History, ending: Ending, limits: Limits | None = None) -> list[str]:
-    """Every broken rule, in words that begin with its number; none for a good history."""
+    """Return a message for each violation, prefixed with the invariant's number, such as "I1"."""
     ledger = _Ledger(history, ending, limits or Limits())
     return [
         *ledger.lost(),
@@ -101,7 +104,7 @@ def violations(history: History, ending: Ending, limits: Limits | None = None) -
 
 
 class _Lane(NamedTuple):
-    """A group or a limit key; or a priority, or nothing."""
+    """The group, limit key or priority of a task. At most one of them is set."""
 
     group: str = ""
     limit_key: str = ""
@@ -112,7 +115,7 @@ _NO_LANE = _Lane()
 
 
 class _Ledger:
-    """A history, by tasks and leases."""
+    """A history indexed by task and lease, with methods that yield the invariants' violations."""
 
     def __init__(self, history: History, ending: Ending, limits: Limits) -> None:
         self._history = history
@@ -229,7 +232,7 @@ class _Ledger:
         skew_us = self._limits.skew_us
         for delivery in self._history.deliveries:
             tries = self._requests.get(delivery.request_id, [])
-            # Whichever of the tries made the task: none of them allows less.
+            # Any of the attempts may have created the task, so use the earliest of their due times.
             due_us = max(min((one.due_us for one in tries), default=0), delivery.task_due_us)
             leased_us = delivery.leased_us + self._limits.behind_us
             for name, at_us in (("leased", leased_us), ("received", delivery.received_us)):
@@ -244,7 +247,7 @@ class _Ledger:
         for task_id, deliveries in self._deliveries.items():
             for former, later in _pairs(deliveries):
                 if later.request_id != former.request_id:
-                    continue  # replaced: another time, and attempts from the first
+                    continue  # A replacement resets the due time and the attempt count.
                 for said in self._said.get(former.token, []):
                     if said.word is Word.NACK and said.outcome is Outcome.OK:
                         later_us = min(later.leased_us + self._limits.behind_us, later.received_us)
@@ -273,7 +276,7 @@ class _Ledger:
                 yield f"I6: {task_id} has {final.attempts} attempts, and was delivered at a later one"
 
     def _held_until_us(self, delivery: Delivered) -> int:
-        """When its lease ended, if nobody ended it: at the earliest."""
+        """Return the earliest time at which the lease could have expired, given its extensions."""
         until_us = delivery.lease_until_us
         for said in self._said.get(delivery.token, []):
             if said.word is Word.EXTEND and said.outcome is Outcome.OK:
@@ -283,7 +286,7 @@ class _Ledger:
         return until_us
 
     def _may_follow(self, former: Delivered, later: Delivered) -> bool:
-        """Whether the former lease can have been over when the later one was given."""
+        """Return True if the `former` lease could have ended before the `later` one was granted."""
         at_us = later.leased_us + self._limits.skew_us + self._limits.behind_us
         if self._held_until_us(former) <= at_us or self._left.get(former.consumer, NEVER_US) <= at_us:
             return True
@@ -295,7 +298,7 @@ class _Ledger:
         return self._gave_back(former, later)
 
     def _gave_back(self, former: Delivered, later: Delivered) -> bool:
-        """Whether the cluster saw the consumer's stream break, for which there was a cause."""
+        """Return True if the cluster could have released `former` because a fault broke its stream."""
         final = self._one_peer.get(former.task_id)
         recorded = (
             final is None
@@ -310,15 +313,15 @@ class _Ledger:
         )
 
     def lives(self) -> Iterator[str]:
-        """I6 by what the cluster recorded: each lease has an end, and each end a reason."""
+        """Check I6 against the recorded events: every lease ends, and every end has a cause."""
         for task_id, final in self._one_peer.items():
             if not final.whole_life:
                 continue
-            # The same number may also stand for a lease that was given back unseen, or before a replacement.
+            # An attempt number is reused after an undelivered lease is released or the task is replaced.
             delivered = {(one.attempt, one.leased_us): one for one in self._deliveries.get(task_id, [])}
             recorded = {(step.attempt, step.at_us) for step in final.steps if step.kind == "leased"}
             leased: Step | None = None
-            """The lease under way."""
+            """The event that started the current lease, if there is one."""
             over = ""
             for step in final.steps:
                 if over and step.kind != "redriven":
@@ -357,7 +360,7 @@ class _Ledger:
                 yield f"{name} was taken away, and it had not left"
 
     def disordered(self) -> Iterator[str]:
-        # An entry of the log may hold several commands: each has its own stamp.
+        # A log entry may contain several commands, each with its own timestamp.
         commands: dict[tuple[int, str, int], list[Delivered]] = defaultdict(list)
         for delivery in self._history.deliveries:
             if delivery.attempt == 1 and self._lane(delivery) == _NO_LANE:
@@ -371,7 +374,7 @@ class _Ledger:
         yield from self._overtaken()
 
     def _overtaken(self) -> Iterator[str]:
-        """Fresh tasks, long there and long due, that were passed over."""
+        """Yield I7 violations in which a first attempt overtook a task that was due much earlier."""
         order_us = self._limits.order_us
         there = {one.task_id: one.ended_us for one in self._history.creates if one.outcome is Outcome.OK}
         fresh = sorted(
@@ -428,14 +431,14 @@ class _Ledger:
                 yield f"I10: {peer}: {difference}"
 
     def beside(self) -> Iterator[str]:
-        """I11: tasks that were made while another one had their key."""
+        """Yield I11 violations in which a task was created while another task held its unique key."""
         slack_us = self._limits.skew_us + self._limits.behind_us
         by_key: dict[str, list[Final]] = defaultdict(list)
         for final in self._one_peer.values():
             if final.unique_key and final.steps:
                 by_key[final.unique_key].append(final)
         for key, tasks in by_key.items():
-            # Whoever was made last has the key.
+            # The most recently created task holds the key.
             for former, later in pairwise(sorted(tasks, key=lambda one: one.steps[0].at_us)):
                 made_us = later.steps[0].at_us
                 replaces = any(one.on_existing == "replace" for one in self._requests[later.request_id])
@@ -443,14 +446,14 @@ class _Ledger:
                     yield f"I11: {later.task_id} was made while {former.task_id} had {key}"
 
     def mistold(self) -> Iterator[str]:
-        """I11: answers that name a wrong task, and replacements that were not made."""
+        """Yield I11 violations in which a create returned the wrong task or a replacement was lost."""
         slack_us = self._limits.skew_us + self._limits.behind_us
         for create in self._history.creates:
             final = self._one_peer.get(create.task_id)
             if not create.unique_key or final is None:
                 continue
             name = f"I11: {create.request_id} was answered with {create.task_id}"
-            # A try has the answer of the first one that came through.
+            # A retry returns the result of the first attempt that was applied.
             asked_us = min(one.invoked_us for one in self._requests[create.request_id])
             if final.unique_key != create.unique_key:
                 yield f"{name}, which has not the key {create.unique_key}"
@@ -495,14 +498,14 @@ class _Ledger:
             from_us = max(late.task_due_us, there[late.task_id]) + order_us
             meanwhile = [one for one in starts if from_us < one.leased_us < late.leased_us - order_us]
             lower = sum(self._lane(one).priority < priority for one in meanwhile)
-            # A new leader begins to count anew, and what is on its way to consumers may be refused.
+            # A new leader resets its count of starts, and leases that are in flight may be rejected.
             if lower > len(meanwhile) / LOWER_EVERY + 2 and not self._history.disturbed(
                 from_us, late.leased_us, self._limits.aftermath_us
             ):
                 yield f"I14: {late.task_id} waited, and {lower} of {len(meanwhile)} starts were of lower ones"
 
     def _made_room(self, former: Delivered, later: Delivered) -> bool:
-        """Whether the former lease can have been over when another task was leased, or the same again."""
+        """Return True if `former` could have ended before `later`, which may be for any task, started."""
         at_us = later.leased_us + self._limits.skew_us + self._limits.behind_us
         ends = [said for said in self._said[former.token] if said.word in _ENDS]
         ends += [one for one in self._history.cancels if one.task_id == former.task_id]
@@ -511,7 +514,7 @@ class _Ledger:
 
 
 def _pairs(deliveries: list[Delivered]) -> Iterator[tuple[Delivered, Delivered]]:
-    """Former and later lease of one task, every combination."""
+    """Yield every (earlier, later) pair from the ordered deliveries of one task."""
     for position, former in enumerate(deliveries):
         for later in deliveries[position + 1 :]:
             yield former, later

@@ -1,6 +1,6 @@
-"""``z4 server`` with one defect planted: what the checker of histories must find out from the outside.
+"""Runs ``z4 server`` with one injected bug, to verify that the history checker detects it.
 
-``python -m tests.system.ledger_planted DEFECT``
+Usage: ``python -m tests.system.ledger_planted DEFECT``
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _SQL = "--sql"
 
 
 def retention_is_ignored() -> None:
-    """Finished tasks are forgotten at once."""
+    """Inject a bug that deletes finished tasks immediately."""
     true = Retention._forget_finished
 
     async def forget(self: Retention, name: str, settings: NamespaceSettings) -> bool:
@@ -45,7 +45,7 @@ def retention_is_ignored() -> None:
 
 
 def requests_are_forgotten() -> None:
-    """Every request id is new."""
+    """Inject a bug that disables deduplication by request ID."""
 
     def find(self: RequestTable, key: bytes, clock_us: int) -> KnownRequest | None:
         return None
@@ -83,7 +83,7 @@ def the_clock_runs_ahead() -> None:
 
 
 def newcomers_take_from_others() -> None:
-    """Whoever comes gets what others hold."""
+    """Inject a bug that releases the other consumers' leases whenever a consumer connects."""
     true = DueQueues.register
 
     def register(self: DueQueues, consumer: Consumer) -> None:
@@ -105,7 +105,7 @@ def the_last_is_first() -> None:
 
 
 def arrivals_are_overlooked() -> None:
-    """What comes to stand in front of a queue's cursor is not told of."""
+    """Inject a bug that makes a due queue miss tasks that are inserted before its cursor."""
 
     def arrived(self: DueQueue, cursor: bytes, times: Iterable[bytes]) -> None:
         if self.cursor is None or cursor >= self.cursor:
@@ -115,7 +115,7 @@ def arrivals_are_overlooked() -> None:
 
 
 def contents_are_altered() -> None:
-    """Consumers get another payload than was given."""
+    """Inject a bug that changes the payload of each delivered task."""
     true = Consumer._delivery
 
     def delivery(self: Consumer, lease: TaskLease, record: bytes) -> Delivery | None:
@@ -126,7 +126,7 @@ def contents_are_altered() -> None:
 
 
 def sql_overlooks_acknowledgements() -> None:
-    """The copy that SQL reads takes every other acknowledgement for stale."""
+    """Inject a bug that makes the SQL process treat every second ack as stale."""
     true = SqlSupervisor.__init__
     command = (sys.executable, "-m", "tests.system.ledger_planted", _SQL)
     SqlSupervisor.__init__ = partialmethod(true, command=command)  # type: ignore[assignment]
@@ -144,13 +144,13 @@ def _sql() -> int:
 
 
 def one_replica_differs() -> None:
-    """By a word in an error."""
+    """Inject a bug that makes peer2 store a different error text than the other peers."""
     if os.environ["Z4_PEER_ID"] == "peer2":
         lifecycle._UNANSWERED = b"the lease ended somehow"  # type: ignore[misc]
 
 
 def unique_keys_are_free() -> None:
-    """Whoever has them."""
+    """Inject a bug that treats every unique key as unused."""
 
     def holder(self: UniqueKeys, part: bytes, name: bytes, now_us: int) -> KeyHolder | None:
         return None
@@ -159,7 +159,7 @@ def unique_keys_are_free() -> None:
 
 
 def occurrences_are_made_twice() -> None:
-    """The leader asks for each a second time, and gets it."""
+    """Inject a bug that creates two tasks for each occurrence of a schedule."""
     true = Scheduler._make
 
     def make(self: Scheduler, key: bytes) -> bool:
@@ -194,7 +194,7 @@ def limit_keys_have_no_limits() -> None:
 
 
 def ended_tasks_keep_their_places() -> None:
-    """Whatever ran in a group or under a limit key counts as running for ever."""
+    """Inject a bug that counts finished tasks as running in their group or limit key forever."""
 
     def ended(self: LaneTable, place: bytes, order: Order) -> None:
         pass
@@ -220,7 +220,7 @@ PLANTED: dict[Callable[[], None], str] = {
     limit_keys_have_no_limits: "I13",
     ended_tasks_keep_their_places: "I8",
 }
-"""And the rule that each breaks."""
+"""Maps each bug to the invariant that it violates."""
 
 
 if __name__ == "__main__":

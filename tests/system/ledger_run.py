@@ -1,7 +1,7 @@
-"""Producers, consumers and faults against three peers; then everything is finished, compared and checked.
+"""Runs producers, consumers and faults against three peers, then checks the recorded history.
 
-``python -m tests.system.ledger_run SEED FAULT,FAULT,... DIRECTORY`` runs one on a network of its own (see
-`tests.system.network`), where peers can be parted.
+``python -m tests.system.ledger_run SEED FAULT,FAULT,... DIRECTORY`` performs one run on an isolated network
+that supports partitions. See `tests.system.network`.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ ATTEMPTS_MAX = 12
 PATIENCE_S = 30.0
 LIMITS = Limits(patience_us=int(PATIENCE_S * 1e6))
 _SETTLED_S = 0.7
-"""How long a fault lasts at least."""
+"""The minimum duration of a fault, in seconds."""
 _SCHEDULED = "scheduled"
-"""The namespace of the schedule, whose tasks nobody takes."""
+"""The namespace of the schedule. Its tasks are never consumed."""
 
 _COUNT = """
     SELECT state, COUNT(*) FROM tasks
@@ -51,7 +51,7 @@ Hurt = Callable[[FaultyCluster], None]
 
 
 def kill_leader(cluster: FaultyCluster) -> None:
-    """kill -9, and a start as soon as the others lead."""
+    """Kill the leader with SIGKILL and wait for a new one. The caller restarts the killed peer."""
     old = cluster.leader()
     old.kill()
     cluster.leader(cluster.others(old))
@@ -69,13 +69,13 @@ def kill_all(cluster: FaultyCluster) -> None:
 
 
 def move_leader(cluster: FaultyCluster) -> None:
-    """A clean stop: the leader hands over before it goes."""
+    """Stop the leader gracefully, so that it transfers leadership before it exits."""
     cluster.leader().stop()
     time.sleep(_SETTLED_S)
 
 
 def empty_leader(cluster: FaultyCluster) -> None:
-    """Its lead and its vote go to others, and come back: what `z4t voters` and `z4t drain` ask for."""
+    """Drain the leader of its leadership and vote, then undo that, as `z4t voters` and `z4t drain` do."""
     old = cluster.leader()
 
     def ask(method: str, request: pb.Placement | pb.DrainMemberRequest) -> None:
@@ -96,7 +96,7 @@ def empty_leader(cluster: FaultyCluster) -> None:
 
 
 def pause_leader(cluster: FaultyCluster) -> None:
-    """SIGSTOP until well after the others have elected; it wakes believing that it leads."""
+    """Suspend the leader until well after a new election, so that it resumes as a stale leader."""
     old = cluster.leader()
     old.send_signal(signal.SIGSTOP)
     try:
@@ -107,7 +107,7 @@ def pause_leader(cluster: FaultyCluster) -> None:
 
 
 def pause_briefly(cluster: FaultyCluster) -> None:
-    """SIGSTOP for less than an election takes."""
+    """Suspend the leader for less than the election timeout."""
     old = cluster.leader()
     old.send_signal(signal.SIGSTOP)
     time.sleep(0.4)
@@ -115,7 +115,7 @@ def pause_briefly(cluster: FaultyCluster) -> None:
 
 
 def part_leader(cluster: FaultyCluster) -> None:
-    """The leader and its clients on one side, the others and theirs on the other: clients reach both."""
+    """Temporarily partition the leader from the other peers. Clients can still reach both sides."""
     assert isinstance(cluster, NetworkCluster)
     old = cluster.leader()
     cluster.part(old, cluster.others(old))
@@ -133,7 +133,7 @@ def part_follower(cluster: FaultyCluster) -> None:
 
 
 def deafen_leader(cluster: FaultyCluster) -> None:
-    """The leader is heard and hears nobody."""
+    """Temporarily drop all traffic from the other peers to the leader, but not the reverse."""
     assert isinstance(cluster, NetworkCluster)
     old = cluster.leader()
     cluster.cut(*((other, old) for other in cluster.others(old)))
@@ -152,9 +152,10 @@ PARTITIONS: dict[str, Hurt] = {one.__name__: one for one in (part_leader, part_f
 async def run(
     cluster: FaultyCluster, seed: int, faults: Sequence[str], calm_s: float = 1.0, deliveries_min: int = 60
 ) -> History:
-    """Let all loose while ``faults`` happen, ``calm_s`` apart, and until there were enough deliveries.
+    """Run the workload while injecting `faults` at intervals of `calm_s`, and return its history.
 
-    Returns when tasks are finished, or late.
+    The workload continues until there are `deliveries_min` deliveries, and then waits for all tasks to
+    finish. Each of these waits is limited to `PATIENCE_S`.
     """
     addresses = [peer.service_address for peer in cluster.members]
     actors = Actors(addresses, "ledger", ATTEMPTS_MAX, seed)
@@ -199,7 +200,7 @@ async def run(
 
 
 def _hurt(cluster: FaultyCluster, name: str, history: History) -> None:
-    """One fault, and the way back from it."""
+    """Inject the named fault, wait for the cluster to recover, and record the fault in `history`."""
     fault = Fault(name, now_us())
     history.faults.append(fault)
     (FAULTS | PARTITIONS)[name](cluster)
@@ -209,7 +210,7 @@ def _hurt(cluster: FaultyCluster, name: str, history: History) -> None:
 
 
 async def _finished(client: AsyncClient, namespace: str) -> None:
-    """Wait until nothing waits any more, for the time of patience."""
+    """Wait up to `PATIENCE_S` until the namespace has no scheduled or leased tasks."""
     until_s = time.monotonic() + PATIENCE_S
     while time.monotonic() < until_s:
         waiting = [task async for task in client.list(namespace, states=["scheduled", "leased"])]
@@ -219,11 +220,11 @@ async def _finished(client: AsyncClient, namespace: str) -> None:
 
 
 def ending(cluster: FaultyCluster) -> Ending:
-    """What every peer holds, by its service, by SQL and in its store. Stops all peers."""
+    """Collect each peer's final state through gRPC, SQL and its store. This stops all peers."""
     names = [peer.name for peer in cluster.members]
     ended_us = now_us()
     verdict = check(cluster.members[0].service_address, PATIENCE_S)
-    # Unless all could be compared, no peer has a hash to show.
+    # If any peer could not be compared, no hashes are reported.
     hashes = {name: name if verdict == DIFFERENT else "equal" for name in names}
     found = Ending(
         ended_us=ended_us,
@@ -287,7 +288,7 @@ def _counts(peer: FaultyPeer) -> dict[str, int]:
 
 
 def _audited(peer: FaultyPeer) -> list[str]:
-    """What contradicts itself in the stopped peer's store of tasks."""
+    """Return the inconsistencies in the task store of a stopped peer."""
     paths = [path for path in (peer.directory / "db").glob(f"state-{FIRST_SHARD}-*") if path.is_dir()]
     if len(paths) != 1:
         return [f"{len(paths)} stores"]
@@ -306,7 +307,7 @@ def observe(
     calm_s: float = 1.0,
     deliveries_min: int = 60,
 ) -> tuple[History, Ending]:
-    """Run to the end; the peers are stopped then."""
+    """Run the workload, stop the peers, and return the history and the final state."""
     history = asyncio.run(run(cluster, seed, faults, calm_s, deliveries_min))
     found = ending(cluster)
     print(f"seed {seed}: {history.summary()}")
@@ -314,10 +315,15 @@ def observe(
 
 
 def judge(cluster: FaultyCluster, seed: int, faults: Sequence[str], replay: str, directory: Path) -> History:
-    """Run and check; fails with the violations, the seed and how to run it again."""
+    """Run the workload, check its history, and return the history.
+
+    Raises:
+        AssertionError: If an invariant is violated. The message includes the violations, the path of the
+            saved history and the `replay` command.
+    """
     idle = IdleProcess()
     history, end = observe(cluster, seed, faults)
-    # What the machine keeps every process waiting is no fault of the peers.
+    # Widen the tolerances by the machine's scheduling delay, which the peers cannot control.
     late_us = int(10 * idle.latest_s() * 1e6)
     limits = replace(LIMITS, aftermath_us=LIMITS.aftermath_us + late_us, order_us=LIMITS.order_us + late_us)
     found = violations(history, end, limits)

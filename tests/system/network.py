@@ -1,7 +1,7 @@
-"""Peers in network namespaces of their own behind one bridge, and what may pass between any two of them.
+"""Runs peers in separate network namespaces on one bridge, with control over their traffic.
 
-Runs inside a fresh network namespace (``unshare --net``), which is the bridge's; everything made here ends
-with the process, so that nothing has to be cleaned up and nothing of the machine is touched.
+This module must run in a new network namespace (``unshare --net``), which holds the bridge. Everything that
+it creates disappears with the process, so no cleanup is needed and the machine's network is unaffected.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _FRESH_NAMESPACE = ["unshare", "--net", "sh", "-c", 'read -r _ < "$0"; exec "$@"
 
 
 class NetworkPeer(FaultyPeer):
-    """A peer at 10.77.0.N in its own namespace; it listens on every address there."""
+    """A peer at 10.77.0.N in its own network namespace, where it listens on all addresses."""
 
     def __init__(self, name: str, number: int, directory: Path) -> None:
         super().__init__(name, _PORTS, directory, bootstrap=number == 1)
@@ -44,7 +44,7 @@ class NetworkPeer(FaultyPeer):
         return self.directory / "network-ready"
 
     def start(self) -> None:
-        """Start, and plug the namespace in before the server runs."""
+        """Start the peer, connecting its namespace to the bridge before the server runs."""
         self.directory.mkdir(parents=True, exist_ok=True)
         self._gate.unlink(missing_ok=True)
         _run("mkfifo", str(self._gate))
@@ -64,7 +64,7 @@ class NetworkPeer(FaultyPeer):
 
 
 class NetworkCluster(FaultyCluster):
-    """Three `NetworkPeer`s; this process stands at the bridge and always reaches all of them."""
+    """A cluster of three `NetworkPeer`s. The test process is on the bridge and always reaches them all."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, 0)
@@ -78,7 +78,7 @@ class NetworkCluster(FaultyCluster):
             peer.environment["TMPDIR"] = str(self.temporary)
 
     def cut(self, *directions: tuple[FaultyPeer, FaultyPeer]) -> None:
-        """Drop what travels from the first to the second of each pair; let everything else pass."""
+        """Drop the traffic of each (source, target) pair, replacing any earlier rules."""
         rules = [
             f"add rule bridge cuts forward ip saddr {_host(source)} ip daddr {_host(target)} drop"
             for source, target in directions
@@ -94,7 +94,7 @@ class NetworkCluster(FaultyCluster):
         subprocess.run(["nft", "-f", "-"], input="\n".join(lines) + "\n", text=True, check=True)
 
     def part(self, one: FaultyPeer, others: list[FaultyPeer]) -> None:
-        """Neither side reaches the other."""
+        """Drop all traffic between `one` and `others`, in both directions."""
         self.cut(*((one, other) for other in others), *((other, one) for other in others))
 
     def heal(self) -> None:

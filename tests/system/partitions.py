@@ -1,6 +1,7 @@
-"""Partitions of three peers, each a function; ``python -m tests.system.partitions NAME DIRECTORY``.
+"""Network partition scenarios for three peers.
 
-To be run inside a fresh network namespace: see `tests.system.network`.
+Run ``python -m tests.system.partitions NAME DIRECTORY`` in a new network namespace. See
+`tests.system.network`.
 """
 
 from __future__ import annotations
@@ -27,7 +28,11 @@ def term_of(peer: FaultyPeer) -> int:
 
 
 def symmetric(cluster: NetworkCluster, ledger: Ledger) -> None:
-    """The leader is alone: the others elect and go on; it refuses in time, and follows when it is back."""
+    """Isolate the leader, and check that the majority elects a new one and accepts writes.
+
+    The old leader must reject writes within their deadline, and follow the new leader once the partition
+    heals.
+    """
     old = cluster.leader()
     majority = cluster.others(old)
     with Writer(ledger, cluster.members, timeout_s=0.5) as writer:
@@ -46,7 +51,7 @@ def symmetric(cluster: NetworkCluster, ledger: Ledger) -> None:
 
 
 def follower_apart(cluster: NetworkCluster, ledger: Ledger) -> None:
-    """A follower is alone: nobody is elected, neither then nor when it is back."""
+    """Isolate a follower, and check that no election occurs during or after the partition."""
     leader = cluster.leader()
     apart = cluster.others(leader)[0]
     before = term_of(leader)
@@ -61,7 +66,7 @@ def follower_apart(cluster: NetworkCluster, ledger: Ledger) -> None:
 
 
 def one_way(cluster: NetworkCluster, ledger: Ledger) -> None:
-    """The leader hears nobody, then nobody hears the leader: writes resume, terms stay few."""
+    """Drop the leader's inbound and then outbound traffic. Writes must resume after few elections."""
     before = term_of(cluster.leader())
     with Writer(ledger, cluster.members, timeout_s=0.5) as writer:
         writer.wait_acknowledged(20)
@@ -81,7 +86,10 @@ def one_way(cluster: NetworkCluster, ledger: Ledger) -> None:
 
 
 def bridge(cluster: NetworkCluster, ledger: Ledger) -> None:
-    """The leader and one follower cannot see each other; the third sees both: one leader, writes go on."""
+    """Cut the link between the leader and one follower, and check that writes continue.
+
+    The third peer reaches both of them, and leadership must remain stable.
+    """
     leader = cluster.leader()
     third, other = cluster.others(leader)
     before = term_of(leader)
@@ -97,9 +105,9 @@ def bridge(cluster: NetworkCluster, ledger: Ledger) -> None:
 
 
 def refused_in_time(peer: FaultyPeer, ledger: Ledger) -> None:
-    """A write at a peer without a majority ends within its deadline, and not with success."""
+    """Assert that a write to a peer without a quorum fails within its deadline."""
     request_id = ledger.new_request()
-    # Not by the client, which would go to the leader that the peer names.
+    # Use raw gRPC, because the client would follow the peer's redirect to the leader.
     with within(REFUSAL_S + 1.0, "a refusal"), grpc.insecure_channel(peer.service_address) as channel:
         try:
             data = task_of(request_id).to_request().SerializeToString()

@@ -1,4 +1,4 @@
-"""Peers that a test can hurt: run under another program, with other variables, on other directories."""
+"""Peers and clusters for fault injection, with configurable wrappers, variables and directories."""
 
 from __future__ import annotations
 
@@ -27,33 +27,33 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
 class FaultyPeer(PeerProcess):
-    """A peer whose next start is wrapped in ``prefix``."""
+    """A peer process that can run under a wrapper command such as strace, given in `prefix`."""
 
     def __init__(self, name: str, ports: PeerPorts, directory: Path, *, bootstrap: bool) -> None:
         super().__init__(name, ports, directory, bootstrap=bootstrap)
         self.prefix: list[str] = []
         self.program: list[str] = super().command()
         self.last_code = 0
-        """Of the last life that ended by itself."""
+        """The exit code of the last process that exited on its own."""
 
     def command(self) -> list[str]:
         return [*self.prefix, *self.program]
 
     def kill(self) -> None:
-        """kill -9 the server, and its tracer, which would let it go on alone."""
+        """Send SIGKILL to the process group, because killing only a tracer leaves the server running."""
         if self.running():
             os.killpg(self.pid or 0, signal.SIGKILL)
         super().kill()
 
     def send_signal(self, number: signal.Signals) -> None:
-        """To the server itself: a tracer blocks signals."""
+        """Send a signal directly to the server, because a tracer would block it."""
         if self.running():
             for pid in children_of(self.pid or 0) if self.prefix else [self.pid or 0]:
                 os.kill(pid, number)
 
     @property
     def server_pid(self) -> int:
-        """The process of the server itself, below the tracer when there is one."""
+        """Return the process ID of the server, which is a child of the tracer if there is one."""
         assert self.pid is not None
         if not self.prefix:
             return self.pid
@@ -63,7 +63,7 @@ class FaultyPeer(PeerProcess):
         return self.log.read_text(errors="replace") if self.log.exists() else ""
 
     def wait_ended(self, timeout_s: float) -> int:
-        """Wait until the process ends by itself; returns its exit code."""
+        """Wait until the process exits on its own, and return its exit code."""
         assert self._process is not None
         self.last_code = self._process.wait(BUSY_TIMES * timeout_s)
         self.kill()
@@ -71,12 +71,12 @@ class FaultyPeer(PeerProcess):
 
 
 class FaultyCluster(LocalCluster):
-    """A cluster of `FaultyPeer`s, which serve ``sql`` where a test reads by it."""
+    """A cluster of `FaultyPeer`s. Their SQL servers are enabled only if `sql` is True."""
 
     def __init__(self, directory: Path, count: int = 3, *, sql: bool = False) -> None:
         super().__init__(directory, [], sql=sql)
         self.ledger = Ledger()
-        """Of all that tests write to this cluster."""
+        """The record of all test writes to this cluster."""
         self.members = [
             FaultyPeer(f"peer{number}", ports, directory / f"peer{number}", bootstrap=number == 1)
             for number, ports in enumerate(free_ports(count), start=1)
@@ -87,7 +87,7 @@ class FaultyCluster(LocalCluster):
             peer.environment |= {"TMPDIR": str(self.temporary), "Z4_SQL_ENABLED": str(sql).lower()}
 
     def wait_sql(self, peer: PeerProcess, timeout_s: float = 30.0) -> None:
-        """Not needed here: what a peer holds is read through its gRPC service."""
+        """Return immediately, because these tests read a peer's tasks through gRPC."""
 
     def stop(self) -> None:
         for peer in self.members:
@@ -95,7 +95,7 @@ class FaultyCluster(LocalCluster):
         shutil.rmtree(self.temporary, ignore_errors=True)
 
     def leader(self, among: Sequence[FaultyPeer] | None = None, timeout_s: float = 10.0) -> FaultyPeer:
-        """The peer that leads in the highest term that any of ``among`` knows, once they agree."""
+        """Wait until the peers in `among` (default: all) agree that one of them is the leader; return it."""
         asked = list(among or self.members)
 
         def agreed() -> FaultyPeer | None:
@@ -105,7 +105,7 @@ class FaultyCluster(LocalCluster):
         return wait_for(agreed, timeout_s, f"a leader among {[peer.name for peer in asked]}")
 
     def revive(self) -> None:
-        """Start whoever is down, and wait until all know a leader."""
+        """Start all stopped peers, and wait until every peer knows a leader."""
         for peer in self.members:
             peer.prefix = []
             if not peer.running():
@@ -119,7 +119,7 @@ class FaultyCluster(LocalCluster):
 
 
 def info_of(peer: PeerProcess) -> pb.ClusterInfo | None:
-    """What the peer says of the cluster; None when it does not answer."""
+    """Return the peer's `GetClusterInfo` response, or None if the call fails."""
     with grpc.insecure_channel(peer.service_address) as channel:
         try:
             return pb.ClusterInfo.FromString(
@@ -130,7 +130,7 @@ def info_of(peer: PeerProcess) -> pb.ClusterInfo | None:
 
 
 def readiness(peer: PeerProcess) -> str:
-    """What the peer answers probes; empty when it does not."""
+    """Return the body of the peer's `/readyz` response, or an empty string if it is unreachable."""
     connection = http.client.HTTPConnection("127.0.0.1", peer.ports.metrics, timeout=5)
     try:
         connection.request("GET", "/readyz")
@@ -142,7 +142,7 @@ def readiness(peer: PeerProcess) -> str:
 
 
 def namespace_of(pid: int | None) -> str:
-    """The network namespace of a process, of this one for None; empty when it is gone."""
+    """Return the network namespace of process `pid` (None for this one), or "" if it has exited."""
     try:
         return os.readlink(f"/proc/{pid or 'self'}/ns/net")
     except OSError:
@@ -156,7 +156,7 @@ def children_of(pid: int) -> list[int]:
 
 @functools.cache
 def _missing_tracer() -> str:
-    """Why there is no strace(1) that injects faults here; empty when there is."""
+    """Return the reason why strace(1) cannot inject faults here, or an empty string if it can."""
     words = ["strace", "-qq", "-o", "/dev/null", "-e", "inject=fsync:error=EIO", "true"]
     try:
         done = subprocess.run(words, capture_output=True, text=True, check=False)
@@ -166,9 +166,9 @@ def _missing_tracer() -> str:
 
 
 def strace(*injected: str, path: Path | None = None) -> list[str]:
-    """The words that run a program under faults at its system calls; see strace(1), "inject".
+    """Return a command prefix that injects faults into system calls. See "inject" in strace(1).
 
-    The test is skipped where that cannot be done.
+    The test is skipped if strace cannot inject faults on this machine.
     """
     if reason := _missing_tracer():
         pytest.skip(reason)
@@ -180,14 +180,14 @@ def strace(*injected: str, path: Path | None = None) -> list[str]:
 
 
 def _is_traced(pid: int) -> bool:
-    """Also when the fault has killed it already."""
+    """Return True if a tracer is attached to the process, or the fault has already killed it."""
     status = Path(f"/proc/{pid}/status").read_text()
     return "TracerPid:\t0\n" not in status or "State:\tZ" in status
 
 
 @contextmanager
 def injected(pid: int, fault: str, path: Path | None = None) -> Iterator[None]:
-    """A running process meets ``fault`` until the context ends, at ``path`` only when that is given."""
+    """Inject `fault` into a running process within the context, only for the file `path` if given."""
     words = [*strace(fault, path=path), "-p", str(pid)]
     tracer = subprocess.Popen(words, stderr=subprocess.PIPE)
     try:

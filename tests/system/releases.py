@@ -1,4 +1,4 @@
-"""Earlier releases of z4, out of this repository's history, and peers that run them."""
+"""Extracts earlier releases of z4 from the Git history and runs peers with them."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from z4sql.cli.dev.local_cluster import PeerProcess
 
 ROOT = Path(__file__).resolve().parents[2]
 COMMITS = {"0.2.0": "5cdcf85"}
-"""CHANGELOG.md names those of the releases."""
+"""The commit of each release, as listed in CHANGELOG.md."""
 
 
 def source_of(release: str, directory: Path) -> Path:
-    """A directory with the source of ``release``; the test is skipped where a clone has not got it."""
+    """Extract `release` under `directory` and return its path. Skip the test if Git lacks the commit."""
     made = directory / f"z4 {release}"
     if not made.exists():
         with tarfile.open(fileobj=BytesIO(_archive(COMMITS[release]))) as archive:
@@ -36,5 +36,5 @@ def _archive(commit: str) -> bytes:
 
 
 def run_source(peer: PeerProcess, source: Path) -> None:
-    """From its next start on the peer runs what is in ``source``, with the packages that are installed."""
+    """Make the peer run the code in `source` from its next start, with the installed dependencies."""
     peer.environment |= {"PYTHONPATH": str(source), "PYTHONSAFEPATH": "1"}

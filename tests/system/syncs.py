@@ -1,4 +1,7 @@
-"""A peer that dies at one of its syncs, counted over all threads, files and kinds of sync. Needs no root."""
+"""Kills a peer at a chosen sync, counting across all threads, files and kinds of sync call.
+
+This does not require root privileges.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ _SOURCE = Path(__file__).with_name("sync_killer.c")
 
 @functools.cache
 def _library() -> Path:
-    """`sync_killer.c`, compiled once per run of the tests."""
+    """Compile `sync_killer.c` once per test session, and return the path of the shared library."""
     directory = Path(tempfile.mkdtemp(prefix="z4syncs-"))
     atexit.register(shutil.rmtree, directory, ignore_errors=True)
     built = directory / "sync_killer.so"
@@ -26,7 +29,10 @@ def _library() -> Path:
 
 
 class CountedSyncs:
-    """The syncs of ``peer``'s next life. It may be killed at one: before it begins, or once it is done."""
+    """A context manager that logs the syncs of `peer` from its next start and can kill it at one.
+
+    The peer is killed before the chosen sync starts or, if `after` is True, once it has completed.
+    """
 
     def __init__(self, peer: FaultyPeer, *, after: bool = False) -> None:
         self._peer = peer
@@ -52,11 +58,11 @@ class CountedSyncs:
 
     @property
     def lines(self) -> list[str]:
-        """``call path`` of every sync that has begun so far, in order."""
+        """Return one ``call path`` line for each sync that has started so far, in order."""
         return self._log.read_text().splitlines() if self._log.exists() else []
 
     def kill_at(self, number: int) -> None:
-        """Die at the ``number``-th sync from now on, from 1."""
+        """Arrange for the peer to be killed at the `number`-th sync from now, counting from 1."""
         written = self._kill.with_suffix(".new")
         written.write_text(str(len(self.lines) + number))
         written.replace(self._kill)

@@ -1,4 +1,7 @@
-"""An archive holds each finish of a task exactly once, wherever its writer was killed; DuckDB reads it."""
+"""Tests that an archive has exactly one row for each time a task finished, despite crashes.
+
+The tests read the archive with DuckDB.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ class Killed(BaseException):
 
 
 class Life:
-    """Ends after so many steps."""
+    """A countdown that raises `Killed` after the given number of steps."""
 
     def __init__(self, steps: int) -> None:
         self.steps = steps
@@ -47,7 +50,7 @@ class Life:
 
 
 class Dying(Archiver, Destination):
-    """An archiver that is killed behind any step that leaves something."""
+    """An archiver that can be killed before or after any step with a durable effect."""
 
     def __init__(self, connection: ClusterConnection, location: str, life: Life) -> None:
         Destination.__init__(self, location)
@@ -77,7 +80,7 @@ class Dying(Archiver, Destination):
 
 
 def finish_some(client: Client, number: int) -> Counter[str]:
-    """New tasks are canceled, and some of them twice: how often each has finished."""
+    """Create and cancel tasks, some of them twice, and return how many times each one finished."""
     later = datetime.now(UTC) + timedelta(days=1 + number)
     made = client.create_many([NewTask(NAMESPACE, later, payload=b"x" * 5000) for _ in range(20)])
     ids = [one for one in made if isinstance(one, str)]
@@ -90,7 +93,7 @@ def finish_some(client: Client, number: int) -> Counter[str]:
 
 
 def archived(location: Path) -> Counter[str]:
-    """How often each task is there, as an engine reads it that is not ours."""
+    """Return the number of archived rows for each task ID, using DuckDB as an independent reader."""
     columns = "id, namespace, day, epoch_us(finished_at), payload"
     found = duckdb.sql(f"SELECT {columns} FROM '{location}/**/*.parquet'").fetchall()
     for _, namespace, day, finished_us, payload in found:
@@ -124,7 +127,7 @@ def test_each_finish_is_archived_once_wherever_the_archiver_dies(tmp_path: Path)
                 asyncio.run(archive(Life(steps % 14)))
         expected += finish_some(client, 99)
         cluster.clock.advance(hours=5)
-        # Retention, which would have forgotten them, waits for the archive.
+        # These tasks are past their retention period, but must not be deleted until they are archived.
         unarchived = (expected - archived(tmp_path)).keys()
         assert len(unarchived) >= 20
         assert unarchived <= {task.id for task in client.list(NAMESPACE, states="all")}
@@ -170,12 +173,13 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
             cluster.client.cancel("mail", task.id)
         archive = ("archive", "--to", str(tmp_path / "archive"))
         assert "3 tasks in namespace=mail/day=" in run("z4", *archive, "--once").stdout
-        # Files are merged, moved and deleted by their owners; the archive goes on.
+        # Archiving continues even if users merge, move or delete the files.
         (file,) = (tmp_path / "archive").rglob("*.parquet")
         file.rename(file.with_name("0.parquet"))
         again = run("z4", *archive, "--once")
         assert (again.returncode, again.stdout) == (0, ""), again.stderr
-        # One namespace that fails keeps no other waiting; and nothing waits for a place where nothing can be.
+        # A failing namespace does not block the others. An unwritable location is not recorded, so retention
+        # does not wait for it.
         (tmp_path / "file").touch()
         cluster.client.cancel("other", cluster.client.create("other", delay=timedelta(hours=1)))
         assert run("z4", "archive", "--to", str(tmp_path / "file" / "no"), "--once", "other").returncode == 1
@@ -200,12 +204,12 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
             )
             until = mail.archived_until.replace(tzinfo=None)
             assert cursor.fetchall() == ((mail.archive, until), (None, None))
-        # What ends and begins again at the same place goes on behind what is there.
+        # Archiving that is ended and restarted at the same location resumes after the existing rows.
         for _ in range(2):
             cluster.client.cancel("mail", cluster.client.create("mail", delay=timedelta(hours=1)))
             assert "1 task in namespace=mail/day=" in run("z4", *archive, "--once", "mail").stdout
             assert "archived no more" in run("z4", *archive, "--end", "mail").stdout
-        # Whatever others made of the files meanwhile: here they merge all but the newest, then all.
+        # This also holds if the files were merged: first all but the newest, then all of them.
         mails = tmp_path / "archive" / "namespace=mail"
         for kept in (1, 0):
             files = sorted(mails.rglob("*.parquet"))
@@ -221,7 +225,7 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
             assert "archived no more" in run("z4", *archive, "--end", "mail").stdout
         rows = duckdb.sql(f"SELECT id FROM '{tmp_path}/archive/**/*.parquet'").fetchall()
         assert len(rows) == len(set(rows)) == 7
-        # Any name that a namespace can have: a folder has the first whole, and not the others.
+        # Every valid namespace name works. The first fits in a folder name, and the rest are truncated.
         names = ["\u043f" * 120 + "/", "\u043f" * 127, "\u043f" * 126 + "a", "%" * 255]
         for name in names:
             cluster.client.cancel(name, cluster.client.create(name, delay=timedelta(hours=1)))
@@ -234,7 +238,7 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
 
 
 def test_a_restored_cluster_goes_on_with_its_archive(tmp_path: Path) -> None:
-    """Nothing is lost that finished behind the backup, and nothing doubled that finished before."""
+    """Tasks that finished after the backup are not lost, and earlier ones are not duplicated."""
 
     def archive(peer: PeerProcess) -> None:
         done = called("z4", "archive", "--to", tmp_path / "archive", "--once", "-t", peer.service_address)

@@ -1,4 +1,4 @@
-"""Backups of a running cluster, restored into a new one; and a survivor that goes on alone."""
+"""Tests for backing up a running cluster, restoring it, and recovering from a single peer."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def members_by_shard(peer: PeerProcess) -> list[set[str]]:
 
 
 def create_store(cluster: LocalCluster) -> str:
-    """A store of its own, on one peer; the name of that."""
+    """Create the key-value shard "sessions" with one replica, and return the name of its peer."""
     words = ("-t", cluster.peers[0].service_address, "--timeout", "60s")
     created = called("z4t", *words, "shard", "create", "sessions", "--copies", "1")
     assert created.returncode == 0, created.stderr
@@ -114,7 +114,7 @@ def test_a_restored_backup_is_a_new_cluster_with_every_task_as_it_was(
         first = copy.peers[0]
         first.bootstrap = False
         for peer in copy.peers:
-            # The members of the original go on under the names and addresses that the backup knows.
+            # The original peers are still running with the names and addresses in the backup.
             peer.name = f"new-{peer.name}"
         done = restored(file, first)
         assert done.returncode == 0, done.stderr
@@ -134,7 +134,7 @@ def test_a_restored_backup_is_a_new_cluster_with_every_task_as_it_was(
         assert called("z4t", "-t", first.service_address, "check").returncode == 0
         with Client(first.service_address) as client, client.consume("held", limit=1) as tasks:
             assert [delivery.task.id for delivery in tasks] == [held]
-        # Who kept an id that the original gave since must not find another task by it.
+        # The restored cluster must not reuse IDs that the original has assigned since the backup.
         with Client(source.service_address) as original, Client(first.service_address) as client:
             given = {original.create("bills", deliver_at=now + DAY) for _ in range(60)}
             assert given.isdisjoint(client.create("bills", deliver_at=now + DAY) for _ in range(20))
@@ -200,7 +200,7 @@ def test_a_backup_goes_through_pipes_and_links_and_replaces_neither(
     file.unlink()
     with file.open("wb") as taken, subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=taken) as cat:
         assert cat.stdin is not None
-        # As a shell names it: z4t backup >(cat).
+        # This is the path that a shell passes for `z4t backup >(cat)`.
         assert called("z4t", "-t", address, "backup", f"/dev/fd/{cat.stdin.fileno()}").returncode == 0
     assert called("z4t", "backup", "verify", file).returncode == 0
     file.write_bytes(b"old")
@@ -257,7 +257,7 @@ def test_a_restore_that_finds_no_room_can_be_tried_again(cluster: LocalCluster, 
     peer = LocalCluster(tmp_path / "new", free_ports(1)).peers[0]
     places = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
     words = [sys.executable, "-m", "z4sql.cli.z4", "restore", str(file), *map(str, places)]
-    # No file may become larger than a kilobyte.
+    # Limit the file size to one kilobyte.
     bounded = ["bash", "-c", 'ulimit -f 1; exec "$@"', "bash", *words]
     refused = subprocess.run(bounded, capture_output=True, text=True, timeout=60, check=False)
     assert refused.returncode == 1
@@ -293,7 +293,7 @@ def test_a_restore_needs_no_setting_but_where_the_data_go(
     file, state, log = tmp_path / "b", tmp_path / "new" / "db", tmp_path / "new" / "peer"
     assert called("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
     (tmp_path / "z4.toml").write_text(f'db_data_dir = "{state}"\n')
-    # What else a peer's environment says may be meant for another machine.
+    # The other settings in the environment may be intended for another machine.
     for name, value in {"PEER_DATA_DIR": str(log), "JOIN": "a:1,b:1", "TLS_CA_FILE": "/none"}.items():
         monkeypatch.setenv(f"Z4_{name}", value)
     is_root = os.geteuid() == 0
@@ -338,7 +338,7 @@ def test_a_survivor_goes_on_alone_and_refuses_the_members_it_gave_up(tmp_path: P
             assert client.get("mail", kept, linearizable=True).id == kept
             alone = client.create("mail", deliver_at=datetime.now(UTC) + DAY)
             for peer in lost:
-                # Together they were a majority.
+                # Together, these two peers formed a quorum of the old cluster.
                 peer.start()
             for peer in lost:
                 wait_for(lambda peer=peer: not peer.running(), 30, f"the end of {peer.name}")
@@ -389,7 +389,7 @@ def test_a_removal_that_would_leave_no_living_majority_is_refused(tmp_path: Path
             done = called("z4t", "-t", leader.service_address, "-id", alive.name, "remove-peer")
             return done.stderr if done.returncode else None
 
-        # Not before its silence is noticed: this is sooner than anybody types.
+        # Wait until the leader detects that the peer is unreachable. An operator would take longer.
         time.sleep(4)
         told = called("z4t", "-t", leader.service_address, "status")
         lines = {line.split()[0]: line for line in told.stdout.splitlines() if line}

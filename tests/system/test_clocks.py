@@ -1,4 +1,7 @@
-"""One wall clock of three jumps by hours: it is named, changes no time, elects nobody and loses nothing."""
+"""Tests in which the wall clock of one of three peers jumps by hours.
+
+The cluster must report that peer, keep its timestamps correct, hold no election and lose no task.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ HOUR_S = 3600
 
 
 class JumpingClock:
-    """The wall clock of one peer."""
+    """A controllable wall clock for one peer."""
 
     def __init__(self, file: Path) -> None:
         self._file = file
@@ -31,13 +34,13 @@ class JumpingClock:
         return {OFFSET_FILE: str(self._file), "PYTHONPATH": str(ROOT)}
 
     def jump(self, offset_s: float) -> None:
-        """From now on the clock is ``offset_s`` ahead of the true time."""
+        """Set the clock to `offset_s` seconds ahead of the real time."""
         with self._file.open("r+b", buffering=0) as file:
             file.write(OFFSET.pack(int(offset_s * 1e9)))
 
 
 def jumps(directory: Path, offsets_s: list[float]) -> None:
-    """The leader's clock takes each offset under load; then another leads, by the true time."""
+    """Apply each offset to the leader's clock under load, fail over, and check the timestamps."""
     ledger = Ledger()
     begun_ns = time.time_ns()
     with FaultyCluster(directory) as cluster:
@@ -65,14 +68,14 @@ def jumps(directory: Path, offsets_s: list[float]) -> None:
             cluster.wait_healthy(leader)
         ledger.verify_cluster(cluster.members)
         created_at = {task.metadata["request"]: task.created_at.ToNanoseconds() for task in tasks_of(leader)}
-    # One writer, one write after the other: acknowledged in the order of the log.
+    # There is one sequential writer, so the writes were acknowledged in log order.
     moments = [created_at[request_id] for request_id in ledger.acknowledged]
     assert moments == sorted(moments), "created_at ran backwards"
     assert begun_ns - 1e9 < moments[0] and moments[-1] < time.time_ns() + 1e9, "the wrong clock was believed"
 
 
 def differing(members: Sequence[PeerProcess]) -> set[str] | None:
-    """Whose clocks differ, if all say the same."""
+    """Return the names of the peers reported as having clock skew, or None unless all reports agree."""
     told = [info_of(peer) for peer in members]
     found = {
         frozenset(member.id for member in info.members if member.clock_ahead_ms) for info in told if info

@@ -1,4 +1,4 @@
-"""Clients that create as fast as they can: the leader goes on leading, and others are served meanwhile."""
+"""Tests that a flood of creates neither causes an election nor starves other clients."""
 
 from __future__ import annotations
 
@@ -20,6 +20,6 @@ def test_no_election_happens_while_streams_flood_the_leader(tmp_path: Path) -> N
             return sum(peer.log.read_text().count("role_changed") for peer in cluster.peers)
 
         before = elections()
-        # Ends when every single task is answered, and fails when one is not.
+        # This returns once every create has a response, and raises if one is missing.
         uvloop.run(beside_a_flood(cluster.peers[0].service_address, 5.0))
         assert elections() == before

@@ -1,4 +1,4 @@
-"""A cluster for development: out of a file, made sick and well again, with a reader that nobody waits for."""
+"""Tests for a `z4 up` development cluster: its YAML file, fault injection and read-only peer."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ READER = "analyst"
 
 @dataclass
 class Running:
-    """What `z4 up` runs."""
+    """A running `z4 up` process and its peers."""
 
     process: subprocess.Popen[str]
     peers: dict[str, PeerProcess]
@@ -49,7 +49,7 @@ class Running:
         return told.getvalue()
 
     def states(self, name: str) -> tuple[str, bool, str]:
-        """How a peer stands, as its probe, gRPC's health service and the leader tell it."""
+        """Return a peer's state according to its readiness probe, gRPC health check and the leader."""
         probed = readiness(self.peers[name]).strip()
         with grpc.insecure_channel(self.peers[name].service_address) as channel:
             answer = health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=60)
@@ -77,7 +77,7 @@ class Running:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
-    """The example, at ports that are free, with SQL on the reader alone."""
+    """Run the example cluster on free ports, with SQL enabled only on the reader."""
     directory = tmp_path_factory.mktemp("development")
     described = yaml.safe_load(EXAMPLE.read_text())
     peers = {}
@@ -100,7 +100,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
             yield Running(process, peers)
             children = children_of(process.pid)
         finally:
-            # As Ctrl-C, which is ignored where these tests run in the background of a shell.
+            # SIGTERM acts like Ctrl-C, whose SIGINT is ignored if the tests run as a background job.
             process.send_signal(signal.SIGTERM)
         assert process.wait(30) == 0
         assert "ending the cluster" in process.stdout.read()

@@ -1,4 +1,4 @@
-"""Damaged, full, failing and slow disks, and power cuts: a peer ends or waits, nothing is lost."""
+"""Tests that damaged, full, failing or slow disks and power cuts lose no acknowledged writes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def formed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyCluster]:
 
 @pytest.fixture
 def cluster(formed: FaultyCluster) -> FaultyCluster:
-    """Three peers, all up whatever the test before did to them."""
+    """Return the shared three-peer cluster, restarting any peer that an earlier test stopped."""
     formed.revive()
     return formed
 
@@ -48,7 +48,7 @@ def test_a_torn_record_that_was_never_synced_is_dropped(cluster: FaultyCluster) 
     victim = cluster.leader()
     with Writer(ledger, cluster.others(victim), timeout_s=0.5) as writer:
         writer.wait_acknowledged(20)
-        # Of the log alone: its end is never synced then, whatever else is being synced.
+        # Kill the peer only at a sync of the log, so that the log's tail is certainly unsynced.
         log = newest_wal(victim.directory / "peer")
         with injected(victim.server_pid, f"{SYNCS}:signal=KILL", path=log):
             victim.wait_ended(10)
@@ -60,7 +60,7 @@ def test_a_torn_record_that_was_never_synced_is_dropped(cluster: FaultyCluster) 
 
 
 def full_disk(directory: Path, store: str) -> None:
-    """A follower's disk of ``store`` fills up under load, and is given space again."""
+    """Fill the disk of a follower's `store` directory under load, free it, and verify the data."""
     ledger = Ledger()
     with FaultyCluster(directory) as cluster:
         victim = cluster.members[1]
@@ -143,7 +143,7 @@ def test_a_follower_whose_sync_fails_ends_and_the_others_go_on(cluster: FaultyCl
 
 
 def slow_disk(cluster: FaultyCluster, *, leader: bool, slow_s: float) -> None:
-    """Every sync of one peer takes 300 ms more: writes go on, leadership does not wander."""
+    """Delay every sync of one peer by 300 ms, and check that writes continue under a stable leader."""
     ledger = cluster.ledger
     victim = cluster.leader()
     if not leader:
@@ -177,7 +177,7 @@ def test_writes_go_on_while_a_disk_is_slow_for_long(cluster: FaultyCluster, lead
 
 
 def stand_still(process: int) -> None:
-    """Stop a process, and wait until all its threads have left the kernel."""
+    """Suspend a process, and wait until all of its threads have left the kernel."""
     os.kill(process, signal.SIGSTOP)
     threads = Path(f"/proc/{process}/task")
     wait_for(
@@ -190,7 +190,7 @@ def stand_still(process: int) -> None:
 
 
 def power_cuts(directory: Path, cuts: int, seed: int) -> None:
-    """All peers lose power at one moment, and with it all that was not synced."""
+    """Repeatedly cut power to all peers at the same time, and verify the acknowledged writes."""
     generator = random.Random(seed)
     ledger = Ledger()
     with LoopDisk(directory, mebibytes=512) as disk, FaultyCluster(disk.path) as cluster:
@@ -199,9 +199,9 @@ def power_cuts(directory: Path, cuts: int, seed: int) -> None:
             with Writer(ledger, cluster.members, timeout_s=0.5, pause_s=0) as writer:
                 writer.wait_acknowledged(30, 20)
                 time.sleep(generator.uniform(0, 0.3))
-                # No sync may be under way. ext4 answers success to one that the shutdown meets, because the
-                # journal's transaction is gone: a plain program that appends and syncs is told so in one cut
-                # of seven, and in none of 300 when it stands still first.
+                # No sync may be in progress. If the shutdown interrupts a sync, ext4 reports success because
+                # the journal transaction is gone. A simple program that appends and syncs saw this in one of
+                # seven power cuts, but in none of 300 when it was suspended first.
                 for peer in cluster.members:
                     stand_still(peer.server_pid)
                 disk.cut_power()

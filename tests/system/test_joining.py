@@ -1,4 +1,4 @@
-"""Peers that are given the addresses of all: from the first start to a removal and back, as users see it."""
+"""End-to-end test of peers that share a join list: first start, removal and rejoining."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from z4sql.client import Client
 
 
 def tasks(peer: PeerProcess) -> object:
-    """How many the peer tells over SQL, or its error."""
+    """Return the task count from the peer's SQL server, or the error message if the query fails."""
     connection = pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4")
     try:
         with connection, connection.cursor() as cursor:
@@ -58,7 +58,7 @@ def test_peers_form_a_cluster_and_one_that_was_removed_shows_nothing_and_comes_b
         (third.ports,) = free_ports(1)
         with Client([first.service_address, second.service_address], timeout_s=5) as client:
             third.start()
-            # Writes go on all the while.
+            # Writes must keep succeeding while the peer rejoins.
             wait_for(
                 lambda: client.create("meanwhile") and readiness(third) == "ok\n", 30, "it is back, elsewhere"
             )

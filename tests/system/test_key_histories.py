@@ -1,4 +1,4 @@
-"""Keys stay linearizable while real peers take the place of all those that held them."""
+"""Tests that the key-value store stays linearizable while all of its peers are replaced."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ KEYS = 8
 
 
 def use(endpoints: Sequence[str], number: int, history: list[Operation], is_over: Event) -> None:
-    """Set and get keys until it is over, and write down what came of it."""
+    """Set and get random keys until `is_over` is set, and append each operation to `history`."""
     dice, values = Random(number), count(1)
     with Client(endpoints, timeout_s=20) as client:
         while not is_over.is_set():
@@ -44,7 +44,7 @@ def use(endpoints: Sequence[str], number: int, history: list[Operation], is_over
 
 @pytest.mark.long
 def test_keys_are_linearizable_while_all_peers_are_replaced(tmp_path: Path) -> None:
-    """One is removed while it runs, one after it was killed, and the last one while it leads."""
+    """The first peer is removed while running, the second after a kill, and the third as leader."""
     with LocalCluster(tmp_path, free_ports(6), sql=False) as cluster:
         everybody = cluster.peers
         cluster.peers, newcomers = everybody[:3], everybody[3:]

@@ -1,4 +1,4 @@
-"""Keys on three real peers: load balancers share their flows while peers and balancers die."""
+"""Tests that the example load balancers share flows through keys while peers and balancers fail."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LINE = re.compile(r"(\w): (\d+) flows, (\d+) mine, (\d+) lost; (?:followed (\d+)
 
 
 class Balancer:
-    """One ``examples/balancer.py``."""
+    """A process that runs ``examples/balancer.py``."""
 
     def __init__(self, name: str, endpoints: str, log: Path) -> None:
         self._log = log
@@ -33,7 +33,11 @@ class Balancer:
             )
 
     def told(self) -> list[tuple[int, ...]]:
-        """Flows, its own, lost, followed, and within how many milliseconds: of each second."""
+        """Return the balancer's report for each second so far.
+
+        A report has the numbers of total, own, lost and followed flows, and the follow latency in
+        milliseconds.
+        """
         text = self._log.read_text()
         assert "Traceback" not in text, text
         return [tuple(int(number or 0) for number in line[1:]) for line in LINE.findall(text)]

@@ -1,4 +1,4 @@
-"""kill -9 at every fsync, kill -9 at random, and a leader that is stopped: no acknowledged write is lost."""
+"""Tests that acknowledged writes survive kills at every sync, random kills and a paused leader."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ def formed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyCluster]:
 
 @pytest.fixture
 def cluster(formed: FaultyCluster) -> FaultyCluster:
-    """Three peers, all up whatever the test before did to them."""
+    """Return the shared three-peer cluster, restarting any peer that an earlier test stopped."""
     formed.revive()
     return formed
 
 
 @dataclass(frozen=True)
 class Moment:
-    """A peer dies at its ``number``-th sync since the script's ``writes``-th acknowledgement."""
+    """A kill point: the `number`-th sync after `writes` scripted writes have been acknowledged."""
 
     writes: int
     number: int
@@ -50,17 +50,20 @@ class Moment:
 
 @dataclass(frozen=True)
 class Death:
-    """Of a peer; ``sync`` is the call and its file, empty when the script ended before."""
+    """The result of a run with a kill point.
+
+    `sync` is the system call and file at which the peer was killed, or empty if the script finished first.
+    """
 
     sync: str
     acknowledged_count: int
-    """Scripted writes that were acknowledged before."""
+    """The number of scripted writes that were acknowledged before the kill."""
 
 
 def scripted_run(
     cluster: FaultyCluster, victim: FaultyPeer, syncs: CountedSyncs, moment: Moment | None
 ) -> None:
-    """Start the victim, write, stop it cleanly; ends early when it dies."""
+    """Start `victim`, perform the scripted writes and stop it gracefully. Return early if it dies."""
     acknowledged_count = 0
 
     def arm() -> None:
@@ -84,7 +87,7 @@ def scripted_run(
 
 
 def unharmed_syncs(cluster: FaultyCluster, victim: FaultyPeer) -> list[str]:
-    """The syncs of the script."""
+    """Run the script without a kill, and return the syncs that `victim` performed."""
     with CountedSyncs(victim) as syncs:
         scripted_run(cluster, victim, syncs, None)
         assert victim.last_code == 0, victim.log_text()[-2000:]
@@ -92,7 +95,7 @@ def unharmed_syncs(cluster: FaultyCluster, victim: FaultyPeer) -> list[str]:
 
 
 def killed_at(cluster: FaultyCluster, victim: FaultyPeer, moment: Moment) -> Death:
-    """One run of the script in which the victim dies at ``moment``, if it comes."""
+    """Run the script once, and kill `victim` at `moment` if that point is reached."""
     before = len(cluster.ledger.acknowledged)
     with CountedSyncs(victim, after=moment.after) as syncs:
         with contextlib.suppress(ClusterFailed):
@@ -106,7 +109,7 @@ def killed_at(cluster: FaultyCluster, victim: FaultyPeer, moment: Moment) -> Dea
 
 
 def single_peer_run(directory: Path, moment: Moment) -> Death:
-    """A fresh peer dies in its first life, starts again, and holds what it acknowledged."""
+    """Kill a new single peer at `moment`, restart it, and verify its acknowledged writes."""
     with FaultyCluster(directory / f"{moment.writes}-{moment.number}", 1) as cluster:
         victim = cluster.members[0]
         death = killed_at(cluster, victim, moment)
@@ -136,7 +139,7 @@ def test_a_peer_killed_at_a_sync_after_scripted_writes_keeps_what_it_acknowledge
 
 
 def check_deaths(deaths: list[Death], unharmed: list[str]) -> None:
-    """Every sync was hit, up to the end of the script, most of them after acknowledged writes."""
+    """Assert that the kills covered the whole script, and that enough came after acknowledged writes."""
     after_writes = [death for death in deaths if death.acknowledged_count]
     print(f"{len(deaths)} syncs hit, {len(unharmed)} unharmed; {len(after_writes)} after acknowledged writes")
     assert 2 * len(unharmed) > len(deaths) > len(unharmed) // 2
@@ -158,7 +161,7 @@ def test_a_peer_killed_at_each_sync_keeps_what_it_acknowledged(tmp_path: Path) -
 
 
 def set_apart(cluster: FaultyCluster, *, leader: bool) -> FaultyPeer:
-    """Who leads, or another, killed while the others go on."""
+    """Kill the leader or a follower, wait until the others have a leader, and return the killed peer."""
     victim = cluster.leader()
     if not leader:
         victim = cluster.others(victim)[0]
@@ -168,7 +171,7 @@ def set_apart(cluster: FaultyCluster, *, leader: bool) -> FaultyPeer:
 
 
 def three_peers_run(cluster: FaultyCluster, moment: Moment, *, leader: bool) -> Death:
-    """One of three is started again, dies in that life, and joins the others again."""
+    """Restart one of three peers, kill it at `moment`, let it rejoin, and verify all writes."""
     victim = set_apart(cluster, leader=leader)
     death = killed_at(cluster, victim, moment)
     victim.start()
@@ -206,7 +209,7 @@ def test_one_of_three_killed_at_each_sync_loses_nothing(cluster: FaultyCluster) 
 
 
 def random_kills(cluster: FaultyCluster, rounds: int, seed: int) -> None:
-    """Kill one, two or all peers at random moments under load, start them again; a round ends healthy."""
+    """Kill one, two or all peers at random under load, and restore the cluster after each round."""
     generator = random.Random(seed)
     ledger = cluster.ledger
     with Writer(ledger, cluster.members) as writer:
@@ -263,7 +266,7 @@ def knows_leader(peer: FaultyPeer, leader: FaultyPeer) -> bool:
 
 
 def longest_pause(moments: list[float], since: float) -> float:
-    """The longest time between two acknowledgements from ``since`` on, in seconds."""
+    """Return the longest gap between consecutive acknowledgments after `since`, in seconds."""
     after = [since, *(at for at in moments if at > since)]
     return max(later - earlier for earlier, later in zip(after, after[1:], strict=False))
 

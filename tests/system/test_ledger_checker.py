@@ -1,4 +1,4 @@
-"""The checker of histories: a good one passes, and each violation planted in it is found and named."""
+"""Tests that the history checker accepts a valid history and identifies each injected violation."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Case:
         return violations(self.history, self.ending, LIMITS)
 
     def finals(self, task_id: str) -> list[Final]:
-        """The task on every peer."""
+        """Return the task's final record from every peer."""
         return [one for tasks in self.ending.tasks.values() for one in tasks if one.task_id == task_id]
 
     def add_everywhere(self, final: Final) -> None:
@@ -61,7 +61,7 @@ class Case:
         limit_key: str = "",
         priority: int = 0,
     ) -> None:
-        """A task that is done at its first attempt."""
+        """Add a task that is created, leased and acked on its first attempt."""
         self.history.creates.append(
             replace(created(name, due_s), group=group, limit_key=limit_key, priority=priority)
         )
@@ -71,7 +71,7 @@ class Case:
         self.add_everywhere(final(name, due_s, "done", 1, *steps))
 
     def drop(self, task_id: str) -> None:
-        """The task from every peer and its counts."""
+        """Remove a task from every peer and from the SQL counts."""
         for peer, tasks in self.ending.tasks.items():
             (gone,) = [one for one in tasks if one.task_id == task_id]
             tasks.remove(gone)
@@ -80,7 +80,7 @@ class Case:
                 del self.ending.counts[peer][gone.state]
 
     def become(self, task_id: str, state: str) -> None:
-        """Its state on every peer; what it went through is not told."""
+        """Set a task's final state on every peer, and clear its events."""
         for peer in self.ending.tasks:
             counts = self.ending.counts[peer]
             (final,) = [one for one in self.ending.tasks[peer] if one.task_id == task_id]
@@ -144,13 +144,13 @@ def final(name: str, due_s: float, state: str, attempts: int, *steps: tuple[str,
 
 
 def under_key(create: Created, on_existing: str, task_id: str = "") -> Created:
-    """The same with a unique key; ``task_id``: of another task that was there."""
+    """Return a copy of `create` with a unique key. `task_id` names the key's existing task, if any."""
     task_id = task_id or create.task_id
     return replace(create, unique_key="k", on_existing=on_existing, task_id=task_id)
 
 
 def made(final: Final, at_s: float) -> Final:
-    """The same with the unique key, created then."""
+    """Return a copy of `final` that has the unique key and was created at `at_s`."""
     return replace(final, unique_key="k", steps=[Step("created", at(at_s), 0, ""), *final.steps[1:]])
 
 
@@ -159,7 +159,7 @@ def token(index: int, ordinal: int = 0) -> int:
 
 
 def good() -> Case:
-    """One task for each way that a life can go; consumers a and b, and c, who leaves."""
+    """Build a valid history with one task per lifecycle. Consumers a and b stay, and c disconnects."""
     history = History(attempts_max=5)
     for name, due_s in (("plain", 1), ("beside", 1), ("again", 1), ("slow", 1), ("held", 1), ("poison", 1)):
         history.creates.append(created(name, due_s))
@@ -170,7 +170,8 @@ def good() -> Case:
         created("broken", 20),
         created("stopped", 30),
         created("stale", 1, expire_s=3),
-        # Under one key: the second one replaces one that runs, the third one that waits for its retry.
+        # These share a unique key. The second replaces a running task, and the third replaces one that is
+        # waiting for a retry.
         under_key(created("runs", 2), "replace"),
         under_key(created("beside it", 2.2, asked_s=2.1), "replace"),
         under_key(created("newest", 3, asked_s=2.5), "replace", "beside it"),
@@ -178,14 +179,14 @@ def good() -> Case:
         replace(under_key(created("refused", 3, asked_s=2.8), "refuse", "beside it"), outcome=Outcome.FAIL),
         under_key(created("next", 5, asked_s=4), "skip"),
     ]
-    # A second try with the same request id, whose answer was lost.
+    # A retry with the same request ID, whose response was lost.
     history.creates.append(
         replace(created("plain", 1), invoked_us=at(0.2), outcome=Outcome.UNKNOWN, task_id="")
     )
     history.deliveries = [
         delivered("plain", token(10), 1, 1.0, 1),
         delivered("beside", token(10, 1), 1, 1.0, 1),
-        # Two commands in one entry: the second task came to be known after the first was chosen.
+        # Two commands in one log entry. The second task was created after the first was selected.
         delivered("known", token(9), 0.95, 0.98, 1),
         delivered("new", token(9, 1), 0.9, 0.99, 1),
         delivered("again", token(11), 1, 1.1, 1),
@@ -308,7 +309,7 @@ def good() -> Case:
         occurrences={peer: [at(second) for second in range(1, 41)] for peer in peers},
     )
     case = Case(history, ending)
-    # In a group one after another; under a limit key two at once, one of which is canceled while it runs.
+    # A group's tasks run sequentially. A limit key runs two at a time, and one is canceled as it runs.
     case.run("first", token(36), 3, 5.5, 6.2, group="g")
     case.run("next in group", token(38), 3, 6.6, 6.8, group="g")
     case.run("beside canceled", token(36, 1), 3, 5.5, 6.8, limit_key="l")
@@ -325,7 +326,7 @@ def test_a_good_history_has_no_violation() -> None:
 
 
 def test_a_task_may_be_made_beside_one_whose_lease_is_no_longer_told() -> None:
-    """Of a long life the first steps are missing, among them the lease under which its key was taken."""
+    """A long event history loses older events, including the lease during which the key was taken."""
     case = good()
     for runs in case.finals("runs"):
         later = [Step("extended", at(2.2), 1, "a")] * EVENTS_MAX
@@ -627,7 +628,7 @@ def three_tasks_of_a_limit_key_run(case: Case) -> None:
 
 
 def others_start(case: Case, lower_every: int) -> None:
-    """While an urgent task waits forty start, and each ``lower_every``th of them has a lower priority."""
+    """Add 40 starts while an urgent task waits. Every `lower_every`-th start has a lower priority."""
     case.run("urgent", token(200), 24, 32, 32.1, priority=9)
     for number in range(40):
         leased_s = 26 + number / 10

@@ -1,8 +1,10 @@
-"""No task is lost, early, or given to two at a time, whatever happens to three peers.
+"""Tests that no task is lost, delivered early or leased twice at a time while peers fail.
 
-Producers retry by request id, consumers acknowledge, refuse, extend, are too slow, fall silent or leave;
-peers are killed, stopped, moved from the lead and parted. What everybody was told is checked by
-`tests.system.ledger_checks`. A failure prints its seed and leaves the history; replay one with
+Producers retry by request ID. Consumers ack, nack, extend, overrun their leases, abandon them or disconnect.
+Peers are killed, suspended, drained and partitioned. `tests.system.ledger_checks` checks the recorded
+history.
+
+A failure prints its seed and saves the history. To replay it, run
 ``LEDGER_SEED=SEED pytest tests/system/test_ledger_histories.py -k NAME``.
 """
 
@@ -62,7 +64,7 @@ def test_many_faults_lose_nothing_and_double_nothing(tmp_path: Path, seed: int) 
     [pytest.param(plant.__name__, rule, id=plant.__name__) for plant, rule in PLANTED.items()],
 )
 def test_a_planted_defect_is_found(tmp_path: Path, defect: str, rule: str) -> None:
-    """In one of a few histories: on a busy machine little comes together that could go wrong."""
+    """Up to five seeds are tried, because a run on a busy machine may not trigger the bug."""
     first = chosen_seed()
     for seed in range(first, first + 5):
         print(f"seed {seed}; replay: LEDGER_SEED={seed} pytest {HERE} -m '' -k {defect}")

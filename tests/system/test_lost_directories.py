@@ -1,4 +1,4 @@
-"""A peer whose directories are lost, and whose environment says for ever that it may form a cluster."""
+"""Tests a peer that loses its data directories while it is still configured to bootstrap."""
 
 from __future__ import annotations
 

@@ -15,9 +15,9 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def run(names: list[str], directory: Path, timeout_s: float) -> None:
-    """Run scenarios one after the other on one cluster, in a namespace that ends with them."""
+    """Run the named scenarios sequentially on one cluster, in a temporary network namespace."""
     words = [sys.executable, "-m", "tests.system.partitions", ",".join(names), str(directory)]
-    # A process namespace too: peers end with the scenario, however it ends.
+    # The PID namespace ensures that the peers exit with the scenario, even if it crashes.
     fresh = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
     try:
         for tool in ("ip", "nft"):

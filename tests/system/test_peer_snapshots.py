@@ -1,4 +1,4 @@
-"""Real peers: one that stood still while the log was cut gets a snapshot, and its SQL process follows."""
+"""Tests that a peer that missed a log compaction gets a snapshot, and its SQL process catches up."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from z4sql.cli.z4 import main
 sys.argv = ["z4", "server"]
 sys.exit(main())
 """
-"""A peer that cuts its log as soon and as far as it may."""
+"""A script that runs a peer that compacts its log as early and as far as possible."""
 
 
 class CuttingPeer(PeerProcess):
@@ -67,12 +67,12 @@ def count(connection: pymysql.Connection) -> int:
 
 
 def write_until_cut(peers: list[PeerProcess]) -> int:
-    """Create tasks until every one of ``peers`` has cut its log; how many were made."""
+    """Create tasks until all `peers` have compacted their logs, and return the number of tasks."""
     cut = [len(events(peer, "log_compacted")) for peer in peers]
     made = 0
     deadline_s = time.monotonic() + WAIT_S
     with Client([peer.service_address for peer in peers], timeout_s=10) as client:
-        # More than what connections hold for a peer that does not read.
+        # Write more data than the connections can buffer for a suspended peer.
         while made < 40 or any(
             len(events(peer, "log_compacted")) < before + 3 for peer, before in zip(peers, cut, strict=True)
         ):
@@ -96,7 +96,7 @@ def test_a_peer_that_stood_still_gets_a_snapshot_and_its_sql_connections_see_all
         with connection.cursor() as cursor:
             cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         assert count(connection) == 10
-        # It has had a snapshot already if the log was cut before it joined.
+        # The peer has already installed a snapshot if the log was compacted before it joined.
         installed = len(events(still, "snapshot_installed"))
         still.send_signal(signal.SIGSTOP)
         try:
@@ -109,7 +109,7 @@ def test_a_peer_that_stood_still_gets_a_snapshot_and_its_sql_connections_see_all
             try:
                 return count(connection) == 10 + made
             except pymysql.err.OperationalError as error:
-                # What cannot be answered while the copy starts anew may be asked again.
+                # Queries may fail while the SQL process reloads its copy, and can be retried.
                 print("refused for now:", error)
                 return False
 

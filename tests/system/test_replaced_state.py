@@ -1,4 +1,4 @@
-"""A peer's task state replaced by a snapshot: everybody who holds it sees the new one, its SQL copy too."""
+"""Tests that all readers, including the SQL copy, see a task state installed from a snapshot."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def eventually(holds: Callable[[], object]) -> None:
 
 
 class NoLive:
-    """Tables outside the state, of which there are none here."""
+    """A stub source of live tables (those outside the replicated state) that returns no rows."""
 
     async def rows(self, table: str) -> str:
         return ""
@@ -46,7 +46,7 @@ class NoLive:
 
 @dataclass
 class TaskPeer:
-    """A host with a task state and the feed of its SQL process, without listeners for clients."""
+    """An in-process Raft host with a task state and a change feed, but without client ports."""
 
     name: str
     directory: Path
@@ -65,7 +65,7 @@ class TaskPeer:
             listen=self.address,
             data_dir=self.directory / "log",
             snapshot_dir=self.directory / "db" / "snapshots",
-            # All hosts share the loop of the test, which may stand still for a second on a busy machine.
+            # All hosts share the test's event loop, which may stall for a second on a busy machine.
             core=CoreConfig(election_timeout_us=3_000_000, heartbeat_interval_us=50_000),
             state_sync_interval_s=0.1,
             trailing_entries=0,
@@ -110,7 +110,7 @@ async def running(peer: TaskPeer, bootstrap: bool = False) -> AsyncIterator[Task
 
 
 async def compacted(peer: TaskPeer) -> None:
-    """Write until the log begins after all that is in it now."""
+    """Create tasks until every entry that is now in the peer's log has been compacted away."""
     last_index = (await peer.host.report()).last_index
     async with asyncio.timeout(WAIT_S):
         while (await peer.host.report()).first_index <= last_index:
@@ -132,7 +132,7 @@ async def test_a_copy_follows_its_peer_over_compaction_and_over_a_replaced_state
     follower = TaskPeer("peer2", tmp_path / "peer2")
     copy = FollowerCopy(follower.socket_path)
     following = asyncio.create_task(copy.run())
-    # Two more votes, so that the leader goes on while the follower is away.
+    # With three voters, the leader keeps its quorum while the follower is down.
     async with running(follower), running(TaskPeer("peer3", tmp_path / "peer3")) as third:
         for peer in (third, follower):
             await leader.host.add_member(peer.name, peer.address, WAIT_S)
@@ -145,7 +145,7 @@ async def test_a_copy_follows_its_peer_over_compaction_and_over_a_replaced_state
             await leader.create(20)
         await compacted(leader)
         with copy.acquire() as view:
-            # A query that holds the old state reads it to its end.
+            # A query that has acquired the old state can finish reading it.
             before = TaskReader(view.store).state_hash(with_due_index=False)
             await follower.start()
             assert follower.state is not former
@@ -201,7 +201,7 @@ async def test_writes_go_on_elsewhere_when_a_leader_is_about_to_stop(
         others = [second, third]
         for peer in others:
             await leader.host.add_member(peer.name, peer.address, WAIT_S)
-        # Sooner than any election would have begun.
+        # The write must succeed before the election timeout elapses.
         with within(leader.host.config.core.election_timeout_us / 1e6):
             handing = asyncio.create_task(leader.host.hand_over())
             while True:
@@ -227,6 +227,6 @@ async def test_a_leader_without_a_majority_knows_for_how_long(leader: TaskPeer, 
         heard = FeedSource(follower.host, follower.state, NoLive())
         await eventually(lambda: heard.silence_ms() == 0)
         await eventually(lambda: source.silence_ms() == 0)
-    # Past the election timeout it leads no more, and still knows when it was last in touch.
+    # The leader steps down after the election timeout, but retains its time of last contact.
     await eventually(lambda: (status := leader.host.status()) and status.role is not Role.LEADER)
     assert source.silence_ms() >= 2_500

@@ -1,4 +1,4 @@
-"""Three real peers with TLS, users and tokens: who may do what, over gRPC and with a MySQL client."""
+"""Tests authentication and authorization over gRPC and SQL on three peers with TLS."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _WAIT_S = 60.0
 
 
 class Secured:
-    """The cluster, and calls to it."""
+    """A secured cluster, with helpers for calling its peers."""
 
     def __init__(self, cluster: LocalCluster, certificates: Path, access: Path) -> None:
         self.peers = cluster.peers
@@ -50,7 +50,7 @@ class Secured:
             return answer
 
     def json(self, peer: int, path: str, request: dict[str, object], token: str) -> None:
-        """As `call`, over HTTP/1.1."""
+        """Call a method through the JSON gateway over HTTP/1.1, and assert that it succeeds."""
         host, _, port = self.peers[peer].service_address.rpartition(":")
         context = ssl.create_default_context(cafile=self.certificates / "ca.crt")
         connection = HTTPSConnection(host, int(port), timeout=60, context=context)
@@ -165,7 +165,7 @@ def _refused(
 
 
 def test_calls_are_let_in_by_token_role_and_namespace_at_every_peer(secured: Secured) -> None:
-    """Through a follower too: it checks its caller, and passes the call on with the peers' token."""
+    """A follower authorizes the caller itself, then forwards the call with the peer token."""
     path = "/z4.Collection/CreateTask"
     for peer in range(3):
         answer = pb.CreateTaskResponse.FromString(secured.call(peer, path, _create("mail_out"), MAILER))
@@ -180,7 +180,7 @@ def test_calls_are_let_in_by_token_role_and_namespace_at_every_peer(secured: Sec
 
 
 def test_who_changed_what_is_told_once_whatever_way_the_call_came(secured: Secured) -> None:
-    """Through leader and followers, over gRPC and as JSON: one event each, of the user, never of a peer."""
+    """Each change logs one event for the user, never a peer, via leader or follower, gRPC or JSON."""
     collection, expected = "/z4.Collection/", Counter[tuple[object, ...]]()
     for peer in range(3):
         namespace = f"mail_audit{peer}"
@@ -229,7 +229,7 @@ def test_who_changed_what_is_told_once_whatever_way_the_call_came(secured: Secur
 
 
 def test_streams_are_let_in_by_namespace_at_every_peer(secured: Secured) -> None:
-    """A follower that passes a stream through says itself what it refuses."""
+    """A follower that forwards a stream reports permission errors itself."""
     inner = pb.StreamTasksRequest(namespace="other").SerializeToString() + b"\x7a\x01\xff"
     consume = pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=["other"]))
     forbidden = [
@@ -261,7 +261,7 @@ def test_streams_are_let_in_by_namespace_at_every_peer(secured: Secured) -> None
 
 
 def test_open_streams_end_when_the_rights_are_taken_away(secured: Secured) -> None:
-    """Those of users without restrictions, too, and those that a follower passes through."""
+    """This includes streams of users without namespace restrictions, and forwarded streams."""
     start = pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=["leaving"]), credit=9)
     opened: list[tuple[str, bytes]] = [
         ("/z4.Queue/Consume", start.SerializeToString()),
@@ -371,7 +371,7 @@ def test_sql_requires_tls_except_from_loopback_by_default(tmp_path: Path, requir
 
 
 def test_metrics_are_not_for_other_machines(secured: Secured) -> None:
-    """Of the addresses of this machine, one stands for how others reach it."""
+    """The address 127.0.0.2 stands in for an external address of this machine."""
     ports = secured.peers[0].ports
     with socket.create_connection(("127.0.0.2", ports.service), timeout=60):
         pass
@@ -445,7 +445,7 @@ def test_sql_shows_no_row_about_a_namespace_that_is_not_granted(secured: Secured
 
 
 def _rows_about(connection: pymysql.Connection, namespace: str) -> Counter[str]:
-    """By small table that tells of namespaces: how many rows name this one."""
+    """Return the number of rows that mention `namespace` in each small table that lists namespaces."""
     found: Counter[str] = Counter()
     with connection.cursor() as cursor:
         cursor.execute("SET SESSION z4_consistency = 'linearizable'")

@@ -1,4 +1,4 @@
-"""A store with copies on some of the peers, as docs/cluster.md shows it, whatever becomes of these peers."""
+"""Tests the docs/cluster.md example of a shard on a subset of the peers, including peer failures."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def without_indexes(answer: str) -> str:
 
 
 def places(cluster: LocalCluster, name: str, among: int = 0) -> list[str]:
-    """Who has a copy that votes, as one peer knows it."""
+    """Return the voting members of shard `name`, as reported by the peer at index `among`."""
     known = info_of(cluster.peers[among])
     return [one for shard in known.shards if shard.name == name for one in shard.member_ids] if known else []
 
@@ -91,7 +91,7 @@ def test_every_line_of_the_page_answers_as_shown_and_a_lost_copy_is_replaced(clu
     scan = ("bus", "query", "fourth", '{"scan": {}}')
     wait_for(lambda: '"lovelace"' in told(cluster, *scan), 20, "what the other copy has is read")
     assert told(cluster, "shard", "delete", "fourth", "--yes") == "fourth is deleted\n"
-    # Nobody may have missed the killed peer yet: the only copy must not be meant for it.
+    # The killed peer may not be detected as down yet, so place the only replica on a live peer.
     (zone,) = (zone for peer, zone in zip(cluster.peers, ZONES, strict=True) if peer.name == kept_name)
     anew = ("shard", "create", "fourth", "--copies", "1", "--on", f"zone={zone}")
     wait_for(lambda: told(cluster, *anew).startswith("fourth is on"), 20, "anew")

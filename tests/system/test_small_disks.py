@@ -1,4 +1,7 @@
-"""Disks fill up for real: who is low says so and does not lead, creates end, and room comes back."""
+"""Tests with real file systems that fill up.
+
+A peer with low disk space reports it and gives up leadership. Creates are rejected until space is reclaimed.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ _PROPOSED = ["bus", "propose", "sessions", '{"set": {"key": "bob", "value": "7"}
 
 
 class SmallCluster(FaultyCluster):
-    """Peers that each have a small disk of their own for state and log."""
+    """A cluster in which each peer keeps its state and log on a separate small disk."""
 
     def __init__(self, directory: Path, count: int) -> None:
         super().__init__(directory, count)
@@ -40,7 +43,7 @@ class SmallCluster(FaultyCluster):
 
 @pytest.fixture
 def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[SmallCluster]:
-    """Of three, unless a test asks for another number."""
+    """Start a `SmallCluster` of three peers, or of the number given as an indirect parameter."""
     cluster = SmallCluster(tmp_path, getattr(request, "param", 3))
     with ExitStack() as stack:
         for disk in cluster.disks.values():
@@ -53,7 +56,7 @@ def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[SmallClu
 
 
 def refusals(peer: FaultyPeer) -> dict[str, tuple[int, str, str]]:
-    """Code, reason and text with which each way to create a task ends at this peer; 0: it was created."""
+    """Call each create method on `peer`, and return its (code, reason, message). Code 0 is success."""
     found: dict[str, tuple[int, str, str]] = {}
     one = pb.CreateTaskRequest(namespace="refused", tts_seconds=3600)
     many = pb.CreateTasksRequest(tasks=[one, one])
@@ -84,7 +87,7 @@ def refusals(peer: FaultyPeer) -> dict[str, tuple[int, str, str]]:
 
 
 def get(peer: FaultyPeer, path: str, body: str | None = None) -> tuple[int, str]:
-    """Status and text of an answer over HTTP; ``body`` is JSON, and posted."""
+    """Send an HTTP GET, or a POST if the JSON `body` is given, and return the status and the body."""
     connection = http.client.HTTPConnection("127.0.0.1", peer.ports.service, timeout=20)
     connection.request("POST" if body else "GET", path, body, {"content-type": "application/json"})
     response = connection.getresponse()
@@ -99,7 +102,7 @@ def test_creates_end_while_a_majority_is_low_and_a_purge_gives_room_back(cluster
     later = datetime(2100, 1, 1, tzinfo=UTC)
     with Client([peer.service_address for peer in cluster.members], timeout_s=30) as client:
         cluster.ledger.write(client, 20)
-        # With what the stores write for a while, more would fill the disks already.
+        # More data would already fill the disks, given the stores' temporary files.
         for _ in range(10):
             client.create_many(
                 NewTask("large", deliver_at=later, payload=os.urandom(20_000)) for _ in range(25)
@@ -128,7 +131,7 @@ def test_creates_end_while_a_majority_is_low_and_a_purge_gives_room_back(cluster
             with pytest.raises(Overloaded, match="updates are refused"):
                 client.update("due", kept, payload=b"more")
             for peer in cluster.members:
-                # The leader knew it first.
+                # Followers learn about the low disk space later than the leader.
                 words = ["-t", peer.service_address, *_PROPOSED]
                 wait_for(lambda words=words: z4t.main(words) != 0, 10, f"{peer.name} refuses values")
             with pytest.raises(Overloaded, match="values are refused until most peers"):

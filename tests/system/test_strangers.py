@@ -1,4 +1,4 @@
-"""Crowds, with a token or without: the leader goes on leading, and others are served."""
+"""Tests that request floods, authenticated or not, neither cause an election nor starve clients."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ FLOOD_S = 5.0
 TOKEN = new_token()
 STREAMS = 30
 PACKED = gzip.compress(bytes(16 << 20))
-"""Fits into one frame."""
+"""A gzip message that expands to 16 MiB but fits in one HTTP/2 frame."""
 
 
 def calls(turn: int, headers: bytes, body: bytes) -> bytes:
-    """The next requests of a connection."""
+    """Return the HTTP/2 frames for a connection's batch number `turn` of unary requests."""
     numbers = range(2 * REQUESTS * turn + 1, 2 * REQUESTS * (turn + 1), 2)
     return b"".join(
         frame(HEADERS, END_HEADERS, one, headers) + frame(DATA, END_STREAM, one, body) for one in numbers
@@ -49,7 +49,7 @@ def calls(turn: int, headers: bytes, body: bytes) -> bytes:
 
 
 def questions(turn: int, path: bytes, asked: bytes) -> bytes:
-    """The next ones in the open streams of a connection, whose caller has a token."""
+    """Return the frames that open authenticated streams (`turn` 0) or send `asked` repeatedly on them."""
     numbers = range(1, 2 * STREAMS, 2)
     if not turn:
         headers = request(path, (b"authorization", b"Bearer " + TOKEN.encode()))
@@ -79,7 +79,7 @@ FLOODS: dict[str, Callable[[int], bytes]] = {
 
 
 def flood(port: int, part: Callable[[int], bytes], seconds: float) -> None:
-    """Send as fast as it is taken, over connections that are made anew when they are dropped."""
+    """Send data as fast as the server accepts it for `seconds`, reopening any dropped connection."""
     selector, until_s = selectors.DefaultSelector(), time.monotonic() + seconds
 
     def connect() -> None:

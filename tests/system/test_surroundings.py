@@ -1,4 +1,4 @@
-"""One real peer on a host that was not made for it: signals, variables, directories as others leave them."""
+"""Tests how a peer handles its host environment: signals, variables, directories and networking."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_sighup_reads_the_access_file_and_stops_nothing(peer: PeerProcess) -> No
     assert _info(peer, FORMER).server_id == peer.name
     _write_access(peer.directory.parent, FORMER, LATER)
     os.killpg(peer.pid, signal.SIGHUP)
-    # Nobody calls meanwhile: it is the signal that has the file read.
+    # No request is sent in the meantime, so only the signal can trigger the reload.
     wait_for(lambda: "access_file_read" in peer.log.read_text(), 10, "the file is read")
     assert _info(peer, LATER).server_id == peer.name
     assert peer.running()
@@ -79,7 +79,7 @@ def test_sighup_reads_the_access_file_and_stops_nothing(peer: PeerProcess) -> No
 def test_peers_are_called_directly_where_a_proxy_is_set(
     peer: PeerProcess, monkeypatch: pytest.MonkeyPatch, variable: str
 ) -> None:
-    """By the client, by z4t, and by a peer that passes a call on."""
+    """This covers the client, z4t, and a peer that forwards a call."""
     monkeypatch.setenv(variable, "http://127.0.0.1:9")
     monkeypatch.setenv("Z4_TOKEN", FORMER)
 
@@ -96,7 +96,7 @@ def test_peers_are_called_directly_where_a_proxy_is_set(
 
 @pytest.mark.long
 def test_a_cleaner_of_temporary_files_takes_nothing_from_sql(peer: PeerProcess) -> None:
-    """However long the path of the data directory, where a Unix socket's name has room for 108 bytes."""
+    """This holds even if the data directory's path exceeds the 108-byte limit for Unix socket names."""
 
     def count() -> int | None:
         try:

@@ -1,4 +1,4 @@
-"""Under traffic, today's peers replace those of the last release: half-way and back, and to the end."""
+"""Tests rolling upgrades from the previous release under load, including a partial rollback."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LAST = RELEASES[-2].name
 
 
 def replace(cluster: FaultyCluster, name: str, source: Path) -> None:
-    """Stop a peer, and let it go on with another program."""
+    """Restart the named peer with the code in `source`."""
     (peer,) = (peer for peer in cluster.members if peer.name == name)
     peer.stop()
     run_source(peer, source)

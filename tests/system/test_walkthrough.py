@@ -1,4 +1,4 @@
-"""The walk-through of the README with real processes: form, write, lose the leader, come back."""
+"""Runs the README walkthrough with real processes: cluster formation, writes, failover, rejoin."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def info(peer: PeerProcess) -> dict[str, object]:
 
 
 def leader_of(cluster: LocalCluster, among: list[PeerProcess], timeout_s: float = 60.0) -> PeerProcess:
-    """The peer that all of ``among`` take for leader, and that is one of them."""
+    """Wait until all peers in `among` agree that one of them is the leader, and return it."""
     deadline = time.monotonic() + timeout_s
     while True:
         named = {str(info(peer).get("leader_address")) for peer in among}
@@ -77,7 +77,7 @@ def members(peer: PeerProcess) -> list[dict[str, object]]:
 
 
 def test_every_peer_shows_the_shards_which_all_have(cluster: LocalCluster) -> None:
-    """The keys' shard is there soon after the cluster, and has the members and the leader of the tasks'."""
+    """The keys shard is created soon after startup, with the tasks shard's members and leader."""
     peers = [peer.name for peer in cluster.peers]
 
     def shards(peer: PeerProcess) -> dict[str, dict[str, object]]:
@@ -101,7 +101,7 @@ def test_info_prints_the_members_in_order(cluster: LocalCluster) -> None:
     def told() -> str:
         return called("z4t", "-t", cluster.peers[1].service_address, "info").stdout
 
-    # Members tell their releases, and the cluster's version rises, a moment after they have joined.
+    # Members report their releases shortly after joining, and the cluster version then increases.
     newest = f'"cluster_version": {NEWEST}'
     wait_for(lambda: newest in told() and told().count(RELEASE) > 3, 10, "all members' releases")
     expected = {
@@ -187,7 +187,7 @@ def test_leadership_moves_when_it_is_told_to_and_no_write_is_lost(cluster: Local
 
 
 def test_a_peer_is_emptied_and_another_one_votes_in_its_place(cluster: LocalCluster) -> None:
-    """Two of the three vote; the third listens, and takes the vote over. Then all vote again."""
+    """With two voters, the learner takes over the drained peer's vote. Then all three vote again."""
     names = {peer.name for peer in cluster.peers}
 
     def told(*words: str) -> str:
@@ -196,7 +196,7 @@ def test_a_peer_is_emptied_and_another_one_votes_in_its_place(cluster: LocalClus
         return done.stdout
 
     def voters() -> set[str]:
-        """Those who vote in every shard."""
+        """Return the voters if they are the same in every shard, and an empty set otherwise."""
         known = info_of(cluster.peers[0])
         shards = [set(shard.member_ids) for shard in known.shards] if known else [set()]
         return shards[0] if all(voting == shards[0] for voting in shards) else set()
@@ -245,7 +245,7 @@ def test_a_store_of_its_own_is_on_some_peers_and_answers_through_all(
         return done.stdout if code == 0 else done.stderr
 
     def place(peer: PeerProcess) -> tuple[str, set[str], set[str]]:
-        """Who leads the store, has it, and has it to read, as a peer knows it."""
+        """Return the leader, voters and learners of the "sessions" shard, as reported by `peer`."""
         known = info_of(peer)
         found = [shard for shard in known.shards if shard.name == "sessions"] if known else []
         return next(

@@ -34,8 +34,8 @@ def test_every_named_test_exists(row: tuple[int, str, str]) -> None:
 
 
 def test_long_tests_are_told_from_those_that_are_always_run() -> None:
-    assert not is_run_every_time(f"{KILLS}::test_a_leader_stopped_for_ten_seconds_follows_when_it_wakes")
-    assert is_run_every_time(f"{KILLS}::test_three_rounds_of_random_kills_lose_nothing")
+    assert not is_run_every_time(f"{KILLS}::test_leader_becomes_a_follower_after_a_ten_second_suspension")
+    assert is_run_every_time(f"{KILLS}::test_acknowledged_writes_survive_3_rounds_of_random_kills")
     assert is_run_every_time("raftcore/golden/read_index.txt")
     with pytest.raises(AssertionError, match="make test"):
         require_shown("`raftcore/sim/test_seeds.py::test_every_seed_is_safe_and_converges`")

@@ -99,7 +99,7 @@ def test_archiver_follows_neither_links_nor_the_stored_location(peer: PeerProces
     assert sorted(path for path in outside.rglob("*") if path.is_file()) == sorted(planted)
 
 
-def test_backlog_of_one_namespace_does_not_hold_up_another(
+def test_backlog_of_one_namespace_does_not_delay_another(
     peer: PeerProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with Client([peer.service_address]) as client:

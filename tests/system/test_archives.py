@@ -102,7 +102,7 @@ def archived(location: Path) -> Counter[str]:
     return Counter(row[0] for row in found)
 
 
-def test_each_finish_is_archived_once_wherever_the_archiver_dies(tmp_path: Path) -> None:
+def test_each_task_completion_is_archived_once_when_the_archiver_is_killed(tmp_path: Path) -> None:
     expected: Counter[str] = Counter()
     with TestCluster() as cluster:
         client = cluster.client
@@ -237,7 +237,7 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
         assert sorted(found) == sorted((name,) for name in names[1:])
 
 
-def test_a_restored_cluster_goes_on_with_its_archive(tmp_path: Path) -> None:
+def test_restored_cluster_resumes_its_archive(tmp_path: Path) -> None:
     """Tasks that finished after the backup are not lost, and earlier ones are not duplicated."""
 
     def archive(peer: PeerProcess) -> None:

@@ -88,9 +88,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield cluster
 
 
-def test_a_restored_backup_is_a_new_cluster_with_every_task_as_it_was(
-    cluster: LocalCluster, tmp_path: Path
-) -> None:
+def test_restore_creates_a_new_cluster_with_identical_tasks(cluster: LocalCluster, tmp_path: Path) -> None:
     holder = create_store(cluster)
     source = next(peer for peer in cluster.peers if peer.name != holder)
     now = datetime.now(UTC)
@@ -141,7 +139,7 @@ def test_a_restored_backup_is_a_new_cluster_with_every_task_as_it_was(
 
 
 @pytest.mark.long
-def test_a_paused_copy_runs_nothing_and_leases_of_the_former_cluster_are_given_back(
+def test_paused_restore_pauses_all_namespaces_and_releases_leases(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     source = cluster.peers[0]
@@ -163,7 +161,7 @@ def test_a_paused_copy_runs_nothing_and_leases_of_the_former_cluster_are_given_b
             assert {task.state for task in client.list("held")} == {"scheduled"}
 
 
-def test_a_file_that_is_not_whole_is_refused_before_anything_is_written(
+def test_restore_rejects_an_invalid_backup_before_writing_anything(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     file = tmp_path / "b"
@@ -188,7 +186,7 @@ def test_a_file_that_is_not_whole_is_refused_before_anything_is_written(
     assert "is not empty" in restored(file, peer).stderr
 
 
-def test_a_backup_goes_through_pipes_and_links_and_replaces_neither(
+def test_backup_writes_through_pipes_and_symlinks_without_replacing_them(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     address = cluster.peers[0].service_address
@@ -210,9 +208,7 @@ def test_a_backup_goes_through_pipes_and_links_and_replaces_neither(
     assert called("z4t", "-t", address, "backup", "").returncode == 2
 
 
-def test_a_backup_comes_back_through_a_pipe_whole_or_not_at_all(
-    cluster: LocalCluster, tmp_path: Path
-) -> None:
+def test_restore_from_a_pipe_is_atomic(cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "b"
     assert called("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
     places = ("--db-data-dir", str(tmp_path / "db"), "--peer-data-dir", str(tmp_path / "peer"))
@@ -231,7 +227,7 @@ def test_a_backup_comes_back_through_a_pipe_whole_or_not_at_all(
             assert b"nothing was written" in done.stderr and os.listdir(tmp_path) == ["b"]
 
 
-def test_a_backup_is_begun_again_when_its_peer_ends(
+def test_backup_restarts_when_the_connection_is_lost(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     received = backup._received
@@ -251,7 +247,7 @@ def test_a_backup_is_begun_again_when_its_peer_ends(
     )
 
 
-def test_a_restore_that_finds_no_room_can_be_tried_again(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_restore_can_be_retried_after_running_out_of_space(cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "b"
     assert called("z4t", "-t", cluster.peers[0].service_address, "backup", file).returncode == 0
     peer = LocalCluster(tmp_path / "new", free_ports(1)).peers[0]
@@ -265,7 +261,7 @@ def test_a_restore_that_finds_no_room_can_be_tried_again(cluster: LocalCluster, 
     assert restored(file, peer).returncode == 0
 
 
-def test_a_restore_whose_log_finds_no_room_leaves_nothing(
+def test_restore_leaves_no_files_when_the_log_disk_is_full(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file, places = tmp_path / "b", (tmp_path / "db", tmp_path / "peer")
@@ -287,7 +283,7 @@ def test_a_restore_whose_log_finds_no_room_leaves_nothing(
     restore(file, *places, now_us=0, paused=False)
 
 
-def test_a_restore_needs_no_setting_but_where_the_data_go(
+def test_restore_needs_only_the_data_directory_settings(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file, state, log = tmp_path / "b", tmp_path / "new" / "db", tmp_path / "new" / "peer"
@@ -306,7 +302,7 @@ def test_a_restore_needs_no_setting_but_where_the_data_go(
     assert owners == {1234 if is_root else os.geteuid()}
 
 
-def test_a_survivor_goes_on_alone_and_refuses_the_members_it_gave_up(tmp_path: Path) -> None:
+def test_recovered_peer_runs_alone_and_rejects_its_former_members(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(3), sql=False) as cluster:
         cluster.form()
         holder = create_store(cluster)
@@ -357,7 +353,7 @@ def test_a_survivor_goes_on_alone_and_refuses_the_members_it_gave_up(tmp_path: P
         assert members_by_shard(survivor) == [{back.name, survivor.name}] * 3 + [{survivor.name}]
 
 
-async def test_who_speaks_tls_is_not_taken_for_dead_without_certificates(tmp_path: Path) -> None:
+async def test_recover_without_certificates_does_not_treat_a_tls_peer_as_dead(tmp_path: Path) -> None:
     make_set(tmp_path / "keys", ["b"], ["127.0.0.1"])
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=tmp_path / "keys" / "ca.crt")
     context.load_cert_chain(tmp_path / "keys" / "b.crt", tmp_path / "keys" / "b.key")
@@ -379,7 +375,7 @@ async def test_who_speaks_tls_is_not_taken_for_dead_without_certificates(tmp_pat
 
 
 @pytest.mark.long
-def test_a_removal_that_would_leave_no_living_majority_is_refused(tmp_path: Path) -> None:
+def test_peer_removal_is_rejected_when_it_would_lose_quorum(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(3)) as cluster:
         cluster.form()
         leader, dead, alive = cluster.peers

@@ -84,12 +84,12 @@ def differing(members: Sequence[PeerProcess]) -> set[str] | None:
 
 
 @pytest.mark.long
-def test_hours_forwards_and_backwards_change_nothing(tmp_path: Path) -> None:
+def test_cluster_is_unaffected_when_the_leader_clock_jumps_by_hours(tmp_path: Path) -> None:
     jumps(tmp_path, [HOUR_S, -2 * HOUR_S])
 
 
 @pytest.mark.long
-def test_a_wandering_clock_changes_nothing(tmp_path: Path) -> None:
+def test_cluster_is_unaffected_when_the_leader_clock_jumps_randomly(tmp_path: Path) -> None:
     seed = first_seed()
     print(f"seed {seed}")
     generator = random.Random(seed)

@@ -107,7 +107,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
         assert len(children) == 4 and not [pid for pid in children if Path(f"/proc/{pid}").exists()]
 
 
-def test_every_line_of_the_page_answers_as_shown(cluster: Running) -> None:
+def test_documented_fault_commands_print_the_documented_output(cluster: Running) -> None:
     page = (ROOT / "docs" / "cluster.md").read_text().partition("## Trying your programs")[2]
     shown = re.findall(r"^\$ z4t (fault.*?)(?: +#.*)?\n(.*)$", page.partition("\n## ")[0], re.MULTILINE)
     assert len(shown) > 3
@@ -116,7 +116,7 @@ def test_every_line_of_the_page_answers_as_shown(cluster: Running) -> None:
     cluster.until_ready()
 
 
-def test_a_reader_answers_and_is_waited_for_by_nobody(cluster: Running, tmp_path: Path) -> None:
+def test_reader_serves_queries_and_does_not_delay_writes(cluster: Running, tmp_path: Path) -> None:
     reader = cluster.peers[READER]
     with Client(reader.service_address) as client:
         info = client.cluster_info()
@@ -147,7 +147,7 @@ def test_a_reader_answers_and_is_waited_for_by_nobody(cluster: Running, tmp_path
         os.kill(cluster.pid(READER), signal.SIGCONT)
 
 
-def test_probes_health_and_status_say_the_same_of_a_peer_that_is_emptied(cluster: Running) -> None:
+def test_readiness_health_and_status_agree_on_a_draining_peer(cluster: Running) -> None:
     leader = cluster.leader()
     emptied = next(name for name in cluster.peers if name not in (leader, READER))
     wait_for(lambda: cluster.states(emptied) == ("ok", True, "ready"), 10, "it is ready")
@@ -158,7 +158,7 @@ def test_probes_health_and_status_say_the_same_of_a_peer_that_is_emptied(cluster
 
 
 @pytest.mark.long
-def test_a_leader_that_is_cut_off_is_followed_by_another_until_it_is_well(
+def test_isolated_leader_is_replaced_and_recovers_when_the_fault_is_cleared(
     cluster: Running,
 ) -> None:
     leader = cluster.leader()
@@ -175,7 +175,7 @@ def test_a_leader_that_is_cut_off_is_followed_by_another_until_it_is_well(
     wait_for(lambda: "SICK" not in cluster.z4t("status"), 10, "status says so")
 
 
-def test_a_peer_refuses_clients_until_it_starts_again(cluster: Running) -> None:
+def test_grpc_fault_rejects_clients_until_the_peer_restarts(cluster: Running) -> None:
     leader = cluster.leader()
     sick = next(name for name in cluster.peers if name not in (leader, READER))
     is_over = threading.Event()
@@ -201,7 +201,7 @@ def test_a_peer_refuses_clients_until_it_starts_again(cluster: Running) -> None:
         client.create("refused")
 
 
-def test_a_leader_that_refuses_clients_does_what_others_pass_on(cluster: Running) -> None:
+def test_leader_with_a_grpc_fault_still_serves_forwarded_calls(cluster: Running) -> None:
     cluster.z4t("fault", "grpc", "off", cluster.leader())
     try:
         with Client([peer.service_address for peer in cluster.peers.values()], timeout_s=60) as client:
@@ -211,7 +211,7 @@ def test_a_leader_that_refuses_clients_does_what_others_pass_on(cluster: Running
         cluster.z4t("fault", "none")
 
 
-def test_what_a_peer_says_and_hears_may_come_late(cluster: Running) -> None:
+def test_delay_fault_slows_peer_messages_in_both_directions(cluster: Running) -> None:
     leader = cluster.leader()
     request = urllib.request.Request(
         f"http://{cluster.peers[leader].service_address}/z4.Admin/SetFaults",
@@ -237,12 +237,12 @@ def test_what_a_peer_says_and_hears_may_come_late(cluster: Running) -> None:
         ("grpc on peer1", "invalid choice: 'on'"),
     ],
 )
-def test_a_wrong_fault_is_refused_by_its_field(cluster: Running, command: str, problem: str) -> None:
+def test_invalid_fault_is_rejected_with_the_field_name(cluster: Running, command: str, problem: str) -> None:
     assert problem in cluster.z4t("fault", *command.split())
 
 
 @pytest.mark.long
-def test_nobody_is_left_when_it_is_killed(tmp_path: Path) -> None:
+def test_peers_exit_when_z4_up_is_killed(tmp_path: Path) -> None:
     (ports,) = free_ports(1)
     settings = {f"{kind}_port": getattr(ports, kind) for kind in ("service", "peer", "sql", "metrics")}
     file = tmp_path / "cluster.yaml"

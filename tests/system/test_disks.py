@@ -40,7 +40,7 @@ def cluster(formed: FaultyCluster) -> FaultyCluster:
 
 @needs_root
 @pytest.mark.root
-def test_a_torn_record_that_was_never_synced_is_dropped(cluster: FaultyCluster) -> None:
+def test_torn_unsynced_log_record_is_dropped(cluster: FaultyCluster) -> None:
     seed = first_seed()
     print(f"seed {seed}")
     missing_bytes = random.Random(seed).randrange(1, 60)
@@ -83,21 +83,21 @@ def full_disk(directory: Path, store: str) -> None:
 @needs_root
 @pytest.mark.root
 @pytest.mark.long
-def test_a_follower_whose_disk_is_full_stays_up_and_catches_up_with_space(tmp_path: Path) -> None:
+def test_follower_survives_a_full_log_disk_and_catches_up(tmp_path: Path) -> None:
     full_disk(tmp_path, "peer")
 
 
 @needs_root
 @pytest.mark.root
 @pytest.mark.long
-def test_a_follower_whose_disk_is_full_of_state_stays_up_and_catches_up_with_space(tmp_path: Path) -> None:
+def test_follower_survives_a_full_state_disk_and_catches_up(tmp_path: Path) -> None:
     full_disk(tmp_path, "db")
 
 
 @needs_root
 @pytest.mark.root
 @pytest.mark.long
-def test_a_leader_whose_log_cannot_be_written_ends_and_the_others_go_on(cluster: FaultyCluster) -> None:
+def test_leader_exits_and_writes_continue_when_its_log_write_fails(cluster: FaultyCluster) -> None:
     ledger = cluster.ledger
     victim = cluster.leader()
     with Writer(ledger, cluster.others(victim), timeout_s=1) as writer:
@@ -131,14 +131,14 @@ def failing_sync(cluster: FaultyCluster, *, leader: bool) -> None:
 @needs_root
 @pytest.mark.root
 @pytest.mark.long
-def test_a_leader_whose_sync_fails_ends_and_the_others_go_on(cluster: FaultyCluster) -> None:
+def test_leader_exits_and_writes_continue_when_its_sync_fails(cluster: FaultyCluster) -> None:
     failing_sync(cluster, leader=True)
 
 
 @needs_root
 @pytest.mark.root
 @pytest.mark.long
-def test_a_follower_whose_sync_fails_ends_and_the_others_go_on(cluster: FaultyCluster) -> None:
+def test_follower_exits_and_writes_continue_when_its_sync_fails(cluster: FaultyCluster) -> None:
     failing_sync(cluster, leader=False)
 
 
@@ -164,7 +164,7 @@ def slow_disk(cluster: FaultyCluster, *, leader: bool, slow_s: float) -> None:
 @needs_root
 @pytest.mark.root
 @pytest.mark.long
-def test_writes_go_on_while_the_leaders_disk_is_slow(cluster: FaultyCluster) -> None:
+def test_writes_continue_when_the_leader_disk_is_slow(cluster: FaultyCluster) -> None:
     slow_disk(cluster, leader=True, slow_s=1)
 
 
@@ -172,7 +172,7 @@ def test_writes_go_on_while_the_leaders_disk_is_slow(cluster: FaultyCluster) -> 
 @pytest.mark.root
 @pytest.mark.long
 @pytest.mark.parametrize("leader", [True, False])
-def test_writes_go_on_while_a_disk_is_slow_for_long(cluster: FaultyCluster, leader: bool) -> None:
+def test_writes_continue_when_a_disk_stays_slow(cluster: FaultyCluster, leader: bool) -> None:
     slow_disk(cluster, leader=leader, slow_s=15)
 
 
@@ -219,7 +219,7 @@ def power_cuts(directory: Path, cuts: int, seed: int) -> None:
 @needs_root
 @pytest.mark.root
 @pytest.mark.long
-def test_a_power_cut_of_all_peers_loses_nothing_acknowledged(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_a_power_cut_of_all_peers(tmp_path: Path) -> None:
     seed = first_seed()
     print(f"seed {seed}; replay: power_cuts(directory, 1, {seed})")
     power_cuts(tmp_path, 1, seed)
@@ -228,7 +228,7 @@ def test_a_power_cut_of_all_peers_loses_nothing_acknowledged(tmp_path: Path) -> 
 @needs_root
 @pytest.mark.root
 @pytest.mark.long
-def test_twenty_power_cuts_of_all_peers_lose_nothing_acknowledged(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_twenty_power_cuts_of_all_peers(tmp_path: Path) -> None:
     seed = first_seed()
     print(f"seed {seed}; replay: power_cuts(directory, 20, {seed})")
     power_cuts(tmp_path, 20, seed)

@@ -29,7 +29,7 @@ def tasks(peer: PeerProcess) -> object:
 
 
 @pytest.mark.long
-def test_peers_form_a_cluster_and_one_that_was_removed_shows_nothing_and_comes_back_empty(
+def test_removed_peer_rejects_requests_and_rejoins_with_empty_directories(
     tmp_path: Path,
 ) -> None:
     with LocalCluster(tmp_path, free_ports(3)) as cluster:

@@ -56,7 +56,7 @@ def balancers(cluster: LocalCluster, place: Path) -> Iterator[list[Balancer]]:
 
 
 @pytest.mark.long
-def test_balancers_follow_each_other_and_lose_no_flow_whoever_dies(tmp_path: Path) -> None:
+def test_balancers_share_flows_without_loss_when_a_peer_or_balancer_is_killed(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(3)) as cluster:
         cluster.form()
         with Client([peer.service_address for peer in cluster.peers], timeout_s=30) as client:

@@ -131,7 +131,7 @@ def single_peer_run(directory: Path, moment: Moment) -> Death:
     ],
 )
 @pytest.mark.long_after(1)
-def test_a_peer_killed_at_a_sync_after_scripted_writes_keeps_what_it_acknowledged(
+def test_single_peer_keeps_acknowledged_writes_when_killed_at_a_chosen_sync(
     tmp_path: Path, moment: Moment
 ) -> None:
     death = single_peer_run(tmp_path, moment)
@@ -147,7 +147,7 @@ def check_deaths(deaths: list[Death], unharmed: list[str]) -> None:
 
 
 @pytest.mark.long
-def test_a_peer_killed_at_each_sync_keeps_what_it_acknowledged(tmp_path: Path) -> None:
+def test_single_peer_keeps_acknowledged_writes_when_killed_at_each_sync(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path / "unharmed", 1) as cluster:
         unharmed = unharmed_syncs(cluster, cluster.members[0])
     deaths: list[Death] = []
@@ -189,7 +189,7 @@ def three_peers_run(cluster: FaultyCluster, moment: Moment, *, leader: bool) -> 
     ],
 )
 @pytest.mark.long
-def test_one_of_three_killed_at_a_sync_after_scripted_writes_loses_nothing(
+def test_cluster_loses_no_writes_when_a_peer_is_killed_at_a_chosen_sync(
     cluster: FaultyCluster, moment: Moment, leader: bool
 ) -> None:
     death = three_peers_run(cluster, moment, leader=leader)
@@ -197,7 +197,7 @@ def test_one_of_three_killed_at_a_sync_after_scripted_writes_loses_nothing(
 
 
 @pytest.mark.long
-def test_one_of_three_killed_at_each_sync_loses_nothing(cluster: FaultyCluster) -> None:
+def test_cluster_loses_no_writes_when_a_peer_is_killed_at_each_sync(cluster: FaultyCluster) -> None:
     unharmed = unharmed_syncs(cluster, set_apart(cluster, leader=False))
     cluster.revive()
     deaths: list[Death] = []
@@ -227,14 +227,14 @@ def random_kills(cluster: FaultyCluster, rounds: int, seed: int) -> None:
     ledger.verify_cluster(cluster.members)
 
 
-def test_three_rounds_of_random_kills_lose_nothing(cluster: FaultyCluster) -> None:
+def test_acknowledged_writes_survive_3_rounds_of_random_kills(cluster: FaultyCluster) -> None:
     seed = first_seed()
     print(f"seed {seed}; replay: random_kills(cluster, 3, {seed})")
     random_kills(cluster, 3, seed)
 
 
 @pytest.mark.long
-def test_a_hundred_rounds_of_random_kills_lose_nothing(cluster: FaultyCluster) -> None:
+def test_acknowledged_writes_survive_100_rounds_of_random_kills(cluster: FaultyCluster) -> None:
     seed = first_seed()
     print(f"seed {seed}; replay: random_kills(cluster, 100, {seed})")
     random_kills(cluster, 100, seed)
@@ -272,16 +272,16 @@ def longest_pause(moments: list[float], since: float) -> float:
 
 
 @pytest.mark.long
-def test_writes_go_on_within_two_seconds_when_the_leader_is_stopped(cluster: FaultyCluster) -> None:
+def test_writes_resume_within_two_seconds_when_the_leader_is_suspended(cluster: FaultyCluster) -> None:
     stopped_leader(cluster, 2.5)
 
 
 @pytest.mark.long
-def test_a_leader_stopped_for_ten_seconds_follows_when_it_wakes(cluster: FaultyCluster) -> None:
+def test_leader_becomes_a_follower_after_a_ten_second_suspension(cluster: FaultyCluster) -> None:
     stopped_leader(cluster, 10)
 
 
-def test_check_shows_equal_states_and_a_member_that_does_not_answer(cluster: FaultyCluster) -> None:
+def test_check_reports_equal_states_and_unreachable_members(cluster: FaultyCluster) -> None:
     def check() -> subprocess.CompletedProcess[str]:
         return called("z4t", "-t", cluster.members[0].service_address, "-timeout", "30", "check")
 

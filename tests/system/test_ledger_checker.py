@@ -321,11 +321,11 @@ def good() -> Case:
     return case
 
 
-def test_a_good_history_has_no_violation() -> None:
+def test_valid_history_has_no_violations() -> None:
     assert good().found == []
 
 
-def test_a_task_may_be_made_beside_one_whose_lease_is_no_longer_told() -> None:
+def test_checker_allows_a_replacement_when_the_lease_event_was_dropped() -> None:
     """A long event history loses older events, including the lease during which the key was taken."""
     case = good()
     for runs in case.finals("runs"):
@@ -334,7 +334,7 @@ def test_a_task_may_be_made_beside_one_whose_lease_is_no_longer_told() -> None:
     assert case.found == []
 
 
-def test_of_ten_starts_one_may_go_to_a_lower_priority() -> None:
+def test_checker_allows_one_in_ten_starts_at_a_lower_priority() -> None:
     case = good()
     others_start(case, 10)
     assert case.found == []
@@ -716,7 +716,7 @@ PLANTED: dict[str, list[Callable[[Case], None]]] = {
     ("rule", "plant"),
     [pytest.param(rule, plant, id=plant.__name__) for rule in PLANTED for plant in PLANTED[rule]],
 )
-def test_a_planted_violation_is_found(rule: str, plant: Callable[[Case], None]) -> None:
+def test_checker_detects_an_injected_violation(rule: str, plant: Callable[[Case], None]) -> None:
     case = good()
     plant(case)
     assert any(found.startswith(f"{rule}: ") for found in case.found), case.found

@@ -46,14 +46,14 @@ def on_loopback(directory: Path, seed: int, faults: list[str], name: str) -> His
         return judge(cluster, seed, faults, replay, directory)
 
 
-def test_a_kill_and_a_pause_lose_nothing_and_double_nothing(tmp_path: Path) -> None:
+def test_invariants_hold_after_a_kill_and_a_pause(tmp_path: Path) -> None:
     history = on_loopback(tmp_path, chosen_seed(), ["kill_leader", "pause_leader"], "a_kill_and_a_pause")
     assert len(history.deliveries) > 50, history.summary()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds())
-def test_many_faults_lose_nothing_and_double_nothing(tmp_path: Path, seed: int) -> None:
+def test_invariants_hold_under_many_faults(tmp_path: Path, seed: int) -> None:
     faults = random.Random(seed).choices(sorted(FAULTS), k=10)
     on_loopback(tmp_path, seed, faults, "many_faults")
 
@@ -63,7 +63,7 @@ def test_many_faults_lose_nothing_and_double_nothing(tmp_path: Path, seed: int) 
     ("defect", "rule"),
     [pytest.param(plant.__name__, rule, id=plant.__name__) for plant, rule in PLANTED.items()],
 )
-def test_a_planted_defect_is_found(tmp_path: Path, defect: str, rule: str) -> None:
+def test_checker_detects_an_injected_server_bug(tmp_path: Path, defect: str, rule: str) -> None:
     """Up to five seeds are tried, because a run on a busy machine may not trigger the bug."""
     first = chosen_seed()
     for seed in range(first, first + 5):
@@ -83,7 +83,7 @@ def test_a_planted_defect_is_found(tmp_path: Path, defect: str, rule: str) -> No
 @pytest.mark.root
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds())
-def test_partitions_lose_nothing_and_double_nothing(tmp_path: Path, seed: int) -> None:
+def test_invariants_hold_under_partitions(tmp_path: Path, seed: int) -> None:
     names = [*sorted(PARTITIONS), *random.Random(seed).choices(sorted(FAULTS | PARTITIONS), k=3)]
     fresh = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
     bridge = ["ip", "link", "add", "probe", "type", "bridge"]

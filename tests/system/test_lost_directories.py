@@ -28,7 +28,7 @@ def ids(peer: PeerProcess) -> list[str]:
     return [member.id for member in info.members] if info else []
 
 
-def test_a_wiped_bootstrap_peer_acknowledges_nothing_and_comes_back_by_remove_and_add(tmp_path: Path) -> None:
+def test_wiped_bootstrap_peer_accepts_no_writes_and_rejoins_after_remove_and_add(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path / "cluster") as cluster:
         cluster.form()
         with Client([peer.service_address for peer in cluster.members]) as client:

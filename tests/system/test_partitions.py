@@ -37,12 +37,12 @@ def run(names: list[str], directory: Path, timeout_s: float) -> None:
 
 @needs_root
 @pytest.mark.root
-def test_a_leader_without_its_majority_refuses_while_the_majority_goes_on(tmp_path: Path) -> None:
+def test_isolated_leader_rejects_writes_while_the_majority_accepts_them(tmp_path: Path) -> None:
     run(["symmetric"], tmp_path, 240)
 
 
 @needs_root
 @pytest.mark.root
 @pytest.mark.long
-def test_every_partition_heals_to_equal_states(tmp_path: Path) -> None:
+def test_replicas_converge_after_every_kind_of_partition(tmp_path: Path) -> None:
     run([*SCENARIOS] * 3, tmp_path, 600)

@@ -83,7 +83,7 @@ def write_until_cut(peers: list[PeerProcess]) -> int:
 
 
 @pytest.mark.long
-def test_a_peer_that_stood_still_gets_a_snapshot_and_its_sql_connections_see_all(
+def test_suspended_peer_installs_a_snapshot_and_open_sql_connections_see_it(
     cluster: LocalCluster,
 ) -> None:
     others, still = cluster.peers[:2], cluster.peers[2]

@@ -124,7 +124,7 @@ async def leader(tmp_path: Path) -> AsyncIterator[TaskPeer]:
         yield peer
 
 
-async def test_a_copy_follows_its_peer_over_compaction_and_over_a_replaced_state(
+async def test_sql_copy_follows_its_peer_across_compaction_and_snapshot_install(
     leader: TaskPeer, tmp_path: Path
 ) -> None:
     await leader.create(50)
@@ -170,7 +170,7 @@ async def test_a_copy_follows_its_peer_over_compaction_and_over_a_replaced_state
     await asyncio.gather(following, return_exceptions=True)
 
 
-async def test_a_machine_whose_store_stalls_is_given_the_rest_later(
+async def test_state_machine_retries_entries_when_its_store_stalls(
     leader: TaskPeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write, refused = Store.write, []
@@ -191,7 +191,7 @@ async def test_a_machine_whose_store_stalls_is_given_the_rest_later(
     assert reader is not None and reader.count("n") == 30
 
 
-async def test_writes_go_on_elsewhere_when_a_leader_is_about_to_stop(
+async def test_writes_resume_before_the_election_timeout_when_leadership_is_transferred(
     leader: TaskPeer, tmp_path: Path
 ) -> None:
     async with (
@@ -219,7 +219,9 @@ def leads(peer: TaskPeer) -> bool:
     return status is not None and status.role is Role.LEADER
 
 
-async def test_a_leader_without_a_majority_knows_for_how_long(leader: TaskPeer, tmp_path: Path) -> None:
+async def test_leader_reports_time_since_last_contact_when_it_loses_quorum(
+    leader: TaskPeer, tmp_path: Path
+) -> None:
     source = FeedSource(leader.host, leader.state, NoLive())
     assert source.silence_ms() == 0
     async with running(TaskPeer("peer2", tmp_path / "peer2")) as follower:

@@ -164,7 +164,7 @@ def _refused(
     return code
 
 
-def test_calls_are_let_in_by_token_role_and_namespace_at_every_peer(secured: Secured) -> None:
+def test_every_peer_authorizes_calls_by_token_role_and_namespace(secured: Secured) -> None:
     """A follower authorizes the caller itself, then forwards the call with the peer token."""
     path = "/z4.Collection/CreateTask"
     for peer in range(3):
@@ -179,7 +179,7 @@ def test_calls_are_let_in_by_token_role_and_namespace_at_every_peer(secured: Sec
     secured.call(0, path, _create("other"), ADMIN)
 
 
-def test_who_changed_what_is_told_once_whatever_way_the_call_came(secured: Secured) -> None:
+def test_each_change_is_audited_once_on_every_request_path(secured: Secured) -> None:
     """Each change logs one event for the user, never a peer, via leader or follower, gRPC or JSON."""
     collection, expected = "/z4.Collection/", Counter[tuple[object, ...]]()
     for peer in range(3):
@@ -228,7 +228,7 @@ def test_who_changed_what_is_told_once_whatever_way_the_call_came(secured: Secur
     assert [event["settings"] for event in told() if event["action"] == "set"] == [{"attempts_max": 7}] * 3
 
 
-def test_streams_are_let_in_by_namespace_at_every_peer(secured: Secured) -> None:
+def test_every_peer_authorizes_streams_by_namespace(secured: Secured) -> None:
     """A follower that forwards a stream reports permission errors itself."""
     inner = pb.StreamTasksRequest(namespace="other").SerializeToString() + b"\x7a\x01\xff"
     consume = pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=["other"]))
@@ -260,7 +260,7 @@ def test_streams_are_let_in_by_namespace_at_every_peer(secured: Secured) -> None
             assert not stream.ended.is_set()
 
 
-def test_open_streams_end_when_the_rights_are_taken_away(secured: Secured) -> None:
+def test_open_streams_close_when_permissions_are_revoked(secured: Secured) -> None:
     """This includes streams of users without namespace restrictions, and forwarded streams."""
     start = pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=["leaving"]), credit=9)
     opened: list[tuple[str, bytes]] = [
@@ -293,7 +293,7 @@ def test_open_streams_end_when_the_rights_are_taken_away(secured: Secured) -> No
             _access(secured.access)
 
 
-def test_what_was_accepted_before_a_refused_batch_is_answered(secured: Secured) -> None:
+def test_batches_accepted_before_a_denied_batch_receive_responses(secured: Secured) -> None:
     for peer in range(3):
         with secured.stream(peer, "/z4.Collection/CreateTasksStream", MAILER) as stream:
             for namespace in ("mail_out", "mail_out", "other", "mail_out"):
@@ -305,7 +305,7 @@ def test_what_was_accepted_before_a_refused_batch_is_answered(secured: Secured) 
             assert stream.error.code() is grpc.StatusCode.PERMISSION_DENIED
 
 
-def test_namespaces_are_listed_to_those_who_may_read_them(secured: Secured) -> None:
+def test_namespace_list_contains_only_readable_namespaces(secured: Secured) -> None:
     for namespace in ("mail_out", "other", "mail_a", "zz"):
         secured.call(0, "/z4.Collection/CreateTask", _create(namespace), ADMIN)
     for peer in range(3):
@@ -328,7 +328,7 @@ def _batch(namespace: str) -> bytes:
     return pb.CreateTasksRequest(tasks=[pb.CreateTaskRequest(namespace=namespace)]).SerializeToString()
 
 
-def test_plain_text_gets_nothing_from_the_client_and_peer_ports(secured: Secured) -> None:
+def test_service_and_peer_ports_reject_plaintext_connections(secured: Secured) -> None:
     for port in (secured.peers[0].ports.service, secured.peers[0].ports.peer):
         with grpc.insecure_channel(f"127.0.0.1:{port}") as channel, pytest.raises(grpc.RpcError):
             channel.unary_unary("/z4.Admin/CheckHealth")(b"", timeout=3)
@@ -370,7 +370,7 @@ def test_sql_requires_tls_except_from_loopback_by_default(tmp_path: Path, requir
         assert found == ([0, 1045] if required else [3159, 3159])
 
 
-def test_metrics_are_not_for_other_machines(secured: Secured) -> None:
+def test_metrics_port_listens_only_on_localhost(secured: Secured) -> None:
     """The address 127.0.0.2 stands in for an external address of this machine."""
     ports = secured.peers[0].ports
     with socket.create_connection(("127.0.0.2", ports.service), timeout=60):
@@ -381,7 +381,7 @@ def test_metrics_are_not_for_other_machines(secured: Secured) -> None:
         socket.create_connection(("127.0.0.2", ports.metrics), timeout=60)
 
 
-def test_the_peer_port_wants_a_certificate_of_the_cluster(secured: Secured, tmp_path: Path) -> None:
+def test_peer_port_requires_a_certificate_from_the_cluster_ca(secured: Secured, tmp_path: Path) -> None:
     authority = (secured.certificates / "ca.crt").read_bytes()
     make_set(tmp_path / "foreign", ["peer1"], ["127.0.0.1"])
     foreign = tmp_path / "foreign"
@@ -398,7 +398,7 @@ def test_the_peer_port_wants_a_certificate_of_the_cluster(secured: Secured, tmp_
             channel.unary_unary("/raftcore.Transport/Hello")(b"{}", timeout=3)
 
 
-def test_sql_shows_a_user_what_is_granted_and_nothing_else(secured: Secured) -> None:
+def test_sql_denies_queries_on_namespaces_without_permission(secured: Secured) -> None:
     with secured.sql("grafana", "seen", peer=1) as connection, connection.cursor() as cursor:
         cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         query = "SELECT COUNT(*) FROM tasks WHERE namespace = %s AND deliver_at >= '2020-01-01'"
@@ -419,7 +419,7 @@ def test_sql_shows_a_user_what_is_granted_and_nothing_else(secured: Secured) -> 
             assert refused.value.args[0] == 1142, text
 
 
-def test_sql_shows_no_row_about_a_namespace_that_is_not_granted(secured: Secured) -> None:
+def test_sql_tables_hide_rows_of_namespaces_without_permission(secured: Secured) -> None:
     for namespace in ("other", "mail_out"):
         secured.call(0, "/z4.Collection/CreateTask", _create(namespace), ADMIN)
     start = pb.ConsumeRequest(
@@ -462,7 +462,7 @@ def _rows_about(connection: pymysql.Connection, namespace: str) -> Counter[str]:
     return +found
 
 
-def test_sql_wants_tls_a_known_user_and_the_password(secured: Secured) -> None:
+def test_sql_login_requires_tls_and_valid_credentials(secured: Secured) -> None:
     for user, password, tls, code in (
         ("grafana", "seen", False, 3159),
         ("grafana", "wrong", True, 1045),
@@ -475,7 +475,7 @@ def test_sql_wants_tls_a_known_user_and_the_password(secured: Secured) -> None:
         assert refused.value.args[0] == code, (user, tls)
 
 
-def test_a_changed_password_is_taken_up_without_a_restart(secured: Secured) -> None:
+def test_changed_password_is_reloaded_without_a_restart(secured: Secured) -> None:
     try:
         _access(secured.access, passwords="changed")
 
@@ -493,7 +493,7 @@ def test_a_changed_password_is_taken_up_without_a_restart(secured: Secured) -> N
         _access(secured.access)
 
 
-def test_a_new_certificate_is_shown_without_a_restart(secured: Secured) -> None:
+def test_new_certificate_is_served_without_a_restart(secured: Secured) -> None:
     files = [secured.certificates / f"peer2.{part}" for part in ("crt", "key")]
     former = [file.read_bytes() for file in files]
     assert (_shown_by_grpc(secured, 1), _shown_by_sql(secured, 1)) == ("peer2", "peer2")
@@ -509,7 +509,7 @@ def test_a_new_certificate_is_shown_without_a_restart(secured: Secured) -> None:
             file.write_bytes(content)
 
 
-def test_status_tells_each_members_disk_and_the_end_of_its_certificate(
+def test_status_reports_disk_space_and_certificate_expiry_of_each_member(
     secured: Secured, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("Z4_TOKEN", ADMIN)

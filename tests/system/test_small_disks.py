@@ -97,7 +97,7 @@ def get(peer: FaultyPeer, path: str, body: str | None = None) -> tuple[int, str]
 
 @needs_root
 @pytest.mark.root
-def test_creates_end_while_a_majority_is_low_and_a_purge_gives_room_back(cluster: SmallCluster) -> None:
+def test_creates_are_rejected_until_a_purge_when_a_majority_is_low_on_disk(cluster: SmallCluster) -> None:
     first, second, third = cluster.members
     later = datetime(2100, 1, 1, tzinfo=UTC)
     with Client([peer.service_address for peer in cluster.members], timeout_s=30) as client:
@@ -169,7 +169,7 @@ def accepts(cluster: SmallCluster, client: Client) -> bool:
 @pytest.mark.root
 @pytest.mark.parametrize("cluster", [1], indirect=True)
 @pytest.mark.long
-def test_a_peer_alone_on_a_full_disk_starts_again_and_can_be_purged(cluster: SmallCluster) -> None:
+def test_single_peer_restarts_and_can_purge_when_its_disk_is_full(cluster: SmallCluster) -> None:
     (peer,) = cluster.members
     disk, later = cluster.disks[peer.name], datetime(2100, 1, 1, tzinfo=UTC)
     with Client([peer.service_address]) as client:
@@ -194,7 +194,7 @@ def test_a_peer_alone_on_a_full_disk_starts_again_and_can_be_purged(cluster: Sma
 @needs_root
 @pytest.mark.root
 @pytest.mark.long
-def test_a_peer_without_any_room_is_spared_starts_again_and_catches_up(cluster: SmallCluster) -> None:
+def test_peer_with_a_full_disk_yields_leadership_restarts_and_catches_up(cluster: SmallCluster) -> None:
     ledger, victim = Ledger(), cluster.members[0]
     disk, others = cluster.disks[victim.name], cluster.others(victim)
     with Writer(ledger, others, timeout_s=1) as writer:
@@ -214,7 +214,7 @@ def test_a_peer_without_any_room_is_spared_starts_again_and_catches_up(cluster: 
     ledger.verify_cluster(cluster.members)
 
 
-def test_a_reserve_that_no_disk_has_refuses_creates_and_nothing_else(tmp_path: Path) -> None:
+def test_only_creates_are_rejected_when_the_reserve_exceeds_the_disk_size(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path, 1) as cluster:
         (peer,) = cluster.members
         cluster.form()

@@ -66,7 +66,7 @@ def flip_table(peer: FaultyPeer, shard: int) -> Path:
     return table
 
 
-def test_single_peer_reports_damage_and_never_passes_it_on(
+def test_single_peer_reports_damage_and_never_propagates_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with FaultyCluster(tmp_path, 1) as cluster:

@@ -110,7 +110,7 @@ def flood(port: int, part: Callable[[int], bytes], seconds: float) -> None:
 
 
 @pytest.mark.long
-def test_no_election_happens_while_a_crowd_floods_the_leader(tmp_path: Path) -> None:
+def test_no_election_happens_while_many_connections_flood_the_leader(tmp_path: Path) -> None:
     access = tmp_path / "access.toml"
     access.write_text(
         f'peer_token = "{"p" * 40}"\n[users.a]\nroles = ["admin"]\ntokens = ["{token_hash(TOKEN).hex()}"]\n'

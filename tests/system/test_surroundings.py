@@ -62,7 +62,7 @@ def _info(peer: PeerProcess, token: str) -> pb.ClusterInfo:
         )
 
 
-def test_sighup_reads_the_access_file_and_stops_nothing(peer: PeerProcess) -> None:
+def test_sighup_reloads_the_access_file_without_stopping_any_process(peer: PeerProcess) -> None:
     assert peer.pid is not None
     assert _info(peer, FORMER).server_id == peer.name
     _write_access(peer.directory.parent, FORMER, LATER)
@@ -76,7 +76,7 @@ def test_sighup_reads_the_access_file_and_stops_nothing(peer: PeerProcess) -> No
 
 @pytest.mark.parametrize("variable", ["http_proxy", "https_proxy", "grpc_proxy"])
 @pytest.mark.long
-def test_peers_are_called_directly_where_a_proxy_is_set(
+def test_connections_to_peers_ignore_proxy_variables(
     peer: PeerProcess, monkeypatch: pytest.MonkeyPatch, variable: str
 ) -> None:
     """This covers the client, z4t, and a peer that forwards a call."""
@@ -95,7 +95,7 @@ def test_peers_are_called_directly_where_a_proxy_is_set(
 
 
 @pytest.mark.long
-def test_a_cleaner_of_temporary_files_takes_nothing_from_sql(peer: PeerProcess) -> None:
+def test_sql_process_does_not_depend_on_the_temporary_directory(peer: PeerProcess) -> None:
     """This holds even if the data directory's path exceeds the 108-byte limit for Unix socket names."""
 
     def count() -> int | None:
@@ -131,14 +131,14 @@ def test_a_cleaner_of_temporary_files_takes_nothing_from_sql(peer: PeerProcess) 
     reason="needs IPv6, which may be there and switched off",
 )
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
-def test_every_port_is_reached_over_both_families(peer: PeerProcess, host: str) -> None:
+def test_every_port_accepts_ipv4_and_ipv6_connections(peer: PeerProcess, host: str) -> None:
     ports = peer.ports
     for port in (ports.service, ports.peer, ports.metrics, ports.sql):
         with socket.create_connection((host, port), timeout=60) as connection:
             assert port != ports.sql or connection.recv(5), "MySQL's server speaks first"
 
 
-def test_where_memory_runs_out_sql_is_ended_before_its_peer(peer: PeerProcess) -> None:
+def test_sql_process_has_a_higher_oom_score_than_its_peer(peer: PeerProcess) -> None:
     def is_offered() -> bool:
         processes = [peer.pid or 0, *children_of(peer.pid or 0)]
         scores = [int(Path(f"/proc/{one}/oom_score_adj").read_text()) for one in processes]
@@ -147,12 +147,12 @@ def test_where_memory_runs_out_sql_is_ended_before_its_peer(peer: PeerProcess) -
     wait_for(is_offered, 20, "SQL says that it may be ended")
 
 
-def test_other_users_of_the_machine_read_no_tasks(peer: PeerProcess) -> None:
+def test_data_directory_is_accessible_only_to_its_owner(peer: PeerProcess) -> None:
     directory = Path(peer.environment["Z4_DB_DATA_DIR"])
     assert directory.stat().st_mode & 0o077 == 0
 
 
-def test_a_misspelt_variable_is_in_the_log(peer: PeerProcess) -> None:
+def test_misspelled_environment_variable_is_logged(peer: PeerProcess) -> None:
     events = [json.loads(line) for line in peer.log.read_text().splitlines() if line.startswith("{")]
     (told,) = (event for event in events if event["event"] == "variable_unknown")
     assert (told["variable"], told["nearest"]) == ("Z4_SQLPORT", "Z4_SQL_PORT")

@@ -67,7 +67,7 @@ def test_two_releases_work_together_until_all_members_run_the_new_one(
 
 
 @pytest.mark.long
-def test_upgrades_under_traffic_lose_nothing_and_part_no_replicas(
+def test_rolling_upgrade_under_load_loses_no_tasks_and_keeps_replicas_equal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     last, seed = source_of(LAST, tmp_path), chosen_seed()

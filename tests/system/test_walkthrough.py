@@ -76,7 +76,7 @@ def members(peer: PeerProcess) -> list[dict[str, object]]:
         return list(cursor.fetchall())
 
 
-def test_every_peer_shows_the_shards_which_all_have(cluster: LocalCluster) -> None:
+def test_every_peer_lists_the_tasks_and_keys_shards(cluster: LocalCluster) -> None:
     """The keys shard is created soon after startup, with the tasks shard's members and leader."""
     peers = [peer.name for peer in cluster.peers]
 
@@ -116,7 +116,7 @@ def test_info_prints_the_members_in_order(cluster: LocalCluster) -> None:
     assert told() == json.dumps(expected, indent=2) + "\n"
 
 
-def test_a_leader_tells_how_busy_it_is_and_how_far_members_are_behind(cluster: LocalCluster) -> None:
+def test_leader_reports_its_load_and_member_lag(cluster: LocalCluster) -> None:
     leader = leader_of(cluster, cluster.peers)
     others = {peer.name for peer in cluster.peers} - {leader.name}
     with Client(leader.service_address) as client:
@@ -148,7 +148,7 @@ def test_a_leader_tells_how_busy_it_is_and_how_far_members_are_behind(cluster: L
     assert behind == others
 
 
-def test_every_peer_tells_who_leads_and_what_each_member_has_applied(cluster: LocalCluster) -> None:
+def test_every_peer_reports_the_leader_and_applied_indexes(cluster: LocalCluster) -> None:
     leader = leader_of(cluster, cluster.peers)
     deadline = time.monotonic() + 60
     for peer in cluster.peers:
@@ -163,7 +163,7 @@ def test_every_peer_tells_who_leads_and_what_each_member_has_applied(cluster: Lo
         assert [row["id"] for row in rows if row["role"] == "leader"] == [leader.name]
 
 
-def test_leadership_moves_when_it_is_told_to_and_no_write_is_lost(cluster: LocalCluster) -> None:
+def test_leadership_moves_on_request_without_losing_writes(cluster: LocalCluster) -> None:
     first, *others = cluster.peers
     moved = called("z4t", "-t", first.service_address, "leader", "move", others[0].name)
     assert (moved.returncode, moved.stdout) == (0, f"{others[0].name} leads\n"), moved.stderr
@@ -186,7 +186,7 @@ def test_leadership_moves_when_it_is_told_to_and_no_write_is_lost(cluster: Local
     assert (nobody.returncode, "nobody" in nobody.stderr) == (3, True)
 
 
-def test_a_peer_is_emptied_and_another_one_votes_in_its_place(cluster: LocalCluster) -> None:
+def test_learner_replaces_a_drained_voter(cluster: LocalCluster) -> None:
     """With two voters, the learner takes over the drained peer's vote. Then all three vote again."""
     names = {peer.name for peer in cluster.peers}
 
@@ -234,7 +234,7 @@ def test_a_peer_is_emptied_and_another_one_votes_in_its_place(cluster: LocalClus
 
 
 @pytest.mark.long
-def test_a_store_of_its_own_is_on_some_peers_and_answers_through_all(
+def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     names = {peer.name for peer in cluster.peers}
@@ -296,7 +296,7 @@ def test_a_store_of_its_own_is_on_some_peers_and_answers_through_all(
     wait_for(lambda: not [*cluster.peers[0].directory.glob("db/state-4-*")], 10, "and its files")
 
 
-def test_adding_a_member_again_is_refused(cluster: LocalCluster) -> None:
+def test_adding_an_existing_member_is_rejected(cluster: LocalCluster) -> None:
     done = called(
         "z4t",
         *("-t", cluster.peers[0].service_address, "-p", cluster.peers[1].peer_address, "-id", "peer2"),
@@ -306,7 +306,7 @@ def test_adding_a_member_again_is_refused(cluster: LocalCluster) -> None:
     assert done.stderr.startswith("z4t: ") and "peer2" in done.stderr and done.stderr.count("\n") == 1
 
 
-def test_adding_an_unreachable_peer_leaves_the_cluster_as_it_was(cluster: LocalCluster) -> None:
+def test_adding_an_unreachable_peer_leaves_the_cluster_unchanged(cluster: LocalCluster) -> None:
     before = info(cluster.peers[0])
     nowhere = f"127.0.0.1:{free_ports(1)[0].peer}"
     done = called("z4t", "-t", cluster.peers[0].service_address, "-p", nowhere, "-id", "peer9", "add-peer")
@@ -316,7 +316,7 @@ def test_adding_an_unreachable_peer_leaves_the_cluster_as_it_was(cluster: LocalC
         assert client.create("unreachable")
 
 
-def test_every_peer_takes_writes_and_all_hold_the_same_tasks(cluster: LocalCluster) -> None:
+def test_every_peer_accepts_writes_and_stores_the_same_tasks(cluster: LocalCluster) -> None:
     for peer in cluster.peers:
         with Client(peer.service_address) as client:
             task_id = client.create("everywhere", metadata={"via": peer.name}, payload=b"p")
@@ -324,7 +324,7 @@ def test_every_peer_takes_writes_and_all_hold_the_same_tasks(cluster: LocalClust
     assert [count(peer, "everywhere") for peer in cluster.peers] == [3, 3, 3]
 
 
-def test_survivors_take_writes_within_two_seconds_and_the_old_leader_follows(cluster: LocalCluster) -> None:
+def test_failover_completes_within_two_seconds_and_the_old_leader_rejoins(cluster: LocalCluster) -> None:
     with Client([peer.service_address for peer in cluster.peers]) as client:
         ids = [client.create("failover", payload=b"%d" % n) for n in range(20)]
     leader = leader_of(cluster, cluster.peers)
@@ -343,7 +343,7 @@ def test_survivors_take_writes_within_two_seconds_and_the_old_leader_follows(clu
     assert [count(peer, "failover") for peer in cluster.peers] == [22, 22, 22]
 
 
-def test_without_a_majority_writes_end_unavailable_and_resume_by_themselves(cluster: LocalCluster) -> None:
+def test_writes_fail_without_a_quorum_and_resume_automatically(cluster: LocalCluster) -> None:
     leader = leader_of(cluster, cluster.peers)
     others = [peer for peer in cluster.peers if peer is not leader]
     for peer in others:
@@ -366,7 +366,7 @@ def test_without_a_majority_writes_end_unavailable_and_resume_by_themselves(clus
 
 
 @pytest.mark.long
-def test_a_removed_peer_leaves_and_can_come_back_under_its_name(cluster: LocalCluster) -> None:
+def test_removed_peer_can_rejoin_under_the_same_name(cluster: LocalCluster) -> None:
     leader = leader_of(cluster, cluster.peers)
     peer = next(one for one in cluster.peers if one is not leader)
     removed = called("z4t", "-t", leader.service_address, "-id", peer.name, "remove-peer")

@@ -1,4 +1,4 @@
-"""Checks a task store against itself: indexes, payloads, moved keys, unique keys, lanes and counters fit."""
+"""Consistency checks for a task store's indexes, payloads, moved keys, unique keys, lanes and counters."""
 
 from __future__ import annotations
 
@@ -43,10 +43,11 @@ DIFFERENCES_MAX: Final = 1_000
 
 
 def audit(store: Store, *, with_due_index: bool = True) -> list[str]:
-    """Every difference between records and all that hangs on them, in words.
+    """Return a message for each inconsistency between the task records and the data derived from them.
 
-    At most `DIFFERENCES_MAX`; none for a sound store. Reads all of it, in bounded memory: for stores that are
-    not being written. ``with_due_index`` is that of the machine whose store it is.
+    The list is empty for a consistent store and has at most `DIFFERENCES_MAX` items. The whole store is read
+    in bounded memory, and it must not be written concurrently. ``with_due_index`` must match the setting of
+    the machine that owns the store.
     """
     return list(islice(_differences(store, with_due_index), DIFFERENCES_MAX))
 
@@ -100,7 +101,7 @@ def _of_task(store: Store, place: bytes, data: bytes, record: Record, *, indexed
 
 
 def _of_waiting(store: Store, place: bytes, record: Record, *, indexed: bool) -> Iterator[str]:
-    """Of a task with a priority or a lane."""
+    """Yield the inconsistencies of a scheduled task that has a priority or a lane."""
     part, suffix, at_us = place[:-SUFFIX_BYTES], place[-SUFFIX_BYTES:], record.next_attempt_at_us
     index, by_clock = index_of(record.state, record.flags), bool(record.flags & FLAG_BY_CLOCK)
     if record.lane:
@@ -120,7 +121,7 @@ def _of_waiting(store: Store, place: bytes, record: Record, *, indexed: bool) ->
 
 
 def _of_lanes(store: Store, tasks: Counter[tuple[bytes, int]], *, indexed: bool) -> Iterator[str]:
-    """``tasks``: how many unfinished ones there are, by lane and state."""
+    """Yield lane inconsistencies. ``tasks`` counts the unfinished tasks by lane and state."""
     for key, value in _all(store, LANE):
         part, name = key[1 : 2 + key[1]], key[2 + key[1] :]
         lane = Lane(part, name, value)
@@ -188,7 +189,10 @@ def _of_indexes(store: Store, indexed: bool) -> Iterator[str]:
 
 
 def _stands_so(store: Store, place: bytes, record: Record, stands: tuple[int, bytes, int]) -> bool:
-    """Whether a task with a priority or a lane should stand in the due index so: level, index and time."""
+    """Return whether a task with a priority or a lane belongs at this position of the due index.
+
+    ``stands`` is the level, the index and the time of the index entry.
+    """
     if stands[0] == EXPIRING:
         return stands[1:] == (AT_TIME, record.expire_at_us)
     if not record.lane:
@@ -217,7 +221,7 @@ def _of_payloads_and_moves(store: Store) -> Iterator[str]:
 
 
 def _of_unique_keys(store: Store) -> Iterator[str]:
-    """A key names a task that has it; when that is forgotten, the end of its period is noted."""
+    """Check that each unique key refers to its task, or has an expiry entry if the task was deleted."""
     for key, value in _all(store, UNIQUE):
         part, name = key[1 : 2 + key[1]], key[2 + key[1] :]
         named = f"{part[1:].decode(errors='replace')}, unique key {name!r}"
@@ -231,7 +235,7 @@ def _of_unique_keys(store: Store) -> Iterator[str]:
 
 
 def _of_schedules(store: Store) -> Iterator[str]:
-    """A schedule waits for its next time, and for no other."""
+    """Check that each schedule is indexed at its next occurrence and at no other time."""
     waiting = Counter((key, at_us) for at_us, key in waiting_in(store))
     expected = Counter((one.key, one.next_us) for one in schedules_in(store) if one.next_us is not None)
     for key, _ in (waiting - expected) | (expected - waiting):
@@ -273,7 +277,7 @@ def _check_quotas(store: Store, counts: Counter[tuple[bytes, int]]) -> Iterator[
 
 
 def _read(data: bytes | None) -> Record | None:
-    """The record, if there is one that can be read."""
+    """Decode a record, or return None if it is missing or corrupt."""
     if data is None:
         return None
     try:

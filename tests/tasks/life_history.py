@@ -1,7 +1,7 @@
-"""A random history of tasks: a log of commands, and what a model says that each of them answers.
+"""Generates a random log of task commands, with the result that a model expects for each one.
 
-Commands are made from what the model knows, which is ahead of any machine: so several commands of one entry
-take up the same task.
+Commands are built from the model's state, which is ahead of every machine. Several commands in one entry can
+therefore act on the same task.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _PAYLOADS = (b"", b"small", b"i" * 4096, b"a" * 4097, b"b" * 5000)
 
 @dataclass
 class Step:
-    """One command, how to read its result, and what that must be."""
+    """An encoded command, a function that decodes its result, and the expected result."""
 
     data: bytes
     meaning: Callable[[bytes], Any]
@@ -55,12 +55,15 @@ class Step:
 
 
 class History:
-    """Grows entry by entry; ``witness`` applies each at once, and lends its etags to the commands."""
+    """A random history that grows by one log entry at a time.
+
+    The ``witness`` machine applies each entry immediately and supplies the etags for later commands.
+    """
 
     def __init__(
         self, seed: int, witness: TaskMachine, *, cluster_version: int = NEWEST, commands_max: int = 5
     ) -> None:
-        """``commands_max``: of one entry."""
+        """Start an empty history whose entries contain at most ``commands_max`` commands each."""
         self.random = random.Random(seed)
         self.log = TaskLog(cluster_version)
         self.model = LifeModel()
@@ -86,7 +89,7 @@ class History:
             self._read_etag()
 
     def check(self, position: int, results: list[bytes]) -> None:
-        """The results of an entry are what the model says."""
+        """Assert that the results of the entry at ``position`` match the model."""
         for step, result in zip(self.steps[position], results, strict=True):
             found = step.meaning(result)
             assert found == step.expected, f"entry {position + 1}: {found} is not {step.expected}"
@@ -99,7 +102,7 @@ class History:
         return step
 
     def _pick(self, *states: State) -> ModelTask | None:
-        """A task, likely in one of the states; sometimes one that is gone."""
+        """Pick a random task, usually in one of ``states`` but sometimes any task, even a deleted one."""
         fitting = [task for task in self.model.tasks.values() if task.state in states]
         if fitting and self.random.random() < 0.9:
             return self.random.choice(fitting)
@@ -147,7 +150,7 @@ class History:
         return Step(command.data, meaning, ids)
 
     def _made_once(self, task: NewTask, sequence: int) -> object:
-        """The id of what was made, now or by an earlier request with its id; or a conflict."""
+        """Create a task in the model unless its request ID is known. Return the task's ID or a conflict."""
         due_us = task.due_us(self.log.now_us)
 
         def act() -> object:
@@ -183,7 +186,7 @@ class History:
     def _settle(self) -> Step:
         now_us, items = self.log.now_us, []
         expected = []
-        # Answers get lost, and what was said is said again.
+        # Responses can be lost, so consumers resend settlements.
         again = self._some(State.DONE) if self.random.random() < 0.3 else []
         for task in self._some(State.LEASED) + again:
             kind = self.random.choice(list(SettleKind))
@@ -210,7 +213,7 @@ class History:
         if metadata is None and payload is None:
             payload = b"new"
         request_id = self.random.choice(("", "", "r", "s"))
-        # Where a task was moved to is no id.
+        # The new key of a rescheduled task must not work as its ID.
         known: ModelTask | None = task
         id_us = task.origin_us
         if task.deliver_at_us != id_us and self.random.random() < 0.3:
@@ -284,7 +287,7 @@ class History:
         )
 
     def _read_etag(self) -> None:
-        """Remember the etag of a task as it is now, for later entries."""
+        """Record the current etag of a random task for use in later entries."""
         if not self.model.tasks:
             return
         task = self.random.choice(list(self.model.tasks.values()))

@@ -1,4 +1,4 @@
-"""What the machine should do with tasks, said again in dicts: places, keys and records do not appear here."""
+"""A dict-based reference model of the task lifecycle, independent of storage keys and records."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class ModelTask:
 
 
 class LifeModel:
-    """Tasks by sequence. ``now_us`` of every call is the stamp of the command."""
+    """The model's tasks by sequence number. In every method, ``now_us`` is the command's timestamp."""
 
     def __init__(self) -> None:
         self.tasks: dict[int, ModelTask] = {}
@@ -81,7 +81,11 @@ class LifeModel:
     def lease(
         self, takes: list[tuple[int, int, int]], owner: str, until_us: int, now_us: int, token: int
     ) -> list[int]:
-        """``takes``: (sequence, deliver_at, next attempt) as the leader saw them."""
+        """Lease tasks and return a token for each one, or 0 if it cannot be leased.
+
+        ``takes`` holds each task's sequence number, delivery time and next attempt time as the leader read
+        them.
+        """
         tokens = []
         for ordinal, (sequence, deliver_at_us, next_us) in enumerate(takes):
             task = self.tasks.get(sequence)
@@ -156,7 +160,7 @@ class LifeModel:
         metadata: dict[str, str] | None = None,
         payload: bytes | None = None,
     ) -> ModelTask | ChangeProblem:
-        """``revision``: what an etag stands for."""
+        """Change a task and return it, or the reason for the failure. ``revision`` models the etag."""
         task = None if found is None else self.tasks.get(found.sequence)
         if task is None:
             return ChangeProblem.NOT_FOUND
@@ -200,7 +204,10 @@ class LifeModel:
         limit: int,
         now_us: int,
     ) -> tuple[int, int, tuple[int, int] | None]:
-        """How many were changed and examined, and the (deliver_at, sequence) to go on from."""
+        """Change a range of tasks and return the number changed, the number examined and a cursor.
+
+        The cursor is the (deliver_at, sequence) of the next task, or None at the end of the range.
+        """
         inside = sorted(
             (task for task in self.tasks.values() if task.namespace == namespace
              and from_us <= task.deliver_at_us < to_us),
@@ -216,7 +223,10 @@ class LifeModel:
     def retire(
         self, forget: list[tuple[int, int]], expire: list[tuple[int, int]], now_us: int
     ) -> tuple[int, int]:
-        """(sequence, deliver_at) as the leader saw them."""
+        """Delete finished tasks and expire overdue ones, and return both counts.
+
+        Each task is given as (sequence, deliver_at), as the leader read it.
+        """
         forgotten = expired = 0
         for sequence, deliver_at_us in forget:
             task = self.tasks.get(sequence)
@@ -237,7 +247,7 @@ class LifeModel:
         return request_id in self.requests and now_us < self.requests[request_id][0] + WINDOW_US
 
     def once(self, request_id: str, asked: object, now_us: int, act: Callable[[], object]) -> object:
-        """What ``act`` answers, or what it answered under the same request id within the window."""
+        """Return the result of ``act``, or the earlier result for this request ID within the window."""
         if not request_id:
             return act()
         stamp_us, before, answer = self.requests.get(request_id, (-WINDOW_US, None, None))

@@ -1,4 +1,4 @@
-"""Any record of a task, for property tests of what is made of records."""
+"""Hypothesis strategies that generate arbitrary task records."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ _PAYLOADS = st.binary(max_size=40) | st.integers(100, 20_000).map(bytes)
 
 @st.composite
 def records(draw: st.DrawFn, *states: State) -> tuple[bytes, bytes]:
-    """A record in one of ``states`` (none given: any), with few events or as many as there can be.
+    """Generate an encoded record in one of ``states`` (default: any state), and its payload.
 
-    And its payload, which lies in it or apart.
+    The record has any number of events up to the maximum. The payload is stored either inline or separately.
     """
     record = Record(new_record(created_at_us=0, due_us=0, metadata_text=b"", payload=b"", request_id=b""))
     record.state = int(draw(st.sampled_from(states or tuple(State))))

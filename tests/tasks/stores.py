@@ -1,4 +1,4 @@
-"""Stores of tasks, filled by the replicated machine as a peer would fill them."""
+"""Helpers that fill a task store through the state machine, as a peer does."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def open_machine(path: Path, *, with_due_index: bool = False) -> TaskMachine:
 
 
 def add_tasks(machine: TaskMachine, tasks: Sequence[NewTask], created_us: int = CREATED_US) -> list[str]:
-    """Create tasks in one entry; their ids."""
+    """Create tasks in one log entry and return their IDs."""
     builder = CommandBuilder(lambda: created_us, lambda: 0, lambda: NEWEST)
     command = builder.create_tasks(tasks)
     assert command.data is not None and not command.invalid, command.invalid

@@ -1,4 +1,4 @@
-"""A log of task commands: entries for machines, and what their results mean."""
+"""An in-memory log of task commands, with helpers that apply entries and decode their results."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def opened(path: Path, *, with_due_index: bool = True) -> TaskMachine:
 
 
 class TaskLog:
-    """Entries in the order in which they were made, and a leader's clock that the test moves."""
+    """A list of log entries in order of creation, with a leader's clock that the test controls."""
 
     def __init__(self, cluster_version: int = NEWEST) -> None:
         self.now_us = START_US
@@ -37,7 +37,7 @@ class TaskLog:
         return entry
 
     def create(self, machine: TaskMachine, tasks: Sequence[NewTask], request_id: str = "") -> Created:
-        """Create tasks in an entry of their own, applied at once."""
+        """Create tasks in a separate entry and apply it immediately."""
         command = self.builder.create_tasks(tasks, request_id)
         return command.outcome(self.apply(machine, command))
 

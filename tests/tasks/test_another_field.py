@@ -1,4 +1,4 @@
-"""A new field of a task is one line of its record's layout: all else goes on working, and keeps the field."""
+"""Tests that a field added to the record layout in one line is preserved and breaks nothing else."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whoever archives finished tasks gets each finish once, in order, whatever happens to tasks meanwhile."""
+"""Tests that an archiver reads each finished task once and in order, despite concurrent changes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from z4sql.tasks.record import FINISHED
 pytestmark = pytest.mark.fast
 
 Finished = tuple[str, int]
-"""The id of a task, and when it finished."""
+"""A task's ID and finish time."""
 
 
 def finished(machine: TaskMachine, namespace: str) -> set[Finished]:
@@ -44,7 +44,7 @@ def archive(history: History, machine: TaskMachine, namespace: str, limit: int) 
     """Archive at most ``limit`` more tasks, as `z4sql.archive.archiver` does."""
     reader = TaskReader(machine.store)
     known = reader.archive(namespace) or pb.Archive()
-    # Later stamps than those of all that has finished.
+    # Give the following commands a later timestamp than every finished task.
     history.log.now_us += 1
     touched = history.log.builder.set_archive(namespace, known.revision, pb.Archive(after=known.after))
     assert history.log.carry_out(machine, touched) == SET
@@ -60,7 +60,7 @@ def archive(history: History, machine: TaskMachine, namespace: str, limit: int) 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_each_finish_is_archived_once_and_in_order(tmp_path: Path, seed: int) -> None:
-    """Replay one: pytest tests/tasks/test_archives.py -k 'order[SEED]'"""
+    """To replay one seed, run: pytest tests/tasks/test_archives.py -k 'order[SEED]'"""
     machine = opened(tmp_path / "state")
     history = History(seed, machine, commands_max=1)
     archived: dict[str, list[Finished]] = {name: [] for name in NAMESPACES}
@@ -75,7 +75,7 @@ def test_each_finish_is_archived_once_and_in_order(tmp_path: Path, seed: int) ->
             expected[name] |= finished(machine, name)
             for gone in before[name] - finished(machine, name):
                 if TaskReader(machine.store).get(name, gone[0]) is None and gone not in archived[name]:
-                    # Somebody removed it before: retention does not.
+                    # The task was removed explicitly before it was archived. Retention never does that.
                     expected[name].discard(gone)
         if history.random.random() < 0.2:
             name = history.random.choice(NAMESPACES)
@@ -86,7 +86,7 @@ def test_each_finish_is_archived_once_and_in_order(tmp_path: Path, seed: int) ->
         assert Counter(archived[name]) == Counter(expected[name])
     assert sum(map(len, archived.values())) > 10
     assert not audit(machine.store)
-    # A copy that starts from here, and the state after a restart, stand where this one does.
+    # The archive position is stored, so a restarted machine or a new replica resumes from it.
     machine.close()
     machine.open()
     for name in NAMESPACES:

@@ -1,4 +1,4 @@
-"""The audit finds each kind of difference, and none in a sound store."""
+"""Tests that the audit detects each kind of inconsistency and reports none for a consistent store."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def machine(tmp_path: Path) -> Iterator[TaskMachine]:
 
 
 def first(store: Store, kind: bytes, fits: Callable[[bytes], bool] = lambda value: True) -> bytes:
-    """The first key of a kind whose value fits."""
+    """Return the first key with the prefix ``kind`` whose value satisfies ``fits``."""
     found = next((key for key, value in store.scan(kind, bytes([kind[0] + 1])) if fits(value)), None)
     assert found is not None, "the history has one"
     return found
@@ -47,7 +47,7 @@ def changing(kind: bytes, change: Callable[[bytes], bytes]) -> Callable[[Store, 
 
 
 def repeating(kind: bytes) -> Callable[[Store, Batch], None]:
-    """A second key for the same task, at another time."""
+    """Return a function that adds a second index entry for a task, at a different time."""
 
     def plant(store: Store, batch: Batch) -> None:
         place, time_us = keys.split_index_key(first(store, kind))

@@ -1,4 +1,4 @@
-"""The delay before the next attempt grows, is spread, and never leaves its limits."""
+"""Tests that the retry delay grows, has jitter and stays within its limits."""
 
 from __future__ import annotations
 

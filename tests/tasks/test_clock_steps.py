@@ -1,4 +1,4 @@
-"""A clock that is set moves what is yet to come, and no history."""
+"""Tests that a step of the wall clock shifts future times but leaves past times unchanged."""
 
 from __future__ import annotations
 

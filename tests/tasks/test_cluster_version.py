@@ -1,4 +1,4 @@
-"""The cluster version is that of the newest command in the log, on every replica and after every start."""
+"""Tests that the cluster version is the highest version in the log, on all replicas and after restarts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Making commands: every item is judged by itself, and time never runs backwards."""
+"""Tests for building commands: each item is validated separately, and timestamps never decrease."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def test_stamps_never_run_backwards() -> None:
     assert builder.stamp_us() == 100
     clock_us[0] = 50
     assert builder.stamp_us() == 100
-    applied_us[0] = 200  # another leader's clock was ahead
+    applied_us[0] = 200  # Another leader's clock was ahead.
     assert builder.stamp_us() == 200
     clock_us[0] = 300
     assert builder.stamp_us() == 300

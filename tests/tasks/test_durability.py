@@ -1,4 +1,4 @@
-"""After a kill at any moment the state is an exact prefix of the log, with all that was made durable."""
+"""Tests that the state after a kill matches an exact prefix of the log and includes all synced entries."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ENTRIES = 4000
 
 
 def entries() -> list[Entry]:
-    """Tasks are created, leased, settled or rescheduled, and at last forgotten."""
+    """Build a log in which tasks are created, leased, settled or rescheduled, and finally deleted."""
     log = TaskLog()
     life = LifeCommands(log.builder)
     places: list[bytes] = []
@@ -48,7 +48,7 @@ def entries() -> list[Entry]:
 def _life(life: LifeCommands, now_us: int, number: int, places: list[bytes]) -> list[bytes]:
     due_us = now_us - 10_000_000
     take = Due(places[number - 10], due_us, 0, None)
-    # The lease of ten entries ago was the second command of its entry.
+    # The lease was granted ten entries ago, by the second command of its entry.
     kind = (SettleKind.ACK, SettleKind.NACK, SettleKind.DEAD)[number % 3]
     settlement = Settlement(places[number - 20], sequence_of(number - 9, 1), kind, now_us + 60_000_000, "no")
     reschedule = TaskChange(places[number - 5], ChangeKind.RESCHEDULE, deliver_at_us=now_us + number)
@@ -61,7 +61,7 @@ def _life(life: LifeCommands, now_us: int, number: int, places: list[bytes]) -> 
 
 
 def apply_for_ever(path: Path) -> None:
-    """The process to be killed: applies slices and tells what is durable."""
+    """Apply the log in slices and print the index after each sync. The test kills this process."""
     machine, log = opened(path), entries()
     for at in range(machine.applied_index, ENTRIES, 10):
         machine.apply(log[at : at + 10])
@@ -89,7 +89,7 @@ def test_a_killed_machine_stands_at_an_exact_prefix(tmp_path: Path, seed: int) -
     witness.apply(log[: survivor.applied_index])
     assert TaskReader(survivor.store).state_hash() == TaskReader(witness.store).state_hash()
     assert survivor.clock_us == witness.clock_us
-    # The log replays the rest.
+    # Replaying the log restores the rest.
     survivor.apply(log[survivor.applied_index :])
     witness.apply(log[witness.applied_index :])
     assert TaskReader(survivor.store).state_hash() == TaskReader(witness.store).state_hash()

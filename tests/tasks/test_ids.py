@@ -1,4 +1,4 @@
-"""Task ids: one text for each place, in the same order, and nothing else is an id."""
+"""Tests that task IDs map one-to-one to task keys, sort in the same order and are parsed strictly."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Groups, limit keys and limits hold through random histories, whatever a leader believes.
+"""Tests that group order and limits hold in random histories, even if the leader's view is stale.
 
-A seed is a history. One that fails: ``pytest "tests/tasks/test_lanes.py::NAME[SEED]"``.
+Each seed generates one history. To replay it, run ``pytest "tests/tasks/test_lanes.py::NAME[SEED]"``.
 """
 
 from __future__ import annotations
@@ -44,13 +44,13 @@ ENDING = ("choose", "land", "settle")
 
 @pytest.fixture(autouse=True)
 def little_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So that short histories have to read queues and lanes again."""
+    """Shrink the caches so that even short histories have to reload queues and lanes."""
     monkeypatch.setattr(lanes, "_READ_AHEAD", 2)
     monkeypatch.setattr(lanes, "_KEPT_MAX", 3)
 
 
 class Player:
-    """A log, a machine, and a leader that leases what it finds in the due index, and then some."""
+    """A log, a machine and a simulated leader that tries to lease both due and blocked tasks."""
 
     def __init__(self, path: Path, seed: int) -> None:
         self.random = random.Random(seed)
@@ -60,7 +60,7 @@ class Player:
         self.offset_us = 0
         self.log.builder.offset_us = lambda: self.offset_us
         self.lanes: dict[str, str] = {}
-        """By task, while it is not finished."""
+        """The lane of each unfinished task, by task ID."""
         self.held: dict[str, tuple[bytes, int]] = {}
         self.starts: defaultdict[str, list[int]] = defaultdict(list)
         self.flight: deque[tuple[list[Due], bytes]] = deque()
@@ -106,7 +106,7 @@ class Player:
         self.lanes.update(zip(self.log.create(self.machine, asked).ids, named, strict=True))
 
     def choose(self) -> None:
-        """What stands in the due index, and tasks that wait behind it, as a leader that knows little may."""
+        """Queue a lease command for due tasks and some blocked ones, as a leader with a stale view might."""
         now_us, store = self.log.now_us, self.machine.store
         due = []
         for kind, until_us in ((DUE, now_us), (AT_TIME, now_us + self.offset_us)):
@@ -125,7 +125,7 @@ class Player:
 
     def land(self) -> None:
         takes, command = self.flight.popleft()
-        # Stamps never run backwards in a log.
+        # Timestamps never decrease within a log.
         tokens = lease_outcome(self.carry_out(command))
         now_us = self.machine.clock_us
         for take, token in zip(takes, tokens, strict=True):
@@ -167,7 +167,7 @@ class Player:
                 del self.lanes[one]
 
     def change(self) -> None:
-        """Cancel, remove, hurry or put off a task; what is put off goes on under its id."""
+        """Cancel, remove, run immediately or update a random unfinished task."""
         if not self.lanes:
             return
         one = self.random.choice(sorted(self.lanes))
@@ -205,20 +205,20 @@ class Player:
                     chance.choice((0, 1, 2, 5, -1)), chance.choice((0, 3)), chance.choice((0, 3, -1)), 0
                 )
             case "fail":
-                # What was on its way is lost.
+                # Commands in flight are lost.
                 self.flight.clear()
             case _:
                 pass
 
     def live(self) -> None:
-        """Some time of a busy life, with failovers."""
+        """Run a busy random workload that includes failovers."""
         self.limit(*self.random.choice(((1, 0, -1, 0), (2, 3, -1, 0), (5, 200, 3, 0), (5, 0, 4, 50))))
         while len(self.log.entries) < LIVING_ENTRIES:
             self.step([*ENDING, "create", "change", "clock", "limit", "fail"])
 
 
 def play(path: Path, seed: int) -> None:
-    """Limits, rates and order hold, and everything starts in the end."""
+    """Run one history and check that limits, rates and order hold and that all tasks eventually start."""
     player = Player(path, seed)
     player.live()
     assert audit(player.machine.store) == []
@@ -235,7 +235,7 @@ def play(path: Path, seed: int) -> None:
 
 @pytest.mark.parametrize("per_second", [1, 10, 30, 49, 60, 500])
 def test_a_rate_is_kept_though_each_start_comes_late(per_second: int) -> None:
-    """But for what came too late by far, or when there was nothing to start; and a second has no more."""
+    """Small delays are compensated without exceeding the rate, but long delays and idle time are not."""
     limits = Limits.of(None, per_second)
     chance = random.Random(per_second)
     now_us = next_start_us = 10**15
@@ -297,7 +297,7 @@ def test_a_task_that_expired_on_its_way_to_a_consumer_frees_its_place(
         (record,) = TaskReader(player.machine.store).records_at([place])
         assert record is not None
         take = Due(place, Record(record).next_attempt_at_us, 0, None)
-        # Named twice, as by a leader that found it where it stood and where it stands.
+        # List the task twice, like a leader that read it at both its old and its new position.
         player.carry_out(player.life.lease("w", over_us + SECOND_US, [take, take]))
         task = TaskReader(player.machine.store).task_at(place)
         assert task is not None and task.state is state
@@ -305,7 +305,7 @@ def test_a_task_that_expired_on_its_way_to_a_consumer_frees_its_place(
 
 
 def test_a_task_that_goes_to_another_queue_of_its_key_stands_in_the_due_index(tmp_path: Path) -> None:
-    """It waited for a time of the clock, and is due at once now: both when the rate allows the next start."""
+    """The task changes from a wall-clock time to due now. The rate limit delays it equally in both cases."""
     player = Player(tmp_path / "state", 0)
     player.limit(-1, 1, -1, 0)
     asked = [NewTask("n", deliver_at_us=player.log.now_us, limit_key="k") for _ in range(2)]
@@ -342,14 +342,14 @@ def test_a_planted_bug_is_found(tmp_path: Path, bug: str, monkeypatch: pytest.Mo
 
 
 def planted(right: str, wrong: str) -> Callable[[], lanes.LaneTable]:
-    """The table of lanes with one change in its source."""
+    """Return the lane table class, compiled with ``right`` replaced by ``wrong`` in its source."""
     spec = importlib.util.find_spec(lanes.__name__)
     assert spec is not None and spec.origin is not None
     source = Path(spec.origin).read_text()
     assert source.count(right) == 1, right
     changed = importlib.util.module_from_spec(spec)
     with pytest.MonkeyPatch.context() as patched:
-        # Dataclasses look their module up.
+        # Dataclasses look up their module in `sys.modules`.
         patched.setitem(sys.modules, lanes.__name__, changed)
         exec(compile(source.replace(right, wrong), "planted", "exec"), changed.__dict__)
     changed.__dict__.update(_READ_AHEAD=lanes._READ_AHEAD, _KEPT_MAX=lanes._KEPT_MAX)

@@ -1,4 +1,4 @@
-"""What the model of the property tests does not say: limits, refusals, request ids, failures, events."""
+"""Lifecycle tests for cases that the model omits: limits, errors, request IDs, failures and events."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ MINUTE_US = 60_000_000
 
 
 class Bench:
-    """A machine, a log for it, and the commands of a leader."""
+    """A task machine with its log and a leader's command builder."""
 
     def __init__(self, path: Path) -> None:
         self.machine = opened(path)
@@ -70,7 +70,7 @@ class Bench:
         return DueReader(self.machine.store).due(b"n", after=None, until_us=self.now_us, limit=1_000)
 
     def lease(self, until_us: int | None = None) -> list[int]:
-        """Lease all that is due and not leased."""
+        """Lease all due tasks that are not already leased, and return the tokens."""
         takes = [due for due in self.due() if not due.lease_token]
         until_us = self.now_us + MINUTE_US if until_us is None else until_us
         return lease_outcome(self.carry_out(self.life.lease("w", until_us, takes)))
@@ -173,7 +173,7 @@ class TestLeases:
         assert bench.get(task_id).lease_owner == "ü" * 127
         bench.settle(task_id, token, SettleKind.NACK, at_us=bench.now_us, error=long)
         assert bench.get(task_id).last_error == "ü" * 512
-        # Half of a surrogate pair is no Unicode; an error's text must not break the settlement.
+        # A lone surrogate is invalid Unicode, but an error message must not cause the settlement to fail.
         (token,) = bench.lease()
         bench.settle(task_id, token, SettleKind.DEAD, error="a\ud800")
         assert bench.get(task_id).last_error == "a?"
@@ -212,7 +212,7 @@ class TestChanges:
             assert (task.deliver_at_us, task.next_attempt_at_us) == (at_us, at_us)
             assert (task.payload, task.place) == (payload, changed.place)
             assert audit(bench.machine.store) == []
-        # Back at its first time, it is where its id says.
+        # Once the task is back at its original time, its key matches its ID again.
         assert bench.get(task_id).place == id_place("n", task_id)
         assert [event.kind for event in bench.get(task_id).events][1:] == [EventKind.RESCHEDULED] * 3
 

@@ -1,6 +1,6 @@
-"""The life of tasks against a model made of dicts, however the log is sliced and wherever it restarts.
+"""Compares the task lifecycle with a dict-based model, for any batching of the log and any restarts.
 
-A seed is a history. One that fails: ``pytest "tests/tasks/test_life_model.py::NAME[SEED]"``.
+Each seed generates one history. To replay it, run ``pytest "tests/tasks/test_life_model.py::NAME[SEED]"``.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def check_history(directory: Path, seed: int, entries: int) -> None:
 
 
 def replay(history: History, machine: TaskMachine, chance: random.Random) -> None:
-    """Apply the log in slices, opening the machine again here and there."""
+    """Apply the log in random slices, and reopen the machine at random points."""
     at, entries = 0, history.log.entries
     while at < len(entries):
         some = entries[at : at + chance.choice((1, 2, 5, 30))]
@@ -92,7 +92,7 @@ def check_state(machine: TaskMachine, model: LifeModel, now_us: int) -> None:
             for task in unfinished
             if task.stands_at_us <= now_us
         ]
-        # The clock is never set here: what waits for it is due by the count as well.
+        # The clock never steps here, so wall-clock due times equal monotonic cluster times.
         found_due = [one._replace(offset_us=None) for one in page_of_due(due, name.encode(), now_us)]
         assert found_due == ready
         first = unfinished[0].stands_at_us if unfinished else None
@@ -104,7 +104,7 @@ def check_state(machine: TaskMachine, model: LifeModel, now_us: int) -> None:
 
 
 def page_of_due(reader: DueReader, namespace: bytes, until_us: int) -> list[Due]:
-    """All that is due, read three at a time behind a cursor."""
+    """Return all due tasks, reading three at a time with a cursor."""
     found: list[Due] = []
     while True:
         after = found[-1].cursor if found else None

@@ -1,4 +1,4 @@
-"""The replicated machine: a result for each command, one state however the log is cut, no unknown skipped."""
+"""Tests for the task state machine: command results, determinism and halting on unknown commands."""
 
 from __future__ import annotations
 
@@ -169,7 +169,7 @@ class TestRequestIds:
         log.now_us = START_US + WINDOW_US
         second = log.create(machine, [NewTask("n", {"a": "2"}, request_id="r")])
         assert not second.problems and second.ids != first.ids
-        # The later use is not forgotten with the earlier one.
+        # Expiring the first use of the request ID must not delete the second use.
         log.now_us += 1_000_000
         assert log.create(machine, [NewTask("n", {"a": "2"}, request_id="r")]).ids == second.ids
         assert len(keys(machine, REQUEST)) == len(keys(machine, EXPIRY)) == 1
@@ -190,7 +190,7 @@ class TestRequestIds:
 
 
 class TestHalting:
-    """A command that this program does not know stops the shard; nothing of its entry is applied."""
+    """An unknown command halts the shard, and no part of its entry is applied."""
 
     @pytest.mark.parametrize(
         "data",
@@ -198,7 +198,7 @@ class TestHalting:
             pb.Command(version=NEWEST + 1, create_tasks=pb.CreateTasks()).SerializeToString(),
             pb.Command(create_tasks=pb.CreateTasks()).SerializeToString(),
             pb.Command(version=NEWEST).SerializeToString(),
-            # Field 99, as a newer program may write it.
+            # Field 99, which a newer release might write.
             pb.Command(version=NEWEST).SerializeToString() + b"\x9a\x06\x00",
             b"\xff\xff\xff",
             b"",
@@ -215,7 +215,7 @@ class TestHalting:
             machine.apply(entries)
         assert TaskReader(machine.store).state_hash() == before
         assert machine.applied_index == 0 and machine.clock_us == 0
-        # What the failed attempt had in memory is forgotten.
+        # The in-memory changes of the failed attempt have been discarded.
         machine.apply(entries[:1])
         assert TaskReader(machine.store).count("n") == 1
         assert set(TaskReader(machine.store).namespaces()) == {"n"}
@@ -373,7 +373,7 @@ def test_position_and_clock_survive_a_restart(machine: TaskMachine, log: TaskLog
 
 @pytest.mark.root
 def test_a_state_that_found_no_room_can_be_replaced(log: TaskLog, tmp_path: Path) -> None:
-    """What it could not write was in the log, and is in what takes its place."""
+    """The data that could not be written was in the log, so the replacement state can provide it."""
     with SmallDisk(tmp_path / "disk", mebibytes=16) as disk:
         machine = opened(disk.path / "state")
         log.create(machine, [NewTask("mail")])

@@ -1,4 +1,4 @@
-"""Settings of many namespaces by one pattern, and namespaces that are deleted for good."""
+"""Tests for namespace settings that are set by pattern, and for deleting namespaces."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_settings_of_a_pattern_are_those_of_all_that_it_means(tmp_path: Path) ->
         "m": 20,
         "mails": 20,
     }
-    # One that contradicts what is set in some namespace changes none.
+    # If a change conflicts with the settings of one matching namespace, no namespace changes.
     change("mail.b", backoff_max_ms=2_000)
     with pytest.raises(InvalidTask, match="backoff"):
         change("mail.*", backoff_min_ms=3_000)
@@ -81,7 +81,7 @@ def test_nothing_is_left_of_a_namespace_that_is_deleted(tmp_path: Path) -> None:
     assert log.carry_out(machine, build.delete_namespace("n")) == b"\0", "it has tasks"
     lo, hi = range_places("n", 0, 1 << 62)
     for _ in range(2):
-        # As retention does it, so that periods last.
+        # Delete the tasks as retention does, so that their uniqueness periods remain in effect.
         log.carry_out(machine, life.change_tasks(RangeChange(lo, hi, RangeKind.CANCEL)))
         lo_page = TaskReader(machine.store).page("n", 0, 1 << 62, limit=1_000).tasks
         log.carry_out(machine, life.retire([task.place for task in lo_page], ()))
@@ -91,7 +91,7 @@ def test_nothing_is_left_of_a_namespace_that_is_deleted(tmp_path: Path) -> None:
     left = {key for key in after.keys() ^ before.keys() if key[:1] != b"x"}
     assert left == set()
     assert audit(machine.store) == []
-    # The next task makes a new one, in the same entry too.
+    # The next task recreates the namespace, even within the same entry.
     log.now_us += 1
     create = build.create_tasks([NewTask("n")]).data or b""
     purge = life.change_tasks(RangeChange(lo, hi, RangeKind.PURGE))

@@ -1,4 +1,4 @@
-"""The machine against a model made of dicts, however the log is sliced and wherever it restarts."""
+"""Compares the task machine with a dict-based model, for any batching of the log and any restart."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ changes = st.tuples(
 )
 pauses = st.sampled_from([0, 1, 1_000_000, WINDOW_US // 2, WINDOW_US - 1, WINDOW_US, 3 * WINDOW_US])
 entries = st.none() | st.lists(st.tuples(pauses, creates | changes), min_size=1, max_size=4)
-"""None is an entry without commands; otherwise, for each command, how far the clock moves before it."""
+"""A log entry: None for a no-op, or a list of commands, each with the clock advance that precedes it."""
 
 
 @dataclass
 class Model:
-    """What the machine should hold, and answer."""
+    """The state that the machine should hold and the results that it should return."""
 
     tasks: dict[tuple[str, str], NewTask] = field(default_factory=dict)
     settings: dict[str, NamespaceSettings] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Metadata text as MySQL prints it, and records that come back as they were made."""
+"""Tests that metadata is encoded as MySQL prints it and that records survive a round trip."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ PLACE = b"\1n" + place(7, 9)
     [
         ({}, "{}"),
         ({"b": "1", "aa": "2", "a": "3"}, '{"a": "3", "b": "1", "aa": "2"}'),
-        # By bytes, not characters: é has two.
+        # Keys are ordered by their length in bytes, and é takes two.
         ({"é": "1", "zz": "2", "abc": "3"}, '{"zz": "2", "é": "1", "abc": "3"}'),
         ({"k": 'a"b\\c/d'}, '{"k": "a\\"b\\\\c/d"}'),
         ({"k": "\b\t\n\f\r"}, '{"k": "\\b\\t\\n\\f\\r"}'),

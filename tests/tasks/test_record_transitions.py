@@ -1,4 +1,4 @@
-"""The short way from bytes to bytes makes of every record what the long way through `Record` makes."""
+"""Tests that the fast byte-level state transitions produce the same records as `Record` does."""
 
 from __future__ import annotations
 

@@ -1,11 +1,12 @@
-"""Commands in the log of each release do to the state what they did then: else replicas of two releases part.
+"""Tests that the commands of each release keep their effect, so that mixed replicas do not diverge.
 
-``recorded/RELEASE.json`` holds a log of every kind of command with the hashes of the results and of the state
-that its release made of it, part by part. The file of a release that is out stays as it is. Where the test
-fails for it, put the change behind the cluster version (``z4sql/versions.py``).
+``recorded/RELEASE.json`` holds a log with every kind of command. For each part of the log, it has the hashes
+of the results and of the state that the release produced. The file of a published release must never change.
+If the test fails for such a release, make the change conditional on the cluster version
+(``z4sql/versions.py``).
 
-Only the release that is being built may be recorded anew, until it is out, after a change of what its own
-commands do: ``python -m tests.tasks.test_recorded_commands`` (also to resolve a conflict of two branches).
+Only the release in development may be recorded again, after a change to the effect of its own commands or to
+resolve a merge conflict. To do so, run ``python -m tests.tasks.test_recorded_commands``.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ _WIDTH = 100
 
 @dataclass
 class Part:
-    """Some entries, compressed, as text; and the hashes of their results and of the state behind them."""
+    """Log entries as compressed text, with the hashes of their results and of the resulting state."""
 
     entries: list[str]
     count: int
@@ -53,7 +54,7 @@ class Part:
 
 
 def play(machine: TaskMachine, entries: Sequence[Entry]) -> tuple[str, str]:
-    """Apply a part; the hashes of results and state."""
+    """Apply the entries and return the hashes of their results and of the state."""
     results = blake2b(digest_size=16)
     for result in (result for some in machine.apply(entries) for result in some):
         results.update(len(result).to_bytes(4, "big") + result)
@@ -61,7 +62,7 @@ def play(machine: TaskMachine, entries: Sequence[Entry]) -> tuple[str, str]:
 
 
 def recorded(directory: Path) -> Iterator[Part]:
-    """A log that begins in a cluster of the release before, and is raised to the newest version."""
+    """Yield the parts of a log that starts at the oldest supported cluster version and is then upgraded."""
     witness, machine = opened(directory / "witness"), opened(directory / "state")
     history = History(SEED, witness, cluster_version=OLDEST)
     for number in range(PARTS):
@@ -78,7 +79,7 @@ def recorded(directory: Path) -> Iterator[Part]:
 
 
 def others(history: History, number: int) -> list[Entry]:
-    """Entries with what `History` has not: settings, members, requests of many tasks, no commands at all."""
+    """Return entries that `History` does not generate, such as settings, members, batches and no-ops."""
     log = history.log
     build = log.builder
     changes = [
@@ -139,7 +140,7 @@ def others(history: History, number: int) -> list[Entry]:
         creates += [*quotas, ScheduleCommands(build).set("s", "s", plan, log.now_us + 1, keep_next=True)]
     settings = [build.set_clock(number * 1_000_000), *settings, build.set_clock(0)]
     settings += [build.create_shard(ShardId(2 + number % 3), MEMBERS)]
-    # Each takes a microsecond.
+    # Each clock step takes one microsecond.
     log.now_us += 2
     return [
         log.add(kind=EntryKind.NOOP),

@@ -1,4 +1,4 @@
-"""A create that is sent again under its request id, later and put together anew, has the first outcome."""
+"""Tests that a create that is rebuilt and retried later with its request ID returns the first result."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ moves = st.sampled_from([0, 1, _S - 1, 3 * _S, 90 * _S, WINDOW_US - 1])
 
 
 def again(task: NewTask) -> NewTask:
-    """Equal, its metadata in another order."""
+    """Return an equal task with its metadata in reverse order."""
     return replace(task, metadata=dict(reversed(list(task.metadata.items()))))
 
 
@@ -52,7 +52,7 @@ def create(machine: TaskMachine, log: TaskLog, asked: list[NewTask], request_id:
 def test_a_replay_with_a_moved_clock_has_the_first_outcome(
     asked: list[NewTask], move_us: int, each: bool
 ) -> None:
-    """``each``: the tasks carry a request id of their own, not the batch."""
+    """If ``each`` is true, every task has its own request ID and the batch has none."""
     if each:
         asked = [replace(task, request_id=f"r{at}") for at, task in enumerate(asked)]
     request_id = "" if each else "batch"

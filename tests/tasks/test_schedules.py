@@ -1,4 +1,4 @@
-"""The times of schedules: what cron says, across changes of the clock, and what is owed after an outage."""
+"""Tests for schedule times: cron expressions, daylight saving changes and catch-up after an outage."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def us(text: str, zone: str = "UTC") -> int:
 
 
 def times(plan: pb.Schedule, after: str, count: int) -> list[str]:
-    """The next times, in the plan's zone."""
+    """Return up to ``count`` next occurrences, formatted in the schedule's time zone."""
     calendar, at_us = Calendar(plan), us(after, plan.time_zone or "UTC")
     found = []
     while len(found) < count and (next_us := calendar.after(at_us)) is not None:
@@ -54,7 +54,7 @@ def times(plan: pb.Schedule, after: str, count: int) -> list[str]:
 
 
 def expression(chance: random.Random) -> str:
-    """What people write, and some that they do not."""
+    """Generate a random cron expression, which may be common or unusual."""
 
     def field(least: int, most: int) -> str:
         a, b = sorted(chance.sample(range(least, most + 1), 2))
@@ -70,7 +70,7 @@ def expression(chance: random.Random) -> str:
 
 @pytest.mark.parametrize("zone", ZONES)
 def test_a_year_of_any_expression_is_what_another_library_says(zone: str) -> None:
-    """But for the days on which the clock changes, whose rule is ours."""
+    """Days with a daylight saving change are excluded, because z4 has its own rule for them."""
     chance, where = random.Random(zone), ZoneInfo(zone)
     offsets = [
         (datetime(2026, 1, 1, tzinfo=UTC) + timedelta(days=day)).astimezone(where).utcoffset()
@@ -102,7 +102,7 @@ def test_a_year_of_any_expression_is_what_another_library_says(zone: str) -> Non
 @pytest.mark.parametrize(
     ("cron", "after", "expected"),
     [
-        # The night that lacks 02:00 to 03:00, and the one that has it twice.
+        # The night that skips 02:00 to 03:00, and the night that repeats it.
         ("30 2 * * *", "2026-03-28T12:00", ["03-29 03:00 +0200", "03-30 02:30 +0200"]),
         ("30 2 * * *", "2026-10-24T12:00", ["10-25 02:30 +0200", "10-26 02:30 +0100"]),
         ("0 2-4 * * *", "2026-03-29T00:00", ["03-29 03:00 +0200", "03-29 04:00 +0200", "03-30 02:00 +0200"]),
@@ -113,7 +113,7 @@ def test_a_year_of_any_expression_is_what_another_library_says(zone: str) -> Non
             ["10-25 01:30 +0200", "10-25 02:30 +0200", "10-25 02:30 +0100", "10-25 03:30 +0100"],
         ),
         ("0 9 * * MON", "2026-03-23T09:00", ["03-30 09:00 +0200", "04-06 09:00 +0200"]),
-        # Asked in the second 02:10: the first 02:30 is over.
+        # At the second 02:10, the first 02:30 has already passed.
         ("30 2 * * *", "2026-10-25T02:10+01:00", ["10-26 02:30 +0100"]),
         ("0 0 L 2 *", "2026-12-24T00:00", ["02-28 00:00 +0100", "02-29 00:00 +0100"]),
         ("@daily", "2026-12-24T00:00", ["12-25 00:00 +0100"]),
@@ -174,7 +174,7 @@ def schedule(plan: pb.Schedule, next_us: int) -> Schedule:
     ],
 )
 def test_what_was_missed_is_made_up_for_as_asked(catch_up: str, late_us: int, expected: list[int]) -> None:
-    """Every hour; ``expected``: hours behind the first time."""
+    """The schedule is hourly, and ``expected`` lists hours after the first occurrence."""
     due_us = us("2026-06-01T00:00")
     for plan in (
         pb.Schedule(cron="0 * * * *", catch_up=catch_up),
@@ -267,7 +267,7 @@ def test_each_occurrence_has_one_task_whoever_makes_it(tmp_path: Path) -> None:
     log.carry_out(machine, commands.set("n", "s", plan))
     assert stored().next_us == log.now_us + MINUTE_US
     log.now_us += MINUTE_US + 5
-    # Two leaders know of the same occurrence.
+    # Two leaders build a command for the same occurrence.
     first, second = commands.make_owed(stored()), commands.make_owed(stored())
     for command in (first, second, first):
         log.carry_out(machine, command)
@@ -280,7 +280,7 @@ def test_each_occurrence_has_one_task_whoever_makes_it(tmp_path: Path) -> None:
         log.now_us - 5 + MINUTE_US,
     )
     assert audit(machine.store) == []
-    # Whoever says the same again does not begin the interval anew, and does not end a pause.
+    # Setting the same schedule again neither restarts the interval nor cancels a pause.
     log.now_us += MINUTE_US // 2
     paused = pb.Schedule()
     paused.CopyFrom(stored().plan)

@@ -1,6 +1,6 @@
-"""Commands in the log and the state on disk are the bytes that they were, so that data outlives a release.
+"""Tests that the encoding of commands and stored state is stable, so that data survives an upgrade.
 
-After a change of the format on purpose: ``python -m tests.tasks.test_stored_bytes`` writes them anew.
+After an intentional format change, regenerate the file with ``python -m tests.tasks.test_stored_bytes``.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ MINUTE_US = 60_000_000
 
 
 def stored(path: Path) -> Iterator[str]:
-    """Every command of a log in which each kind occurs, then every key and value that came of it."""
+    """Yield the entries of a log with every kind of command, and then the resulting keys and values."""
     log, machine = TaskLog(cluster_version=3), opened(path)
     life = LifeCommands(log.builder)
 
     def lease_all() -> list[tuple[bytes, int]]:
-        """Places and tokens."""
+        """Lease all due tasks and return their keys and tokens."""
         due = DueReader(machine.store).due(b"n", after=None, until_us=log.now_us, limit=100)
         command = life.lease("worker é", log.now_us + 5 * MINUTE_US, due)
         return list(

@@ -1,6 +1,6 @@
-"""A unique key has one task at a time, through retries, periods, retention and redrives.
+"""Tests that one task at a time holds a unique key, across retries, periods, retention and redrives.
 
-A seed is a history. One that fails: ``pytest "tests/tasks/test_unique_keys.py::NAME[SEED]"``.
+Each seed generates one history. To replay it, run ``pytest "tests/tasks/test_unique_keys.py::NAME[SEED]"``.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ KEYS = ("k", "kk", "é")
 
 @dataclass
 class One:
-    """A task as the model knows it."""
+    """The model's view of one task."""
 
     key: str
     state: State = State.SCHEDULED
@@ -47,14 +47,17 @@ class One:
     expire_us: int | None = None
 
     def expire(self, now_us: int) -> None:
-        """Its key is asked for: a task whose time was over while it waited will not run."""
+        """Expire the task if it is scheduled and past its expiry time, as a request for its key does."""
         if self.state is State.SCHEDULED and self.expire_us is not None and self.expire_us <= now_us:
             self.state = State.EXPIRED
 
 
 @dataclass
 class Model:
-    """The written rule. ``held``: by key, the task that took it last and the end of its period."""
+    """A model of the documented rules for unique keys.
+
+    ``held`` maps each key to the task that last acquired it and the end of its uniqueness period.
+    """
 
     tasks: dict[str, One] = field(default_factory=dict)
     held: dict[str, tuple[str, int]] = field(default_factory=dict)
@@ -92,7 +95,7 @@ class World:
         return found
 
     def lease(self) -> list[str]:
-        """Lease what is due; the ids of what was leased."""
+        """Lease up to three due tasks and return their IDs."""
         now_us, reader = self.log.now_us, TaskReader(self.machine.store)
         due = DueReader(self.machine.store).due(b"n", after=None, until_us=now_us, limit=3)
         due = [one for one in due if not one.lease_token]
@@ -113,7 +116,7 @@ class World:
         assert not any(self.log.carry_out(self.machine, self.life.settle([said])))
 
     def ask(self) -> None:
-        """Create some tasks, and compare what is answered with the model."""
+        """Create random tasks and compare the results with the model."""
         chance, now_us, model = self.random, self.log.now_us, self.model
         asked, expected = [], []
         for _ in range(chance.randint(1, 3)):
@@ -135,7 +138,7 @@ class World:
             expected.append((key, on_existing, period_us, payload, holder, state))
             new = One(key, payload=payload, expire_us=expire_us)
             if holder is None or (on_existing == "replace" and state is not State.SCHEDULED):
-                # Later ones of the batch meet it, under an id that is not known yet.
+                # Later tasks in the batch can collide with this one, whose ID is not yet known.
                 model.held[key] = (f"new {len(asked) - 1}", now_us + period_us if period_us else 0)
                 model.tasks[f"new {len(asked) - 1}"] = new
             elif on_existing == "replace":
@@ -210,7 +213,7 @@ class World:
                 del model.held[one.key]
 
     def retire(self) -> None:
-        """Expire what waited too long, and forget what is finished."""
+        """Expire overdue tasks and delete finished ones."""
         now_us, reader = self.log.now_us, TaskReader(self.machine.store)
         stored = {task_id: self.task(task_id) for task_id in self.model.tasks}
         over = {task_id for task_id, task in stored.items() if task.state in FINISHED}
@@ -254,7 +257,7 @@ def test_one_task_has_a_key_at_a_time(tmp_path: Path, seed: int) -> None:
     hashes = [TaskReader(one.store).state_hash(with_due_index=False) for one in (replica, world.machine)]
     assert hashes[0] == hashes[1]
     replica.close()
-    # Once all is over and forgotten, nothing is left of the keys.
+    # No unique keys remain after all tasks have finished and been deleted.
     while world.leases:
         world.settle(next(iter(world.leases)), SettleKind.ACK)
     for task_id in world.model.tasks:

@@ -47,7 +47,7 @@ sys.exit(pytest.main(["-q", "-x", "-p", "no:cacheprovider", *sys.argv[1:]]))
 
 
 @pytest.mark.long
-def test_a_field_more_is_one_line_and_a_version() -> None:
+def test_new_record_field_needs_only_one_line_and_a_version_change() -> None:
     ran = subprocess.run(
         [sys.executable, "-c", PROGRAM, *TESTS], cwd=ROOT, capture_output=True, text=True, timeout=300
     )

@@ -94,7 +94,7 @@ def test_each_finish_is_archived_once_and_in_order(tmp_path: Path, seed: int) ->
     machine.close()
 
 
-def test_a_redriven_task_that_waits_for_its_archive_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_copies_of_redriven_tasks_are_deleted_when_archive_is_removed(tmp_path: Path) -> None:
     machine = opened(tmp_path / "state")
     history = History(1, machine, commands_max=1)
     archive(history, machine, "a", 1)

@@ -82,7 +82,7 @@ def of_state(number: int) -> Callable[[bytes], bytes]:
         (lambda store, batch: batch.put(keys.PAYLOAD + b"\1a" + bytes(16), b"x"), "without a task"),
     ],
 )
-def test_a_planted_difference_is_found(
+def test_audit_detects_injected_inconsistency(
     machine: TaskMachine, plant: Callable[[Store, Batch], None], word: str
 ) -> None:
     assert audit(machine.store) == []
@@ -93,7 +93,7 @@ def test_a_planted_difference_is_found(
     assert found and any(word in difference for difference in found), found
 
 
-def test_a_copy_with_a_due_index_is_told(machine: TaskMachine) -> None:
+def test_audit_reports_index_entries_when_store_should_have_no_due_index(machine: TaskMachine) -> None:
     found = audit(machine.store, with_due_index=False)
     tasks = sum(1 for _ in machine.store.keys(keys.TASK, b"u"))
     assert len(found) == tasks < DIFFERENCES_MAX

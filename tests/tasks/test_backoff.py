@@ -20,16 +20,18 @@ chances = st.floats(0, 1, exclude_max=True)
 
 
 @given(settings, st.integers(1, 1_000_000), chances)
-def test_it_never_leaves_its_limits(chosen: NamespaceSettings, attempts: int, chance: float) -> None:
+def test_backoff_stays_within_its_limits(chosen: NamespaceSettings, attempts: int, chance: float) -> None:
     assert chosen.backoff_min_ms <= backoff_ms(chosen, attempts, chance) <= chosen.backoff_max_ms
 
 
 @given(settings, st.integers(1, 40), chances)
-def test_it_never_shrinks_with_more_attempts(chosen: NamespaceSettings, attempts: int, chance: float) -> None:
+def test_backoff_never_decreases_with_more_attempts(
+    chosen: NamespaceSettings, attempts: int, chance: float
+) -> None:
     assert backoff_ms(chosen, attempts, chance) <= backoff_ms(chosen, attempts + 1, chance)
 
 
-def test_it_doubles_and_is_spread_by_a_quarter() -> None:
+def test_backoff_doubles_with_25_percent_jitter() -> None:
     chosen = NamespaceSettings(backoff_min_ms=1_000, backoff_max_ms=60_000, backoff_multiplier=2)
     spread = [
         (backoff_ms(chosen, attempts, 0), backoff_ms(chosen, attempts, 0.999999)) for attempts in range(1, 9)
@@ -46,6 +48,6 @@ def test_it_doubles_and_is_spread_by_a_quarter() -> None:
     ]
 
 
-def test_a_fixed_delay_is_kept_exactly() -> None:
+def test_backoff_has_no_jitter_when_minimum_equals_maximum() -> None:
     chosen = NamespaceSettings(backoff_min_ms=500, backoff_max_ms=500)
     assert {backoff_ms(chosen, attempts, 0.7) for attempts in range(1, 50)} == {500}

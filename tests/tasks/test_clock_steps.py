@@ -22,7 +22,9 @@ INSTANTS = st.integers(-(1 << 60), 1 << 60)
 
 
 @given(st.lists(st.tuples(INSTANTS, INSTANTS), max_size=5), st.lists(INSTANTS | st.just(NONE), min_size=1))
-def test_many_instants_are_shown_as_each_is(steps: list[tuple[int, int]], instants: list[int]) -> None:
+def test_vectorized_time_conversion_matches_scalar_conversion(
+    steps: list[tuple[int, int]], instants: list[int]
+) -> None:
     clock = ClockSteps()
     for count_us, offset_us in sorted(steps):
         clock = clock.stepped(count_us, offset_us)
@@ -37,7 +39,7 @@ def test_steps_are_bounded() -> None:
     assert clock.shown(STEPS_MAX + 10) == 2 * STEPS_MAX + 19
 
 
-def test_what_was_keeps_its_time_and_what_is_to_come_moves(tmp_path: Path) -> None:
+def test_clock_step_shifts_future_times_but_not_past_times(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
     (before,) = log.create(machine, [NewTask("n", tts_ms=5_000)]).ids
     log.now_us += 1_000_000

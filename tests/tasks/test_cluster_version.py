@@ -20,7 +20,7 @@ from z4sql.versions import NEWEST, OLDEST, RELEASES, Release, who_reads
 pytestmark = pytest.mark.fast
 
 
-def test_a_new_cluster_begins_with_the_newest_and_a_former_one_where_it_was(tmp_path: Path) -> None:
+def test_cluster_version_is_taken_from_first_command_and_survives_restart(tmp_path: Path) -> None:
     for version in (OLDEST, NEWEST):
         machine, log = opened(tmp_path / str(version)), TaskLog(version)
         machine.apply([log.add(kind=EntryKind.CONFIG)])
@@ -34,7 +34,7 @@ def test_a_new_cluster_begins_with_the_newest_and_a_former_one_where_it_was(tmp_
         assert machine.cluster_version == version
 
 
-def test_it_rises_by_a_command_and_never_falls(tmp_path: Path) -> None:
+def test_cluster_version_is_raised_by_command_and_never_decreases(tmp_path: Path) -> None:
     log, machines = TaskLog(OLDEST), [opened(tmp_path / "a"), opened(tmp_path / "b")]
     made = [log.builder.create_tasks([NewTask("n")]).data or b"" for _ in range(3)]
     entries = [
@@ -50,7 +50,7 @@ def test_it_rises_by_a_command_and_never_falls(tmp_path: Path) -> None:
     assert len(hashes) == 1 and machines[0].cluster_version == NEWEST
 
 
-def test_a_release_that_does_not_know_it_stops_and_names_the_way_out(tmp_path: Path) -> None:
+def test_unsupported_version_stops_machine_with_explanatory_error(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
     log.create(machine, [NewTask("n")])
     before = TaskReader(machine.store).state_hash()
@@ -76,5 +76,5 @@ def test_older_data_names_the_last_release_that_reads_it(monkeypatch: pytest.Mon
     assert "z4 0.3.0 is the last that reads it" in who_reads(3)
 
 
-def test_neighbouring_releases_speak_one_protocol_between_peers() -> None:
+def test_consecutive_releases_use_the_same_peer_protocol() -> None:
     assert {release.peer_protocol for release in RELEASES[-2:]} == {frames.VERSION}

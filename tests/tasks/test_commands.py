@@ -45,7 +45,9 @@ GOOD = NewTask("n")
         (NewTask("n", deliver_at_us=1 << 62), "deliver_at"),
     ],
 )
-def test_a_wrong_item_is_named_and_stops_no_other(tmp_path: Path, task: NewTask, field: str) -> None:
+def test_invalid_task_reports_its_field_and_does_not_fail_the_batch(
+    tmp_path: Path, task: NewTask, field: str
+) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
     created = log.create(machine, [GOOD, task, GOOD])
     problem = created.problems[1]
@@ -67,7 +69,7 @@ def test_a_wrong_item_is_named_and_stops_no_other(tmp_path: Path, task: NewTask,
         NewTask("n", deliver_at_us=DELIVER_AT_MAX_US),
     ],
 )
-def test_the_limits_themselves_are_allowed(tmp_path: Path, task: NewTask) -> None:
+def test_values_exactly_at_the_limits_are_accepted(tmp_path: Path, task: NewTask) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
     created = log.create(machine, [task])
     assert not created.problems
@@ -77,21 +79,21 @@ def test_the_limits_themselves_are_allowed(tmp_path: Path, task: NewTask) -> Non
     machine.close()
 
 
-def test_a_batch_of_wrong_items_proposes_nothing() -> None:
+def test_batch_builds_no_command_when_all_tasks_are_invalid() -> None:
     command = TaskLog().builder.create_tasks([NewTask(""), NewTask("\0")])
     assert command.data is None
     created = command.outcome(None)
     assert created.ids == ["", ""] and set(created.problems) == {0, 1}
 
 
-def test_a_wrong_request_id_of_the_batch_concerns_every_item() -> None:
+def test_invalid_batch_request_id_fails_every_task() -> None:
     command = TaskLog().builder.create_tasks([GOOD, GOOD], "r" * 256)
     assert command.data is None
     for problem in command.outcome(None).problems.values():
         assert isinstance(problem, InvalidTask) and problem.field == "request_id"
 
 
-def test_a_delay_wins_over_a_time_and_neither_means_now(tmp_path: Path) -> None:
+def test_delay_overrides_delivery_time_and_default_is_now(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
     tasks = [NewTask("n", deliver_at_us=5, tts_seconds=2), NewTask("n", deliver_at_us=5), NewTask("n")]
     due = [parse_id(task_id)[0] for task_id in log.create(machine, tasks).ids]
@@ -99,7 +101,7 @@ def test_a_delay_wins_over_a_time_and_neither_means_now(tmp_path: Path) -> None:
     machine.close()
 
 
-def test_ids_of_large_and_small_batches_lead_to_their_tasks(tmp_path: Path) -> None:
+def test_returned_ids_identify_their_tasks_for_any_batch_size(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
     for size in (1, 7, 8, 600):
         tasks = [NewTask("n", {"at": f"{size}-{at}"}, tts_seconds=at % 3) for at in range(size)]
@@ -111,7 +113,7 @@ def test_ids_of_large_and_small_batches_lead_to_their_tasks(tmp_path: Path) -> N
     machine.close()
 
 
-def test_stamps_never_run_backwards() -> None:
+def test_command_timestamps_never_decrease() -> None:
     clock_us, applied_us = [100], [0]
     builder = CommandBuilder(lambda: clock_us[0], lambda: applied_us[0], lambda: NEWEST)
     assert builder.stamp_us() == 100
@@ -123,7 +125,7 @@ def test_stamps_never_run_backwards() -> None:
     assert builder.stamp_us() == 300
 
 
-def test_a_batch_is_known_again_by_its_content_alone(tmp_path: Path) -> None:
+def test_retried_batch_is_matched_by_content(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
     two, four = [GOOD] * 2, [GOOD] * 4
     first = log.create(machine, two, "r")
@@ -136,7 +138,7 @@ def test_a_batch_is_known_again_by_its_content_alone(tmp_path: Path) -> None:
     machine.close()
 
 
-def test_settings_merge_and_contradictions_are_results(tmp_path: Path) -> None:
+def test_settings_are_merged_and_conflicting_values_are_rejected(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
 
     def change(**settings: object) -> bytes:
@@ -159,7 +161,7 @@ def test_settings_merge_and_contradictions_are_results(tmp_path: Path) -> None:
     machine.close()
 
 
-def test_a_pause_drops_the_end_of_one_that_is_over(tmp_path: Path) -> None:
+def test_pause_clears_paused_until_when_it_is_in_the_past(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
 
     def change(**settings: object) -> NamespaceSettings:
@@ -180,7 +182,7 @@ def test_a_pause_drops_the_end_of_one_that_is_over(tmp_path: Path) -> None:
     machine.close()
 
 
-def test_settings_are_set_once_under_a_request_id(tmp_path: Path) -> None:
+def test_settings_change_is_idempotent_with_request_id(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
 
     def change(request_id: str, **settings: object) -> NamespaceSettings:
@@ -202,7 +204,7 @@ def test_settings_are_set_once_under_a_request_id(tmp_path: Path) -> None:
     machine.close()
 
 
-def test_two_changes_of_one_entry_build_on_each_other(tmp_path: Path) -> None:
+def test_settings_changes_applied_together_are_cumulative(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
     create = log.builder.create_tasks([GOOD]).data
     assert create is not None
@@ -219,7 +221,7 @@ def test_two_changes_of_one_entry_build_on_each_other(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(LIMITS))
-def test_a_setting_outside_its_limits_is_refused_by_name(name: str) -> None:
+def test_out_of_range_setting_is_rejected_with_its_name(name: str) -> None:
     least, greatest = LIMITS[name]
     for value in (least - 1, greatest + 1, float("nan"), float("inf")):
         with pytest.raises(InvalidTask, match=re.escape(name)):

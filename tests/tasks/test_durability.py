@@ -71,7 +71,7 @@ def apply_for_ever(path: Path) -> None:
 
 @pytest.mark.parametrize("seed", sampled(range(4), 2))
 @pytest.mark.long_after(1)
-def test_a_killed_machine_stands_at_an_exact_prefix(tmp_path: Path, seed: int) -> None:
+def test_state_matches_exact_log_prefix_after_kill(tmp_path: Path, seed: int) -> None:
     syncs = random.Random(seed).randint(1, 15)
     command = [sys.executable, __file__, str(tmp_path / "state")]
     with subprocess.Popen(

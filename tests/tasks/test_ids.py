@@ -19,20 +19,20 @@ PLACES = [(instant, sequence) for instant in INSTANTS for sequence in SEQUENCES]
 
 
 @pytest.mark.parametrize("where", PLACES)
-def test_an_id_tells_its_place(where: tuple[int, int]) -> None:
+def test_id_round_trips_delivery_time_and_sequence(where: tuple[int, int]) -> None:
     text = format_id(*where)
     assert len(text) == 26 and text[0] in "01234567"
     assert parse_id(text) == where
     assert parse_id(text.lower()) == where
 
 
-def test_ids_sort_as_keys_and_as_delivery_order() -> None:
+def test_ids_and_keys_sort_in_delivery_order() -> None:
     assert sorted(PLACES) == PLACES
     assert [format_id(*where) for where in PLACES] == sorted(format_id(*where) for where in PLACES)
     assert [place(*where) for where in PLACES] == sorted(place(*where) for where in PLACES)
 
 
-def test_many_ids_at_once_are_the_same_ids() -> None:
+def test_vectorized_id_formatting_matches_scalar_formatting() -> None:
     matrix = format_ids(
         np.array([instant for instant, _ in PLACES], np.int64),
         np.array([sequence for _, sequence in PLACES], np.uint64),
@@ -65,7 +65,7 @@ def test_many_ids_at_once_are_the_same_ids() -> None:
         ("0" * 25 + "\0", "is not"),
     ],
 )
-def test_anything_else_is_refused_by_name(text: str, problem: str) -> None:
+def test_malformed_id_is_rejected_with_reason(text: str, problem: str) -> None:
     with pytest.raises(InvalidTask, match=re.escape(problem)) as refused:
         parse_id(text)
     assert refused.value.field == "task_id"

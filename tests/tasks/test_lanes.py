@@ -234,7 +234,7 @@ def play(path: Path, seed: int) -> None:
 
 
 @pytest.mark.parametrize("per_second", [1, 10, 30, 49, 60, 500])
-def test_a_rate_is_kept_though_each_start_comes_late(per_second: int) -> None:
+def test_rate_is_sustained_when_each_start_is_slightly_late(per_second: int) -> None:
     """Small delays are compensated without exceeding the rate, but long delays and idle time are not."""
     limits = Limits.of(None, per_second)
     chance = random.Random(per_second)
@@ -262,12 +262,12 @@ def test_limits_and_order_hold_and_everything_starts(tmp_path: Path, seed: int) 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(1_000, 1_400))
-def test_they_hold_through_many_histories(tmp_path: Path, seed: int) -> None:
+def test_limits_and_order_hold_in_many_random_histories(tmp_path: Path, seed: int) -> None:
     play(tmp_path / "state", seed)
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_replicas_agree_however_the_log_is_cut(tmp_path: Path, seed: int) -> None:
+def test_replicas_agree_for_any_batching_of_the_log(tmp_path: Path, seed: int) -> None:
     player = Player(tmp_path / "state", seed)
     player.live()
     for indexed in (True, False):
@@ -284,9 +284,7 @@ def test_replicas_agree_however_the_log_is_cut(tmp_path: Path, seed: int) -> Non
 
 
 @pytest.mark.parametrize("fields", [{"group": "g"}, {"limit_key": "k"}, {"priority": 3}], ids=str)
-def test_a_task_that_expired_on_its_way_to_a_consumer_frees_its_place(
-    tmp_path: Path, fields: dict[str, Any]
-) -> None:
+def test_task_that_expires_before_lease_unblocks_next_task(tmp_path: Path, fields: dict[str, Any]) -> None:
     player = Player(tmp_path / "state", 0)
     over_us = player.log.now_us + SECOND_US
     asked = [NewTask("n", expire_at_us=over_us, **fields), NewTask("n", **fields)]
@@ -304,7 +302,7 @@ def test_a_task_that_expired_on_its_way_to_a_consumer_frees_its_place(
     assert audit(player.machine.store) == []
 
 
-def test_a_task_that_goes_to_another_queue_of_its_key_stands_in_the_due_index(tmp_path: Path) -> None:
+def test_task_stays_in_due_index_when_moved_to_another_queue_of_its_key(tmp_path: Path) -> None:
     """The task changes from a wall-clock time to due now. The rate limit delays it equally in both cases."""
     player = Player(tmp_path / "state", 0)
     player.limit(-1, 1, -1, 0)
@@ -331,7 +329,9 @@ BUGS = {
 
 @pytest.mark.parametrize("bug", BUGS)
 @pytest.mark.long_after(2)
-def test_a_planted_bug_is_found(tmp_path: Path, bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_histories_detect_injected_bug(
+    tmp_path: Path, bug: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(machine, "LaneTable", planted(*BUGS[bug]))
     for seed in range(4 * SEEDS):
         try:

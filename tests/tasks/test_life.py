@@ -97,7 +97,7 @@ def bench(tmp_path: Path) -> Iterator[Bench]:
 
 
 class TestLeases:
-    def test_a_task_is_never_leased_early_nor_twice(self, bench: Bench) -> None:
+    def test_task_is_never_leased_early_or_twice(self, bench: Bench) -> None:
         task_id = bench.create(tts_seconds=1)
         early = Due(bench.get(task_id).place, bench.now_us + 1_000_000, 0, None)
         assert lease_outcome(bench.carry_out(bench.life.lease("w", bench.now_us, [early]))) == [0]
@@ -106,7 +106,7 @@ class TestLeases:
         assert token
         assert lease_outcome(bench.carry_out(bench.life.lease("w", bench.now_us, [early]))) == [0]
 
-    def test_an_extension_wins_over_the_end_that_it_put_off(self, bench: Bench) -> None:
+    def test_lease_extension_overrides_expiry_at_old_deadline(self, bench: Bench) -> None:
         task_id = bench.create()
         (token,) = bench.lease(bench.now_us + MINUTE_US)
         bench.log.now_us += MINUTE_US
@@ -118,7 +118,7 @@ class TestLeases:
         outcome = bench.settle(task_id, token, SettleKind.LEASE_EXPIRED, at_us=again_us)
         assert (outcome, bench.get(task_id).next_attempt_at_us) == (SettleOutcome.DONE, again_us)
 
-    def test_an_acknowledgement_that_is_repeated_changes_nothing_and_is_no_other(self, bench: Bench) -> None:
+    def test_duplicate_ack_is_reported_as_repeated_and_changes_nothing(self, bench: Bench) -> None:
         task_id = bench.create()
         (former,) = bench.lease()
         bench.settle(task_id, former, SettleKind.NACK, at_us=bench.now_us)
@@ -139,7 +139,7 @@ class TestLeases:
         bench.change(task_id, ChangeKind.REMOVE)
         assert settle_outcome(bench.carry_out(bench.life.settle([item]))) == [SettleOutcome.STALE]
 
-    def test_a_released_task_is_as_it_was(self, bench: Bench) -> None:
+    def test_release_restores_state_attempts_and_due_time(self, bench: Bench) -> None:
         task_id = bench.create()
         before = bench.get(task_id)
         (token,) = bench.lease()
@@ -152,7 +152,7 @@ class TestLeases:
         )
         assert (after.lease_owner, after.lease_token, after.lease_until_us) == ("", 0, None)
 
-    def test_a_task_past_its_expiry_is_expired_and_not_leased(self, bench: Bench) -> None:
+    def test_task_is_expired_instead_of_leased_after_its_expiry_time(self, bench: Bench) -> None:
         task_id = bench.create(deliver_at_us=START_US + 1, expire_at_us=START_US + 2)
         bench.log.now_us = START_US + 1
         assert bench.due() == [Due(bench.get(task_id).place, START_US + 1, 0, START_US + 2, 0)]
@@ -165,7 +165,7 @@ class TestLeases:
         assert bench.get(task_id).expire_at_us is None
         assert all(bench.lease())
 
-    def test_long_texts_are_cut_between_characters(self, bench: Bench) -> None:
+    def test_long_owner_and_error_are_truncated_at_character_boundary(self, bench: Bench) -> None:
         task_id = bench.create()
         long = "ü" * 5_000
         takes = bench.due()
@@ -180,7 +180,7 @@ class TestLeases:
 
 
 class TestRequestIds:
-    def test_a_repeated_change_is_made_once_within_the_window(self, bench: Bench) -> None:
+    def test_retried_change_is_applied_once_within_the_window(self, bench: Bench) -> None:
         task_id = bench.create(tts_seconds=9)
         first = bench.change(task_id, ChangeKind.REMOVE, "r")
         assert first.problem is None and first.place == id_place("n", task_id)
@@ -189,7 +189,7 @@ class TestRequestIds:
         bench.log.now_us += 1
         assert bench.change(task_id, ChangeKind.REMOVE, "r") == Changed(None, ChangeProblem.NOT_FOUND)
 
-    def test_an_id_used_for_something_else_is_a_conflict(self, bench: Bench) -> None:
+    def test_request_id_conflicts_when_reused_for_different_request(self, bench: Bench) -> None:
         task_id = bench.create(tts_seconds=9)
         conflict = Changed(None, ChangeProblem.CONFLICT)
         bench.log.create(bench.machine, [NewTask("n", tts_seconds=9)], "batch")
@@ -216,7 +216,7 @@ class TestChanges:
         assert bench.get(task_id).place == id_place("n", task_id)
         assert [event.kind for event in bench.get(task_id).events][1:] == [EventKind.RESCHEDULED] * 3
 
-    def test_a_task_moved_away_and_back_in_one_entry_is_found_by_its_id(self, bench: Bench) -> None:
+    def test_task_is_found_by_id_when_rescheduled_and_restored_in_one_entry(self, bench: Bench) -> None:
         task_id = bench.create(deliver_at_us=START_US + 10)
         commands = [
             bench.life.change_task(
@@ -229,7 +229,7 @@ class TestChanges:
         assert [change_outcome(result).problem for result in results] == [None] * 3
         assert bench.get(task_id).state is State.CANCELED
 
-    def test_payloads_cross_the_size_at_which_they_lie_apart(self, bench: Bench) -> None:
+    def test_update_moves_payload_between_inline_and_separate_storage(self, bench: Bench) -> None:
         task_id = bench.create(tts_seconds=1)
         for size in (4096, 4097, 10_000, 4096, 100_000, 0):
             bench.change(task_id, ChangeKind.UPDATE, payload=b"p" * size)
@@ -239,7 +239,7 @@ class TestChanges:
         task = bench.get(task_id)
         assert (list(task.metadata.items()), task.payload) == ([("a", "ü"), ("bb", "1")], b"")
 
-    def test_an_etag_is_good_until_the_next_change(self, bench: Bench) -> None:
+    def test_etag_is_valid_until_the_next_change(self, bench: Bench) -> None:
         task_id = bench.create(tts_seconds=1)
         etag = bench.get(task_id).etag
         assert bench.change(task_id, ChangeKind.RUN_NOW, etag=etag).problem is None
@@ -260,7 +260,7 @@ class TestChanges:
             ("payload", {"kind": ChangeKind.UPDATE, "payload": bytes((1 << 20) + 1)}),
         ],
     )
-    def test_what_cannot_be_is_refused_before_it_is_logged(self, field: str, change: dict[str, Any]) -> None:
+    def test_invalid_change_is_rejected_before_it_is_logged(self, field: str, change: dict[str, Any]) -> None:
         with pytest.raises(InvalidTask) as refused:
             LifeCommands(CommandBuilder(lambda: 1, lambda: 0, lambda: NEWEST)).change_task(
                 TaskChange(b"\1n" + bytes(16), **change)
@@ -283,7 +283,7 @@ class TestChanges:
 
 
 class TestEvents:
-    def test_the_newest_stay(self) -> None:
+    def test_only_newest_events_are_retained(self) -> None:
         events = b""
         for number in range(40):
             events = appended(events, EventKind.NACKED, number, number, b"x" * number * 10)
@@ -292,7 +292,7 @@ class TestEvents:
         assert kept[-1].detail == "x" * 255
 
     @pytest.mark.parametrize("detail", [b"", b"d"])
-    def test_the_oldest_goes_when_one_more_comes(self, detail: bytes) -> None:
+    def test_oldest_event_is_evicted_when_history_is_full(self, detail: bytes) -> None:
         events = b""
         for number in range(EVENTS_MAX):
             events = appended(events, EventKind.RUN_NOW, number, 0, detail)
@@ -300,7 +300,7 @@ class TestEvents:
         kept = decode_events(appended(events, EventKind.EXTENDED, 99, 0))
         assert [event.at_us for event in kept] == [*range(1, EVENTS_MAX), 99]
 
-    def test_extensions_of_one_attempt_are_one(self) -> None:
+    def test_extensions_of_one_attempt_are_merged_into_one_event(self) -> None:
         events = appended(b"", EventKind.LEASED, 1, 1)
         for at_us in range(2, 30):
             events = appended(events, EventKind.EXTENDED, at_us, 1)
@@ -313,14 +313,14 @@ class TestEvents:
         ]
 
     @pytest.mark.parametrize("text", ["", "abc", "aü", "a日本", "\U0001f600" * 3])
-    def test_texts_are_cut_between_characters(self, text: str) -> None:
+    def test_strings_are_truncated_at_character_boundary(self, text: str) -> None:
         data = text.encode()
         for length in range(len(data) + 2):
             cut = clipped(data, length)
             assert text.startswith(cut.decode()) and len(data[:length]) - len(cut) < 4
 
 
-def test_a_cursor_stands_before_what_is_due_at_its_time(bench: Bench) -> None:
+def test_cursor_precedes_tasks_due_at_its_time(bench: Bench) -> None:
     for offset in (1, 2, 2, 3):
         bench.create(deliver_at_us=START_US + offset)
     reader = DueReader(bench.machine.store)
@@ -332,7 +332,7 @@ def test_a_cursor_stands_before_what_is_due_at_its_time(bench: Bench) -> None:
     assert reader.next_due_us(b"nn") is None
 
 
-def test_what_finishes_at_one_stamp_is_found_whatever_was_seen_before(bench: Bench) -> None:
+def test_tasks_finished_at_same_timestamp_are_found_despite_earlier_reads(bench: Bench) -> None:
     reader = DueReader(bench.machine.store)
     earlier, later = bench.create(deliver_at_us=START_US + 1), bench.create(deliver_at_us=START_US + 2)
     places = [bench.get(task_id).place for task_id in (earlier, later)]
@@ -345,7 +345,7 @@ def test_what_finishes_at_one_stamp_is_found_whatever_was_seen_before(bench: Ben
     assert reader.finished_before(b"n", START_US + 1, 9) == []
 
 
-def test_a_batch_that_the_store_refuses_leaves_the_counters_alone(
+def test_counters_are_unchanged_when_store_rejects_write(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     task_id = bench.create()
@@ -367,7 +367,7 @@ def _refuse(store: Store, batch: Batch) -> None:
 
 
 @pytest.mark.parametrize("kind", ["settle", "change_task", "change_tasks"])
-def test_a_kind_of_a_newer_program_halts_the_machine(bench: Bench, kind: str) -> None:
+def test_unknown_operation_kind_halts_the_machine(bench: Bench, kind: str) -> None:
     task_id = bench.create()
     (token,) = bench.lease()
     place = bench.get(task_id).place
@@ -382,7 +382,7 @@ def test_a_kind_of_a_newer_program_halts_the_machine(bench: Bench, kind: str) ->
         bench.machine.apply([bench.log.add(command.SerializeToString())])
 
 
-def test_pages_hold_only_the_states_asked_for(bench: Bench) -> None:
+def test_pages_contain_only_requested_states(bench: Bench) -> None:
     ids = [bench.create(deliver_at_us=START_US + offset, payload=bytes(5_000)) for offset in range(6)]
     for task_id in ids[::2]:
         bench.change(task_id, ChangeKind.CANCEL)
@@ -417,7 +417,7 @@ class TestPauses:
         assert self.change(bench, paused=False) == (False, None)
         assert self.change(bench, paused=True) == (True, None)
 
-    def test_contradictions_are_refused(self, bench: Bench) -> None:
+    def test_invalid_paused_until_is_rejected(self, bench: Bench) -> None:
         for given in ({"paused_until_us": -1}, {"paused_until_us": 5, "paused": False}):
             with pytest.raises(InvalidTask) as refused:
                 self.change(bench, **given)
@@ -425,7 +425,9 @@ class TestPauses:
 
 
 @pytest.mark.parametrize("expire_at_us", [START_US, START_US - 1, -5, 1 << 62])
-def test_an_expiry_that_leaves_no_time_is_refused(bench: Bench, expire_at_us: int) -> None:
+def test_expiry_is_rejected_when_out_of_range_or_not_after_delivery_time(
+    bench: Bench, expire_at_us: int
+) -> None:
     task = NewTask("n", deliver_at_us=START_US, expire_at_us=expire_at_us)
     created = bench.log.builder.create_tasks([task])
     problem = created.invalid[0]

@@ -28,13 +28,13 @@ LATE_US = DELIVER_AT_MAX_US + 1
 
 
 @pytest.mark.parametrize("seed", sampled(range(40), 15))
-def test_the_life_of_tasks_is_the_models_however_the_log_is_cut(tmp_path: Path, seed: int) -> None:
+def test_lifecycle_matches_model_for_any_batching_of_the_log(tmp_path: Path, seed: int) -> None:
     check_history(tmp_path, seed, entries=60)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(1_000, 1_400))
-def test_many_long_lives_are_the_models(tmp_path: Path, seed: int) -> None:
+def test_lifecycle_matches_model_in_many_long_histories(tmp_path: Path, seed: int) -> None:
     check_history(tmp_path, seed, entries=random.Random(seed).choice((20, 150, 400)))
 
 

@@ -53,7 +53,7 @@ def keys(machine: TaskMachine, prefix: bytes) -> list[bytes]:
     return list(machine.store.keys(prefix, bytes([prefix[0] + 1])))
 
 
-def test_a_created_task_is_read_back_whole(machine: TaskMachine, log: TaskLog) -> None:
+def test_created_task_is_read_back_with_all_fields(machine: TaskMachine, log: TaskLog) -> None:
     asked = NewTask("n", {"user": "ü"}, b"\0payload", START_US + 5, request_id="r")
     (task_id,) = log.create(machine, [asked]).ids
     task = TaskReader(machine.store).get("n", task_id.lower())
@@ -68,7 +68,7 @@ def test_a_created_task_is_read_back_whole(machine: TaskMachine, log: TaskLog) -
     assert TaskReader(machine.store).get("other", task_id) is None
 
 
-def test_similar_namespaces_share_nothing(machine: TaskMachine, log: TaskLog) -> None:
+def test_namespaces_with_similar_names_are_isolated(machine: TaskMachine, log: TaskLog) -> None:
     names = ["h", "h#x", "hh", "h ", "é", "e"]
     for name in names:
         log.create(machine, [NewTask(name)])
@@ -77,7 +77,9 @@ def test_similar_namespaces_share_nothing(machine: TaskMachine, log: TaskLog) ->
     assert set(reader.namespaces()) == set(names)
 
 
-def test_large_payloads_lie_apart_and_every_task_is_due(machine: TaskMachine, log: TaskLog) -> None:
+def test_large_payloads_are_stored_separately_and_all_tasks_are_indexed(
+    machine: TaskMachine, log: TaskLog
+) -> None:
     tasks = [NewTask("n", payload=b"x" * size) for size in (0, 4096, 4097, 100_000)]
     ids = log.create(machine, tasks).ids
     assert len(keys(machine, PAYLOAD)) == 2
@@ -88,7 +90,7 @@ def test_large_payloads_lie_apart_and_every_task_is_due(machine: TaskMachine, lo
         assert found is not None and found.payload == task.payload
 
 
-def test_other_kinds_of_entries_only_move_the_position(machine: TaskMachine, log: TaskLog) -> None:
+def test_non_command_entries_only_advance_applied_position(machine: TaskMachine, log: TaskLog) -> None:
     before = TaskReader(machine.store).state_hash()
     assert machine.apply([log.add(kind=EntryKind.NOOP), log.add(kind=EntryKind.CONFIG, term=3)]) == [[], []]
     assert (machine.applied_index, machine.applied_term, machine.clock_us) == (2, 3, 0)
@@ -97,7 +99,7 @@ def test_other_kinds_of_entries_only_move_the_position(machine: TaskMachine, log
     assert machine.apply([]) == []
 
 
-def test_a_gap_or_a_repeated_entry_is_refused(machine: TaskMachine, log: TaskLog) -> None:
+def test_skipped_or_duplicate_entry_is_rejected(machine: TaskMachine, log: TaskLog) -> None:
     first, second, third = (log.add(kind=EntryKind.NOOP) for _ in range(3))
     machine.apply([first])
     for wrong in ([first], [third], [second, second]):
@@ -108,7 +110,7 @@ def test_a_gap_or_a_repeated_entry_is_refused(machine: TaskMachine, log: TaskLog
 
 
 class TestRequestIds:
-    def test_a_repeated_task_is_made_once_also_after_a_restart(
+    def test_retried_task_is_created_once_even_after_restart(
         self, machine: TaskMachine, log: TaskLog
     ) -> None:
         first = log.create(machine, [NewTask("n", request_id="r"), NewTask("n")])
@@ -119,14 +121,14 @@ class TestRequestIds:
         assert again.ids[1] == first.ids[0] and not again.problems
         assert TaskReader(machine.store).count("n") == 3
 
-    def test_a_delay_that_is_asked_again_later_is_the_same_request(
+    def test_later_retry_with_same_delay_is_the_same_request(
         self, machine: TaskMachine, log: TaskLog
     ) -> None:
         first = log.create(machine, [NewTask("n", tts_seconds=60, request_id="r")])
         log.now_us += 5_000_000
         assert log.create(machine, [NewTask("n", tts_seconds=60, request_id="r")]).ids == first.ids
 
-    def test_other_content_is_a_conflict_that_names_the_first(
+    def test_reuse_with_different_content_returns_conflict_with_first_task_id(
         self, machine: TaskMachine, log: TaskLog
     ) -> None:
         (first,) = log.create(machine, [NewTask("n", {"a": "1"}, request_id="r")]).ids
@@ -140,17 +142,17 @@ class TestRequestIds:
         assert created.problems == dict.fromkeys(range(3), Conflict(first))
         assert TaskReader(machine.store).count("n") == 1
 
-    def test_an_id_counts_within_its_namespace(self, machine: TaskMachine, log: TaskLog) -> None:
+    def test_request_id_is_scoped_to_its_namespace(self, machine: TaskMachine, log: TaskLog) -> None:
         ids = log.create(machine, [NewTask(name, request_id="r") for name in ("a", "b", "a")]).ids
         assert ids[0] == ids[2] != ids[1]
         assert parse_id(ids[1])[1] != parse_id(ids[0])[1]
 
-    def test_a_batchs_id_is_not_a_tasks_id(self, machine: TaskMachine, log: TaskLog) -> None:
+    def test_batch_and_task_request_ids_do_not_collide(self, machine: TaskMachine, log: TaskLog) -> None:
         log.create(machine, [NewTask("n")], "r")
         log.create(machine, [NewTask("n", request_id="r")])
         assert TaskReader(machine.store).count("n") == 2
 
-    def test_a_repeated_batch_gives_the_first_outcome_item_by_item(
+    def test_retried_batch_returns_original_result_for_each_task(
         self, machine: TaskMachine, log: TaskLog
     ) -> None:
         log.create(machine, [NewTask("n", {"a": "1"}, request_id="x")])
@@ -160,9 +162,7 @@ class TestRequestIds:
         assert log.create(machine, tasks, "batch") == first
         assert isinstance(first.problems[1], Conflict)
 
-    def test_it_is_forgotten_exactly_at_the_end_of_the_window(
-        self, machine: TaskMachine, log: TaskLog
-    ) -> None:
+    def test_request_id_expires_exactly_at_end_of_window(self, machine: TaskMachine, log: TaskLog) -> None:
         first = log.create(machine, [NewTask("n", {"a": "1"}, request_id="r")])
         log.now_us = START_US + WINDOW_US - 1
         assert log.create(machine, [NewTask("n", {"a": "1"}, request_id="r")]).ids == first.ids
@@ -174,15 +174,13 @@ class TestRequestIds:
         assert log.create(machine, [NewTask("n", {"a": "2"}, request_id="r")]).ids == second.ids
         assert len(keys(machine, REQUEST)) == len(keys(machine, EXPIRY)) == 1
 
-    def test_the_table_holds_no_more_than_the_window_at_any_load(
-        self, machine: TaskMachine, log: TaskLog
-    ) -> None:
+    def test_request_table_holds_at_most_one_window_of_ids(self, machine: TaskMachine, log: TaskLog) -> None:
         for minute in range(40):
             log.now_us = START_US + minute * 60_000_000
             log.create(machine, [NewTask("n", request_id=f"{minute}-{number}") for number in range(600)])
         assert len(keys(machine, REQUEST)) == len(keys(machine, EXPIRY)) == 15 * 600
 
-    def test_a_command_forgets_a_bounded_number(self, machine: TaskMachine, log: TaskLog) -> None:
+    def test_command_evicts_bounded_number_of_request_ids(self, machine: TaskMachine, log: TaskLog) -> None:
         log.create(machine, [NewTask("n", request_id=str(number)) for number in range(1000)])
         log.now_us += WINDOW_US
         log.create(machine, [NewTask("n")])
@@ -221,7 +219,7 @@ class TestHalting:
         assert set(TaskReader(machine.store).namespaces()) == {"n"}
 
 
-def test_a_write_that_the_store_refuses_can_be_applied_again(
+def test_entry_can_be_reapplied_after_store_rejects_write(
     machine: TaskMachine, log: TaskLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     command = log.builder.create_tasks([NewTask("n", request_id="r")], "batch")
@@ -259,7 +257,7 @@ def test_expiry_does_not_depend_on_how_entries_are_sliced(tmp_path: Path, log: T
     assert len(hashes) == 1
 
 
-def test_state_of_another_version_is_refused(machine: TaskMachine, log: TaskLog) -> None:
+def test_state_in_unsupported_format_is_rejected(machine: TaskMachine, log: TaskLog) -> None:
     log.create(machine, [NewTask("n")])
     batch = Batch()
     batch.put(FORMAT_KEY, b"1")
@@ -280,7 +278,7 @@ def test_members_are_registered_and_replaced(machine: TaskMachine, log: TaskLog)
     assert reader.member("b") == member("b", 30) and reader.member("c") is None
 
 
-def test_a_checkpoint_is_the_state_at_its_index(machine: TaskMachine, log: TaskLog, tmp_path: Path) -> None:
+def test_checkpoint_contains_state_at_its_index(machine: TaskMachine, log: TaskLog, tmp_path: Path) -> None:
     log.create(machine, [NewTask("n", request_id="r")])
     expected = TaskReader(machine.store).state_hash()
     assert machine.checkpoint(tmp_path / "copy") == 1
@@ -292,7 +290,7 @@ def test_a_checkpoint_is_the_state_at_its_index(machine: TaskMachine, log: TaskL
     copy.close()
 
 
-def test_a_machine_without_a_due_index_has_the_same_state_otherwise(
+def test_state_without_due_index_is_otherwise_identical(
     machine: TaskMachine, log: TaskLog, tmp_path: Path
 ) -> None:
     log.create(machine, [NewTask("n", payload=bytes(5000)), NewTask("n", request_id="r")])
@@ -328,12 +326,12 @@ class TestPages:
         assert TaskReader(machine.store).count("n", 3, 6) == 3
         assert TaskReader(machine.store).page("none", 0, 10, limit=10).tasks == []
 
-    def test_a_wrong_cursor_is_refused(self, machine: TaskMachine) -> None:
+    def test_invalid_cursor_is_rejected(self, machine: TaskMachine) -> None:
         with pytest.raises(InvalidTask):
             TaskReader(machine.store).page("n", 0, 1, limit=1, after="x")
 
 
-def test_a_moved_task_is_found_by_its_id_and_not_by_its_place(machine: TaskMachine, log: TaskLog) -> None:
+def test_moved_task_is_found_by_original_id_and_not_by_new_key(machine: TaskMachine, log: TaskLog) -> None:
     (task_id,) = log.create(machine, [NewTask("n", deliver_at_us=100)]).ids
     deliver_at_us, sequence = parse_id(task_id)
     part, old, new = namespace_part(b"n"), place(deliver_at_us, sequence), place(500, sequence)
@@ -351,7 +349,7 @@ def test_a_moved_task_is_found_by_its_id_and_not_by_its_place(machine: TaskMachi
     assert reader.get("n", format_id(500, sequence)) is None
 
 
-def test_a_group_of_many_commands_has_a_result_for_each(machine: TaskMachine, log: TaskLog) -> None:
+def test_entry_returns_one_result_per_command(machine: TaskMachine, log: TaskLog) -> None:
     commands = [log.builder.create_tasks([NewTask("n", {"at": str(at)})]) for at in range(50)]
     data = [command.data for command in commands if command.data is not None]
     (results,) = machine.apply([Entry(Term(1), Index(1), EntryKind.COMMANDS, encode_group(data))])
@@ -372,7 +370,7 @@ def test_position_and_clock_survive_a_restart(machine: TaskMachine, log: TaskLog
 
 
 @pytest.mark.root
-def test_a_state_that_found_no_room_can_be_replaced(log: TaskLog, tmp_path: Path) -> None:
+def test_state_can_be_replaced_after_disk_was_full(log: TaskLog, tmp_path: Path) -> None:
     """The data that could not be written was in the log, so the replacement state can provide it."""
     with SmallDisk(tmp_path / "disk", mebibytes=16) as disk:
         machine = opened(disk.path / "state")

@@ -20,7 +20,7 @@ from z4sql.tasks.schedules import ScheduleCommands, checked_plan
 pytestmark = pytest.mark.fast
 
 
-def test_settings_of_a_pattern_are_those_of_all_that_it_means(tmp_path: Path) -> None:
+def test_pattern_settings_apply_to_all_matching_namespaces(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
 
     def change(name: str, **settings: int) -> NamespaceSettings:
@@ -58,7 +58,7 @@ def test_settings_of_a_pattern_are_those_of_all_that_it_means(tmp_path: Path) ->
     machine.close()
 
 
-def test_a_pattern_has_settings_and_nothing_else() -> None:
+def test_pattern_is_rejected_for_tasks_limits_and_schedules() -> None:
     build = TaskLog().builder
     (refused,) = build.create_tasks([NewTask("mail.*"), NewTask("mail.a")]).invalid.values()
     assert str(refused) == "namespace: 'mail.*' means all that begin so: name one of them"
@@ -68,7 +68,7 @@ def test_a_pattern_has_settings_and_nothing_else() -> None:
         ScheduleCommands(build).set("mail.*", "s", checked_plan(pb.Schedule(every_ms=5_000), None, 0))
 
 
-def test_nothing_is_left_of_a_namespace_that_is_deleted(tmp_path: Path) -> None:
+def test_deleting_namespace_removes_all_its_keys(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
     build, life = log.builder, LifeCommands(log.builder)
     log.create(machine, [NewTask("other", unique_key="k")])

@@ -118,7 +118,7 @@ class Model:
 
 @examples(60)
 @given(st.lists(entries, min_size=1, max_size=12), st.lists(st.integers(1, 5)), st.integers(0, 12))
-def test_the_machine_is_the_model_however_its_log_is_cut(
+def test_machine_matches_model_for_any_batching_of_the_log(
     history: list[list[tuple[int, object]] | None], slices: list[int], restart_at: int
 ) -> None:
     log, model = TaskLog(), Model()
@@ -218,7 +218,7 @@ def _comparable(answer: object) -> object:
 
 
 @given(st.integers(-(1 << 63), (1 << 63) - 1), st.integers(0, (1 << 64) - 1))
-def test_an_id_is_its_place(deliver_at_us: int, sequence: int) -> None:
+def test_any_time_and_sequence_round_trip_through_id(deliver_at_us: int, sequence: int) -> None:
     import numpy as np
 
     task_id = format_id(deliver_at_us, sequence)
@@ -228,7 +228,7 @@ def test_an_id_is_its_place(deliver_at_us: int, sequence: int) -> None:
 
 
 @given(st.text(max_size=30))
-def test_any_text_is_an_id_or_is_refused(words: str) -> None:
+def test_any_string_is_either_valid_id_or_rejected(words: str) -> None:
     try:
         where = parse_id(words)
     except InvalidTask as problem:

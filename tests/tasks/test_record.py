@@ -56,7 +56,7 @@ def test_metadata_is_mysqls_canonical_json(metadata: dict[str, str], text: str) 
 
 
 @pytest.mark.long
-def test_what_clients_make_the_encoder_remember_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_metadata_encoder_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     plans: dict[tuple[str, ...], tuple[tuple[str, str], ...]] = {}
     monkeypatch.setattr(record_module, "_plans", plans)
     metadata_json({"x" * 5000: "v"})
@@ -68,7 +68,7 @@ def test_what_clients_make_the_encoder_remember_is_bounded(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("size", [0, 1, 4096, 4097, 100_000])
-def test_a_record_comes_back_as_it_was_made(size: int) -> None:
+def test_record_round_trips_for_any_payload_size(size: int) -> None:
     payload = bytes(size)
     record = new_record(
         created_at_us=5, due_us=7, metadata_text=b'{"a": "\xc3\xa9"}', payload=payload, request_id=b"r1"
@@ -107,7 +107,7 @@ def test_every_part_of_an_attempted_and_moved_task_is_read() -> None:
     assert task.id == task_id_of(PLACE, record) == format_id(-8, 9)
 
 
-def test_a_lost_payload_is_not_passed_off_as_empty(tmp_path: Path) -> None:
+def test_missing_or_truncated_payload_raises_error(tmp_path: Path) -> None:
     record = new_record(created_at_us=5, due_us=7, metadata_text=b"{}", payload=bytes(5000), request_id=b"")
     store = Store.open(tmp_path, wal=False)
     for stored in (b"", bytes(4999)):
@@ -121,7 +121,7 @@ def test_a_lost_payload_is_not_passed_off_as_empty(tmp_path: Path) -> None:
     store.close()
 
 
-def test_the_manual_has_every_field_where_it_lies() -> None:
+def test_documented_record_layout_matches_header() -> None:
     manual = (Path(__file__).parents[2] / "docs" / "storage.md").read_text()
     rows = re.findall(r"^\| (\d+) \| (\w[\w ]*) \| ([ui])(\d+) \|", manual, re.MULTILINE)
     told = [(int(at), name.replace(" ", "_"), kind, int(bits) // 8) for at, name, kind, bits in rows]
@@ -132,7 +132,7 @@ def test_the_manual_has_every_field_where_it_lies() -> None:
     ]
 
 
-def test_what_a_length_has_no_room_for_is_not_cut_off() -> None:
+def test_encoding_fails_when_field_overflows_its_length() -> None:
     record = Record(new_record(created_at_us=5, due_us=7, metadata_text=b"{}", payload=b"", request_id=b""))
     record.last_error = bytes(1 << 16)
     with pytest.raises(InvariantViolation):

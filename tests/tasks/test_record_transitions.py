@@ -25,7 +25,7 @@ OWNERS = st.binary(max_size=LEASE_OWNER_BYTES_MAX) | st.text(max_size=85).map(st
 
 
 @given(records(State.SCHEDULED), OWNERS, INSTANTS, INSTANTS, TOKENS, INSTANTS)
-def test_a_lease_is_that_of_the_long_way(
+def test_fast_lease_matches_lease_through_record(
     stored: tuple[bytes, bytes], owner: bytes, until_us: int, stamp_us: int, token: int, clock_us: int
 ) -> None:
     record = Record(stored[0])
@@ -45,7 +45,7 @@ def test_a_lease_is_that_of_the_long_way(
 
 
 @given(records(State.LEASED), INSTANTS)
-def test_an_acknowledgement_is_that_of_the_long_way(stored: tuple[bytes, bytes], stamp_us: int) -> None:
+def test_fast_ack_matches_ack_through_record(stored: tuple[bytes, bytes], stamp_us: int) -> None:
     record = Record(stored[0])
     token, until_us = record.lease_token, record.lease_until_us
     found = acknowledged(stored[0], token, stamp_us)
@@ -56,7 +56,7 @@ def test_an_acknowledgement_is_that_of_the_long_way(stored: tuple[bytes, bytes],
 
 
 @given(records(), INSTANTS, TOKENS)
-def test_only_what_is_scheduled_or_so_leased_is_changed(
+def test_fast_transitions_require_matching_state_time_and_token(
     stored: tuple[bytes, bytes], at_us: int, token: int
 ) -> None:
     record = Record(stored[0])

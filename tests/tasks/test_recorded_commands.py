@@ -151,7 +151,7 @@ def others(history: History, number: int) -> list[Entry]:
 
 
 @pytest.mark.parametrize("release", [release.name for release in RELEASES])
-def test_recorded_commands_do_what_they_did(tmp_path: Path, release: str) -> None:
+def test_recorded_commands_produce_same_results_and_state(tmp_path: Path, release: str) -> None:
     machine = opened(tmp_path / "state")
     parts = [Part(**part) for part in json.loads((RECORDED / f"{release}.json").read_text())]
     assert len(parts) == PARTS

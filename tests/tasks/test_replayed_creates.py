@@ -49,7 +49,7 @@ def create(machine: TaskMachine, log: TaskLog, asked: list[NewTask], request_id:
 
 @examples(60)
 @given(st.lists(tasks, min_size=1, max_size=9), moves, st.booleans())
-def test_a_replay_with_a_moved_clock_has_the_first_outcome(
+def test_retry_returns_original_result_after_clock_advances(
     asked: list[NewTask], move_us: int, each: bool
 ) -> None:
     """If ``each`` is true, every task has its own request ID and the batch has none."""
@@ -80,7 +80,9 @@ def test_a_replay_with_a_moved_clock_has_the_first_outcome(
 
 @examples(60)
 @given(st.lists(tasks, min_size=1, max_size=5), st.lists(tasks, min_size=1, max_size=5))
-def test_only_equal_batches_are_known_again(one: list[NewTask], other: list[NewTask]) -> None:
+def test_batch_fingerprints_match_only_when_content_is_equal(
+    one: list[NewTask], other: list[NewTask]
+) -> None:
     builder = TaskLog().builder
 
     def valid(asked: list[NewTask]) -> list[NewTask]:

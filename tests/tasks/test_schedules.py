@@ -69,7 +69,7 @@ def expression(chance: random.Random) -> str:
 
 
 @pytest.mark.parametrize("zone", ZONES)
-def test_a_year_of_any_expression_is_what_another_library_says(zone: str) -> None:
+def test_cron_occurrences_over_a_year_match_croniter(zone: str) -> None:
     """Days with a daylight saving change are excluded, because z4 has its own rule for them."""
     chance, where = random.Random(zone), ZoneInfo(zone)
     offsets = [
@@ -119,13 +119,11 @@ def test_a_year_of_any_expression_is_what_another_library_says(zone: str) -> Non
         ("@daily", "2026-12-24T00:00", ["12-25 00:00 +0100"]),
     ],
 )
-def test_days_with_a_change_of_the_clock_follow_the_written_rule(
-    cron: str, after: str, expected: list[str]
-) -> None:
+def test_daylight_saving_changes_follow_documented_rule(cron: str, after: str, expected: list[str]) -> None:
     assert times(pb.Schedule(cron=cron, time_zone="Europe/Berlin"), after, len(expected)) == expected
 
 
-def test_days_bound_a_schedule_in_its_zone() -> None:
+def test_first_and_last_day_use_schedule_time_zone() -> None:
     plan = pb.Schedule(
         cron="0 12 * * *", time_zone="Asia/Tokyo", first_day="2026-05-01", last_day="2026-05-02"
     )
@@ -173,7 +171,7 @@ def schedule(plan: pb.Schedule, next_us: int) -> Schedule:
         ("last", 400 * DAY_US + MINUTE_US, [400 * 24]),
     ],
 )
-def test_what_was_missed_is_made_up_for_as_asked(catch_up: str, late_us: int, expected: list[int]) -> None:
+def test_missed_occurrences_follow_catch_up_policy(catch_up: str, late_us: int, expected: list[int]) -> None:
     """The schedule is hourly, and ``expected`` lists hours after the first occurrence."""
     due_us = us("2026-06-01T00:00")
     for plan in (
@@ -188,16 +186,14 @@ def test_what_was_missed_is_made_up_for_as_asked(catch_up: str, late_us: int, ex
 
 @pytest.mark.parametrize("kind", [{"cron": "0 * * * *"}, {"every_ms": 3_600_000}])
 @pytest.mark.parametrize(("catch_up", "expected"), [("last", [23]), ("none", []), ("all", [22, 23])])
-def test_nothing_is_made_up_for_behind_the_last_day(
-    kind: dict[str, str | int], catch_up: str, expected: list[int]
-) -> None:
+def test_catch_up_stops_at_last_day(kind: dict[str, str | int], catch_up: str, expected: list[int]) -> None:
     plan = pb.Schedule(first_day="2026-06-01", last_day="2026-06-01", catch_up=catch_up, **kind)  # type: ignore[arg-type]  # by name
     begin_us = us("2026-06-01T00:00")
     times, next_us = owed(schedule(plan, begin_us + 22 * HOUR_US), begin_us + 5 * DAY_US)
     assert ([(at_us - begin_us) // HOUR_US for at_us in times], next_us) == (expected, None)
 
 
-def test_a_schedule_that_is_over_can_be_said_again_and_no_other() -> None:
+def test_ended_schedule_can_be_set_again_only_with_same_timing() -> None:
     plan = pb.Schedule(cron="0 9 * * *", last_day="2026-12-24")
     former = checked_plan(plan, None, us("2026-12-24T00:00"))
     over_us = us("2026-12-25T00:00")
@@ -233,7 +229,7 @@ def test_a_schedule_that_is_over_can_be_said_again_and_no_other() -> None:
         (pb.Schedule(every_ms=5_000, catch_up_within_ms=5), "catch_up_within_ms", "catch_up = all"),
     ],
 )
-def test_what_is_wrong_is_named(plan: pb.Schedule, field: str, says: str) -> None:
+def test_invalid_schedule_reports_field_and_reason(plan: pb.Schedule, field: str, says: str) -> None:
     with pytest.raises(InvalidTask) as caught:
         checked_plan(plan, None, us("2026-12-24T00:00"))
     assert caught.value.field == field and says in caught.value.problem
@@ -249,11 +245,11 @@ def test_what_is_wrong_is_named(plan: pb.Schedule, field: str, says: str) -> Non
         (pb.Schedule(every_ms=5_000, catch_up="all", overlap="skip"), "skip"),
     ],
 )
-def test_who_wants_all_that_was_missed_has_it_not_skipped(plan: pb.Schedule, overlap: str) -> None:
+def test_default_overlap_does_not_skip_when_catch_up_is_all(plan: pb.Schedule, overlap: str) -> None:
     assert checked_plan(plan, None, us("2026-12-24T00:00")).overlap == overlap
 
 
-def test_each_occurrence_has_one_task_whoever_makes_it(tmp_path: Path) -> None:
+def test_occurrence_creates_one_task_when_two_leaders_propose_it(tmp_path: Path) -> None:
     machine: TaskMachine = opened(tmp_path / "state")
     log = TaskLog()
     commands = ScheduleCommands(log.builder)

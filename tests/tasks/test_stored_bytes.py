@@ -101,7 +101,7 @@ def _printed(data: bytes) -> str:
     )
 
 
-def test_commands_and_state_are_the_bytes_that_they_were(tmp_path: Path) -> None:
+def test_encoded_commands_and_state_match_recorded_bytes(tmp_path: Path) -> None:
     assert list(stored(tmp_path / "state")) == STORED.read_text().splitlines()
 
 

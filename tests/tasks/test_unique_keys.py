@@ -243,7 +243,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_one_task_has_a_key_at_a_time(tmp_path: Path, seed: int) -> None:
+def test_unique_key_is_held_by_one_task_at_a_time(tmp_path: Path, seed: int) -> None:
     world = World(tmp_path / "state", seed)
     for _ in range(120):
         world.step()
@@ -272,7 +272,7 @@ def test_one_task_has_a_key_at_a_time(tmp_path: Path, seed: int) -> None:
     world.machine.close()
 
 
-def test_a_task_that_waits_becomes_the_newest_one_under_its_id(tmp_path: Path) -> None:
+def test_replace_updates_scheduled_task_and_preserves_its_id(tmp_path: Path) -> None:
     world = World(tmp_path / "state")
     later_us = world.log.now_us + MINUTE_US
     first = NewTask("n", {"v": "1"}, b"one" * 2_000, later_us, unique_key="index", group="a")
@@ -294,7 +294,7 @@ def test_a_task_that_waits_becomes_the_newest_one_under_its_id(tmp_path: Path) -
     assert audit(world.machine.store) == []
 
 
-def test_a_request_id_remembers_which_task_had_the_key(tmp_path: Path) -> None:
+def test_retry_returns_original_key_holder_after_it_is_canceled(tmp_path: Path) -> None:
     world = World(tmp_path / "state")
     (task_id,) = world.create(NewTask("n", unique_key="k")).ids
     asked = NewTask("n", payload=b"x", request_id="r", unique_key="k")
@@ -315,6 +315,6 @@ def test_a_request_id_remembers_which_task_had_the_key(tmp_path: Path) -> None:
         (NewTask("n", unique_key="k", unique_for_ms=1 << 62), "unique_for_ms"),
     ],
 )
-def test_what_is_wrong_is_named(task: NewTask, field: str) -> None:
+def test_invalid_unique_key_option_reports_its_field(task: NewTask, field: str) -> None:
     (problem,) = TaskLog().builder.create_tasks([task]).invalid.values()
     assert problem.field == field

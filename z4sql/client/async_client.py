@@ -42,10 +42,14 @@ ALL: Final = "all"
 
 
 class AsyncClient:
-    """A client that connects to any peer of a cluster and follows the leader.
+    """An asyncio client that connects to any peer of a cluster and follows the leader.
 
     Each write has a request ID and is retried with it until the timeout, also across a failover, so a
     confirmed create happened exactly once. Use the client as an async context manager, or call `close`.
+
+    In addition to the errors that each method lists, any call can raise `Unavailable`, `Overloaded`,
+    `AccessDenied`, `ClusterMismatch` or `Closed`, and any write can raise `OutcomeUnknown`. See
+    `z4sql.client.errors`.
     """
 
     def __init__(
@@ -59,15 +63,17 @@ class AsyncClient:
         """Create a client. It connects on the first call.
 
         Args:
-            endpoints: The ``HOST:PORT`` addresses of one or more peers.
-            timeout_s: The timeout of each call, including its retries.
-            token: The access token. It requires `tls` unless the endpoints are loopback addresses.
-            tls: The TLS configuration, or None for plaintext connections.
+            endpoints: The ``HOST:PORT`` addresses of one or more peers (default: ``127.0.0.1:6355``).
+            timeout_s: The timeout of each call in seconds, including its retries (default: 10).
+            token: The access token (default: none). It requires `tls` unless the endpoints are loopback
+                addresses.
+            tls: The TLS configuration (default: plaintext connections).
 
         Raises:
             ValueError: An endpoint, the timeout or a TLS file is invalid, or a token would be sent in
                 plaintext.
             OSError: A TLS file cannot be read.
+            RuntimeError: Threads or `select` are monkey-patched, for example by gevent.
         """
         given: object = timeout_s
         if not isinstance(given, Real) or not timeout_s > 0:
@@ -129,13 +135,38 @@ class AsyncClient:
         unique_for: timedelta | None = None,
         on_existing: str = "skip",
     ) -> str:
-        """Create a task. Concurrent calls are sent in one batch. `NewTask` describes the arguments.
+        """Create a task. Concurrent calls are sent in one batch.
+
+        Args:
+            namespace: The namespace of the task. It is created if it does not exist.
+            deliver_at: The due time, with a time zone. Without `deliver_at` and `delay`, the task is due
+                immediately.
+            delay: The time until the task is due, measured on the cluster's clock.
+            metadata: String key-value pairs to store with the task (default: none).
+            payload: The content of the task (default: empty).
+            request_id: An idempotency key. Repeating a create with the same key within the cluster's
+                deduplication window returns the same task.
+            expire_at: The time at which the task expires if it is still waiting (default: never).
+            priority: From 0 (the default) to 9. Due tasks with a higher priority are delivered first.
+            group: Tasks of the same group run one at a time, in order of due time (default: no group).
+            limit_key: Tasks with the same limit key share its concurrency and rate limits (default: no key).
+                It cannot be combined with `group`.
+            unique_key: A key that only one task of the namespace can hold at a time (default: no key).
+            unique_for: The minimum time for which the task holds `unique_key` (default: until it is
+                finished).
+            on_existing: The behavior if another task holds `unique_key`: ``skip`` (the default), ``replace``
+                or ``refuse``. See `NewTask`.
 
         Returns:
             The ID of the task, once the task is durable on a majority of the voters.
 
         Raises:
-            Z4Error: The task was rejected or not confirmed. See `z4sql.client.errors`.
+            InvalidTask: An argument is invalid. The message names it.
+            ValueError: Both `deliver_at` and `delay` are given, or a time has no time zone.
+            Conflict: `request_id` was already used for a different task.
+            UniqueKeyHeld: Another task holds `unique_key`, and `on_existing` is ``refuse``.
+            QuotaExceeded: The task would exceed a quota.
+            OutcomeUnknown: The task may have been created. Retry with the same `request_id`.
         """
         task = NewTask(
             *(namespace, deliver_at, delay, metadata or {}, payload, request_id, expire_at),
@@ -177,22 +208,27 @@ class AsyncClient:
         Args:
             namespace: The namespace of the created tasks.
             name: The name of the schedule within the namespace (default: the name of the namespace).
-            cron: A cron expression.
-            every: The interval between two tasks.
-            time_zone: The zone of `cron`, `first_day` and `last_day`, such as ``Europe/Berlin``
-                (default: UTC).
-            first_day: The first day on which the schedule runs.
-            last_day: The last day on which the schedule runs.
-            jitter: The maximum delay that is added to each task.
+            cron: A cron expression: minute, hour, day of the month, month and day of the week.
+            every: The interval between two tasks, from one second to one year.
+            time_zone: The zone of `cron`, `first_day` and `last_day`, such as ``Europe/Berlin`` (default:
+                UTC).
+            first_day: The first day on which the schedule runs (default: no limit).
+            last_day: The last day on which the schedule runs (default: no limit).
+            jitter: The maximum random delay that is added to each task (default: none).
             overlap: The behavior while an earlier task is unfinished. ``skip`` creates no task, ``queue``
-                makes the new task wait, and ``all`` runs both concurrently.
-            catch_up: The tasks to create after an outage: ``last``, ``none`` or ``all``.
-            catch_up_within: The maximum age of the missed runs that ``all`` creates.
-            metadata: The metadata of each task.
-            payload: The payload of each task.
-            priority: The priority of each task.
-            group: The group of each task.
-            limit_key: The limit key of each task.
+                makes the new task wait, and ``all`` runs both concurrently. The default is ``skip``. If
+                `catch_up` is ``all``, the default is ``queue``, or ``all`` if there is a `group` or
+                `limit_key`.
+            catch_up: The missed runs to create after an outage: ``last`` (the default), ``none`` or ``all``.
+            catch_up_within: The maximum age of the missed runs that ``all`` creates (default: 7 days).
+            metadata: The metadata of each task (default: none).
+            payload: The payload of each task (default: empty).
+            priority: The priority of each task, from 0 (the default) to 9.
+            group: The group of each task (default: none).
+            limit_key: The limit key of each task (default: none).
+
+        Returns:
+            The stored schedule, including its next run times.
 
         Raises:
             InvalidTask: An argument is invalid. The message names it.
@@ -229,16 +265,28 @@ class AsyncClient:
         A batch that is too large for one call is sent in several consecutive calls. If a later call fails,
         its error is returned for each of its tasks.
 
+        Args:
+            tasks: The tasks to create. They may belong to different namespaces.
+
         Returns:
             The ID or the error of each task, in the order of `tasks`.
 
         Raises:
+            InvalidTask: A field of a task cannot be encoded. No task was sent.
+            ValueError: A task has both a due time and a delay, or a time without a time zone. No task was
+                sent.
             Z4Error: The first call failed as a whole.
         """
         return await self._sender.send_all([task.to_request() for task in tasks])
 
     async def get(self, namespace: str, task_id: str, *, linearizable: bool = False) -> Task:
         """Return a task with its most recent events.
+
+        Args:
+            namespace: The namespace of the task.
+            task_id: The ID of the task.
+            linearizable: If True, the result reflects every write that was confirmed before the call. By
+                default, the responding peer reads its local state, which may lag slightly.
 
         Raises:
             NotFound: The task does not exist.
@@ -249,7 +297,12 @@ class AsyncClient:
         return Task.from_message(await self._connection.call(Rpc.GET_TASK, request, pb.Task, self._timeout_s))
 
     async def wait(self, namespace: str, task_id: str, *, timeout_s: float | None = None) -> bytes:
-        """Wait until a task is done, for at most `timeout_s` (default: no limit).
+        """Wait until a task is done, and return its result.
+
+        Args:
+            namespace: The namespace of the task.
+            task_id: The ID of the task.
+            timeout_s: The maximum time to wait, in seconds (default: no limit).
 
         Returns:
             The result that the worker stored, which may be empty.
@@ -284,12 +337,22 @@ class AsyncClient:
         with_payload: bool = False,
         page_size: int = 500,
     ) -> AsyncIterator[Task]:
-        """Iterate over the tasks that are due in ``[deliver_from, deliver_to)``, ordered by due time.
+        """Iterate over the tasks of a namespace, ordered by due time.
 
-        Payloads are empty unless `with_payload` is True. `states` restricts the result to those states.
+        Args:
+            namespace: The namespace to list.
+            deliver_from: The inclusive start of the range of due times (default: unbounded).
+            deliver_to: The exclusive end of that range (default: unbounded).
+            states: The states to include, such as ``["scheduled", "leased"]`` (default: all).
+            with_payload: Whether to fetch the payloads. By default, `Task.payload` is empty.
+            page_size: The number of tasks to fetch per call, at most 1,000 (default: 500).
+
+        Yields:
+            Each matching task.
 
         Raises:
-            InvalidTask: `states` is empty.
+            InvalidTask: `states` is empty, or another argument is invalid.
+            ValueError: A time has no time zone.
         """
         request = message_of(
             pb.ListTasksRequest,
@@ -308,7 +371,16 @@ class AsyncClient:
             request.page_token = page.next_page_token
 
     async def cancel(self, namespace: str, task_id: str, *, etag: str = "", request_id: str = "") -> Task:
-        """Cancel a scheduled or leased task, and return it.
+        """Cancel a scheduled or leased task.
+
+        Args:
+            namespace: The namespace of the task.
+            task_id: The ID of the task.
+            etag: If not empty, the change is applied only if this is the task's current `Task.etag`.
+            request_id: The idempotency key of the change (default: a random ID).
+
+        Returns:
+            The task after the change.
 
         Raises:
             NotFound: The task does not exist.
@@ -321,18 +393,38 @@ class AsyncClient:
     async def reschedule(
         self, namespace: str, task_id: str, deliver_at: datetime, *, etag: str = "", request_id: str = ""
     ) -> Task:
-        """Change the due time of a scheduled task, and return the task. Its ID is unchanged.
+        """Change the due time of a scheduled task. Its ID is unchanged.
+
+        Args:
+            namespace: The namespace of the task.
+            task_id: The ID of the task.
+            deliver_at: The new due time, with a time zone.
+            etag: If not empty, the change is applied only if this is the task's current `Task.etag`.
+            request_id: The idempotency key of the change (default: a random ID).
+
+        Returns:
+            The task after the change.
 
         Raises:
             NotFound: The task does not exist.
             PreconditionFailed: `etag` does not match, or the state of the task does not allow the change.
+            ValueError: `deliver_at` has no time zone.
         """
         request = _build_change(namespace, task_id, etag, request_id)
         set_instant(request.reschedule, deliver_at, "deliver_at")
         return await self._send_change(request)
 
     async def run_now(self, namespace: str, task_id: str, *, etag: str = "", request_id: str = "") -> Task:
-        """Make a scheduled task due immediately, and return it. Its attempt count is unchanged.
+        """Make a scheduled task due immediately. Its attempt count is unchanged.
+
+        Args:
+            namespace: The namespace of the task.
+            task_id: The ID of the task.
+            etag: If not empty, the change is applied only if this is the task's current `Task.etag`.
+            request_id: The idempotency key of the change (default: a random ID).
+
+        Returns:
+            The task after the change.
 
         Raises:
             NotFound: The task does not exist.
@@ -352,7 +444,18 @@ class AsyncClient:
         etag: str = "",
         request_id: str = "",
     ) -> Task:
-        """Replace the whole metadata, the payload or both of a scheduled task, and return the task.
+        """Replace the metadata, the payload or both of a scheduled task.
+
+        Args:
+            namespace: The namespace of the task.
+            task_id: The ID of the task.
+            metadata: The new metadata, which replaces all existing pairs (default: unchanged).
+            payload: The new payload (default: unchanged).
+            etag: If not empty, the change is applied only if this is the task's current `Task.etag`.
+            request_id: The idempotency key of the change (default: a random ID).
+
+        Returns:
+            The task after the change.
 
         Raises:
             NotFound: The task does not exist.
@@ -366,7 +469,16 @@ class AsyncClient:
         return await self._send_change(request)
 
     async def redrive(self, namespace: str, task_id: str, *, etag: str = "", request_id: str = "") -> Task:
-        """Make a dead, expired or canceled task due immediately with zero attempts, and return it.
+        """Make a dead, expired or canceled task due immediately, and reset its attempt count to zero.
+
+        Args:
+            namespace: The namespace of the task.
+            task_id: The ID of the task.
+            etag: If not empty, the change is applied only if this is the task's current `Task.etag`.
+            request_id: The idempotency key of the change (default: a random ID).
+
+        Returns:
+            The task after the change.
 
         Raises:
             NotFound: The task does not exist.
@@ -378,6 +490,12 @@ class AsyncClient:
 
     async def remove(self, namespace: str, task_id: str, *, etag: str = "", request_id: str = "") -> None:
         """Delete a task.
+
+        Args:
+            namespace: The namespace of the task.
+            task_id: The ID of the task.
+            etag: If not empty, the change is applied only if this is the task's current `Task.etag`.
+            request_id: The idempotency key of the change (default: a random ID).
 
         Raises:
             NotFound: The task does not exist.
@@ -404,12 +522,12 @@ class AsyncClient:
         Args:
             namespace: The namespace of the tasks.
             change: ``purge``, ``cancel``, ``run_now`` or ``redrive``.
-            deliver_from: The inclusive start of the range of due times.
-            deliver_to: The exclusive end of that range.
-            task_ids: At most 10,000 tasks to change, instead of a range.
-            states: The states to select, among those that allow the change.
-            dry_run: Whether to count the tasks without changing them.
-            timeout_s: The timeout of this call (default: the client's timeout).
+            deliver_from: The inclusive start of the range of due times (default: unbounded).
+            deliver_to: The exclusive end of that range (default: unbounded).
+            task_ids: At most 10,000 tasks to change, instead of a range (default: all tasks in the range).
+            states: The states to select (default: all states that allow the change).
+            dry_run: Whether to count the tasks without changing them (default: False).
+            timeout_s: The timeout of this call in seconds (default: the client's timeout).
 
         Returns:
             The number of tasks that were changed, or that would be changed in a dry run.
@@ -446,20 +564,25 @@ class AsyncClient:
         name: str = "",
         says_begun: bool = False,
     ) -> Consumer:
-        """Return a consumer, to be used with ``async with`` and ``async for``.
+        """Create a consumer that receives due tasks.
 
         Args:
-            namespaces: One or more namespaces or patterns.
-            credit: The maximum number of unsettled tasks, including those that wait to be iterated.
+            namespaces: One or more namespaces or patterns, such as ``mail.*``.
+            credit: The maximum number of unsettled tasks, including those that wait to be iterated, from 1 to
+                10,000 (default: 100).
             lease: The time after which an unsettled task is redelivered (default: the namespace's ack
                 deadline).
             limit: The number of tasks after which iteration stops (default: no limit).
-            name: The lease owner that the tasks show.
-            says_begun: Whether the caller calls `Delivery.begin` for each task. A lease that expires before
-                that call does not count as an attempt.
+            name: The name that is recorded as the lease owner of each task (default: assigned by the leader).
+            says_begun: Whether the caller calls `Delivery.begin` for each task (default: False). If True, a
+                lease that expires before that call does not count as an attempt.
+
+        Returns:
+            A consumer to use with ``async with`` and ``async for``. It connects when its context is entered.
 
         Raises:
             ValueError: `credit` or `limit` is out of range.
+            InvalidTask: `lease` is negative or too long.
         """
         start = message_of(
             pb.ConsumeStart,

@@ -1,4 +1,4 @@
-"""The blocking client: the asyncio one on a thread of its own, for code without a loop."""
+"""The blocking client, which runs the asyncio client on an event loop in a background thread."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ _POLL_S: Final = 0.001
 
 
 class _LoopThread:
-    """An event loop in a thread of its own, from the first work until `stop`, or until this is collected."""
+    """An event loop in a dedicated thread, which runs from first use until `stop` or garbage collection."""
 
     def __init__(self) -> None:
         check_threads()
         self._loop = asyncio.new_event_loop()
         self._lock = threading.RLock()
-        """Reentrant: a signal handler or a finalizer may run in a thread that has it, and want it too."""
+        """A reentrant lock, because a signal handler or finalizer may run in the thread that holds it."""
         self._open = True
         self._thread = threading.Thread(target=_run, args=(self._loop,), name="z4-client", daemon=True)
         self._process = os.getpid()
@@ -52,9 +52,12 @@ class _LoopThread:
         finalize(self, _abandon, self._loop, self._process).atexit = False
 
     def wait(self, work: Coroutine[Any, Any, T]) -> T:
-        """What ``work`` returns or raises. An interrupt cancels it.
+        """Run the coroutine `work` on the loop, and return its result. An interrupt cancels the coroutine.
 
-        :raises Z4Error: when this is stopped. :raises RuntimeError: in the thread that would do the work.
+        Raises:
+            Closed: The loop is stopped or belongs to the parent of a fork, or the interpreter is shutting
+                down.
+            RuntimeError: The caller is the loop's own thread, which would deadlock.
         """
         if self._process != os.getpid():
             work.close()
@@ -84,6 +87,7 @@ class _LoopThread:
             raise
 
     def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
+        """Convert an async iterator to a blocking one by fetching each item on the loop."""
         while True:
             try:
                 yield self.wait(_next(items))
@@ -91,7 +95,11 @@ class _LoopThread:
                 return
 
     def hold(self, hang_up: Callable[[], Coroutine[Any, Any, None]]) -> threading.Event:
-        """Begin nothing until `go_on`; the event comes when gRPC is at rest, or does not get there."""
+        """Close the channels with `hang_up` before a fork, and block the loop until `go_on` is called.
+
+        Returns:
+            An event that is set once all gRPC channels are gone, or waiting for that has timed out.
+        """
         held = threading.Event()
 
         async def hold() -> None:
@@ -112,11 +120,12 @@ class _LoopThread:
         return held
 
     def go_on(self) -> None:
+        """Unblock the loop after `hold`."""
         self._going_on.set()
         self._lock.release()
 
     def stop(self, last: Callable[[], Coroutine[Any, Any, None]] | None = None) -> None:
-        """Do what is ``last``, then end whatever still waits; once is enough."""
+        """Run the coroutine function `last`, cancel all other work and stop the loop. This is idempotent."""
         with self._lock:
             if not self._open:
                 return
@@ -125,11 +134,11 @@ class _LoopThread:
             self._loop.close()
             return
         if sys.is_finalizing():
-            # Its thread has stopped, and would be waited for until the process is killed.
+            # The loop's thread no longer runs during interpreter shutdown, so waiting for it would hang.
             return
         ending = _end(self._loop, last)
         if threading.current_thread() is self._thread:
-            # Objects that close their clients may be collected in any thread.
+            # The garbage collector may close a client in the loop's own thread, which cannot join itself.
             return
         try:
             ending.result()
@@ -141,11 +150,11 @@ class _LoopThread:
 
 
 _of_the_parent: list[_LoopThread] = []
-"""Kept for ever: to close their event loops would take the parent's sockets from its own."""
+"""The loops inherited from the parent of a fork. Closing them would unregister the parent's sockets."""
 
 
 class _Blocking(Generic[A]):
-    """An object of asyncio for blocking code: its methods run on ``thread``."""
+    """A base class for blocking wrappers that run the methods of an asyncio object on a `_LoopThread`."""
 
     def __init__(self, inner: A, thread: _LoopThread) -> None:
         self._inner = inner
@@ -158,7 +167,7 @@ class _Blocking(Generic[A]):
 def _waits(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[_Blocking[A], P], T]:
-    """A method of the asyncio object, with its arguments and its description."""
+    """Wrap an async method as a blocking method with the same signature and docstring."""
 
     @wraps(method)
     def wait(self: _Blocking[A], /, *arguments: P.args, **named: P.kwargs) -> T:
@@ -170,7 +179,7 @@ def _waits(
 def _iterates(
     method: Callable[Concatenate[A, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[_Blocking[A], P], Iterator[T]]:
-    """As `_waits`, of a method that gives one after the other."""
+    """Wrap a method that returns an async iterator as one that returns a blocking iterator."""
 
     @wraps(method)
     def iterate(self: _Blocking[A], /, *arguments: P.args, **named: P.kwargs) -> Iterator[T]:
@@ -180,7 +189,10 @@ def _iterates(
 
 
 class Client(_Blocking[AsyncClient]):
-    """`AsyncClient` for blocking code; safe to share between threads."""
+    """A blocking client with the same methods as `AsyncClient`. It is safe to share between threads.
+
+    Use the client as a context manager, or call `close`.
+    """
 
     def __init__(
         self,
@@ -190,7 +202,21 @@ class Client(_Blocking[AsyncClient]):
         token: str | TokenFile = "",
         tls: Tls | None = None,
     ) -> None:
-        """As `AsyncClient`."""
+        """Create a client and start its background thread. It connects on the first call.
+
+        Args:
+            endpoints: The ``HOST:PORT`` addresses of one or more peers (default: ``127.0.0.1:6355``).
+            timeout_s: The timeout of each call in seconds, including its retries (default: 10).
+            token: The access token (default: none). It requires `tls` unless the endpoints are loopback
+                addresses.
+            tls: The TLS configuration (default: plaintext connections).
+
+        Raises:
+            ValueError: An endpoint, the timeout or a TLS file is invalid, or a token would be sent in
+                plaintext.
+            OSError: A TLS file cannot be read.
+            RuntimeError: Threads or `select` are monkey-patched, for example by gevent.
+        """
 
         async def make() -> AsyncClient:
             return AsyncClient(endpoints, timeout_s=timeout_s, token=token, tls=tls)
@@ -202,25 +228,29 @@ class Client(_Blocking[AsyncClient]):
             thread.stop()
             raise
         self.namespaces = BlockingNamespaces(self._inner.namespaces, thread)
-        """Settings of namespaces."""
+        """The calls for namespace settings and limits."""
         self.quotas = BlockingQuotas(self._inner.quotas, thread)
-        """Quotas of namespaces and patterns."""
+        """The calls for quotas of namespaces and patterns."""
         self.schedules = BlockingSchedules(self._inner.schedules, thread)
-        """Schedules that are there; `schedule` makes them."""
+        """The calls for existing schedules. Use `schedule` to create one."""
         self.keys = BlockingKeys(self._inner.keys, thread)
-        """Keys and values beside the tasks."""
+        """The calls for the key-value store."""
         take_across(self)
 
     def hold(self) -> threading.Event:
-        """Hang up for a fork, and begin nothing until `go_on`. The event comes when that is done."""
+        """Close the connections before a fork, and suspend all calls until `go_on`. The fork hooks call this.
+
+        Returns:
+            An event that is set once the client is ready for the fork.
+        """
         return self._thread.hold(self._inner.hang_up)
 
     def go_on(self) -> None:
-        """Connect again after a fork, when there is something to do."""
+        """Resume calls in the parent process after a fork. The client reconnects on the next call."""
         self._thread.go_on()
 
     def begin_anew(self) -> None:
-        """Be a client of the child process, with a thread and connections of its own."""
+        """Reset the client in the child of a fork, so that it uses a new thread and new connections."""
         _of_the_parent.append(self._thread)
         self._inner.begin_anew()
         self._thread = _LoopThread()
@@ -245,7 +275,7 @@ class Client(_Blocking[AsyncClient]):
         self.close()
 
     def close(self) -> None:
-        """Send what is queued, then end; who still waits in another thread has a `Z4Error`."""
+        """Send the queued creates, then close the client. Calls waiting in other threads raise `Z4Error`."""
         self._thread.stop(self._inner.close)
 
     create = _waits(AsyncClient.create)
@@ -263,8 +293,19 @@ class Client(_Blocking[AsyncClient]):
     cluster_info = _waits(AsyncClient.cluster_info)
 
     def create_many(self, tasks: Iterable[NewTask]) -> Created:
-        """As `AsyncClient.create_many`."""
-        # Made in the caller's thread, whatever makes them.
+        """Create a batch of tasks. See `AsyncClient.create_many` for details.
+
+        Args:
+            tasks: The tasks to create. They may belong to different namespaces.
+
+        Returns:
+            The ID or the error of each task, in the order of `tasks`.
+
+        Raises:
+            Z4Error: A task cannot be encoded, or the first call failed as a whole.
+            ValueError: A task has both a due time and a delay, or a time without a time zone.
+        """
+        # Iterate in the caller's thread, because `tasks` may be a generator that runs arbitrary code.
         return self._thread.wait(self._inner.create_many(tuple(tasks)))
 
     def consume(
@@ -276,7 +317,24 @@ class Client(_Blocking[AsyncClient]):
         limit: int | None = None,
         name: str = "",
     ) -> BlockingConsumer:
-        """As `AsyncClient.consume`: ``with client.consume("emails") as tasks: for delivery in tasks: ...``"""
+        """Create a consumer that receives due tasks.
+
+        Args:
+            namespaces: One or more namespaces or patterns, such as ``mail.*``.
+            credit: The maximum number of unsettled tasks, including those that wait to be iterated, from 1 to
+                10,000 (default: 100).
+            lease: The time after which an unsettled task is redelivered (default: the namespace's ack
+                deadline).
+            limit: The number of tasks after which iteration stops (default: no limit).
+            name: The name that is recorded as the lease owner of each task (default: assigned by the leader).
+
+        Returns:
+            A consumer to use with ``with`` and ``for``. It connects when its context is entered.
+
+        Raises:
+            ValueError: `credit` or `limit` is out of range.
+            InvalidTask: `lease` is negative or too long.
+        """
 
         async def make() -> Consumer:
             return self._inner.consume(namespaces, credit=credit, lease=lease, limit=limit, name=name)
@@ -285,7 +343,7 @@ class Client(_Blocking[AsyncClient]):
 
 
 class BlockingNamespaces(_Blocking[AsyncNamespaces]):
-    """`AsyncNamespaces` for blocking code."""
+    """The blocking version of `AsyncNamespaces`, available as ``client.namespaces``."""
 
     get = _waits(AsyncNamespaces.get)
     consumers = _waits(AsyncNamespaces.consumers)
@@ -300,7 +358,7 @@ class BlockingNamespaces(_Blocking[AsyncNamespaces]):
 
 
 class BlockingQuotas(_Blocking[AsyncQuotas]):
-    """`AsyncQuotas` for blocking code."""
+    """The blocking version of `AsyncQuotas`, available as ``client.quotas``."""
 
     set = _waits(AsyncQuotas.set)
     delete = _waits(AsyncQuotas.delete)
@@ -308,7 +366,7 @@ class BlockingQuotas(_Blocking[AsyncQuotas]):
 
 
 class BlockingSchedules(_Blocking[AsyncSchedules]):
-    """`AsyncSchedules` for blocking code."""
+    """The blocking version of `AsyncSchedules`, available as ``client.schedules``."""
 
     get = _waits(AsyncSchedules.get)
     list = _iterates(AsyncSchedules.list)
@@ -319,7 +377,7 @@ class BlockingSchedules(_Blocking[AsyncSchedules]):
 
 
 class BlockingKeys(_Blocking[AsyncKeys]):
-    """`AsyncKeys` for blocking code."""
+    """The blocking version of `AsyncKeys`, available as ``client.keys``."""
 
     def __init__(self, inner: AsyncKeys, thread: _LoopThread) -> None:
         super().__init__(inner, thread)
@@ -335,11 +393,15 @@ class BlockingKeys(_Blocking[AsyncKeys]):
     watch = _iterates(AsyncKeys.watch)
 
     def in_shard(self, name: str) -> BlockingKeys:
-        """As `AsyncKeys.in_shard`."""
+        """Return the calls for a separate key-value store.
+
+        Args:
+            name: The name of a shard that was created with ``z4t shard create``.
+        """
         return self._in_shards.setdefault(name, BlockingKeys(self._inner.in_shard(name), self._thread))
 
     def stores(self) -> Iterator[BlockingKeys]:
-        """These, and all that `in_shard` gave."""
+        """Yield this object and, recursively, every object that its `in_shard` has returned."""
         yield self
         for store in self._in_shards.values():
             yield from store.stores()
@@ -347,21 +409,38 @@ class BlockingKeys(_Blocking[AsyncKeys]):
     def lease(
         self, name: str = "", *, ttl: timedelta = timedelta(seconds=10)
     ) -> AbstractContextManager[KeptLease]:
-        """As `AsyncKeys.lease`."""
+        """Return a context manager that holds a lease and renews it automatically.
+
+        Args:
+            name: The name of the lease (default: a unique name that includes the host name and process ID).
+            ttl: The time after which the lease expires unless it is renewed (default: 10 seconds).
+
+        Returns:
+            A context manager that yields the `KeptLease`, and revokes the lease when it exits.
+        """
         return self._entered(lambda: self._inner.lease(name, ttl=ttl))
 
     def mirror(
         self, prefix: str = "", on_change: Callable[[str, bytes | None], None] = lambda _key, _value: None
     ) -> AbstractContextManager[Mirror]:
-        """As `AsyncKeys.mirror`. ``on_change`` is called in the client's thread.
+        """Return a context manager that maintains a local, read-only copy of the keys with a prefix.
 
-        ``dict(mirror.items())`` is as of one moment; between two reads keys may go.
+        ``dict(mirror.items())`` is a consistent snapshot. Keys may disappear between two separate reads.
+
+        Args:
+            prefix: The prefix of the keys to mirror (default: all keys).
+            on_change: A function that is called with the key and its new value after each change, including
+                the initial load. The value is None if the key was deleted or has expired.
+
+        Returns:
+            A context manager that yields the `Mirror`. It calls `on_change` in the client's background
+            thread.
         """
         return self._entered(lambda: self._inner.mirror(prefix, on_change))
 
     @contextmanager
     def _entered(self, make: Callable[[], AbstractAsyncContextManager[T]]) -> Iterator[T]:
-        """What is made and runs in the client's thread, and may be read in any."""
+        """Enter a new async context manager on the loop, and yield its value to the calling thread."""
 
         async def enter() -> tuple[AbstractAsyncContextManager[T], T]:
             made = make()
@@ -376,7 +455,7 @@ class BlockingKeys(_Blocking[AsyncKeys]):
 
 
 class BlockingDelivery(_Blocking[Delivery]):
-    """`Delivery` for blocking code."""
+    """The blocking version of `Delivery`: a leased task that must be settled exactly once."""
 
     def __init__(self, delivery: Delivery, thread: _LoopThread) -> None:
         super().__init__(delivery, thread)
@@ -393,7 +472,7 @@ class BlockingDelivery(_Blocking[Delivery]):
 
 
 class BlockingConsumer:
-    """`Consumer` for blocking code: a context manager and an iterator of deliveries."""
+    """The blocking version of `Consumer`: a context manager and an iterator of deliveries."""
 
     def __init__(self, consumer: Consumer, thread: _LoopThread) -> None:
         self._consumer = consumer
@@ -416,11 +495,11 @@ class BlockingConsumer:
             yield BlockingDelivery(delivery, self._thread)
 
     def drain(self) -> None:
-        """Take no more; from any thread."""
+        """Stop receiving new tasks. Open deliveries can still be settled. Any thread may call this."""
         self._thread.wait(self._consumer.drain())
 
     def close(self) -> None:
-        """Wait for the answers to what was said, then end the stream."""
+        """Wait up to 5 seconds for the responses to pending requests, then close the stream."""
         with suppress(Closed):
             self._thread.wait(self._consumer.close())
 
@@ -435,14 +514,14 @@ def _run(loop: asyncio.AbstractEventLoop) -> None:
 def _end(
     loop: asyncio.AbstractEventLoop, last: Callable[[], Coroutine[Any, Any, None]] | None
 ) -> Future[None]:
-    """Have the loop do what is last, and stop."""
+    """Schedule `last` on `loop`, then cancel its other tasks and stop it. Return the future of that work."""
     ending = asyncio.run_coroutine_threadsafe(_ended(last), loop)
     ending.add_done_callback(lambda _: loop.call_soon_threadsafe(loop.stop))
     return ending
 
 
 def _abandon(loop: asyncio.AbstractEventLoop, process: int) -> None:
-    """Stop the loop of a client that was collected and never closed. ``process``: the one that made it."""
+    """Stop the loop of an unclosed, garbage-collected client if `process` is this process's ID."""
     if process == os.getpid() and loop.is_running() and not sys.is_finalizing():
         _end(loop, None)
 

@@ -1,4 +1,4 @@
-"""Finds the leader of a cluster and calls it: channels, tokens and TLS of a client."""
+"""The client's connection to a cluster: leader discovery, retries, gRPC channels, tokens and TLS."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from z4sql.urls import Redactor
 R = TypeVar("R", bound=Message)
 
 OPTIONS = (
-    # A proxy in the environment is meant for web pages: peers are dialled directly.
+    # Connect to peers directly, because a proxy in the environment is meant for web traffic.
     ("grpc.enable_http_proxy", 0),
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
@@ -55,7 +55,7 @@ OPTIONS = (
     ("grpc.max_send_message_length", 64 << 20),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1_000),
-    # A peer that moved is found under its name as soon as that tells the new address.
+    # Resolve names again quickly, so that a peer is found soon after its address changes.
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),
     ("grpc.service_config", json.dumps({"methodConfig": []})),
 )
@@ -73,10 +73,10 @@ _FOR_GOOD = frozenset(
 _WRITES = frozenset(rpc for rpc in Rpc if rpc.declaration.idempotency is not Idempotency.READ_ONLY)
 _BUSY = frozenset({StatusCode.RESOURCE_EXHAUSTED})
 _DETAILS_KEY = "grpc-status-details-bin"
-"""What a peer ends with an error carries this, what gRPC ends does not."""
+"""The trailer that is present in errors from a peer, and absent in errors that gRPC generates."""
 _STATUS_DETAILS_FIELD = 3
 _NEVER_SENT = ("failed to connect to all addresses", "errors resolving", "DNS resolution failed")
-"""gRPC's words when there was no connection to send on."""
+"""The prefixes of gRPC's error messages for a request that was never sent because there was no connection."""
 _UNKNOWN = "the connection failed amid the call: look, or retry with the same request_id"
 _UNKNOWN_CLOSED = "the client was closed amid the call: look, or retry with the same request_id"
 _PROBE_TIMEOUT_S = 10.0
@@ -89,7 +89,7 @@ _PAUSE_HUNG_UP_S = 0.1
 
 
 def _said(error: grpc.aio.AioRpcError) -> str:
-    """A peer's own words; empty for those of gRPC."""
+    """Return the error message if a peer sent it, or an empty string if gRPC generated the error."""
     if any(key == _DETAILS_KEY for key, _ in error.trailing_metadata() or ()):
         return error.details() or ""
     return ""
@@ -115,7 +115,7 @@ def is_leader_change(error: grpc.aio.AioRpcError) -> bool:
 
 
 def _may_be_done(error: grpc.aio.AioRpcError) -> bool:
-    """Whether the call may have been carried out, as far as one try tells."""
+    """Return True if the attempt that failed with `error` may nevertheless have been executed."""
     if error.code() not in _TRY_AGAIN:
         return False
     if _said(error):
@@ -124,7 +124,11 @@ def _may_be_done(error: grpc.aio.AioRpcError) -> bool:
 
 
 def check_threads() -> None:
-    """:raises RuntimeError: in a program whose threads are greenlets: gRPC would hang there for ever."""
+    """Check that threads are not monkey-patched into greenlets, which would make gRPC hang.
+
+    Raises:
+        RuntimeError: Threads or `select` are monkey-patched.
+    """
     if not (isbuiltin(_thread.start_new_thread) and isbuiltin(select.select)):
         raise RuntimeError(
             "threads or select are monkey-patched, and gRPC would hang: call gevent.monkey.patch_all("
@@ -141,12 +145,20 @@ def _check_endpoint(endpoint: str) -> None:
 
 
 class ClusterConnection:
-    """Calls whichever peer answers, the leader first. Channels are made on first use."""
+    """Sends calls to the leader, or to another peer if necessary. Channels are created on first use."""
 
     def __init__(self, endpoints: Sequence[str], access: Access) -> None:
-        """:raises ValueError: for what is no endpoint, no PEM, or a token that would go in plain text.
+        """Validate the endpoints and credentials, without connecting.
 
-        :raises OSError: when a file of ``access`` cannot be read. :raises RuntimeError: as `check_threads`.
+        Args:
+            endpoints: The ``HOST:PORT`` addresses of one or more peers.
+            access: The token and the TLS configuration.
+
+        Raises:
+            ValueError: An endpoint, the token or a TLS file is invalid, or the token would be sent in
+                plaintext.
+            OSError: A TLS file cannot be read.
+            RuntimeError: Threads are monkey-patched. See `check_threads`.
         """
         check_threads()
         if not endpoints:
@@ -200,12 +212,12 @@ class ClusterConnection:
         return self._discovery.problem or str(self._probe_error or "")
 
     async def close(self) -> None:
-        """End all calls; nothing can be called any more."""
+        """Abort all calls in flight, and reject further calls."""
         self._closed = True
         await self.hang_up()
 
     async def hang_up(self) -> None:
-        """Close the channels. What was under way is tried again, on new ones."""
+        """Close all channels. Calls in flight are retried on new channels."""
         # Older releases of grpcio leave streams open when their channel is closed.
         while self._streams:
             self._streams.pop().cancel()
@@ -214,13 +226,14 @@ class ClusterConnection:
             await channel.close()
 
     def begin_anew(self) -> None:
-        """Belong to this process, a child of the one that hung up."""
+        """Bind the connection to the child process after a fork. The parent must have called `hang_up`."""
         self._process, self._loop = os.getpid(), None
 
     def enter_loop(self) -> None:
-        """Belong to the running event loop; one that is over has left its channels behind.
+        """Bind the connection to the running event loop, and discard the channels of a loop that has stopped.
 
-        :raises Closed: another loop uses this client, or another process made it.
+        Raises:
+            Closed: Another running loop uses this connection, or another process created it.
         """
         check_process(self._process)
         loop = asyncio.get_running_loop()
@@ -245,14 +258,26 @@ class ClusterConnection:
         *,
         patient: bool = False,
     ) -> R:
-        """Call until a peer answers or ``timeout_s`` is over; every try sends the same bytes.
+        """Send a unary call, and retry it with the same bytes until a peer responds or the timeout expires.
 
-        Only for requests that may be sent twice: reads, or writes that carry a request id. A peer that is
-        silent is given up after some seconds, more with each try, unless the call is ``patient``; such a call
-        is not repeated once a peer may have begun with it.
+        The request must be safe to send twice: a read, or a write with a request ID. The first attempt times
+        out after 3 seconds, and that limit doubles with each retry.
 
-        :raises Z4Error: as the peer said; `Unavailable` when none answered; `OutcomeUnknown` when a peer may
-            have carried a write out.
+        Args:
+            path: The gRPC method path.
+            request: The request message, or its serialized form.
+            response: The class of the response message.
+            timeout_s: The total timeout in seconds, including retries.
+            patient: If True, one attempt may use the whole timeout, and a write is not retried once a peer
+                may have started to execute it.
+
+        Returns:
+            The peer's response.
+
+        Raises:
+            Unavailable: No peer responded within the timeout.
+            OutcomeUnknown: A peer may have executed the write.
+            Z4Error: A peer rejected the call. The subclass corresponds to its status code.
         """
         data = request if isinstance(request, bytes) else request.SerializeToString()
         loop = asyncio.get_running_loop()
@@ -279,7 +304,7 @@ class ClusterConnection:
             except (ClusterMismatch, Closed) as error:
                 raise OutcomeUnknown(f"{_UNKNOWN} ({error})") if tried else error from None
             except asyncio.CancelledError:
-                # gRPC's word for a channel that was closed amid the call, too.
+                # gRPC also raises this error if the channel was closed during the call.
                 task = asyncio.current_task()
                 if task is not None and task.cancelling():
                     raise
@@ -295,7 +320,7 @@ class ClusterConnection:
                 self.lost(endpoint or "", error.code(), reached=False)
                 try_s *= 2
                 wait_s, pause_s = pause_s, min(pause_s * 2, _PAUSE_MAX_S)
-            # Outside of the except clause: there the exception would keep its channel alive.
+            # Sleep outside the except clause, where the exception would keep its channel alive.
             await asyncio.sleep(min(wait_s, max(0.0, deadline - loop.time())))
         raise problem
 
@@ -309,7 +334,7 @@ class ClusterConnection:
         *,
         metadata: Metadata | None = None,
     ) -> R:
-        """:raises grpc.aio.AioRpcError:"""
+        """Send one attempt of a unary call to `endpoint`. Raise `AioRpcError` if it fails."""
         method = self._channel(endpoint).unary_unary(path, response_deserializer=response.FromString)
         answer: R = await method(data, timeout=timeout_s, metadata=metadata)
         return answer
@@ -321,7 +346,7 @@ class ClusterConnection:
         return self.unanswered(timeout_s, self.search_problem)
 
     def unanswered(self, timeout_s: float, reason: str = "") -> Unavailable:
-        """That no peer answered, and what can be done about it."""
+        """Return the error for a call to which no peer responded within `timeout_s`."""
         peers = ", ".join(sorted(self._discovery.endpoints))
         return Unavailable(
             f"no peer of {peers} answered within {timeout_s:g} s{reason and f' ({reason})'}: "
@@ -329,7 +354,7 @@ class ClusterConnection:
         )
 
     def _problem(self, error: grpc.aio.AioRpcError, timeout_s: float, *, tried: bool) -> Z4Error:
-        """``tried``: a peer may have carried out what was asked."""
+        """Convert a gRPC error to a client error. `tried` is True if a peer may have executed the write."""
         code, said = error.code(), _said(error)
         if code is StatusCode.UNIMPLEMENTED and not said:
             return error_of(
@@ -361,7 +386,7 @@ class ClusterConnection:
         return True
 
     def stream(self, endpoint: str, path: str, response: type[R]) -> grpc.aio.StreamStreamCall:
-        """A stream of messages in both directions; requests are given serialized."""
+        """Open a bidirectional stream to `endpoint`. The caller writes serialized requests to it."""
         call = self._channel(endpoint).stream_stream(path, response_deserializer=response.FromString)(
             metadata=self._access.metadata(endpoint, self.cluster_id)
         )
@@ -369,12 +394,15 @@ class ClusterConnection:
         return call
 
     def lost(self, endpoint: str, code: StatusCode, *, reached: bool) -> bool:
-        """A stream to ``endpoint`` ended with ``code``; whether another one may be opened.
+        """Record that a call or stream to `endpoint` failed, and return True if it may be retried.
 
-        ``reached``: it had answered before.
+        Args:
+            endpoint: The address of the peer.
+            code: The status with which the call failed.
+            reached: Whether the stream received a response before it failed.
         """
         if code is StatusCode.UNAUTHENTICATED and reached and isinstance(self._access.token, TokenFile):
-            # It was opened with the token that the file had then.
+            # The token file may have been updated since the stream was opened.
             return True
         if code in _FOR_GOOD:
             return False
@@ -512,7 +540,7 @@ class ClusterConnection:
             return response()
 
     async def _renew_credentials(self) -> None:
-        """Take up TLS files that were replaced; what cannot be used leaves the former ones in force."""
+        """Reload the TLS files if they have changed. If they are unusable, keep the old credentials."""
         tls = self._access.tls
         if tls is None:
             return
@@ -520,7 +548,7 @@ class ClusterConnection:
             mark = tls.mark()
             if mark != self._tls_mark:
                 self._credentials, self._tls_mark = tls.credentials(), mark
-                # A channel connects again with what it was made with.
+                # An existing channel would reconnect with the credentials that it was created with.
                 await self.hang_up()
         except (OSError, ValueError):
             return
@@ -531,10 +559,14 @@ Metadata = tuple[tuple[str, str], ...]
 
 @dataclass(slots=True, frozen=True)
 class Tls:
-    """Files in PEM. ``ca_file`` None: the authorities that gRPC brings along.
+    """The TLS configuration of a client. All files are in PEM format.
 
-    ``certificate_file`` and ``key_file`` are for clusters that ask clients for a certificate. Files that are
-    replaced are read again for the next connection.
+    If a file is replaced, it is reloaded for the next connection.
+
+    Attributes:
+        ca_file: The certificates of the trusted certificate authorities (default: gRPC's bundled roots).
+        certificate_file: The client certificate, for clusters that require mutual TLS (default: none).
+        key_file: The private key of `certificate_file`. Pass both or neither.
     """
 
     ca_file: str | Path | None = None
@@ -542,13 +574,22 @@ class Tls:
     key_file: str | Path | None = None
 
     def mark(self) -> tuple[tuple[int, int, int], ...]:
-        """What changes when a file is replaced. :raises OSError: a file is not there."""
+        """Return the inode, modification time and size of each file, to detect that one was replaced.
+
+        Raises:
+            OSError: A file does not exist or is inaccessible.
+        """
         given = (self.ca_file, self.certificate_file, self.key_file)
         found = [os.stat(file) for file in given if file is not None]
         return tuple((one.st_ino, one.st_mtime_ns, one.st_size) for one in found)
 
     def credentials(self) -> Any:
-        """:raises OSError: when a file cannot be read. :raises ValueError: for half a pair, or no PEM."""
+        """Read the files, and return gRPC channel credentials.
+
+        Raises:
+            OSError: A file cannot be read.
+            ValueError: A file is not in PEM format, or only one of `certificate_file` and `key_file` is set.
+        """
         if (self.certificate_file is None) != (self.key_file is None):
             raise ValueError("give certificate_file and key_file together")
         return grpc.ssl_channel_credentials(
@@ -559,10 +600,20 @@ class Tls:
 
 
 class TokenFile:
-    """A token in a file, which is read again when it has changed: calls show the one that is there then."""
+    """An access token that is stored in a file and reloaded when the file changes.
+
+    Each call sends the current token, so tokens can be rotated without restarting the application.
+    """
 
     def __init__(self, path: str | Path) -> None:
-        """:raises OSError: it cannot be read."""
+        """Read the token from a file.
+
+        Args:
+            path: The file that contains the token. Surrounding whitespace is ignored.
+
+        Raises:
+            OSError: The file cannot be read.
+        """
         self._path = Path(path)
         self._mark = self._look()
         self._token = self._path.read_text().strip()
@@ -570,20 +621,23 @@ class TokenFile:
     def __str__(self) -> str:
         with suppress(OSError):
             if (mark := self._look()) != self._mark:
-                # Empty while somebody writes it.
+                # The file may be empty while it is being rewritten.
                 self._token = self._path.read_text().strip() or self._token
                 self._mark = mark
         return self._token
 
     def _look(self) -> tuple[int, ...]:
         found = self._path.stat()
-        # A pipe is read once.
+        # A pipe can be read only once, so it never counts as changed.
         return (found.st_ino, found.st_mtime_ns, found.st_size) if S_ISREG(found.st_mode) else ()
 
 
 @dataclass(slots=True, frozen=True)
 class Access:
-    """A token and TLS, or neither. A token is never sent in plain text, but to this machine itself."""
+    """A client's optional token and TLS configuration.
+
+    Without TLS, the token goes only to loopback addresses.
+    """
 
     token: str | TokenFile = field(default="", repr=False)
     tls: Tls | None = None
@@ -609,7 +663,7 @@ class Access:
         return headers or None
 
     def dial_blocking(self, endpoint: str) -> grpc.Channel:
-        """A channel for threads."""
+        """Return a blocking (non-asyncio) gRPC channel to `endpoint`, with TLS if it is configured."""
         if self.tls is None:
             return grpc.insecure_channel(endpoint, options=OPTIONS)
         return grpc.secure_channel(endpoint, self.tls.credentials(), options=OPTIONS)

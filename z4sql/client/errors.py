@@ -1,28 +1,28 @@
-"""What a client call can end with, and what the caller may assume then.
+"""The exceptions of the client, and what the caller may assume after each of them.
 
 ::
 
     Z4Error
-    ├── InvalidTask         refused for good: correct the named field
-    ├── NotFound            no such task or namespace
-    ├── Conflict            the request id was used before for another content
-    │   └── UniqueKeyHeld   another task has the unique key; ``task_id`` tells which
-    ├── AccessDenied        the token lacks the role or the namespace
-    │   └── UnknownToken    there is none, or the cluster does not know it
+    ├── InvalidTask         an argument is invalid: correct the field that the message names
+    ├── NotFound            the task, namespace or schedule does not exist
+    ├── Conflict            the request ID was already used for a different request
+    │   └── UniqueKeyHeld   another task holds the unique key: see `task_id`
+    ├── AccessDenied        the token lacks the required role for the namespace
+    │   └── UnknownToken    the token is missing or unknown to the cluster
     ├── PreconditionFailed  the task's state or etag does not allow the change: read it again
     ├── Unavailable         nothing was done within the timeout: safe to retry
-    ├── Overloaded          nothing was done, the cluster is busy: retry after a pause
+    ├── Overloaded          nothing was done because the cluster is busy: retry after a delay
     ├── QuotaExceeded       nothing was done, and a retry fails until tasks are deleted or the quota is raised
-    ├── Unfinished          the task that was waited for is not finished yet: wait again
-    ├── NotDone             the task that was waited for ended otherwise than done: see `state`
+    ├── Unfinished          the awaited task has not finished yet: wait again
+    ├── NotDone             the awaited task finished in a state other than done: see `state`
     ├── ClusterMismatch     the endpoints belong to different clusters
-    ├── Closed              the client was closed; what was under way then may have been done
-    └── OutcomeUnknown      may or may not have been done: retry with the same request_id
+    ├── Closed              the client is closed: calls that were in flight may have been applied
+    └── OutcomeUnknown      the write may have been applied: retry with the same request_id
 
-    HandlerVerdict             raised by a worker's handler, to say how its task goes on
-    ├── Retry               try again, after a pause of the handler's choice
-    ├── Snooze              not now: the same, without using up an attempt
-    └── Dead                no further attempt
+    HandlerVerdict          raised by a worker's handler to decide what happens to its task
+    ├── Retry               fail this attempt, and retry after an optional delay
+    ├── Snooze              postpone the task without counting the attempt
+    └── Dead                fail the task permanently
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from typing import Any, Final
 from grpc import StatusCode
 
 AFTER_S_MAX: Final = 366 * 86_400
-"""How long a task may be put off when it is given back."""
+"""The maximum delay of a nack or snooze, in seconds."""
 _TEXT_CHARACTERS_MAX: Final = 2_000
 
 
 class _Portable(Exception):
-    """Can be pickled, whatever arguments its class takes: process pools do that."""
+    """An exception that process pools can pickle, regardless of its constructor's signature."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _copy, (type(self), self.args), self.__dict__
@@ -49,45 +49,67 @@ def _copy(kind: type[_Portable], arguments: tuple[Any, ...]) -> _Portable:
 
 
 class Z4Error(_Portable):
-    """Any failure that the client reports."""
+    """The base class of all errors that the client reports."""
 
 
 class InvalidTask(Z4Error):
-    pass
+    """An argument is invalid, so a retry would fail too. The message names the field."""
+
+    pass  # noqa: PIE790
 
 
 class NotFound(Z4Error):
-    pass
+    """The requested task, namespace, schedule or other resource does not exist."""
+
+    pass  # noqa: PIE790
 
 
 class Conflict(Z4Error):
-    pass
+    """The request conflicts with an earlier one, typically by reusing its ID for different content."""
+
+    pass  # noqa: PIE790
 
 
 class UniqueKeyHeld(Conflict):
+    """A task was not created because another task holds its unique key.
+
+    Attributes:
+        task_id: The ID of the task that holds the key.
+    """
+
     def __init__(self, reason: str, task_id: str) -> None:
         super().__init__(reason)
         self.task_id = task_id
 
 
 class AccessDenied(Z4Error):
-    pass
+    """The caller's token lacks the role that the call requires, or does not cover the namespace."""
+
+    pass  # noqa: PIE790
 
 
 class UnknownToken(AccessDenied):
-    pass
+    """Authentication failed because the token is missing or unknown to the cluster."""
+
+    pass  # noqa: PIE790
 
 
 class PreconditionFailed(Z4Error):
-    pass
+    """Nothing was changed because the current state, etag or version does not allow the change."""
+
+    pass  # noqa: PIE790
 
 
 class Unavailable(Z4Error):
-    pass
+    """The cluster did not process the call within the timeout. Nothing was done, so a retry is safe."""
+
+    pass  # noqa: PIE790
 
 
 class Overloaded(Z4Error):
-    pass
+    """The cluster or the client's queue is at capacity. Nothing was done, so retry after a delay."""
+
+    pass  # noqa: PIE790
 
 
 class QuotaExceeded(Z4Error):
@@ -95,11 +117,18 @@ class QuotaExceeded(Z4Error):
 
 
 class Unfinished(Z4Error):
-    pass
+    """The task that `AsyncClient.wait` was waiting for did not finish within the timeout."""
+
+    pass  # noqa: PIE790
 
 
 class NotDone(Z4Error):
-    """``state``: dead, canceled or expired. ``last_error``: why its last attempt failed, if it did."""
+    """The task that `AsyncClient.wait` was waiting for finished without succeeding.
+
+    Attributes:
+        state: The final state: ``dead``, ``canceled`` or ``expired``.
+        last_error: The error of the task's last failed attempt, or an empty string.
+    """
 
     def __init__(self, state: str, last_error: str) -> None:
         super().__init__(f"the task is {state}{last_error and f': {last_error}'}")
@@ -112,20 +141,35 @@ class ClusterMismatch(Z4Error):
 
 
 class Closed(Z4Error):
+    """The client is closed, or cannot be used in this process or event loop.
+
+    Calls that were in flight when the client was closed may have been applied.
+    """
+
     def __init__(self, reason: str = "the client is closed") -> None:
         super().__init__(reason)
 
 
 class OutcomeUnknown(Z4Error):
-    pass
+    """A write may or may not have been applied. Check its effect, or retry with the same request ID."""
+
+    pass  # noqa: PIE790
 
 
 class HandlerVerdict(_Portable):
-    """What a handler says of its task by raising it."""
+    """The base class of the exceptions that a handler raises to decide what happens to its task."""
 
 
 class Retry(HandlerVerdict):
-    """Try again: after ``after_s`` seconds, or by the namespace's backoff when None is given."""
+    """Raised by a handler to fail the current attempt and have the task retried.
+
+    Args:
+        error: The text to store as the task's last error (default: a generic message).
+        after_s: The delay before the retry, in seconds or as a timedelta (default: the namespace's backoff).
+
+    Raises:
+        ValueError: `after_s` is negative or longer than 366 days.
+    """
 
     def __init__(self, error: str = "", *, after_s: float | timedelta | None = None) -> None:
         super().__init__(error or "the handler asked for another attempt")
@@ -133,9 +177,14 @@ class Retry(HandlerVerdict):
 
 
 class Snooze(HandlerVerdict):
-    """Not now: the task is due again after ``after_s`` seconds, and the attempt does not count.
+    """Raised by a handler to postpone its task. The attempt does not count.
 
-    Without ``after_s`` after the pause of the namespace's first backoff.
+    Args:
+        after_s: The delay, in seconds or as a timedelta (default: the namespace's minimum backoff).
+        reason: Why the task is postponed (default: empty).
+
+    Raises:
+        ValueError: `after_s` is negative or longer than 366 days.
     """
 
     def __init__(self, after_s: float | timedelta | None = None, reason: str = "") -> None:
@@ -144,7 +193,12 @@ class Snooze(HandlerVerdict):
 
 
 def seconds_of(after: float | timedelta | None) -> float | None:
-    """:raises ValueError: a task cannot wait for so long. :raises TypeError: it is no time."""
+    """Validate a retry delay, and return it in seconds. Return None if `after` is None.
+
+    Raises:
+        ValueError: The delay is negative or longer than `AFTER_S_MAX`.
+        TypeError: `after` is neither a number nor a timedelta.
+    """
     after_s = after.total_seconds() if isinstance(after, timedelta) else after
     if after_s is not None and not 0 <= after_s <= AFTER_S_MAX:
         raise ValueError(f"after_s must lie between 0 and {AFTER_S_MAX} s, is {after_s}")
@@ -152,7 +206,11 @@ def seconds_of(after: float | timedelta | None) -> float | None:
 
 
 class Dead(HandlerVerdict):
-    """The task cannot succeed; it is kept as dead, with ``error``."""
+    """Raised by a handler to fail its task permanently. The task is stored in the state ``dead``.
+
+    Args:
+        error: The text to store as the task's last error.
+    """
 
     def __init__(self, error: str) -> None:
         super().__init__(error)
@@ -179,9 +237,12 @@ def error_of(code: int, message: str, reason: str = "") -> Z4Error:
 
 
 def error_text(error: object) -> str:
-    """An error's text, fit to be sent: what is wrong with the text is not what was wrong with the task."""
+    """Return `error` as valid UTF-8 text of at most 2,000 characters.
+
+    This function never raises, so that a broken error message cannot hide the task's actual failure.
+    """
     try:
         text = str(error)
-    except BaseException:  # the text is made by whoever wrote the error
+    except BaseException:  # `__str__` is arbitrary user code.
         text = f"{type(error).__name__} without a text"
     return text[:_TEXT_CHARACTERS_MAX].encode(errors="replace").decode()

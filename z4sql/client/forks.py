@@ -1,8 +1,9 @@
-"""Clients across ``os.fork()``: parent and child go on, each with connections of its own.
+"""Keeps blocking clients usable across ``os.fork()``, with separate connections in parent and child.
 
-gRPC works in the child only if none of its threads ran when the process forked. So blocking clients hang up,
-and the fork waits until those threads have ended. Where they run on, for an event loop of the user's or for
-another library, the child's calls fail at once.
+gRPC works in the child only if none of its threads was running at the time of the fork. Blocking clients
+therefore close their channels first, and the fork waits until those threads have exited. If the threads keep
+running, because the application's event loop or another library uses gRPC, calls in the child fail
+immediately.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from weakref import WeakSet
 from z4sql.client.errors import Closed
 
 _POLLING: Final = "_poll_wrapper"
-"""What gRPC's thread for asyncio runs, which is there while a channel is."""
+"""The function that gRPC's asyncio polling thread runs. The thread exists as long as any channel does."""
 _NATIVE: Final = frozenset(
     {
         "default-executo",
@@ -31,7 +32,7 @@ _NATIVE: Final = frozenset(
         "timer_manager",
     }
 )
-"""gRPC's other threads, by the 15 characters that Linux keeps. They end soon after the last channel."""
+"""The names of gRPC's native threads, cut to Linux's 15 characters. They exit soon after the last channel."""
 _THREADS: Final = Path("/proc/self/task")
 _HOLD_TIMEOUT_S: Final = 2.0
 _END_TIMEOUT_S: Final = 1.0
@@ -40,48 +41,49 @@ _POLL_S: Final = 0.001
 
 
 class Forked(Protocol):
-    """A client that can be taken across a fork."""
+    """A client that remains usable after a fork."""
 
     def hold(self) -> threading.Event:
-        """Hang up, and begin nothing until `go_on`. The event comes when that is done."""
+        """Close the channels and suspend calls until `go_on`. Return an event that signals completion."""
         ...
 
     def go_on(self) -> None: ...
 
     def begin_anew(self) -> None:
-        """Be a client of the child process."""
+        """Reset the client for use in the child process."""
         ...
 
 
 def has_channel() -> bool:
-    """Whether an event loop of this process has a channel."""
+    """Return True if this process has an asyncio gRPC channel."""
     return any(_POLLING in thread.name for thread in threading.enumerate())
 
 
 def _has_native_threads() -> bool:
-    """Whether gRPC has threads of its own."""
+    """Return True if any of gRPC's native threads is running."""
     for thread in _THREADS.iterdir():
-        with suppress(OSError):  # It has ended.
+        with suppress(OSError):  # The thread has exited.
             if (thread / "comm").read_text(errors="replace").strip() in _NATIVE:
                 return True
     return False
 
 
 class _Forks:
-    """What this process does when it forks, and what it knows of the fork that it comes from."""
+    """The fork hooks of this process, and the state that it inherited from its own fork."""
 
     def __init__(self) -> None:
         self.clients: WeakSet[Forked] = WeakSet()
         self.forking = threading.RLock()
-        """Held for the time of a fork: who makes a client waits."""
+        """The lock that is held during a fork, so that creating a client waits until the fork is complete."""
         self.is_used = False
-        """Whether a client of this process ever had a channel."""
+        """Whether a client of this process has ever had a channel."""
         self.is_cut_off = False
-        """Whether gRPC was at work then, and so is of no use here."""
+        """Whether gRPC was running when this process was forked, which makes it unusable here."""
         self._held: list[Forked] = []
         self._at_work = False
 
     def before(self) -> None:
+        """Suspend all clients before a fork, and record whether gRPC's threads are still running."""
         self.forking.acquire()
         self._held = list(self.clients)
         for held in [client.hold() for client in self._held]:
@@ -89,14 +91,14 @@ class _Forks:
         self._at_work = self._stays_at_work()
 
     def _stays_at_work(self) -> bool:
-        """Wait until gRPC's threads have ended; whether they have not."""
+        """Wait briefly for gRPC's threads to exit, and return True if some may still be running."""
         if not _THREADS.is_dir():
-            # Not Linux: only a process that never began is sure to have none.
+            # Threads can be listed only on Linux. Elsewhere, assume that they run if gRPC was ever used.
             return self.is_used or has_channel()
-        # Only threads of this client are waited for: those of another library go on.
+        # Wait only if a z4 client started the threads. Those of another library will not exit.
         deadline = time.monotonic() + (_END_TIMEOUT_S if self.is_used else 0.0)
         if has_channel():
-            # Of an event loop that is over, perhaps: cycles keep its channels until they are collected.
+            # The channel may belong to a finished event loop and be kept alive only by reference cycles.
             gc.collect()
             collected_s = time.monotonic() + _COLLECTED_TIMEOUT_S
             while has_channel() and time.monotonic() < collected_s:
@@ -110,12 +112,14 @@ class _Forks:
         return True
 
     def in_parent(self) -> None:
+        """Resume the clients in the parent after a fork."""
         for client in self._held:
             client.go_on()
         self._held = []
         self.forking.release()
 
     def in_child(self) -> None:
+        """Reset the clients in the child after a fork."""
         self.is_cut_off = self.is_cut_off or self._at_work
         for client in self._held:
             client.begin_anew()
@@ -131,13 +135,17 @@ if hasattr(os, "register_at_fork"):
 
 
 def take_across(client: Forked) -> None:
-    """Have ``client`` hang up before every fork, as long as it lives."""
+    """Register `client` to be suspended before every fork, until it is garbage-collected."""
     with _forks.forking:
         _forks.clients.add(client)
 
 
 def check_process(maker: int) -> None:
-    """Before a connection made by process ``maker`` is used. :raises Closed: when it is of no use here."""
+    """Check that this process can use a connection that the process with the ID `maker` created.
+
+    Raises:
+        Closed: `maker` is another process, or this process was forked while gRPC was running.
+    """
     if _forks.is_cut_off:
         raise Closed(
             "this process was forked while gRPC was at work in its parent, and gRPC does not outlive that: "

@@ -1,7 +1,8 @@
-"""Runs the handlers of a worker on an event loop or threads of their own, and reports how each one ended.
+"""Runs a worker's handlers on an event loop or in threads, and reports the outcome of each run.
 
-Async ones run on an event loop that does nothing else, plain ones in threads. What a handler raises comes
-back as a value: raised in a task, SystemExit would end the loop, and a future does not take a StopIteration.
+Async handlers run on a dedicated event loop, and synchronous handlers run in threads. A handler's exception
+is passed back as a value, because raising `SystemExit` in a task would stop the loop, and a future cannot
+hold `StopIteration`.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ T = TypeVar("T")
 
 _IDLE_S: Final = 10.0
 _END_S: Final = 1.0
-"""For what handlers leave behind on their loop, when the worker stops."""
+"""How long a stopping worker waits for the tasks that handlers left on their loop, in seconds."""
 _OTHER_THREADS_MAX: Final = 32
 
 
@@ -43,7 +44,7 @@ class Killable(Protocol):
 
 
 class HandlerRun:
-    """A handler at work on a task, as the loop sees it that began this."""
+    """One run of a handler for one task, as seen from the event loop that started it."""
 
     def __init__(
         self,
@@ -66,9 +67,9 @@ class HandlerRun:
             process: The call to kill on cancellation, if the handler runs in a separate process.
         """
         self.ended: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
-        """What it raised, or None. Never comes if it does not end."""
+        """A future of the handler's exception, or of None on success. It stays pending on a hang."""
         self.returned: object = None
-        """What it returned, once it has ended."""
+        """The handler's return value, which is valid once `ended` is done."""
         self._task = task
         self._loop = loop
         self._context = context
@@ -90,7 +91,7 @@ class HandlerRun:
                 self._tell(no_thread)
 
     def cancel(self) -> None:
-        """Have it end. A thread cannot be made to: its end is not waited for any more."""
+        """Cancel the handler. A thread cannot be stopped, so it is abandoned and reported as canceled."""
         self._is_cancelled = True
         if self._running is not None:
             with suppress(RuntimeError):  # The loop is closed.
@@ -119,7 +120,7 @@ class HandlerRun:
             self._tell(error)
             return
         if inspect.isawaitable(result):
-            # Of a function that wraps an async one: it only begins now.
+            # The handler is a synchronous wrapper around an async function, which has yet to run.
             self._begin_async(lambda: result)
         else:
             self.returned = result
@@ -132,7 +133,7 @@ class HandlerRun:
             try:
                 self._running = self._loop.create_task(completing, context=self._context)
             except BaseException as broken:
-                # The task factory is the user's.
+                # The loop's task factory is user code and may raise.
                 completing.close()
                 self._tell(broken)
                 return
@@ -153,11 +154,11 @@ class HandlerRun:
 
     def _tell(self, error: BaseException | None) -> None:
         if os.getpid() != self._process:
-            # The handler forked, and its child came back. It must not go on as a second worker.
+            # The handler forked, and the child returned from it. The child must not act as a second worker.
             os._exit(1)
         if self._span is not None:
             self._span.end(error)
-        with suppress(RuntimeError):  # The loop is closed: nobody waits.
+        with suppress(RuntimeError):  # The loop is closed, so the result is not needed.
             self.ended.get_loop().call_soon_threadsafe(self._end, error)
 
     def _end(self, error: BaseException | None) -> None:
@@ -166,7 +167,7 @@ class HandlerRun:
 
 
 async def outcome_of(call: Callable[[], Awaitable[Any]]) -> tuple[Any, BaseException | None]:
-    """What it returns, and what it raises."""
+    """Await ``call()``, and return ``(result, None)`` on success or ``(None, exception)``."""
     try:
         return await call(), None
     except BaseException as error:
@@ -174,9 +175,9 @@ async def outcome_of(call: Callable[[], Awaitable[Any]]) -> tuple[Any, BaseExcep
 
 
 class DaemonThreads(ThreadPoolExecutor):
-    """At most ``size`` threads, started as they are needed, ended when they have nothing to do.
+    """A pool of at most `size` daemon threads, which start on demand and exit when they are idle.
 
-    The process does not wait for them when it ends.
+    The process does not wait for these threads when it exits.
     """
 
     def __init__(self, name: str, size: int) -> None:
@@ -187,10 +188,14 @@ class DaemonThreads(ThreadPoolExecutor):
         self._changed = threading.Condition()
         self._started = 0
         self._open = 0
-        """Jobs that wait or run."""
+        """The number of jobs that are queued or running."""
 
     def submit(self, function: Callable[P, T], /, *arguments: P.args, **named: P.kwargs) -> Future[T]:
-        """What it returns or raises. :raises RuntimeError: the system has no thread for it."""
+        """Schedule a call of `function`, and return the future of its result.
+
+        Raises:
+            RuntimeError: The pool has no thread, and the system cannot start one.
+        """
         future: Future[T] = Future()
 
         def job() -> None:
@@ -208,7 +213,7 @@ class DaemonThreads(ThreadPoolExecutor):
                 try:
                     threading.Thread(target=self._work, name=self._name, daemon=True).start()
                 except RuntimeError:
-                    # Those that there are will come to it.
+                    # An existing thread will run the job eventually.
                     if not self._started:
                         raise
                 else:
@@ -233,9 +238,10 @@ class DaemonThreads(ThreadPoolExecutor):
 
 @contextmanager
 def handler_loop() -> Iterator[asyncio.AbstractEventLoop]:
-    """An event loop for async handlers, in a thread of its own.
+    """Run an event loop for async handlers in a dedicated thread, and yield the loop.
 
-    At the end what they left running there is cancelled. Nobody waits long for what does not heed that.
+    On exit, the tasks that remain on the loop are canceled. Tasks that ignore the cancellation are abandoned
+    after a short wait.
     """
     loop = asyncio.new_event_loop()
     loop.set_default_executor(DaemonThreads("z4 executor", _OTHER_THREADS_MAX))
@@ -246,7 +252,7 @@ def handler_loop() -> Iterator[asyncio.AbstractEventLoop]:
         yield loop
     finally:
         ending = asyncio.run_coroutine_threadsafe(_cancel_others(), loop)
-        with suppress(Exception):  # Too late, or what a handler did to the loop.
+        with suppress(Exception):  # The wait timed out, or a handler broke the loop.
             ending.result(_END_S)
         over.set()
         loop.call_soon_threadsafe(loop.stop)
@@ -258,13 +264,13 @@ def handler_loop() -> Iterator[asyncio.AbstractEventLoop]:
 
 
 def run_handlers(loop: asyncio.AbstractEventLoop, over: threading.Event) -> None:
-    """Until it is ``over``, whatever stops the loop before."""
+    """Run `loop` until `over` is set, and restart it if anything stops it earlier."""
     asyncio.set_event_loop(loop)
     while not over.is_set():
         try:
             loop.run_forever()
         except BaseException as error:
-            # Raised in a task that a handler began: other handlers go on.
+            # A task that a handler started raised this. The other handlers must continue.
             log.error("handler_loop_interrupted by=%s", type(error).__name__, exc_info=error)
 
 
@@ -277,13 +283,13 @@ async def _cancel_others() -> None:
 
 
 heeded: Final[set[signal.Signals]] = set()
-"""Signals for which this process has other handlers than Python's own."""
+"""The signals whose default Python handlers the worker has replaced in this process."""
 
 
 def _end_by_signals() -> None:
-    """In a process that a handler forked: it ends by a signal at once, and alone.
+    """Restore default signal handling in a forked child, so that a signal stops only the child.
 
-    asyncio has a signal wake the event loop through a socket, which the new process shares with the worker.
+    asyncio delivers signals to its loop through a wakeup socket, which the child shares with the worker.
     """
     if heeded:
         signal.set_wakeup_fd(-1)
@@ -297,7 +303,11 @@ if hasattr(os, "register_at_fork"):
 
 
 def result_of(task: Task, returned: object) -> bytes:
-    """What a done task keeps: text or bytes that its handler returned. One too long does not undo it."""
+    """Convert a handler's return value to the result that is stored with `task`.
+
+    Only strings and bytes are stored. A result that is too long is dropped with a warning, so that the task
+    still succeeds.
+    """
     if not isinstance(returned, str | bytes):
         return b""
     try:
@@ -308,7 +318,10 @@ def result_of(task: Task, returned: object) -> bytes:
 
 
 def pause_of(verdict: Retry | Snooze) -> timedelta | None:
-    """How long its task is to wait. A verdict of a user's own class may say nothing of that, or nonsense."""
+    """Return the delay that `verdict` requests, or None for the default.
+
+    A user-defined subclass may have a missing or invalid `after_s`, which also selects the default.
+    """
     try:
         after_s = seconds_of(getattr(verdict, "after_s", None))
     except (TypeError, ValueError) as problem:

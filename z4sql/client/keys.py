@@ -1,4 +1,4 @@
-"""Keys and values of a cluster: reads and writes, leases that renew themselves, and a mirrored dictionary."""
+"""The client for the key-value store: reads, writes, watches, self-renewing leases and local mirrors."""
 
 from __future__ import annotations
 
@@ -41,12 +41,19 @@ _PAGE: Final = 1_000
 
 @dataclass(slots=True, frozen=True)
 class Key:
-    """``lease``: the one that it ends with, if any."""
+    """An entry of the key-value store.
+
+    Attributes:
+        key: The key.
+        value: Its value.
+        version: The version of its last change, which is higher than that of every earlier change of any key
+            in the store.
+        lease: The name of the lease with which the key expires, or an empty string.
+    """
 
     key: str
     value: bytes
     version: int
-    """Of its last change: higher than that of any change before, whichever key that was of."""
     lease: str = ""
 
     @classmethod
@@ -56,7 +63,15 @@ class Key:
 
 @dataclass(slots=True, frozen=True)
 class KeyChange:
-    """``kind``: set, delete or expire; begin before the state is told, and ready behind it."""
+    """An event that `AsyncKeys.watch` reports.
+
+    Attributes:
+        kind: ``set``, ``delete`` or ``expire`` for a change of a key. ``begin`` starts a snapshot of all
+            matching keys, which replaces everything received before, and ``ready`` ends the snapshot.
+        key: The key that changed.
+        value: The new value. It is empty unless `kind` is ``set``.
+        version: The version of the change.
+    """
 
     kind: str
     key: str
@@ -65,20 +80,36 @@ class KeyChange:
 
 
 class AsyncKeys:
-    """Any peer answers. Writes carry a request id, and are retried until the client's timeout is over."""
+    """The key-value calls of a client, available as ``client.keys``.
+
+    Any peer accepts these calls. Writes carry a request ID and are retried until the client's timeout.
+    """
 
     def __init__(self, connection: ClusterConnection, timeout_s: float, shard: str = "") -> None:
-        """``shard``: see `in_shard`."""
+        """Send calls through `connection` to the store `shard`, or to the default store if it is empty."""
         self._connection = connection
         self._timeout_s = timeout_s
         self._shard = shard
 
     def in_shard(self, name: str) -> AsyncKeys:
-        """Those of a store of its own, which `z4t shard create` has made."""
+        """Return the calls for a separate key-value store.
+
+        Args:
+            name: The name of a shard that was created with ``z4t shard create``.
+        """
         return AsyncKeys(self._connection, self._timeout_s, name)
 
     async def get(self, key: str, *, stale: bool = False) -> Key | None:
-        """None when it is not there. ``stale``: as one peer has it, which may be a moment old."""
+        """Read a key.
+
+        Args:
+            key: The key to read.
+            stale: If True, read the responding peer's local state, which may lag slightly. By default, the
+                read is linearizable.
+
+        Returns:
+            The key with its value and version, or None if it does not exist.
+        """
         request = message_of(pb.GetKeyRequest, key=key, stale=stale, shard=self._shard)
         try:
             found = await self._connection.call(Rpc.GET_KEY, request, pb.Key, self._timeout_s)
@@ -96,11 +127,23 @@ class AsyncKeys:
         expected_version: int | None = None,
         request_id: str = "",
     ) -> int:
-        """Its new version. It ends after ``ttl``, or with ``lease``.
+        """Create a key or replace its value.
 
-        ``expected_version``: only if it has this one; 0: only if it is not there.
+        Args:
+            key: The key, at most 1 KiB.
+            value: The value, at most 1 MiB. A string is encoded as UTF-8.
+            ttl: The time after which the key expires, from 1 millisecond to 366 days (default: never).
+            lease: The name of a lease with which the key expires, instead of `ttl` (default: none).
+            expected_version: If given, write only if the key has this version. 0 requires that it does not
+                exist.
+            request_id: The idempotency key of the write (default: a random ID).
 
-        :raises PreconditionFailed: it has another version, or the lease has ended.
+        Returns:
+            The new version of the key.
+
+        Raises:
+            PreconditionFailed: The key does not have `expected_version`, or the lease has ended.
+            InvalidTask: An argument is invalid. The message names it.
         """
         request = message_of(
             pb.SetKeyRequest,
@@ -115,7 +158,19 @@ class AsyncKeys:
         return (await self._write(Rpc.SET_KEY, request)).version
 
     async def delete(self, key: str, *, expected_version: int | None = None, request_id: str = "") -> bool:
-        """Whether it was there. :raises PreconditionFailed: it has another version."""
+        """Delete a key.
+
+        Args:
+            key: The key to delete.
+            expected_version: If given, delete the key only if it has this version.
+            request_id: The idempotency key of the write (default: a random ID).
+
+        Returns:
+            True if the key existed.
+
+        Raises:
+            PreconditionFailed: The key does not have `expected_version`.
+        """
         request = message_of(
             pb.DeleteKeyRequest,
             request_id=request_id or secrets.token_hex(8),
@@ -133,9 +188,18 @@ class AsyncKeys:
         expected_versions: Mapping[str, int] | None = None,
         request_id: str = "",
     ) -> None:
-        """Set many keys, and delete those whose value is None: all, or none. At most 1000, and 8 MiB.
+        """Set and delete several keys atomically.
 
-        :raises PreconditionFailed: one of ``expected_versions`` is another, or the lease has ended.
+        Args:
+            values: The new value of each key, or None to delete it. The limits are 1,000 keys and 8 MiB.
+            lease: The name of a lease with which the keys that are set expire (default: none).
+            expected_versions: The version that each listed key must have (default: no conditions). 0 requires
+                that the key does not exist.
+            request_id: The idempotency key of the write (default: a random ID).
+
+        Raises:
+            PreconditionFailed: A key does not have its expected version, or the lease has ended.
+            InvalidTask: An argument is invalid. The message names it.
         """
         request = message_of(
             pb.WriteKeysRequest, request_id=request_id or secrets.token_hex(8), shard=self._shard
@@ -151,7 +215,15 @@ class AsyncKeys:
         await self._write(Rpc.WRITE_KEYS, request)
 
     async def list(self, prefix: str = "", *, stale: bool = False) -> AsyncIterator[Key]:
-        """Those that begin with ``prefix``, in their order, page by page."""
+        """Iterate over keys in sorted order. They are fetched in pages, so the result is not a snapshot.
+
+        Args:
+            prefix: The prefix of the keys to list (default: all keys).
+            stale: If True, read the responding peer's local state, which may lag slightly (default: False).
+
+        Yields:
+            Each key with its value and version.
+        """
         request = message_of(pb.ListKeysRequest, prefix=prefix, limit=_PAGE, stale=stale, shard=self._shard)
         while True:
             page = await self._connection.call(Rpc.LIST_KEYS, request, pb.ListKeysResponse, self._timeout_s)
@@ -162,30 +234,66 @@ class AsyncKeys:
             request.after = page.keys[-1].key
 
     async def keep_lease(self, name: str, ttl: timedelta) -> int:
-        """Start or renew a lease, and return its number. A new number means that the lease had expired.
+        """Start or renew a lease.
 
         This call does not watch the lease. The holder may rely on it only for `ttl` from the time at which it
         made this call, measured on its own clock. `lease` renews and watches a lease automatically.
+
+        Args:
+            name: The name of the lease.
+            ttl: The time after which the lease expires unless it is renewed, from 1 millisecond to 366 days.
+
+        Returns:
+            The number of the lease. A new number means that the lease had expired, along with its keys.
+
+        Raises:
+            InvalidTask: `name` or `ttl` is invalid.
         """
         request = message_of(pb.KeepLeaseRequest, name=name, ttl_ms=_ttl_ms(ttl), shard=self._shard)
         kept = await self._connection.call(Rpc.KEEP_LEASE, request, pb.KeyLease, self._timeout_s)
         return kept.number
 
     async def end_lease(self, name: str) -> bool:
-        """End the lease, and its keys with it; whether it was there."""
+        """Revoke a lease, and delete the keys that are attached to it.
+
+        Args:
+            name: The name of the lease.
+
+        Returns:
+            True if the lease existed.
+        """
         request = message_of(
             pb.EndLeaseRequest, request_id=secrets.token_hex(8), name=name, shard=self._shard
         )
         return (await self._connection.call(Rpc.END_LEASE, request, pb.KeyLeaseEnded, self._timeout_s)).ended
 
     def lease(self, name: str = "", *, ttl: timedelta = timedelta(seconds=10)) -> KeptLease:
-        """A lease that is kept while its context is open: ``async with client.keys.lease() as lease: ...``"""
+        """Return an async context manager that holds a lease and renews it automatically.
+
+        Args:
+            name: The name of the lease (default: a unique name that includes the host name and process ID).
+            ttl: The time after which the lease expires unless it is renewed (default: 10 seconds).
+
+        Returns:
+            The lease, to be used as ``async with client.keys.lease() as lease``. It is revoked on exit.
+        """
         return KeptLease(self, self._connection, name, ttl)
 
     async def watch(self, prefix: str = "") -> AsyncIterator[KeyChange]:
-        """The keys that begin with ``prefix``, then each change once and in order, whoever leads.
+        """Yield a snapshot of the keys with a prefix, and then every change to them.
 
-        :raises Z4Error: the cluster refuses it, or does not answer in time at the beginning.
+        Each change is reported once and in order, also across leader changes. If the watch cannot resume
+        where it was interrupted, it yields a new snapshot.
+
+        Args:
+            prefix: The prefix of the keys to watch (default: all keys).
+
+        Yields:
+            A ``begin`` event, a ``set`` event for each existing key, a ``ready`` event, and then each change.
+
+        Raises:
+            Unavailable: The first response did not arrive within the client's timeout.
+            Z4Error: The cluster rejected the watch.
         """
         async with aclosing(self.watch_groups(prefix)) as told:
             async for changes, _ in told:
@@ -195,11 +303,24 @@ class AsyncKeys:
     def mirror(
         self, prefix: str = "", on_change: Callable[[str, bytes | None], None] = lambda _key, _value: None
     ) -> Mirror:
-        """See `Mirror`."""
+        """Return an async context manager that maintains a local, read-only copy of the keys with a prefix.
+
+        Args:
+            prefix: The prefix of the keys to mirror (default: all keys).
+            on_change: A function that is called with the key and its new value after each change, including
+                the initial load. The value is None if the key was deleted or has expired.
+
+        Returns:
+            The mirror, which loads the keys when its context is entered.
+        """
         return Mirror(self, prefix, on_change, self._timeout_s)
 
     async def watch_groups(self, prefix: str) -> AsyncGenerator[tuple[Sequence[KeyChange], bool], None]:
-        """As `watch`: changes that came together, and whether they leave everything as of one moment."""
+        """Watch the keys with `prefix` like `watch`, but yield the changes of each response together.
+
+        Yields:
+            The changes, and True if applying them results in a consistent snapshot of the keys.
+        """
         request = message_of(pb.WatchKeysRequest, prefix=prefix, shard=self._shard)
         pause_s = _PAUSE_FIRST_S
         first_until_s: float | None = asyncio.get_running_loop().time() + self._timeout_s
@@ -214,7 +335,7 @@ class AsyncKeys:
                 while told is not grpc.aio.EOF:
                     reached, first_until_s = True, None
                     if any(change.kind == "begin" for change in told.changes):
-                        # A state that breaks off is told from its beginning again.
+                        # An interrupted snapshot cannot be resumed, so the next stream must restart it.
                         request.from_index = 0
                     request.store = told.store
                     yield [_change(one) for one in told.changes], told.index > 0
@@ -228,7 +349,7 @@ class AsyncKeys:
                 if not self._connection.lost(endpoint, error.code(), reached=reached):
                     raise error_of(error.code().value[0], error.details() or error.code().name) from None
             except asyncio.CancelledError:
-                # gRPC's word for a channel that was closed, as for a fork.
+                # gRPC also raises this error if the channel was closed, for example before a fork.
                 task = asyncio.current_task()
                 if task is None or task.cancelling():
                     raise
@@ -275,7 +396,11 @@ class KeptLease:
         self._keeping: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
-        """:raises Z4Error: the cluster did not grant it."""
+        """Acquire the lease, and start renewing it.
+
+        Raises:
+            Z4Error: The cluster did not grant the lease.
+        """
         await self._renew()
         if self.lost.remaining_s() < self._ttl.total_seconds() / 2:
             # The first call was slow, for example because it waited for an election.
@@ -293,7 +418,7 @@ class KeptLease:
         if self._keeping is not None:
             self._keeping.cancel()
             await asyncio.wait([self._keeping])
-        with suppress(Z4Error):  # it ends by itself then
+        with suppress(Z4Error):  # If this fails, the lease expires after its TTL.
             await self._keys.end_lease(self.name)
 
     async def _keep(self) -> None:
@@ -324,10 +449,11 @@ class KeptLease:
 
 
 class Mirror(Mapping[str, bytes]):
-    """The values of all keys that begin with a prefix, as a dictionary that follows them.
+    """A read-only mapping of the keys with a prefix, which a watch keeps up to date.
 
-    ``async with client.keys.mirror("flows/") as flows: flows["flows/1"]``. Changes that were written together
-    are seen together, by whoever iterates, too. Without a connection it has what it knew last.
+    Use it as ``async with client.keys.mirror("flows/") as flows: flows["flows/1"]``. Changes that were
+    written together become visible together, also during iteration. While the client is disconnected, the
+    mapping retains the last known values.
     """
 
     def __init__(
@@ -337,8 +463,15 @@ class Mirror(Mapping[str, bytes]):
         on_change: Callable[[str, bytes | None], None],
         timeout_s: float,
     ) -> None:
-        """``on_change`` is called with each key that was set, when all that came with it is there; None: the
-        key is gone. What it raises ends the following, and is raised by whoever reads then.
+        """Create a mirror that starts watching when its context is entered.
+
+        Args:
+            keys: The store to watch.
+            prefix: The prefix of the keys to mirror.
+            on_change: Called with each changed key and its value (None if it was removed), after all changes
+                of the same write are visible. If it raises, the mirror stops and subsequent reads raise that
+                error.
+            timeout_s: The timeout for loading the initial snapshot, in seconds.
         """
         self._keys = keys
         self._prefix = prefix
@@ -346,12 +479,16 @@ class Mirror(Mapping[str, bytes]):
         self._timeout_s = timeout_s
         self._values: dict[str, bytes] = {}
         self._changing = threading.Lock()
-        """The blocking client's callers read in threads of their own."""
+        """The lock for `_values`, which users of the blocking client read from other threads."""
         self._is_whole = asyncio.Event()
         self._following: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
-        """Returns when all is there. :raises Z4Error: the cluster refuses it, or does not answer in time."""
+        """Start watching, and wait until the initial snapshot is loaded.
+
+        Raises:
+            Z4Error: The cluster rejected the watch, or the snapshot did not arrive within the timeout.
+        """
         self._following = asyncio.create_task(self._follow(), name=f"z4 mirror of {self._prefix!r}")
         waiting = asyncio.create_task(self._is_whole.wait())
         try:
@@ -359,7 +496,7 @@ class Mirror(Mapping[str, bytes]):
                 (self._following, waiting), timeout=self._timeout_s, return_when=asyncio.FIRST_COMPLETED
             )
         except asyncio.CancelledError:
-            # It would follow for ever, and call on_change.
+            # Otherwise the watch would run and call `on_change` forever.
             self._following.cancel()
             raise
         finally:
@@ -381,16 +518,23 @@ class Mirror(Mapping[str, bytes]):
             await asyncio.wait([self._following])
 
     def __getitem__(self, key: str) -> bytes:
-        """:raises Z4Error: it follows no more, since the cluster refuses it."""
+        """Return the value of `key`.
+
+        Raises:
+            KeyError: The key does not exist.
+            Z4Error: The mirror has stopped because the cluster rejected its watch.
+        """
         return self._followed()[key]
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._copied())
 
     def items(self) -> ItemsView[str, bytes]:
+        """Return a consistent snapshot of the keys and values."""
         return self._copied().items()
 
     def values(self) -> ValuesView[bytes]:
+        """Return a consistent snapshot of the values."""
         return self._copied().values()
 
     def __len__(self) -> int:
@@ -403,7 +547,7 @@ class Mirror(Mapping[str, bytes]):
         return self._values
 
     def _copied(self) -> dict[str, bytes]:
-        """As of one moment, whatever comes while it is read."""
+        """Return a consistent copy of the mapping, which later changes do not affect."""
         self._followed()
         with self._changing:
             return self._values.copy()
@@ -453,14 +597,14 @@ def _change(message: pb.KeyChange) -> KeyChange:
 
 
 def _bytes(value: bytes | str) -> bytes:
-    """:raises TypeError: it is neither text nor bytes."""
+    """Return `value` as bytes, encoding a string as UTF-8. Raise `TypeError` for any other type."""
     if not isinstance(value, str | bytes):
         raise TypeError(f"value: must be bytes or str, is {type(value).__name__}")
     return value.encode() if isinstance(value, str) else value
 
 
 def _ttl_ms(ttl: timedelta) -> int:
-    """:raises InvalidTask: it is no time in which something could end."""
+    """Return `ttl` in milliseconds. Raise `InvalidTask` unless it is positive and at most 366 days."""
     length_ms = milliseconds(ttl, "ttl", _TTL_S_MAX * 1_000)
     if not length_ms:
         raise InvalidTask("ttl: must be a millisecond at least")

@@ -1,4 +1,4 @@
-"""Tells the holder of a lease, from the holder's own clock, that the lease may have expired."""
+"""Detects that a lease may have expired, using only the clock of the lease's holder."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Data classes of the client: tasks to create, tasks that were read, namespaces. Times are aware, in UTC."""
+"""The client's data classes and their conversion to and from protobuf messages.
+
+All times that the client returns are timezone-aware and in UTC.
+"""
 
 from __future__ import annotations
 
@@ -19,25 +22,36 @@ LIMITS: Final[tuple[Any, ...]] = (
     *("running_max", "starts_per_second"),
     *("key_running_max", "key_starts_per_second"),
 )
-"""Those of a namespace."""
+"""The names of the concurrency and rate limits of a namespace."""
 _MS_MAX = timedelta.max // timedelta(milliseconds=1)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 @dataclass(slots=True, frozen=True)
 class NewTask:
-    """A task to create. Give ``deliver_at`` (with a time zone) or ``delay``; neither means now.
+    """A task to create with `AsyncClient.create_many`.
 
-    ``request_id`` is the idempotency key: the same one within the cluster's window gives the same task.
-    At ``expire_at`` a task that is still waiting expires instead of being delivered.
-
-    ``priority`` 0 to 9: of what is due the highest goes first. Tasks of one ``group`` run one after another,
-    in the order of their time; those under one ``limit_key`` keep its limits together. Give one at most.
-
-    One task of a namespace has a ``unique_key`` at a time: until it is finished, and until ``unique_for`` is
-    over if that is given. ``on_existing`` says what happens when another one has it: ``skip`` answers that
-    one's id; ``replace`` makes this one of it while it waits, and a second one while it runs; ``refuse``
-    raises `UniqueKeyHeld`.
+    Attributes:
+        namespace: The namespace of the task. It is created if it does not exist.
+        deliver_at: The due time, with a time zone. Without `deliver_at` and `delay`, the task is due
+            immediately.
+        delay: The time until the task is due, measured on the cluster's clock. It cannot be combined with
+            `deliver_at`.
+        metadata: String key-value pairs to store with the task (default: none).
+        payload: The content of the task (default: empty).
+        request_id: An idempotency key. Repeating a create with the same key within the cluster's
+            deduplication window returns the same task.
+        expire_at: The time at which the task expires if it is still waiting (default: never).
+        priority: From 0 (the default) to 9. Due tasks with a higher priority are delivered first.
+        group: Tasks of the same group run one at a time, in order of due time (default: no group).
+        limit_key: Tasks with the same limit key share its concurrency and rate limits (default: no key). It
+            cannot be combined with `group`.
+        unique_key: A key that only one task of the namespace can hold at a time (default: no key). A task
+            holds its key until it is finished and `unique_for` has elapsed.
+        unique_for: The minimum time for which the task holds `unique_key` (default: until it is finished).
+        on_existing: The behavior if another task holds `unique_key`. ``skip`` (the default) returns that
+            task's ID. ``replace`` overwrites that task if it is waiting, and creates a second task if it is
+            running. ``refuse`` fails with `UniqueKeyHeld`.
     """
 
     namespace: str
@@ -55,9 +69,12 @@ class NewTask:
     on_existing: str = "skip"
 
     def to_request(self) -> pb.CreateTaskRequest:
-        """The request as it is sent.
+        """Convert the task to a protobuf request. Each error names the offending field.
 
-        :raises InvalidTask: :raises ValueError: :raises TypeError: naming the field that cannot be sent.
+        Raises:
+            InvalidTask: A value is out of range or is not valid Unicode.
+            ValueError: Both `deliver_at` and `delay` are set, or a time has no time zone.
+            TypeError: A field has the wrong type.
         """
         request = message_of(
             pb.CreateTaskRequest,
@@ -76,7 +93,7 @@ class NewTask:
         if self.delay is not None:
             if self.deliver_at is not None:
                 raise ValueError("give deliver_at or delay, not both")
-            # The cluster's clock decides: this one may be behind it, and the task would be early.
+            # Send a relative delay. If the local clock lags the cluster's, an absolute time would be early.
             request.tts_seconds, request.tts_ms = divmod(milliseconds(self.delay, "delay"), 1_000)
         if self.deliver_at is not None:
             set_instant(request.deliver_at, self.deliver_at, "deliver_at")
@@ -87,7 +104,14 @@ class NewTask:
 
 @dataclass(slots=True, frozen=True)
 class TaskEvent:
-    """One step of a task's life. ``detail``: the lease's owner, an error, or what was changed."""
+    """An entry in the history of a task.
+
+    Attributes:
+        kind: What happened, such as ``created``, ``leased``, ``acked`` or ``nacked``.
+        at: The time of the event.
+        attempt: The number of the attempt to which the event belongs.
+        detail: The lease owner, the error text or a description of the change, depending on `kind`.
+    """
 
     kind: str
     at: datetime
@@ -97,7 +121,34 @@ class TaskEvent:
 
 @dataclass(slots=True, frozen=True)
 class Task:
-    """A stored task. ``state``: scheduled, leased, done, dead, canceled or expired."""
+    """A task as it is stored in the cluster.
+
+    Attributes:
+        id: The ID that the cluster assigned.
+        namespace: The namespace of the task.
+        deliver_at: The due time.
+        created_at: The creation time.
+        metadata: The string key-value pairs that are stored with the task.
+        payload: The content of the task.
+        state: ``scheduled``, ``leased``, ``done``, ``dead``, ``canceled`` or ``expired``.
+        attempts: The number of delivery attempts so far.
+        last_error: The error of the last failed attempt, or an empty string.
+        last_attempt_at: The start of the most recent attempt, or None if there was none.
+        next_attempt_at: The time of the next attempt, or None if none is scheduled.
+        lease_owner: The name of the consumer that leased the task.
+        lease_until: The time at which the current lease expires, or None.
+        finished_at: The time at which the task reached a final state, or None if it is unfinished.
+        expire_at: The time at which the task expires if it is still waiting, or None for never.
+        etag: A value that changes with every change of the task. Pass it to make a change conditional.
+        request_id: The idempotency key with which the task was created.
+        events: The most recent events, oldest first. It is empty in deliveries.
+        priority: From 0 to 9. Due tasks with a higher priority are delivered first.
+        group: The group of the task, or an empty string. See `NewTask`.
+        limit_key: The limit key of the task, or an empty string. See `NewTask`.
+        unique_key: The unique key of the task, or an empty string. See `NewTask`.
+        result: The result that the worker stored when it acknowledged the task.
+        held_up_by: A description of what blocks a due task from starting. Only `AsyncClient.get` sets it.
+    """
 
     id: str
     namespace: str
@@ -115,18 +166,14 @@ class Task:
     finished_at: datetime | None = None
     expire_at: datetime | None = None
     etag: str = ""
-    """Changes with every change of the task; for preconditions."""
     request_id: str = ""
     events: tuple[TaskEvent, ...] = ()
-    """The newest of its life, oldest first; empty in deliveries."""
     priority: int = 0
     group: str = ""
     limit_key: str = ""
     unique_key: str = ""
     result: bytes = b""
-    """What its worker left when it was done."""
     held_up_by: str = ""
-    """What keeps a due task from starting, in words; told when one task is read."""
 
     @property
     def is_redacted(self) -> bool:
@@ -168,39 +215,50 @@ class Task:
 
 @dataclass(slots=True, frozen=True)
 class Namespace:
-    """How the tasks of a namespace are delivered and kept."""
+    """The settings and task counts of a namespace.
+
+    Attributes:
+        name: The name of the namespace.
+        ack_deadline_seconds: The lease duration for consumers that do not request one.
+        attempts_max: The number of attempts after which a failing task is dead.
+        backoff_min_ms: The delay before the first retry.
+        backoff_max_ms: The maximum delay before a retry.
+        backoff_multiplier: The factor by which the delay grows with each attempt.
+        retention_seconds: How long finished tasks are retained.
+        paused: Whether delivery was paused. Use `is_paused` to take `paused_until` into account.
+        paused_until: The end of the pause, or None if it lasts until the namespace is resumed.
+        created_at: The creation time.
+        tasks: The number of stored tasks, by state.
+        due_since: The time since which the longest-waiting task has been due, or None if no task is due.
+        running_max: The maximum number of tasks that run concurrently, or None for no limit.
+        starts_per_second: The maximum rate at which tasks start, or None for no limit.
+        key_running_max: The default concurrency limit of each limit key, or None for no limit.
+        key_starts_per_second: The default rate limit of each limit key, or None for no limit.
+        archive: The location to which ``z4 archive`` writes finished tasks, or an empty string.
+        archived_until: All tasks that finished before this time are archived. It is None if none are yet.
+    """
 
     name: str
     ack_deadline_seconds: int
-    """How long a consumer holds a task when it does not say otherwise."""
     attempts_max: int
-    """After that many attempts a task is dead."""
     backoff_min_ms: int
     backoff_max_ms: int
     backoff_multiplier: float
     retention_seconds: int
-    """How long a finished task is kept."""
     paused: bool
-    """Nothing is delivered, until ``paused_until`` when that is given."""
     paused_until: datetime | None
     created_at: datetime
     tasks: Mapping[str, int] = field(default_factory=dict)
-    """How many are kept, by state."""
     due_since: datetime | None = None
-    """Since when the task that waits longest is due; None when none is."""
     running_max: int | None = None
-    """So many of its tasks run at once; None: any number."""
     starts_per_second: float | None = None
     key_running_max: int | None = None
-    """The same for the tasks under each limit key."""
     key_starts_per_second: float | None = None
     archive: str = ""
-    """Where `z4 archive` writes its finished tasks; empty when it does not."""
     archived_until: datetime | None = None
-    """All that finished before is there; None: nothing yet."""
 
     def is_paused(self, at: datetime) -> bool:
-        """Whether the pause, if any, lasts at ``at``."""
+        """Return True if delivery is paused at the timezone-aware time `at`."""
         return self.paused and (self.paused_until is None or at < self.paused_until)
 
     @classmethod
@@ -226,7 +284,19 @@ class Namespace:
 
 @dataclass(slots=True, frozen=True)
 class Limit:
-    """A limit key: what may run, and what runs and waits. None: without such a limit."""
+    """The limits and current usage of a limit key.
+
+    Attributes:
+        namespace: The namespace of the key.
+        limit_key: The limit key.
+        running_max: The maximum number of tasks that run concurrently, or None for no limit.
+        starts_per_second: The maximum rate at which tasks start, or None for no limit.
+        running: The number of running tasks with this key.
+        waiting: The number of waiting tasks with this key.
+        is_own: True if the key overrides the namespace's default limits for keys.
+        group_tasks: The number of unfinished tasks in a *group* of the same name. These limits do not apply
+            to them.
+    """
 
     namespace: str
     limit_key: str
@@ -235,9 +305,7 @@ class Limit:
     running: int
     waiting: int
     is_own: bool = False
-    """It has limits of its own. Otherwise they are what the namespace says for each key."""
     group_tasks: int = 0
-    """Unfinished tasks of a *group* of this name, which these limits do not hold."""
 
     @classmethod
     def from_message(cls, message: pb.Limit) -> Limit:
@@ -255,33 +323,47 @@ class Limit:
 
 @dataclass(slots=True, frozen=True)
 class ConnectedConsumer:
-    """One that is connected to a namespace now."""
+    """A consumer that is currently connected to a namespace.
+
+    Attributes:
+        name: The name of the consumer, which is recorded as the owner of its leases.
+        leases: The number of tasks that it holds.
+        credit: The number of additional tasks that it has requested.
+        draining: True if it accepts no new tasks and is finishing those that it holds.
+    """
 
     name: str
     leases: int
-    """Tasks that it holds."""
     credit: int
-    """How many more it asked for."""
     draining: bool
-    """It takes no more, and finishes what it holds."""
 
     @property
     def takes(self) -> bool:
+        """True if the consumer can accept another task."""
         return self.credit > 0 and not self.draining
 
 
 def instant_of(stamp: Timestamp) -> datetime:
-    """To the microsecond."""
+    """Convert a protobuf timestamp to a UTC datetime, truncated to microseconds."""
     return _EPOCH + timedelta(seconds=stamp.seconds, microseconds=stamp.nanos // 1000)
 
 
 def lease_milliseconds(length: timedelta) -> int:
-    """A lease's length, rounded up: 0 would stand for another one. :raises InvalidTask:"""
+    """Return a lease duration in milliseconds, rounded up to at least 1 because 0 selects the default.
+
+    Raises:
+        InvalidTask: `length` is negative or does not fit into 32 bits.
+    """
     return max(1, milliseconds(length, "lease", UINT32_MAX))
 
 
 def milliseconds(length: timedelta, field_name: str, limit_ms: int = _MS_MAX) -> int:
-    """Whole milliseconds, rounded up. :raises InvalidTask: naming the field, below 0 or above the limit."""
+    """Return `length` in whole milliseconds, rounded up. Error messages name `field_name`.
+
+    Raises:
+        InvalidTask: `length` is negative or exceeds `limit_ms`.
+        TypeError: `length` is not a timedelta.
+    """
     given: object = length
     if not isinstance(given, timedelta):
         raise TypeError(f"{field_name}: must be a timedelta, is {type(length).__name__}")
@@ -294,7 +376,12 @@ def milliseconds(length: timedelta, field_name: str, limit_ms: int = _MS_MAX) ->
 
 
 def set_instant(stamp: Timestamp, at: datetime, field_name: str) -> None:
-    """:raises ValueError: naming ``field_name``, for a time without zone. :raises TypeError:"""
+    """Set the protobuf timestamp `stamp` to `at`. Error messages name `field_name`.
+
+    Raises:
+        ValueError: `at` has no time zone.
+        TypeError: `at` is not a datetime.
+    """
     given: object = at
     if not isinstance(given, datetime):
         raise TypeError(f"{field_name}: must be a datetime, is {type(given).__name__}")
@@ -326,13 +413,20 @@ _ENCODED: Final[Mapping[int, tuple[int, int]]] = {
     FieldDescriptor.TYPE_INT32: (-(1 << 31), (1 << 31) - 1),
     FieldDescriptor.TYPE_INT64: (-(1 << 63), (1 << 63) - 1),
 }
-"""What a message can carry; the cluster, which takes less, is not asked about the rest."""
+"""The range that each protobuf integer type can encode. The cluster enforces its own, narrower limits."""
 
 
 def message_of(kind: type[M], names: Mapping[str, str] | None = None, **fields: Any) -> M:
-    """A message with these fields; None leaves one out. ``names``: what callers know fields by, if otherwise.
+    """Build a protobuf message, and name the offending field if a value cannot be encoded.
 
-    :raises InvalidTask: :raises TypeError: naming the field that does not fit.
+    Args:
+        kind: The message class.
+        names: The names to use in error messages, for fields whose Python argument has a different name.
+        **fields: The field values. None leaves a field unset.
+
+    Raises:
+        InvalidTask: A number is out of range, or a string is not valid Unicode.
+        TypeError: A value has the wrong type.
     """
     try:
         return kind(**fields)
@@ -345,7 +439,7 @@ def message_of(kind: type[M], names: Mapping[str, str] | None = None, **fields: 
 
 
 def _check(name: str, field: FieldDescriptor, value: object) -> None:
-    """Say what is wrong with one field's value, if anything is."""
+    """Raise `TypeError` or `InvalidTask`, naming `name`, if `value` cannot be stored in `field`."""
     entry = field.message_type
     if entry is not None and entry.GetOptions().map_entry:
         if not isinstance(value, Mapping):

@@ -36,6 +36,9 @@ class AsyncNamespaces:
     async def get(self, name: str) -> Namespace:
         """Return the settings and task counts of a namespace.
 
+        Args:
+            name: The namespace.
+
         Raises:
             NotFound: The namespace has never had a task or a setting.
         """
@@ -49,7 +52,14 @@ class AsyncNamespaces:
         )
 
     async def consumers(self, name: str) -> Sequence[ConnectedConsumer]:
-        """Return the consumers that are connected to a namespace, sorted by name."""
+        """List the consumers that are connected to a namespace.
+
+        Args:
+            name: The namespace.
+
+        Returns:
+            The consumers, sorted by name.
+        """
         response = await self._connection.call(
             Rpc.GET_ROWS,
             message_of(pb.GetRowsRequest, _NAMES, table="consumers", namespace=name),
@@ -79,8 +89,25 @@ class AsyncNamespaces:
     ) -> Namespace:
         """Change the given settings of a namespace, and create the namespace if it does not exist.
 
-        Omitted settings are unchanged. To remove a limit, pass -1 for `running_max` or `key_running_max`, and
-        0 for `starts_per_second` or `key_starts_per_second`.
+        Omitted settings are unchanged. The initial values below are those of a new namespace, which has no
+        concurrency or rate limits.
+
+        Args:
+            name: The namespace, or a pattern such as ``mail.*``. A pattern also applies to future namespaces.
+            ack_deadline_seconds: The lease duration for consumers that do not request one (initially 300).
+            attempts_max: The number of attempts after which a failing task is dead (initially 20).
+            backoff_min_ms: The delay before the first retry (initially 1,000).
+            backoff_max_ms: The maximum delay before a retry (initially 3,600,000, which is one hour).
+            backoff_multiplier: The factor by which the delay grows with each attempt (initially 2).
+            retention_seconds: How long finished tasks are retained (initially 86,400, which is one day).
+            running_max: The maximum number of tasks that run concurrently. 0 blocks all tasks, and -1 removes
+                the limit.
+            starts_per_second: The maximum rate at which tasks start. 0 removes the limit.
+            key_running_max: The default concurrency limit of each limit key. -1 removes the limit.
+            key_starts_per_second: The default rate limit of each limit key. 0 removes the limit.
+
+        Returns:
+            The namespace after the change.
 
         Raises:
             InvalidTask: A setting is out of range. The message names it.
@@ -116,10 +143,16 @@ class AsyncNamespaces:
         Args:
             name: The namespace.
             limit_key: The limit key.
-            running_max: The maximum number of running tasks. 0 pauses the key, -1 restores the namespace's
-                default for keys, and None leaves the limit unchanged.
-            starts_per_second: The rate limit. 0 restores the namespace's default for keys, and None leaves
-                the limit unchanged.
+            running_max: The maximum number of running tasks (default: unchanged). 0 pauses the key, and -1
+                restores the namespace's default for keys.
+            starts_per_second: The maximum rate at which tasks start (default: unchanged). 0 restores the
+                namespace's default for keys.
+
+        Returns:
+            The limits and usage of the key after the change.
+
+        Raises:
+            InvalidTask: An argument is invalid. The message names it.
         """
         request = message_of(
             pb.SetLimitRequest,
@@ -133,14 +166,29 @@ class AsyncNamespaces:
         return Limit.from_message(response)
 
     async def limit(self, name: str, limit_key: str) -> Limit:
-        """Return the limits and usage of a limit key. An unused key has the namespace's defaults."""
+        """Return the limits and usage of a limit key. An unused key has the namespace's defaults.
+
+        Args:
+            name: The namespace.
+            limit_key: The limit key.
+
+        Raises:
+            InvalidTask: `limit_key` is empty.
+        """
         request = message_of(pb.ListLimitsRequest, _NAMES, namespace=name, limit_key=limit_key)
         if not limit_key:
             raise InvalidTask("limit_key: is required")
         return Limit.from_message((await self._limits(request)).limits[0])
 
     async def limits(self, name: str) -> AsyncIterator[Limit]:
-        """Iterate over the limit keys that have overrides or unfinished tasks, shortest name first."""
+        """Iterate over the limit keys that have overrides or unfinished tasks.
+
+        Args:
+            name: The namespace.
+
+        Yields:
+            The limits and usage of each key, shortest name first.
+        """
         request = message_of(pb.ListLimitsRequest, _NAMES, namespace=name)
         while True:
             page = await self._limits(request)
@@ -155,6 +203,10 @@ class AsyncNamespaces:
 
     async def delete(self, name: str, *, timeout_s: float | None = None) -> int:
         """Delete a namespace with its tasks, schedules and settings.
+
+        Args:
+            name: The namespace.
+            timeout_s: The timeout of this call in seconds (default: the client's timeout).
 
         Returns:
             The number of deleted tasks.
@@ -173,7 +225,18 @@ class AsyncNamespaces:
         return response.tasks
 
     async def pause(self, name: str, *, until: datetime | None = None) -> Namespace:
-        """Stop delivering tasks until `resume` is called or, if it is given, until the time `until`."""
+        """Stop delivering the tasks of a namespace.
+
+        Args:
+            name: The namespace.
+            until: The time at which delivery resumes, with a time zone (default: when `resume` is called).
+
+        Returns:
+            The namespace after the change.
+
+        Raises:
+            ValueError: `until` has no time zone.
+        """
         request = message_of(pb.UpdateNamespaceRequest, _NAMES, namespace=name, paused=True)
         # The epoch means an indefinite pause. It overwrites the end time of an earlier pause.
         request.paused_until.seconds = 0
@@ -182,11 +245,28 @@ class AsyncNamespaces:
         return await self._update(request)
 
     async def resume(self, name: str) -> Namespace:
-        """Resume delivery in a paused namespace."""
+        """Resume delivery in a paused namespace.
+
+        Args:
+            name: The namespace.
+
+        Returns:
+            The namespace after the change.
+        """
         return await self._update(message_of(pb.UpdateNamespaceRequest, _NAMES, namespace=name, paused=False))
 
     async def list(self, *, page_size: int = 100) -> AsyncIterator[Namespace]:
-        """Iterate over all namespaces, sorted by name."""
+        """Iterate over all namespaces.
+
+        Args:
+            page_size: The number of namespaces to fetch per call, at most 1,000 (default: 100).
+
+        Yields:
+            Each namespace, sorted by name.
+
+        Raises:
+            InvalidTask: `page_size` is out of range.
+        """
         token = ""
         while True:
             page = await self._connection.call(

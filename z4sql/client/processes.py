@@ -1,8 +1,8 @@
-"""Runs handlers in processes of their own, so that one that crashes ends its own attempt and nothing else.
+"""Runs handlers in child processes, so that a crash fails only the current attempt of one task.
 
-Before a worker connects, it forks the *template*: a process with one thread and the program's state as it was
-then. The template forks a process whenever a handler needs one, tells how each ended, and kills them all when
-the worker is gone. Tasks and results pass between the worker and a handler's process directly.
+Before a worker connects, it forks the *template*: a single-threaded process with the program's state at that
+time. The template forks a process whenever a handler needs one, reports how each one exited, and kills them
+all when the worker exits. Tasks and results pass directly between the worker and a handler's process.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from multiprocessing.connection import Connection
 
 _END_S: Final = 1.0
-"""For idle processes to end by themselves when the worker stops."""
+"""How long a stopping worker waits for idle processes to exit, in seconds."""
 _NUMBER_BYTES: Final = 8
 _END: Final = bytes(_NUMBER_BYTES)
 _TRACE_CHARACTERS_MAX: Final = 10_000
@@ -42,9 +42,11 @@ _PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 def check_forks() -> None:
-    """Before a handler is given processes.
+    """Check that handlers can run in child processes.
 
-    :raises ValueError: this system has none to fork. :raises RuntimeError: gevent would miss their ends.
+    Raises:
+        ValueError: The system does not support `os.fork`.
+        RuntimeError: gevent has patched forks or signals, so process exits would be missed.
     """
     if not hasattr(os, "fork"):
         raise ValueError("process=True: this system cannot fork processes; run several workers instead")
@@ -56,34 +58,34 @@ def check_forks() -> None:
 
 
 class ProcessEnded(Retry):
-    """The handler's process ended before the handler did."""
+    """The handler's process exited before the handler finished."""
 
 
 class NoProcess(Snooze):
-    """The system has no process for the handler, which has not begun."""
+    """The handler did not start because no process could be created for it."""
 
 
 class _Process(NamedTuple):
-    """A handler's process, as the worker sees it."""
+    """The identifying number of a handler process, and a connection between it and the worker."""
 
     number: int
     connection: Connection
 
 
 class HandlerProcesses:
-    """The processes of a worker's handlers. Made before the worker has threads and connections."""
+    """The pool of a worker's handler processes. Create it before the worker has threads or connections."""
 
     def __init__(self, functions: Collection[Callable[[Task], Any]]) -> None:
         self.is_lost = False
-        """The template was killed: no process can be started any more."""
+        """Whether the template process was killed, so that no more processes can be started."""
         self._idle: dict[int, list[_Process]] = {id(function): [] for function in functions}
-        """By their function's id, which is the same in all processes that are forked from here."""
+        """The idle processes by the `id` of their function, which is the same in all forked processes."""
         self._numbers = count(1)
         self._control, theirs = socket.socketpair()
         _controls.add(self._control)
         for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):
-                # What is buffered would be written by every process.
+                # Otherwise every child would write the buffered output again.
                 stream.flush()
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
@@ -100,7 +102,7 @@ class HandlerProcesses:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """End them all: those that are idle by themselves, the others by force."""
+        """Let the idle processes exit normally, and kill the others."""
         for process in (one for idle in self._idle.values() for one in idle):
             process.connection.close()
         self._control.settimeout(_END_S)
@@ -115,7 +117,7 @@ class HandlerProcesses:
             os.waitpid(self._template, 0)
 
     def watch(self, on_lost: Callable[[], object]) -> None:
-        """Have the running loop tell when `is_lost` becomes true."""
+        """Set `is_lost` and call `on_lost` on the running loop if the template process dies."""
         loop = asyncio.get_running_loop()
 
         def lose() -> None:
@@ -126,10 +128,14 @@ class HandlerProcesses:
         loop.add_reader(self._control, lose)
 
     def take(self, function: Callable[[Task], Any]) -> _Process:
-        """One that is idle, or a new one. :raises NoProcess:"""
+        """Return an idle process for `function`, or start a new one.
+
+        Raises:
+            NoProcess: The new process could not be requested from the template.
+        """
         with suppress(IndexError):
             while (process := self._idle[id(function)].pop()).connection.poll():
-                # It has something to say, although it was asked nothing: it has ended.
+                # The connection of an idle process is readable only if the process has exited.
                 process.connection.close()
             return process
         number = next(self._numbers)
@@ -137,7 +143,7 @@ class HandlerProcesses:
             ours, theirs = socket.socketpair()
             with ours, theirs:
                 for end in (ours, theirs):
-                    # Those that gevent makes are not.
+                    # gevent creates non-blocking sockets.
                     os.set_blocking(end.fileno(), True)
                 socket.send_fds(self._control, [number.to_bytes(_NUMBER_BYTES)], [theirs.fileno()])
                 return _Process(number, _connection(ours.detach()))
@@ -145,26 +151,35 @@ class HandlerProcesses:
             raise _not_started(error) from error
 
     def give_back(self, function: Callable[[Task], Any], process: _Process) -> None:
+        """Return `process` to the idle processes of `function`."""
         self._idle[id(function)].append(process)
 
     def kill(self, process: _Process) -> None:
-        with suppress(OSError):  # The template is lost.
+        """Request that the template kill `process` and its process group."""
+        with suppress(OSError):  # The template process has died.
             self._control.sendall(process.number.to_bytes(_NUMBER_BYTES))
 
 
 class ProcessCall:
-    """``function``, once, in a process of its own. The caller's thread waits for it."""
+    """A single call of a handler in a child process. The calling thread blocks until it finishes."""
 
     def __init__(self, processes: HandlerProcesses, function: Callable[[Task], Any]) -> None:
         self._processes = processes
         self._function = function
         self._lock = threading.Lock()
         self._process: _Process | None = None
-        """At work on this, so that it may be killed."""
+        """The process that is running this call, which `kill` terminates."""
         self._is_killed = False
 
     def __call__(self, task: Task) -> bytes:
-        """What it returned, if that can be kept. :raises BaseException: as good as the one it raised."""
+        """Run the handler for `task`, and return the result to store with the task.
+
+        Raises:
+            NoProcess: No process could be started.
+            ProcessEnded: The process exited before the handler finished.
+            asyncio.CancelledError: `kill` terminated the process.
+            BaseException: An equivalent of the exception that the handler raised.
+        """
         try:
             return self._call(task)
         except (NoProcess, ProcessEnded) as problem:
@@ -177,14 +192,14 @@ class ProcessCall:
             self._process = process
             if self._is_killed:
                 self._processes.kill(process)
-        with suppress(OSError):  # It has ended. What there is to say about that can still be read.
+        with suppress(OSError):  # If the process has exited, its exit report can still be read.
             process.connection.send((id(self._function), task, carried_trace()))
         returned: bytes = b""
         error: BaseException | None
         try:
             returned, error = process.connection.recv()
         except Exception:
-            # The template was killed before, or the handler has written to what is not its own.
+            # The template was killed first, or the handler wrote to the connection's file descriptor.
             error = ProcessEnded("the handler's process has gone")
         with self._lock:
             self._process = None
@@ -200,7 +215,7 @@ class ProcessCall:
         return returned
 
     def kill(self) -> None:
-        """End it, and all that it started."""
+        """Kill the process that is running the call, and its process group."""
         with self._lock:
             self._is_killed = True
             if self._process is not None:
@@ -208,7 +223,7 @@ class ProcessCall:
 
 
 _controls: WeakSet[socket.socket] = WeakSet()
-"""Sockets to templates. One that is closed everywhere tells its template that the worker is gone."""
+"""The sockets to template processes. A template detects the worker's exit when all copies are closed."""
 
 
 def _hang_up() -> None:
@@ -222,7 +237,7 @@ if hasattr(os, "register_at_fork"):
 
 
 def _exit_after(work: Callable[[], object]) -> NoReturn:
-    """End this process with ``work``: nothing of what its parent was about to do happens here."""
+    """Run `work` in a forked child, then exit without running the parent's code or cleanup."""
     try:
         work()
     except BaseException:
@@ -233,14 +248,14 @@ def _exit_after(work: Callable[[], object]) -> NoReturn:
 
 
 def _connection(descriptor: int) -> Connection:
-    # Most programs never need it, and importing it takes a while.
+    # The import is slow, and most programs never need it.
     from multiprocessing.connection import Connection
 
     return Connection(descriptor)
 
 
 class _Template:
-    """Forks processes for handlers. Signals do not reach it, but those of its children's ends."""
+    """The process that forks handler processes. It blocks all signals except SIGCHLD."""
 
     def __init__(
         self,
@@ -248,15 +263,15 @@ class _Template:
         functions: Mapping[int, Callable[[Task], Any]],
         mask: set[int | signal.Signals],
     ) -> None:
-        """``mask``: signals that the program had blocked."""
+        """Store the worker's socket, the handlers by `id`, and the signal mask to restore in each child."""
         self._control = control
         self._functions = functions
         self._mask = mask
         self._children: dict[int, _Process] = {}
-        """By process id. The connection is the child's end: it stays usable when the child has ended."""
+        """The children by process ID, each with the child's end of its connection, which outlives it."""
 
     def run(self) -> None:
-        """Until the worker hangs up, or has said that it ends and no child is left."""
+        """Serve the worker until it disconnects, or until it has announced its exit and no child remains."""
         os.setsid()
         _adopt_orphans()
         woken, waking = os.pipe()
@@ -300,14 +315,15 @@ class _Template:
         self._children[child] = process
 
     def _become(self, connection: Connection) -> None:
-        """This is the child: undo what makes the template, and handle tasks."""
+        """Undo the template's signal and socket setup in a new child, and then handle tasks."""
         os.setpgid(0, 0)
         self._control.close()
         for other in self._children.values():
             other.connection.close()
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, self._on_child_end or signal.SIG_DFL)
-        # Whoever stops a service may tell all of its processes. The worker decides when this one ends.
+        # A service manager may signal all processes of the service, but the worker decides when this one
+        # exits.
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: None)
             heeded.add(number)
@@ -318,7 +334,7 @@ class _Template:
         for child, process in self._children.items():
             if process.number == number:
                 _kill_group(child)
-                with suppress(PermissionError):  # It has become a program of another user.
+                with suppress(PermissionError):  # The child now runs as another user.
                     os.kill(child, signal.SIGKILL)
 
     def _reap(self) -> None:
@@ -326,27 +342,27 @@ class _Template:
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 child, status = ended
                 if child not in self._children:
-                    continue  # An orphan.
+                    continue  # An adopted orphan.
                 _kill_group(child)
                 _tell_last(self._children.pop(child).connection, _end_of(os.waitstatus_to_exitcode(status)))
 
 
 def _adopt_orphans() -> None:
-    """Have this process reap what handlers leave behind: in a container nobody else may do it."""
-    with suppress(Exception):  # Linux has a way, and some hosts forbid it to ctypes.
+    """Make this process reap the orphans of handlers, because a container may have no init process."""
+    with suppress(Exception):  # This works only on Linux, and some hosts forbid ctypes.
         import ctypes
 
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def _kill_group(leader: int) -> None:
-    """What a handler started ends with it, unless that has left its process group."""
+    """Kill the process group of `leader`, which includes the subprocesses that a handler started."""
     with suppress(ProcessLookupError, PermissionError):
         os.killpg(leader, signal.SIGKILL)
 
 
 def _tell_last(connection: Connection, error: BaseException) -> None:
-    """Answer for a process that cannot, and hang up for everybody who holds this end."""
+    """Send `error` on behalf of a dead or unstarted process, and shut down all copies of its socket."""
     with suppress(OSError), connection, socket.socket(fileno=os.dup(connection.fileno())) as end:
         connection.send((b"", error))
         end.shutdown(socket.SHUT_RDWR)
@@ -364,7 +380,7 @@ def _end_of(code: int) -> ProcessEnded:
 
 
 def _handle_tasks(connection: Connection, functions: Mapping[int, Callable[[Task], Any]]) -> None:
-    """One after another, until the worker hangs up. All async ones run on the same loop."""
+    """Handle tasks one at a time until the worker disconnects. Async handlers share one event loop."""
     process, loop = os.getpid(), asyncio.new_event_loop()
     while True:
         try:
@@ -375,7 +391,7 @@ def _handle_tasks(connection: Connection, functions: Mapping[int, Callable[[Task
             return
         report = copy_context().run(_handle, functions[function], task, trace, loop)
         if os.getpid() != process:
-            # The handler forked, and its child came back.
+            # The handler forked, and the child returned from it.
             os._exit(1)
         for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):
@@ -386,7 +402,7 @@ def _handle_tasks(connection: Connection, functions: Mapping[int, Callable[[Task
 def _handle(
     function: Callable[[Task], Any], task: Task, trace: dict[str, str], loop: asyncio.AbstractEventLoop
 ) -> tuple[bytes, BaseException | None]:
-    """What it returned or raised."""
+    """Run a handler, and return its result and a picklable copy of its exception, or None if it succeeded."""
     try:
         continue_trace(task, trace)
         returned = function(task)
@@ -418,7 +434,10 @@ def _complete(awaitable: Awaitable[object], loop: asyncio.AbstractEventLoop) -> 
 
 
 def _portable(error: BaseException) -> BaseException:
-    """The same to a worker, which need not have the error's class and could not always copy it."""
+    """Return a picklable exception that the worker treats like `error`.
+
+    The worker may lack the original's class, and the original may not be picklable.
+    """
     text = error_text(error)
     match error:
         case BaseExceptionGroup():
@@ -435,7 +454,7 @@ def _portable(error: BaseException) -> BaseException:
 
 
 def _namesake(module: str, name: str, text: str) -> Exception:
-    """An error whose class is called so."""
+    """Return a picklable exception with the message `text`, of a new class with the given module and name."""
 
     def copy(self: Exception) -> tuple[Any, ...]:
         return _namesake, (module, name, text), self.__dict__

@@ -91,7 +91,16 @@ class AsyncQuotas:
         )
 
     async def delete(self, namespace: str) -> None:
-        """Delete the quota of a namespace or pattern, if it has one. This raises the same errors as `set`."""
+        """Delete a quota, if it exists.
+
+        Args:
+            namespace: The namespace or pattern of the quota.
+
+        Raises:
+            AccessDenied: If the caller is not an administrator.
+            InvalidTask: If the name is invalid.
+            PreconditionFailed: If the cluster still has members that run 0.2.0.
+        """
         await self.set(namespace, max_tasks=None, max_bytes=None)
 
     async def list(self, namespace: str = "") -> AsyncIterator[Quota]:

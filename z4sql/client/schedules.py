@@ -15,21 +15,45 @@ from z4sql.proto.rpcs import Rpc
 
 @dataclass(slots=True, frozen=True)
 class Schedule:
-    """Tasks that are made again and again. Instants are aware datetimes in UTC."""
+    """A recurring schedule that creates tasks. All times are timezone-aware and in UTC.
+
+    Attributes:
+        namespace: The namespace of the created tasks.
+        name: The name of the schedule within the namespace.
+        cron: The cron expression, or an empty string if the schedule uses `every`.
+        time_zone: The zone of `cron`, `first_day` and `last_day`.
+        every: The interval between two tasks, or None if the schedule uses `cron`.
+        first_day: The first day on which the schedule runs, or None for no limit.
+        last_day: The last day on which the schedule runs, or None for no limit.
+        jitter: The maximum random delay that is added to each task.
+        overlap: The behavior while an earlier task is unfinished. See `AsyncClient.schedule`.
+        catch_up: The missed runs to create after an outage: ``last``, ``none`` or ``all``.
+        catch_up_within: The maximum age of the missed runs that ``all`` creates, or None if it is not set.
+        metadata: The metadata of each task.
+        payload: The payload of each task.
+        priority: The priority of each task.
+        group: The group of each task.
+        limit_key: The limit key of each task.
+        paused: Whether the schedule is paused.
+        created_at: The creation time.
+        last_at: The most recent occurrence, even if it was skipped because an earlier task was unfinished.
+        next_times: Up to five upcoming occurrences. It is empty if the schedule is paused or has ended.
+        tasks: The number of tasks created so far.
+        error: The reason why the schedule cannot create tasks. It is empty if the schedule can.
+        lateness: The age of the oldest occurrence that has no task yet.
+    """
 
     namespace: str
     name: str
     cron: str
     time_zone: str
     every: timedelta | None
-    """Instead of a cron expression."""
     first_day: date | None
     last_day: date | None
     jitter: timedelta
     overlap: str
     catch_up: str
     catch_up_within: timedelta | None
-    """With ``catch_up`` all: how far back."""
     metadata: Mapping[str, str]
     payload: bytes
     priority: int
@@ -38,15 +62,10 @@ class Schedule:
     paused: bool
     created_at: datetime
     last_at: datetime | None
-    """The last time that came, though an earlier task may have been in its way."""
     next_times: tuple[datetime, ...]
-    """The next five; none while it is paused, and when it is over."""
     tasks: int
-    """How many were made so far."""
     error: str = ""
-    """The reason why the schedule cannot create tasks. It is empty if the schedule can."""
     lateness: timedelta = timedelta(0)
-    """The age of the oldest occurrence that has no task yet."""
 
     @property
     def is_redacted(self) -> bool:
@@ -85,9 +104,10 @@ class Schedule:
 
 
 class AsyncSchedules:
-    """Schedules that are there; `AsyncClient.schedule` makes them.
+    """The calls for existing schedules, available as ``client.schedules``.
 
-    The first one of a namespace has its name, and need not be named.
+    Use `AsyncClient.schedule` to create a schedule. If a name is omitted, it defaults to the name of the
+    namespace.
     """
 
     def __init__(self, connection: ClusterConnection, timeout_s: float) -> None:
@@ -95,14 +115,30 @@ class AsyncSchedules:
         self._timeout_s = timeout_s
 
     async def get(self, namespace: str, name: str = "") -> Schedule:
-        """:raises NotFound:"""
+        """Return a schedule.
+
+        Args:
+            namespace: The namespace of the schedule.
+            name: The name of the schedule (default: the name of the namespace).
+
+        Raises:
+            NotFound: The schedule does not exist.
+        """
         request = message_of(pb.GetScheduleRequest, namespace=namespace, name=name)
         return Schedule.from_message(
             await self._connection.call(Rpc.GET_SCHEDULE, request, pb.Schedule, self._timeout_s)
         )
 
     async def list(self, namespace: str = "", *, page_size: int = 100) -> AsyncIterator[Schedule]:
-        """Those of a namespace, or all, by namespace and name."""
+        """Iterate over schedules, sorted by namespace and name.
+
+        Args:
+            namespace: The namespace to list (default: all namespaces).
+            page_size: The number of schedules to fetch per call, at most 1,000 (default: 100).
+
+        Yields:
+            Each schedule.
+        """
         request = message_of(pb.ListSchedulesRequest, namespace=namespace, page_size=page_size)
         while True:
             page = await self._connection.call(
@@ -115,22 +151,61 @@ class AsyncSchedules:
             request.page_token = page.next_page_token
 
     async def pause(self, namespace: str, name: str = "") -> Schedule:
-        """Make no tasks until `resume`; what is missed is not made up for. :raises NotFound:"""
+        """Stop creating tasks until `resume` is called. Occurrences during the pause are skipped permanently.
+
+        Args:
+            namespace: The namespace of the schedule.
+            name: The name of the schedule (default: the name of the namespace).
+
+        Returns:
+            The paused schedule.
+
+        Raises:
+            NotFound: The schedule does not exist.
+        """
         return Schedule.from_message((await self._change(namespace, name, "pause")).schedule)
 
     async def resume(self, namespace: str, name: str = "") -> Schedule:
-        """Go on with the next time from now. :raises NotFound:"""
+        """Resume a paused schedule, starting with its next occurrence from now.
+
+        Args:
+            namespace: The namespace of the schedule.
+            name: The name of the schedule (default: the name of the namespace).
+
+        Returns:
+            The resumed schedule.
+
+        Raises:
+            NotFound: The schedule does not exist.
+        """
         return Schedule.from_message((await self._change(namespace, name, "resume")).schedule)
 
     async def run_now(self, namespace: str, name: str = "") -> str:
-        """Make a task beside those of its times; its id.
+        """Create a task from a schedule immediately, in addition to its regular occurrences.
 
-        :raises NotFound: :raises PreconditionFailed: one is not finished, and may not overlap with another.
+        Args:
+            namespace: The namespace of the schedule.
+            name: The name of the schedule (default: the name of the namespace).
+
+        Returns:
+            The ID of the new task.
+
+        Raises:
+            NotFound: The schedule does not exist.
+            PreconditionFailed: An earlier task is unfinished, and the schedule does not allow overlap.
         """
         return (await self._change(namespace, name, "run_now")).task_id
 
     async def delete(self, namespace: str, name: str = "") -> None:
-        """Its tasks stay. :raises NotFound:"""
+        """Delete a schedule. The tasks that it has created are not affected.
+
+        Args:
+            namespace: The namespace of the schedule.
+            name: The name of the schedule (default: the name of the namespace).
+
+        Raises:
+            NotFound: The schedule does not exist.
+        """
         await self._change(namespace, name, "delete")
 
     async def _change(self, namespace: str, name: str, change: str) -> pb.ChangeScheduleResponse:

@@ -1,7 +1,7 @@
-"""The trace that a task belongs to: from ``traceparent`` in its metadata to the context of its handler.
+"""Propagates the W3C trace context from a task's ``traceparent`` metadata to its handler.
 
-W3C Trace Context says what it looks like. Where OpenTelemetry is installed, each run of a handler is a span
-of that trace: OpenTelemetry's semantic conventions, "Messaging spans".
+If OpenTelemetry is installed, each run of a handler is recorded as a span of that trace, following "Messaging
+spans" in OpenTelemetry's semantic conventions.
 """
 
 from __future__ import annotations
@@ -27,24 +27,24 @@ else:
 _VALID: Final = re.compile("(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(-.*)?")
 
 current_traceparent: ContextVar[str] = ContextVar("current_traceparent", default="")
-"""Of the task that the present handler is at work on; empty when it has none that is valid."""
+"""The W3C ``traceparent`` of the running handler's task. It is empty if the task has no valid one."""
 
 
 def traceparent_of(task: Task) -> str:
-    """Empty when the task has none that is valid."""
+    """Return the ``traceparent`` in the task's metadata, or an empty string if it is missing or invalid."""
     given = task.metadata.get("traceparent", "")
     return given if _VALID.fullmatch(given) else ""
 
 
 class HandlerSpan:
-    """One run of a handler, from now until `end`.
+    """The tracing span of one handler run, from construction until `end` is called.
 
-    To be made and ended where the handler runs: exporters may take their time. What goes wrong in them costs
-    the span, and nothing else.
+    Create and end the span in the handler's thread, because exporters may block. An error in the tracing code
+    loses the span but does not affect the task.
     """
 
     def __init__(self, task: Task, context: Context) -> None:
-        """``context`` is what the handler will run in: it learns of the trace."""
+        """Start a span for `task`, and make it current in `context`, in which the handler will run."""
         context.run(current_traceparent.set, traceparent_of(task))
         self._span: trace.Span | None = None
         if _IS_INSTALLED:
@@ -66,13 +66,13 @@ class HandlerSpan:
                 "messaging.message.id": task.id,
                 "z4.task.attempts": task.attempts,
             },
-            # One message, so its creation may be the parent. The link is there for everybody.
+            # The span covers one message, so the creation span may be its parent. The link is always added.
             [trace.Link(origin)] if origin.is_valid else [],
         )
         context.run(telemetry.attach, trace.set_span_in_context(self._span, creation))
 
     def end(self, error: BaseException | None) -> None:
-        """The handler has ended: with ``error``, or well."""
+        """End the span. `error` is the exception that the handler raised, or None if it succeeded."""
         if self._span is None:
             return
         if error is not None:
@@ -86,7 +86,7 @@ class HandlerSpan:
 
 @contextmanager
 def _harmless() -> Iterator[None]:
-    """Samplers, processors and exporters are the user's, and so are the texts of errors."""
+    """Log and suppress any exception, because samplers, processors, exporters and `__str__` are user code."""
     try:
         yield
     except BaseException as error:
@@ -94,7 +94,7 @@ def _harmless() -> Iterator[None]:
 
 
 def carried_trace() -> dict[str, str]:
-    """The present trace, for `continue_trace` in another process."""
+    """Serialize the current trace context for `continue_trace` in another process."""
     carrier: dict[str, str] = {}
     if _IS_INSTALLED:
         with _harmless():
@@ -103,7 +103,7 @@ def carried_trace() -> dict[str, str]:
 
 
 def continue_trace(task: Task, carrier: dict[str, str]) -> None:
-    """From now on, in this context, a handler is at work on ``task``."""
+    """Set the current trace context for a handler of `task`, using the result of `carried_trace`."""
     current_traceparent.set(traceparent_of(task))
     if _IS_INSTALLED:
         with _harmless():
@@ -111,8 +111,8 @@ def continue_trace(task: Task, carrier: dict[str, str]) -> None:
 
 
 def flush_spans() -> None:
-    """Before a process ends without ceremony: send what waits to be sent."""
+    """Export the buffered spans. Call this before a process exits without running its exit hooks."""
     if _IS_INSTALLED:
         with _harmless():
-            # Only the provider of the SDK has something to send.
+            # Only the SDK's tracer provider has `force_flush`.
             getattr(trace.get_tracer_provider(), "force_flush", bool)()

@@ -1,8 +1,9 @@
-"""A worker: handlers of namespaces, run as their tasks become due.
+"""The worker, which runs handler functions for due tasks.
 
-A handler that returns acknowledges its task, which keeps a text that it returned; one that raises gives it
-back with the error's text, `Retry`, `Snooze` and `Dead` say how. Leases are extended while a handler runs. On
-SIGTERM a worker takes no more, finishes what runs within its grace period, and gives the rest back.
+If a handler returns, its task is acknowledged, and a returned string or bytes value is stored as the result.
+If it raises, the attempt fails with the exception's text. A handler can raise `Retry`, `Snooze` or `Dead` to
+choose what happens next. Leases are extended while a handler runs. On SIGTERM, the worker stops accepting
+tasks, finishes the running ones within its grace period, and returns the rest to the cluster.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ Handler = TypeVar("Handler", bound=Callable[[Task], object])
 
 _LATE_S: Final = 0.1
 _CANCEL_S: Final = 1.0
-"""For a handler to end that was cancelled."""
+"""How long to wait for a canceled handler to exit, in seconds."""
 _STOPPED: Final = "given back: the worker stopped before it was done"
 _CANCELLED: Final = "the handler was cancelled"
 
@@ -52,7 +53,7 @@ class _Registration:
 
 
 class Worker:
-    """Runs handlers until it is stopped.
+    """Runs handler functions for due tasks until it is stopped.
 
     ::
 
@@ -63,7 +64,7 @@ class Worker:
 
         worker.run()
 
-    Delivery is at least once: a handler may meet a task again whose lease it lost.
+    Delivery is at least once: if a lease is lost, the task runs again.
     """
 
     def __init__(
@@ -76,7 +77,18 @@ class Worker:
         token: str | TokenFile = "",
         tls: Tls | None = None,
     ) -> None:
-        """``name`` is shown as lease owner. ``grace_s``: what runs when the worker stops may take so long."""
+        """Create a worker. It validates the connection settings and connects when it is run.
+
+        Args:
+            endpoints: The ``HOST:PORT`` addresses of one or more peers (default: ``127.0.0.1:6355``).
+            name: The name that is recorded as the lease owner of each task (default: assigned by the leader).
+            grace_s: How long running handlers may continue after the worker is stopped, in seconds (default:
+                30).
+            timeout_s: The timeout of each call in seconds, including its retries (default: 10).
+            token: The access token (default: none). It requires `tls` unless the endpoints are loopback
+                addresses.
+            tls: The TLS configuration (default: plaintext connections).
+        """
         self._endpoints = endpoints
         self._name = name
         self._grace_s = grace_s
@@ -87,7 +99,7 @@ class Worker:
         self._lock = threading.Lock()
         self._running: _Stopping | None = None
         self._stop_first = False
-        """It was stopped before it ran."""
+        """Whether `stop` was called before the worker started running."""
 
     def handler(
         self,
@@ -97,11 +109,27 @@ class Worker:
         lease: timedelta | None = None,
         process: bool = False,
     ) -> Callable[[Handler], Handler]:
-        """Register a function of one task, async or plain (then run in a thread), for a namespace.
+        """Return a decorator that registers a function as the handler of a namespace.
 
-        ``concurrency``: how many run at once. ``lease``: how long the cluster waits for a sign of life;
-        None: the namespace's ack deadline. ``process``: run it in processes of its own, which may crash and
-        can be killed; they are forked, with what the program holds when the worker begins to run.
+        The function takes a `Task`. It may be async or synchronous, and a synchronous function runs in a
+        thread.
+
+        Args:
+            namespace: The namespace, or a pattern such as ``mail.*``.
+            concurrency: The maximum number of tasks that run concurrently, from 1 to 10,000 (default: 10).
+            lease: The lease duration, which the worker renews while the handler runs (default: the
+                namespace's ack deadline).
+            process: Whether to run the handler in child processes, which can crash or be killed without
+                affecting the worker (default: False). They are forked with the program's state at the time
+                the worker starts running.
+
+        Returns:
+            A decorator that returns the function unchanged.
+
+        Raises:
+            TypeError: `namespace` is not a string, or the decorated function is a generator.
+            ValueError: `concurrency` is out of range, or `process` is True and the system cannot fork.
+            RuntimeError: `process` is True, and gevent has monkey-patched forks or signals.
         """
         if not isinstance(namespace, str):
             raise TypeError('name the namespace: @worker.handler("NAMESPACE")')
@@ -119,11 +147,17 @@ class Worker:
         return register
 
     def run(self) -> None:
-        """Run until SIGTERM, SIGINT or `stop`. A second signal ends what runs at once.
+        """Run the worker until it receives SIGTERM or SIGINT, or until `stop` is called.
 
-        Async handlers run on an event loop of their own, in another thread.
+        A second signal cancels the running handlers immediately. Signals are handled only if this is called
+        in the main thread. Async handlers run on a dedicated event loop in another thread.
 
-        :raises Z4Error: when the cluster is not reached at the start, or refuses for good.
+        Raises:
+            Z4Error: The cluster is unreachable at startup, or rejects the worker permanently.
+            ValueError: No handler is registered, or the connection settings are invalid.
+            RuntimeError: The worker is already running, this thread has a running event loop (use
+                `run_async`), threads are monkey-patched, or the process that forks handler processes was
+                killed.
         """
         check_threads()
         if _has_loop():
@@ -136,7 +170,10 @@ class Worker:
             log.flush()
 
     def stop(self) -> None:
-        """Begin to drain; from any thread. A worker that does not run yet ends as soon as it does."""
+        """Start a graceful shutdown, without waiting for it. Any thread may call this.
+
+        If the worker is not running yet, it stops as soon as it is started.
+        """
         with self._lock:
             if self._running is None:
                 self._stop_first = True
@@ -144,9 +181,19 @@ class Worker:
                 self._running.stop()
 
     async def run_async(self, *, signals: bool = False) -> None:
-        """As `run`, with async handlers on the caller's loop. ``signals``: take SIGTERM and SIGINT as `stop`.
+        """Run the worker like `run`, but run async handlers on the caller's event loop.
 
-        When it is cancelled it drains first, and ends at once when it is cancelled again.
+        Canceling this coroutine starts a graceful shutdown. Canceling it again cancels the running handlers
+        immediately.
+
+        Args:
+            signals: Whether SIGTERM and SIGINT stop the worker (default: False).
+
+        Raises:
+            Z4Error: The cluster is unreachable at startup, or rejects the worker permanently.
+            ValueError: No handler is registered, or the connection settings are invalid.
+            RuntimeError: The worker is already running, threads are monkey-patched, or the process that forks
+                handler processes was killed.
         """
         check_threads()
         handlers, context = asyncio.get_running_loop(), copy_context()
@@ -166,7 +213,8 @@ class Worker:
 
         waiting = asyncio.wrap_future(ended)
         with _heeded(self._interrupt) if signals else nullcontext():
-            # What keeps leases and connections alive must not wait for handlers that block the caller's loop.
+            # Use a separate thread, so that handlers that block the caller's loop cannot delay lease renewals
+            # and keepalives.
             threading.Thread(target=serve, name="z4 worker", daemon=True).start()
             try:
                 await asyncio.wait([waiting])
@@ -174,14 +222,14 @@ class Worker:
                 self._interrupt()
                 if not await _outlived(waiting):
                     self._interrupt()
-                    # Scopes of anyio cancel at each turn of the loop, until this returns.
+                    # anyio's cancel scopes cancel again on every loop iteration until this returns.
                     while not await _outlived(waiting):
                         pass
                 raise
             waiting.result()
 
     def _interrupt(self) -> None:
-        """The first time begin to drain, the second time end at once."""
+        """Start a graceful shutdown or, if one is already in progress, cancel the running handlers."""
         with self._lock:
             running = self._running
         if running is None:
@@ -190,7 +238,7 @@ class Worker:
             running.interrupt()
 
     def _processes(self) -> AbstractContextManager[HandlerProcesses | None]:
-        """Those of handlers that have some. They are forked from this one as it is now."""
+        """Return the process pool for handlers with ``process=True``, forked now, or a null context."""
         functions = [one.function for one in self._registrations if one.process]
         return HandlerProcesses(functions) if functions else nullcontext()
 
@@ -202,7 +250,7 @@ class Worker:
         *,
         signals: bool = False,
     ) -> None:
-        """Take tasks and settle them on this loop, while ``handlers`` runs what is done with them."""
+        """Receive and settle tasks on the current loop, while async handlers run on the loop `handlers`."""
         if not self._registrations:
             raise ValueError("the worker has no handlers: register some with @worker.handler(NAMESPACE)")
         stopping = _Stopping()
@@ -241,7 +289,7 @@ class Worker:
         crew_of: Callable[[_Registration, Consumer], _Crew],
         stopping: _Stopping,
     ) -> None:
-        """Until the worker is to stop, or the cluster refuses. ``stack`` closes the consumers."""
+        """Process tasks until the worker is stopped or rejected. `stack` closes the consumers."""
         crews, taking = [], []
         stopped = asyncio.create_task(stopping.begun.wait())
         try:
@@ -256,7 +304,7 @@ class Worker:
                     says_begun=True,
                 )
                 crews.append(crew_of(registration, await stack.enter_async_context(consumer)))
-                # At once: its leases do not wait until the others have begun.
+                # Start immediately, so that its leases do not run down while other consumers connect.
                 taking.append(asyncio.create_task(crews[-1].take()))
             log.info("worker_started handlers=%d", len(crews))
             started = self._registrations[: len(crews)]
@@ -272,7 +320,7 @@ class Worker:
 
 
 def _has_loop() -> bool:
-    """Whether an event loop is at work in this thread."""
+    """Return True if an event loop is running in this thread."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -281,7 +329,7 @@ def _has_loop() -> bool:
 
 
 async def _outlived(ended: asyncio.Future[None]) -> bool:
-    """Wait for it; False when this was cancelled meanwhile."""
+    """Wait for `ended`. Return False if the calling task is canceled before `ended` is done."""
     try:
         await asyncio.wait([ended])
     except asyncio.CancelledError:
@@ -290,7 +338,10 @@ async def _outlived(ended: asyncio.Future[None]) -> bool:
 
 
 class _Stopping:
-    """How far a worker is with its end. Belongs to the loop that made it; any thread may call its methods."""
+    """The shutdown state of a worker.
+
+    It belongs to the loop that created it, but its methods are thread-safe.
+    """
 
     def __init__(self) -> None:
         self.begun = asyncio.Event()
@@ -298,10 +349,11 @@ class _Stopping:
         self._loop = asyncio.get_running_loop()
 
     def stop(self) -> None:
+        """Start a graceful shutdown."""
         self._loop.call_soon_threadsafe(self.begun.set)
 
     def interrupt(self) -> None:
-        """The first time as `stop`; the second time nothing is waited for any more."""
+        """Start a graceful shutdown or, if one is already in progress, cut its grace period short."""
         self._loop.call_soon_threadsafe(self._interrupt)
 
     def _interrupt(self) -> None:
@@ -312,7 +364,7 @@ class _Stopping:
 
 @contextmanager
 def _heeded(on_signal: Callable[[], None]) -> Iterator[None]:
-    """SIGTERM and SIGINT are told to ``on_signal``, on the running loop."""
+    """Call `on_signal` on the running loop for each SIGTERM and SIGINT while the context is open."""
     loop, numbers = asyncio.get_running_loop(), (signal.SIGTERM, signal.SIGINT)
     for number in numbers:
         loop.add_signal_handler(number, on_signal)
@@ -326,7 +378,7 @@ def _heeded(on_signal: Callable[[], None]) -> Iterator[None]:
 
 
 class _Crew:
-    """One handler's consumer and what runs of it."""
+    """The consumer of one registered handler, and the handler's runs that are in progress."""
 
     def __init__(
         self,
@@ -353,9 +405,9 @@ class _Crew:
         )
 
     async def take(self) -> None:
-        """Start a handler for every delivery. The credit bounds how many run.
+        """Start the handler for each delivery. The consumer's credit limits the concurrency.
 
-        Once the consumer drains, this returns when nothing more has arrived; it may be called again.
+        While the consumer is draining, this returns once no delivery is buffered, and it may be called again.
         """
         async for delivery in self._consumer:
             running = asyncio.create_task(self._run(delivery))
@@ -363,7 +415,7 @@ class _Crew:
             running.add_done_callback(self._running.discard)
 
     async def finish(self, grace_s: float, at_once: asyncio.Event) -> None:
-        """Take no more, wait for what runs, give back what is left."""
+        """Drain the consumer, wait for running handlers until `grace_s` or `at_once`, and cancel the rest."""
         await self._consumer.drain()
         hurry = asyncio.create_task(at_once.wait())
         deadline = asyncio.get_running_loop().time() + grace_s
@@ -377,7 +429,7 @@ class _Crew:
                 return_when=asyncio.FIRST_COMPLETED,
             )
             with suppress(Z4Error):
-                # What was on its way when the consumer began to drain.
+                # Start the deliveries that were in flight when the consumer started draining.
                 await self.take()
         hurry.cancel()
         for running in self._running:
@@ -390,7 +442,7 @@ class _Crew:
             if not await delivery.begin():
                 return
         except asyncio.CancelledError:
-            # The worker stops, and nobody has tried.
+            # The worker is stopping and the handler has not started, so the attempt must not count.
             await delivery.release()
             return
         process = None if self._processes is None else ProcessCall(self._processes, self._function)
@@ -412,7 +464,7 @@ class _Crew:
         except Z4Error as error:
             log.error("settling_failed task=%s", delivery.task.id, exc_info=error)
         except asyncio.CancelledError:
-            # The worker stops.
+            # The worker is stopping.
             handling.cancel()
             await asyncio.wait([handling.ended], timeout=_CANCEL_S)
             renewer.stop()
@@ -427,7 +479,7 @@ class _Crew:
 
 
 async def _warn_of_unknown(client: AsyncClient, namespace: str) -> None:
-    """Tasks may come later; but a name that was mistyped would be waited for in silence."""
+    """Log a warning if `namespace` does not exist. It may be created later, but it may also be a typo."""
     if namespace.endswith("*"):
         return
     try:
@@ -435,12 +487,12 @@ async def _warn_of_unknown(client: AsyncClient, namespace: str) -> None:
     except NotFound:
         log.warning("namespace_unknown namespace=%s: nothing was created in it yet", namespace)
     except Z4Error:
-        # Whoever may consume need not be allowed to read.
+        # A token with the consume role may lack the read role.
         return
 
 
 async def _settle(delivery: Delivery, handled: HandlerRun) -> None:
-    """Say how the handler ended."""
+    """Ack, nack or snooze `delivery` according to what its handler returned or raised."""
     error = handled.ended.result()
     if error is None:
         outcome = await delivery.ack(result_of(delivery.task, handled.returned))
@@ -468,7 +520,7 @@ async def _settle(delivery: Delivery, handled: HandlerRun) -> None:
 
 
 def _leaves(error: BaseException) -> list[BaseException]:
-    """The errors that a group holds, as a TaskGroup raises them; or the one that is none."""
+    """Return the exceptions in a possibly nested exception group, or ``[error]`` if it is not a group."""
     if not isinstance(error, BaseExceptionGroup):
         return [error]
     return [leaf for one in error.exceptions for leaf in _leaves(one)]

@@ -1,6 +1,6 @@
-"""The log of workers, `z4.worker`: a thread of its own writes it.
+"""The ``z4.worker`` logger, whose records are written by a background thread.
 
-Log handlers belong to the user's program. One that blocks or raises must not keep a worker from looking after
+Log handlers are application code. A log handler that blocks or raises must not prevent a worker from renewing
 its leases.
 """
 
@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, Final
 
 _WAITING_MAX: Final = 1_000
-"""Lines that wait for a log that is stuck. What comes then is lost."""
+"""The maximum number of queued log records. Further records are dropped."""
 _FLUSH_S: Final = 1.0
 
 
@@ -31,22 +31,22 @@ class _WorkerLog(logging.LoggerAdapter[logging.Logger]):
     def _begin(self) -> None:
         self._waiting: deque[Callable[[], object]] = deque()
         self._changed = threading.Condition()
-        """Of what waits. gevent would replace a queue by one that no thread can use."""
+        """Guards `_waiting`. A standard queue would not work across threads once gevent has patched it."""
         self._is_started = False
 
     def log(self, level: int, msg: object, *args: object, **named: Any) -> None:
-        """Returns at once."""
+        """Queue a log record for the background thread, without waiting for it to be written."""
         if self.isEnabledFor(level):
             self._do(partial(self.logger.log, level, msg, *args, **named))
 
     def flush(self) -> None:
-        """Wait until all is written, but not for long."""
+        """Wait up to `_FLUSH_S` seconds until all queued records are written."""
         written = threading.Event()
         if self._is_started and self._do(written.set):
             written.wait(_FLUSH_S)
 
     def _do(self, job: Callable[[], object]) -> bool:
-        """Whether there was room for it, and a thread."""
+        """Queue `job` for the log thread. Return False if the queue is full or the thread cannot start."""
         with self._changed:
             if not self._is_started:
                 waiting = self._waiting, self._changed
@@ -70,7 +70,7 @@ def _write(waiting: deque[Callable[[], object]], changed: threading.Condition) -
         try:
             job()
         except BaseException:
-            with suppress(BaseException):  # Not even that can be written.
+            with suppress(BaseException):  # Writing to stderr may fail too.
                 traceback.print_exc()
         del job
 

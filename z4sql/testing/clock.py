@@ -1,4 +1,4 @@
-"""A clock that two processes share and one of them moves."""
+"""A test clock that two processes share, and that one of them can advance."""
 
 from __future__ import annotations
 
@@ -17,13 +17,19 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Clock:
-    """The wall clock plus an offset, which lies in a file of 8 bytes: microseconds, little-endian.
+    """The wall clock plus an offset that tests can increase.
 
-    It goes on by itself, and never goes back: a task that was due once stays due.
+    The offset is stored in a shared 8-byte file, as little-endian microseconds. The clock keeps running in
+    real time and cannot be set back, so a task that has become due stays due.
     """
 
     def __init__(self, path: Path, on_move: Callable[[], None] = lambda: None) -> None:
-        """``on_move`` is called behind every move, by who moved it."""
+        """Open the clock.
+
+        Args:
+            path: The file that stores the offset. It is created with an offset of zero if it does not exist.
+            on_move: A function that `advance` calls after each change, in the caller's thread.
+        """
         self._lock = threading.Lock()
         self._on_move = on_move
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
@@ -35,12 +41,12 @@ class Clock:
             os.close(file)
 
     def now_us(self) -> int:
-        """Microseconds since the epoch."""
+        """Return the current time in microseconds since the Unix epoch."""
         (offset_us,) = _OFFSET.unpack_from(self._memory)
         return time.time_ns() // 1000 + int(offset_us)
 
     def now(self) -> datetime:
-        """The cluster's time, UTC."""
+        """Return the cluster's current time, in UTC."""
         return _EPOCH + timedelta(microseconds=self.now_us())
 
     def advance(
@@ -53,9 +59,23 @@ class Clock:
         seconds: float = 0,
         milliseconds: float = 0,
     ) -> datetime:
-        """Move it forward; what becomes due by that is delivered at once. The new time.
+        """Advance the clock by the sum of the arguments, each of which defaults to zero.
 
-        :raises ValueError: for a move backwards.
+        Tasks that become due as a result are delivered immediately.
+
+        Args:
+            by: A duration to add.
+            days: The number of days to add.
+            hours: The number of hours to add.
+            minutes: The number of minutes to add.
+            seconds: The number of seconds to add.
+            milliseconds: The number of milliseconds to add.
+
+        Returns:
+            The new time, in UTC.
+
+        Raises:
+            ValueError: The sum is negative.
         """
         by += timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds, milliseconds=milliseconds)
         if by < timedelta(0):
@@ -67,7 +87,17 @@ class Clock:
         return self.now()
 
     def advance_to(self, at: datetime) -> datetime:
-        """Move it forward to ``at``. :raises ValueError: when that is over, or has no time zone."""
+        """Advance the clock to a given time.
+
+        Args:
+            at: The target time, with a time zone.
+
+        Returns:
+            The new time, in UTC.
+
+        Raises:
+            ValueError: `at` is in the clock's past or has no time zone.
+        """
         if at.tzinfo is None:
             raise ValueError("give a time with a zone, for example clock.now() + timedelta(hours=3)")
         return self.advance(at - self.now())

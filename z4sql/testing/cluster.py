@@ -1,4 +1,4 @@
-"""A cluster of one peer for tests: a child process, a directory and ports of its own, a clock to move."""
+"""A single-peer cluster for tests, with its own process, temporary directory, ports and adjustable clock."""
 
 from __future__ import annotations
 
@@ -25,11 +25,14 @@ _STOP_TIMEOUT_S: Final = 10.0
 
 
 class ClusterFailed(Exception):
-    """A peer did not come up, or went down by itself; the message has its log, or where that is."""
+    """A peer failed to start or exited unexpectedly.
+
+    The message includes the cause, its log or the log's path.
+    """
 
 
 class TestCluster:
-    """A real peer, in the state of a cluster that was just made.
+    """A new, empty cluster of one real peer that runs in a child process.
 
     ::
 
@@ -41,10 +44,14 @@ class TestCluster:
     """
 
     __test__ = False
-    """Not a test, whatever its name."""
+    """Prevents pytest from collecting this class because of its name."""
 
     def __init__(self, *, timeout_s: float = 10.0) -> None:
-        """``timeout_s``: of the clients that it makes."""
+        """Create the temporary directory. The peer starts with `start` or when the context is entered.
+
+        Args:
+            timeout_s: The call timeout of `client` and `async_client`, in seconds (default: 10).
+        """
         self._timeout_s = timeout_s
         self._directory = Path(tempfile.mkdtemp(prefix="z4-test-"))
         self._process: subprocess.Popen[bytes] | None = None
@@ -52,7 +59,7 @@ class TestCluster:
         self._client: Client | None = None
         self._ports = [0, 0, 0, 0]
         self.clock = Clock(self._directory / "clock", self._on_move)
-        """The cluster's time. Timeouts and elections go by the real one."""
+        """The cluster's adjustable clock. Network timeouts and elections still use real time."""
 
     def __enter__(self) -> Self:
         self.start()
@@ -68,27 +75,31 @@ class TestCluster:
 
     @property
     def address(self) -> str:
-        """Where clients connect, ``HOST:PORT``."""
+        """The ``HOST:PORT`` address to which clients connect."""
         return f"127.0.0.1:{self._ports[0]}"
 
     @property
     def sql_port(self) -> int:
-        """Where MySQL clients connect on 127.0.0.1; it may take a moment until it answers."""
+        """The MySQL port on 127.0.0.1. It may start responding shortly after `start` returns."""
         return self._ports[2]
 
     @property
     def client(self) -> Client:
-        """A blocking client, made on first use and closed with the cluster."""
+        """A blocking client, which is created on first use and closed with the cluster."""
         if self._client is None:
             self._client = Client(self.address, timeout_s=self._timeout_s)
         return self._client
 
     def async_client(self) -> AsyncClient:
-        """A client for asyncio, which its user closes."""
+        """Return a new asyncio client for the cluster. The caller must close it."""
         return AsyncClient(self.address, timeout_s=self._timeout_s)
 
     def start(self) -> None:
-        """Start the peer and wait until it serves. :raises ClusterFailed:"""
+        """Start the peer, and wait until it accepts calls.
+
+        Raises:
+            ClusterFailed: The peer exited, was not ready within 60 seconds, or could not bind its ports.
+        """
         for _ in range(_STARTS_MAX):
             self._ports = free_ports(len(self._ports))
             if self._start_once():
@@ -97,16 +108,21 @@ class TestCluster:
         raise ClusterFailed(f"the peer did not find free ports in {_STARTS_MAX} tries")
 
     def restart(self, *, crash: bool = False) -> None:
-        """End the peer and start it again with what it holds, at the same addresses: clients go on.
+        """Restart the peer with its data and addresses unchanged. Existing clients reconnect automatically.
 
-        ``crash``: it is killed instead of stopped. :raises ClusterFailed:
+        Args:
+            crash: Whether to kill the peer with SIGKILL instead of stopping it gracefully (default: False).
+
+        Raises:
+            ClusterFailed: The peer did not start again, for example because another program took one of its
+                ports.
         """
         self._end_process(crash=crash)
         if not self._start_once():
             raise ClusterFailed("another program took a port of the peer while it was down")
 
     def stop(self) -> None:
-        """End the peer and remove its directory."""
+        """Close `client`, stop the peer and delete its directory."""
         client, self._client = self._client, None
         if client is not None:
             client.close()
@@ -114,7 +130,7 @@ class TestCluster:
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def _start_once(self) -> bool:
-        """False when another program took a port meanwhile."""
+        """Start the peer, and wait until it is ready. Return False if one of its ports is already in use."""
         self._log = (self._directory / "log").open("ab")
         self._process = subprocess.Popen(  # noqa: S603 - our own interpreter and our own module
             [sys.executable, "-P", "-m", "z4sql.testing.peer", str(self._directory), *map(str, self._ports)],
@@ -172,7 +188,7 @@ class TestCluster:
             self._log = None
 
     def _on_move(self) -> None:
-        """Settings that are set anew make the leader look at once for what is due."""
+        """Send an empty update for each namespace, which makes the leader check for due tasks immediately."""
         if self._process is None:
             return
         for namespace in self.client.namespaces.list():

@@ -1,4 +1,4 @@
-"""The process behind a `TestCluster`: a peer whose clock is moved by another process."""
+"""The child process of a `TestCluster`: a peer whose clock the test process can advance."""
 
 from __future__ import annotations
 
@@ -15,7 +15,12 @@ with ImportBlocker("rich"):
 
 
 def main(directory: Path, ports: list[int]) -> int:
-    """Run a peer in ``directory`` until the standard input ends; ``ports``: service, peer, SQL, metrics."""
+    """Run a peer until standard input is closed, and return the exit status.
+
+    Args:
+        directory: The directory for the peer's data and the shared clock file.
+        ports: The service, peer, SQL and metrics ports, in that order.
+    """
     from raftcore import HostClocks
     from z4sql.server.main import run
     from z4sql.testing.clock import Clock
@@ -41,8 +46,11 @@ def main(directory: Path, ports: list[int]) -> int:
 
 
 def stop_with_input() -> None:
-    """For a thread: end this process when its standard input does, since nobody is left to stop it then."""
-    # Not by sys.stdin: a daemon thread in its lock would break the interpreter's end.
+    """Block until standard input is closed, then send SIGTERM to this process.
+
+    Run this in a thread, so that the process does not outlive the parent that is responsible for stopping it.
+    """
+    # Avoid `sys.stdin`, because a daemon thread that holds its lock breaks interpreter shutdown.
     while os.read(0, 4096):
         pass
     os.kill(os.getpid(), signal.SIGTERM)

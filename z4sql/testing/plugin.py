@@ -1,4 +1,4 @@
-"""Fixtures for pytest: put ``pytest_plugins = ["z4sql.testing.plugin"]`` into the topmost conftest.py."""
+"""Fixtures for pytest. Add ``pytest_plugins = ["z4sql.testing.plugin"]`` to the top-level conftest.py."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from z4sql.testing.cluster import TestCluster
 
 @pytest.fixture
 def z4_cluster() -> Iterator[TestCluster]:
-    """A cluster of the test's own: empty, and its clock moves for nobody else."""
+    """Provide a new, empty cluster for one test. Advancing its clock does not affect other tests."""
     with TestCluster() as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="session")
 def z4_shared_cluster() -> Iterator[TestCluster]:
-    """One cluster for all tests of a run: starts once; give each test a namespace of its own."""
+    """Provide one cluster that all tests of a session share. Use a separate namespace in each test."""
     with TestCluster() as cluster:
         yield cluster

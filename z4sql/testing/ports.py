@@ -1,9 +1,9 @@
-"""Ports of 127.0.0.1 that stay free until a server listens there, also while that server is down for a while.
+"""Reserves ports on 127.0.0.1 for test servers, so that they stay free before startup and during restarts.
 
-The kernel gives ports of its ephemeral range to outgoing connections of any program at any time: a port that
-was free when a test looked is taken when its server starts. So ports are chosen outside of that range. Nor do
-two processes get the same one before a server listens there: each port is a byte of a file, which its process
-has locked as long as it lives.
+The kernel can assign a port in its ephemeral range to any outgoing connection at any time, so such a port may
+be taken between the check and the server's startup. This module therefore chooses ports outside that range.
+To prevent two test processes from choosing the same port, a process locks the corresponding byte of a shared
+file until it exits.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from typing import Final
 
 _EPHEMERAL_FILE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _EPHEMERAL: Final = range(32_768, 61_000)
-"""Linux's default, where nothing says otherwise."""
+"""Linux's default ephemeral port range, which is assumed if the actual range cannot be read."""
 _FIRST: Final = 10_000
-"""Below are the ports that services are known by."""
+"""The lowest port to choose. Lower ports are often used by well-known services."""
 _ENOUGH: Final = 2_000
 _TRIES_MAX: Final = 10_000
 
@@ -30,13 +30,20 @@ _given: set[int] = set()
 
 
 class NoFreePort(Exception):
-    """Everything that was tried is taken."""
+    """All ports that were tried are in use or reserved."""
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on and that no connection is given; never one twice on this machine.
+    """Reserve unused ports, outside the ephemeral range if possible, until this process exits.
 
-    :raises NoFreePort:
+    Args:
+        count: The number of ports.
+
+    Returns:
+        Ports that this function has not returned to any running process of the same user.
+
+    Raises:
+        NoFreePort: Not enough free ports were found.
     """
     candidates = _candidates(_ephemeral())
     found: list[int] = []
@@ -51,7 +58,11 @@ def free_ports(count: int) -> list[int]:
 
 
 def free_address() -> str:
-    """``127.0.0.1:PORT`` of a free port. :raises NoFreePort:"""
+    """Reserve a free port, and return its address as ``127.0.0.1:PORT``.
+
+    Raises:
+        NoFreePort: No free port was found.
+    """
     (port,) = free_ports(1)
     return f"127.0.0.1:{port}"
 
@@ -64,20 +75,20 @@ def _ephemeral() -> range:
 
 
 def _candidates(ephemeral: range) -> range:
-    """Below the ephemeral range, else above; all of it where it leaves no room."""
+    """Return the ports below the ephemeral range, or else above it. If both are too few, ignore the range."""
     below, above = range(_FIRST, ephemeral.start), range(max(_FIRST, ephemeral.stop), 1 << 16)
     return next((ports for ports in (below, above) if len(ports) >= _ENOUGH), range(_FIRST, 1 << 16))
 
 
 @cache
 def _locks(_process: int) -> int:
-    """The file whose bytes stand for ports. It stays open: closed, it would give all locks back."""
+    """Open the lock file, which has one byte per port. Closing it would release all locks."""
     path = Path(tempfile.gettempdir(), f"z4-test-ports-{os.getuid()}")
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
 
 
 def take(port: int) -> bool:
-    """Keep the port from other processes that ask here; False where one of them has it."""
+    """Reserve `port` against other processes that use this module. Return False if one of them holds it."""
     file = _locks(os.getpid())
     try:
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)

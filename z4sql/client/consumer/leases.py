@@ -86,31 +86,92 @@ class Delivery:
         return False
 
     async def ack(self, result: bytes | str = b"") -> Outcome:
-        """Mark the task as done, and store `result` with it.
+        """Mark the task as done.
+
+        Args:
+            result: A value to store with the task, at most 4,096 bytes (default: empty). A string is encoded
+                as UTF-8.
+
+        Returns:
+            Whether the change was applied. See `Outcome`.
 
         Raises:
-            InvalidTask: `result` is longer than 4096 bytes.
+            InvalidTask: `result` is too long.
+            TypeError: `result` is neither bytes nor a string.
+            RuntimeError: The task is already settled.
         """
         return await self._settle(pb.Ack(lease_token=self.token, result=checked_result(result)))
 
     async def nack(self, error: str = "", *, delay: timedelta | None = None) -> Outcome:
-        """Fail this attempt. The task is retried after `delay` (default: the namespace's backoff)."""
+        """Fail this attempt. The task is retried unless it has used all of its attempts.
+
+        Args:
+            error: The text to store as the task's last error, truncated to 2,000 characters (default: empty).
+            delay: The time until the retry (default: the namespace's backoff).
+
+        Returns:
+            Whether the change was applied. See `Outcome`.
+
+        Raises:
+            InvalidTask: `delay` is negative or longer than 366 days.
+            RuntimeError: The task is already settled.
+        """
         return await self._settle(self._build_nack(error, delay))
 
     async def dead(self, error: str) -> Outcome:
-        """Fail the task permanently. It is stored in the state ``dead`` and is not retried."""
+        """Fail the task permanently. It is stored in the state ``dead`` and is not retried.
+
+        Args:
+            error: The text to store as the task's last error, truncated to 2,000 characters.
+
+        Returns:
+            Whether the change was applied. See `Outcome`.
+
+        Raises:
+            RuntimeError: The task is already settled.
+        """
         return await self._settle(self._build_nack(error, None, dead=True))
 
     async def release(self) -> Outcome:
-        """Return the task unprocessed. Its due time is unchanged, and the attempt does not count."""
+        """Return the task unprocessed. Its due time is unchanged, and the attempt does not count.
+
+        Returns:
+            Whether the change was applied. See `Outcome`.
+
+        Raises:
+            RuntimeError: The task is already settled.
+        """
         return await self._settle(pb.Nack(lease_token=self.token, release=True))
 
     async def snooze(self, delay: timedelta | None = None, reason: str = "") -> Outcome:
-        """Postpone the task by `delay` (default: the minimum backoff). The attempt does not count."""
+        """Postpone the task. The attempt does not count.
+
+        Args:
+            delay: The time until the task is due again (default: the namespace's minimum backoff).
+            reason: Why the task is postponed, truncated to 2,000 characters (default: empty).
+
+        Returns:
+            Whether the change was applied. See `Outcome`.
+
+        Raises:
+            InvalidTask: `delay` is negative or longer than 366 days.
+            RuntimeError: The task is already settled.
+        """
         return await self._settle(self._build_nack(reason, delay, snooze=True))
 
     async def extend(self, lease: timedelta | None = None) -> Outcome:
-        """Make the lease end after `lease` from now (default: its original duration)."""
+        """Renew the lease.
+
+        Args:
+            lease: The time from now after which the lease expires (default: its original duration).
+
+        Returns:
+            Whether the change was applied. See `Outcome`.
+
+        Raises:
+            InvalidTask: `lease` is negative or too long.
+            RuntimeError: The task is already settled.
+        """
         lease_ms = 0 if lease is None else lease_milliseconds(lease)
         self._check_unsettled()
         if not self.leases.is_open(self):

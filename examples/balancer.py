@@ -1,13 +1,13 @@
-"""Load balancers that share a table of flows: whichever of them gets a packet knows where its flow goes.
+"""Load balancers that share a flow table, so that any of them can route a packet of any flow.
 
-Start two, each in a shell of its own, with the service addresses of a cluster's peers:
+Start two in separate shells, with the service addresses of a cluster's peers:
 
     python examples/balancer.py a 127.0.0.1:6355,127.0.0.1:6365
     python examples/balancer.py b 127.0.0.1:6355,127.0.0.1:6365
 
-Each takes 500 new flows a second, chooses a server for each, and follows those of the other. A line a second
-tells how long after a flow came it was known to the other one. Kill the peer that leads: nothing is lost.
-Kill one of them: its flows end a few seconds later, with its lease.
+Each balancer accepts 500 new flows per second, assigns a server to each, and mirrors the other's flows. Once
+per second, it prints how long the other's flows took to reach it. If you kill the leader, no flow is lost. If
+you kill a balancer, its flows expire with its lease a few seconds later.
 """
 
 import asyncio
@@ -23,23 +23,25 @@ from z4sql.client import AsyncClient, PreconditionFailed
 SERVERS = [f"10.1.0.{number}:80" for number in range(1, 9)]
 FLOWS_A_SECOND = 500
 FLOW_S = 5.0
-"""How long a flow lasts."""
+"""The lifetime of a flow, in seconds."""
 BATCH = 400
 
 
 class Balancer:
+    """A simulated load balancer that publishes its flows and measures the delay of the others' flows."""
+
     def __init__(self, name: str) -> None:
         self.name = name
         self.delays_s: list[float] = []
-        """Of the others' flows: from when they came to when they were known here."""
+        """The time in seconds from the start of each remote flow until this balancer saw it."""
         self.lost = 0
         self.waiting: dict[str, str | None] = {}
-        """New flows with their servers, and None for those that ended: to be told to the others."""
+        """The changes to publish, by flow: the value of a new flow, or None for a flow that has ended."""
         self.own: dict[str, str] = {}
-        """Server of each flow, and when it came."""
+        """The server and start time of each of this balancer's active flows."""
 
     def changed(self, flow: str, told: bytes | None) -> None:
-        """What the cluster says of a flow, of this balancer's or another's."""
+        """Update the statistics after a change of any balancer's flow. `told` is None if it was removed."""
         is_own = flow.startswith(f"flows/{self.name}/")
         if told is None:
             self.lost += is_own and flow in self.own
@@ -47,7 +49,7 @@ class Balancer:
             self.delays_s.append(time.time() - float(told.split()[1]))
 
     async def take(self) -> None:
-        """Traffic. A real balancer would look a packet's flow up in the table first."""
+        """Simulate incoming traffic. A real balancer would first look up each packet's flow in the table."""
         began_s, flows = time.time(), deque[tuple[float, str]]()
         for number in count():
             came_s = began_s + number / FLOWS_A_SECOND
@@ -61,7 +63,7 @@ class Balancer:
                 self.waiting[ended] = None
 
     async def tell(self, client: AsyncClient) -> None:
-        """One batch after the other, each with all that came meanwhile."""
+        """Publish this balancer's flows under a lease, in consecutive batches of pending changes."""
         async with client.keys.lease(f"balancer/{self.name}", ttl=timedelta(seconds=3)) as lease:
             while True:
                 if lease.lost.is_set():  # The lease may have expired, and this balancer's flows with it.
@@ -84,7 +86,7 @@ async def main(name: str, endpoints: str) -> None:
         client.keys.mirror("flows/", balancer.changed) as flows,
         asyncio.TaskGroup() as tasks,
     ):
-        balancer.delays_s.clear()  # Flows of the time before.
+        balancer.delays_s.clear()  # Ignore the flows that existed before startup.
         tasks.create_task(balancer.take())
         tasks.create_task(balancer.tell(client))
         while True:

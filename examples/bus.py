@@ -1,4 +1,4 @@
-"""Three hosts, a state machine of your own, and a bus: whichever host is asked, the shard answers.
+"""Runs a custom state machine on three hosts, and uses a `Bus` to reach its shard from any of them.
 
 python examples/bus.py
 """
@@ -15,7 +15,7 @@ PORTS = (7401, 7402, 7403)
 
 
 class Votes(TableMachine):
-    """Counts votes. A command is one for a name; a query asks how many a name has."""
+    """A vote counter. A command adds one vote for a name, and a query returns the votes of a name."""
 
     def command(self, data: bytes) -> bytes:
         count = b"%d" % (int(self.query(data)) + 1)

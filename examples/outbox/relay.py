@@ -1,9 +1,9 @@
-"""Makes one task of each row of the outbox (outbox.sql), in PostgreSQL:
+"""Creates exactly one task for each row of a PostgreSQL outbox table (see outbox.sql).
 
     python examples/outbox/relay.py postgresql://localhost/shop 127.0.0.1:6355,127.0.0.1:6365
 
-Run several, for when one is down: each takes rows that no other has. Kill any of them at any time: its rows
-are taken again, and those that are tasks already are found by their key.
+Run several relays for high availability. Each one locks different rows. A relay can be killed at any time:
+its rows are processed again, and their keys prevent duplicate tasks.
 """
 
 import json
@@ -17,7 +17,7 @@ from z4sql.client import AccessDenied, Client, Conflict, InvalidTask, NewTask, U
 
 BATCH = 500
 REST = timedelta(days=30)
-"""So long the relay may be away without making a task twice."""
+"""The longest relay outage after which a reprocessed row still creates no duplicate task."""
 TAKE = """
     SELECT number, key, namespace, coalesce(convert_to(payload_text, 'UTF8'), payload), metadata, deliver_at
     FROM z4_outbox WHERE error IS NULL ORDER BY number LIMIT %s FOR UPDATE SKIP LOCKED
@@ -25,7 +25,11 @@ TAKE = """
 
 
 def relay(database: psycopg.Connection, client: Client) -> int:
-    """Make tasks of some rows, and delete those; how many there were."""
+    """Create tasks for one batch of rows, and return the number of rows processed.
+
+    A row is deleted once its task exists. If the task is rejected permanently, the error is stored in the
+    row.
+    """
     with database.transaction():
         rows = database.execute(TAKE, (BATCH,)).fetchall()
         if not rows:
@@ -49,19 +53,20 @@ def relay(database: psycopg.Connection, client: Client) -> int:
             results = client.create_many(tasks)
         except UnknownToken:
             raise
-        except AccessDenied as denied:  # All of them lie where this relay may not create tasks.
+        except AccessDenied as denied:  # The relay lacks permission for every namespace in the batch.
             results = [denied] * len(rows)
         made = [row[0] for row, result in zip(rows, results, strict=True) if isinstance(result, str)]
         database.execute("DELETE FROM z4_outbox WHERE number = ANY(%s)", (made,))
         for row, result in zip(rows, results, strict=True):
             if isinstance(result, Z4Error) and not isinstance(result, InvalidTask | Conflict | AccessDenied):
-                raise result  # The cluster went away amid the batch: all of it is taken again.
+                raise result  # Roll back, so that the whole batch is retried after this transient error.
             if not isinstance(result, str):
                 database.execute("UPDATE z4_outbox SET error = %s WHERE number = %s", (str(result), row[0]))
     return len(rows)
 
 
 def main(address: str, endpoints: str) -> None:
+    """Relay rows from the database at `address` to the comma-separated `endpoints`, retrying after errors."""
     with Client(endpoints.split(",")) as client:
         while True:
             try:

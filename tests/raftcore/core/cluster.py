@@ -1,6 +1,6 @@
-"""A few cores in one process: a network in a list, log stores in memory, and a clock that the test moves.
+"""An in-process cluster of Raft cores with an in-memory network, in-memory logs and a manual clock.
 
-Tests drive a `Cluster` by its methods, golden scripts by their commands.
+Tests control a `Cluster` through its methods, and golden scripts control it through their commands.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def membership_of(*voters: int, learners: Iterable[int] = (), outgoing: Iterable
 
 
 def entries_of(lo: int, *terms: int) -> list[Entry]:
-    """Entries from ``lo`` on with the given terms; their data names term and index."""
+    """Return one entry for each of ``terms``, starting at index ``lo``, with the data "term/index"."""
     return [
         Entry(Term(term), Index(index), EntryKind.COMMANDS, b"%d/%d" % (term, index))
         for index, term in enumerate(terms, lo)
@@ -75,7 +75,10 @@ def recovered_of(
     configs: list[tuple[int, Membership]] | None = None,
     tail_count: int | None = None,
 ) -> Recovered:
-    """What a log store would find; memberships come from CONFIG entries unless they are given."""
+    """Return the `Recovered` state that a log store would load for the given log and hard state.
+
+    Memberships are taken from the CONFIG entries unless ``configs`` is given.
+    """
     entries = entries or []
     runs: list[tuple[Index, Term]] = []
     for entry in entries:
@@ -98,14 +101,14 @@ def recovered_of(
 
 
 def core_of(recovered: Recovered, config: CoreConfig = CONFIG, seed: int = 1) -> RaftCore:
-    """A core at its first instant."""
+    """Return a new core whose clock is set to `START`."""
     core = RaftCore(config, recovered, Random(seed))
     core.observe(Instant(START))
     return core
 
 
 def voter_of(node: int, *voters: int, terms: Iterable[int] = (1,), **fields: int) -> RaftCore:
-    """A core whose log begins with the membership ``voters`` and goes on with entries of ``terms``."""
+    """Return a core whose log has one entry for each of ``terms``. The first configures ``voters``."""
     first, *rest = terms
     entries = [config_entry(first, 1, membership_of(*voters)), *entries_of(2, *rest)]
     fields.setdefault("term", entries[-1].term)
@@ -113,7 +116,7 @@ def voter_of(node: int, *voters: int, terms: Iterable[int] = (1,), **fields: int
 
 
 def drain(core: RaftCore) -> Ready:
-    """One ready, with its write durable at once."""
+    """Return the core's next `Ready`, after reporting its write as persisted."""
     ready = core.ready() or Ready()
     if ready.write is not None:
         core.persisted(ready.write.token)
@@ -121,7 +124,10 @@ def drain(core: RaftCore) -> Ready:
 
 
 def lead(core: RaftCore, *voters: int) -> RaftCore:
-    """Win an election; the first entry is durable here and everything has left."""
+    """Make ``core`` win an election with the votes of ``voters``, and return it.
+
+    The new leader's first entry is durable, and its outgoing messages have been drained.
+    """
     core.observe(Instant(core.deadline()))
     core.expire()
     for voter in voters:
@@ -135,7 +141,7 @@ def lead(core: RaftCore, *voters: int) -> RaftCore:
 
 
 def leader_of(*voters: int, config: CoreConfig = CONFIG) -> RaftCore:
-    """Replica 1, leading, its first entry committed."""
+    """Return replica 1 as the leader of ``voters``, with the first entry of its term committed."""
     entries = [config_entry(1, 1, membership_of(*voters))]
     core = lead(core_of(recovered_of(1, term=1, entries=entries), config), *voters[1:])
     for voter in voters[1:]:
@@ -160,7 +166,7 @@ def echo(core: RaftCore, src: int, position: int) -> None:
 
 @dataclass
 class Node:
-    """A core with its disk and its state machine."""
+    """A Raft core with its log store and its applied entries."""
 
     core: RaftCore
     store: MemoryLogStore
@@ -168,21 +174,21 @@ class Node:
     reads: dict[int, int] = field(default_factory=dict)
     failed_reads: set[int] = field(default_factory=set)
     unsynced: deque[tuple[Token, list[Message]]] = field(default_factory=deque)
-    """Writes that are not durable, and the messages that wait for them."""
+    """The writes that are not yet durable, each with the messages to send after it is synced."""
     is_slow: bool = False
-    """Its disk syncs nothing until told."""
+    """Whether writes are synced only when the test calls `Cluster.sync`."""
     is_up: bool = True
     now: int = START
-    """Its own clock, where a script moves each by itself."""
+    """The node's own clock in microseconds, for scripts that advance each clock separately."""
 
     @property
     def log(self) -> LogImage:
-        """With everything written."""
+        """The node's log, including writes that are not yet synced."""
         return self.store.image(SHARD, self.core.state.node)
 
 
 class Cluster:
-    """Cores that talk to each other. ``settle`` runs turns until nothing is left to do at this instant."""
+    """A group of connected Raft cores. ``settle`` runs them until they are idle at the current time."""
 
     def __init__(self, *voters: int, config: CoreConfig = CONFIG) -> None:
         self.config = config
@@ -198,7 +204,7 @@ class Cluster:
             self.start(recovered_of(node, term=1, commit=1, entries=[config_entry(1, 1, membership)]))
 
     def start(self, recovered: Recovered) -> Node:
-        """Start a node with a log of the test's own, which begins at index 1."""
+        """Start a node with the log in ``recovered``, which must begin at index 1."""
         store = MemoryLogStore()
         found = WriteSet(
             Token(0), recovered.hard_state, Index(0), recovered.tail, recovered.configs, must_sync=True
@@ -214,9 +220,10 @@ class Cluster:
         return node
 
     def restart(self, id: int, survivors: int | None = None) -> Node:
-        """Crash, losing all but ``survivors`` of the writes not yet synced, and start again from the disk.
+        """Crash a node and restart it from its log store.
 
-        The state machine comes back with what the log no longer has.
+        The first ``survivors`` unsynced writes survive, or all of them if it is None. The state machine
+        retains only the entries that were compacted out of the log.
         """
         old = self.nodes[id]
         store = old.store
@@ -267,7 +274,7 @@ class Cluster:
         return True
 
     def carry_out(self, node: Node, ready: Ready) -> None:
-        """As a host does, in its order."""
+        """Process ``ready`` in the same order as a real host."""
         self.send(ready.messages)
         if ready.write is not None:
             node.unsynced.append((ready.write.token, ready.messages_after_persist))
@@ -286,7 +293,7 @@ class Cluster:
         self.snapshot(node, ready.snapshot)
 
     def note(self, node: Node, text: str) -> None:
-        """Told of what ``node`` does beside sending and writing."""
+        """Report an action other than a send or a write. Subclasses override this to record it."""
 
     def sync(self, node: Node, writes_max: int = 1_000) -> None:
         for _ in range(min(writes_max, len(node.unsynced))):
@@ -351,7 +358,7 @@ class Cluster:
             self.settle()
 
     def elect(self, id: int) -> Node:
-        """Let ``id`` win an election, whoever led before."""
+        """Advance the clock until replica ``id`` wins an election, and return its node."""
         node = self.nodes[id]
         for _ in range(10):
             if node.core.state.role is Role.LEADER:
@@ -376,12 +383,12 @@ class Cluster:
         self.settle()
 
     def data(self, id: int) -> list[bytes]:
-        """The commands that ``id`` has applied."""
+        """Return the commands that replica ``id`` has applied, in log order."""
         applied = self.nodes[id].applied
         return [applied[i].data for i in sorted(applied) if applied[i].kind is EntryKind.COMMANDS]
 
     def check(self) -> None:
-        """Election safety, log matching, state machine safety. Thesis figure 3.2."""
+        """Assert election safety, log matching and state machine safety (Raft thesis, figure 3.2)."""
         leaders = [n.core.state.term for n in self.nodes.values() if n.core.state.role is Role.LEADER]
         assert len(leaders) == len(set(leaders)), "two leaders in one term"
         committed: dict[int, Entry] = {}

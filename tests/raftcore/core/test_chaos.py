@@ -1,7 +1,8 @@
-"""Random worlds of a few cores: loss, duplication, reordering, slow disks, crashes, changes of members.
+"""Randomized tests with message loss, duplication and reordering, slow disks and crashes.
 
-After every step the cluster checks election safety, log matching and that no index is applied differently;
-at the end the faults stop and everybody must agree, with every acknowledged command in place. Thesis §3.6.3.
+The tests also change the membership. After every step, the cluster checks election safety, log matching and
+state machine safety. At the end, the faults stop and all replicas must converge with every acknowledged
+command in place. See the Raft thesis, §3.6.3.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ SMALL = CoreConfig(
 
 
 class World(Cluster):
-    """A cluster whose network keeps messages for a while and whose hosts die."""
+    """A cluster with an unreliable network and nodes that crash at random."""
 
     def __init__(self, seed: int, voters: int) -> None:
         super().__init__(*range(1, voters + 1), config=SMALL)
@@ -114,7 +115,7 @@ class World(Cluster):
             core.change_membership(Remove(random.choice(sorted(members.voters))), core.state.membership_index)
 
     def crash(self, node: Node) -> None:
-        """Lose some suffix of what was written but not synced."""
+        """Restart the node, losing a random suffix of its unsynced writes."""
         self.restart(node.core.state.node, self.random.randrange(len(node.unsynced) + 1))
 
     def see(self, node: Node) -> None:
@@ -149,7 +150,7 @@ class World(Cluster):
         raise AssertionError("no convergence")
 
     def partition(self) -> None:
-        """Cut some directions of some pairs, whatever was cut before."""
+        """Replace the current network partition with a random set of one-way cuts."""
         pairs = [(a, b) for a in self.nodes for b in self.nodes if a != b]
         self.cuts = {pair for pair in pairs if self.random.random() < 0.15}
 

@@ -1,4 +1,4 @@
-"""Elections, thesis §3.4, §3.6.1, §4.2.3 and §9.6: who may win, and who may not disturb."""
+"""Tests for leader election and pre-vote (Raft thesis §3.4, §3.6.1, §4.2.3 and §9.6)."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def time_out(core: RaftCore) -> None:
 
 
 def candidate_of(node: int, *voters: int) -> RaftCore:
-    """A candidate whose vote requests have left."""
+    """Return a candidate whose vote requests have been drained."""
     core = voter_of(node, *voters)
     time_out(core)
     for voter in voters:
@@ -178,7 +178,7 @@ def test_a_pre_vote_refusal_brings_a_candidate_up_to_the_voters_term() -> None:
     [(3, 2, True), (4, 2, True), (2, 3, True), (2, 2, False), (9, 1, False)],
 )
 def test_only_a_log_that_is_up_to_date_is_voted_for(last_index: int, last_term: int, granted: bool) -> None:
-    """Thesis §3.6.1: the later last term wins, then the longer log."""
+    """The log with the later last term wins, and then the longer log (Raft thesis §3.6.1)."""
     for request, reply in (
         (Vote(1, 1, 2, 9, last_index, last_term, False), VoteReply(1, 2, 1, 9, granted)),
         (PreVote(1, 1, 2, 9, last_index, last_term), PreVoteReply(1, 2, 1, 9 if granted else 2, granted)),
@@ -404,7 +404,7 @@ def test_an_inbox_that_holds_a_heartbeat_prevents_the_election_of_a_paused_proce
 
 
 def test_one_deaf_replica_does_not_depose_the_leader() -> None:
-    """It hears nobody but is heard by all: pre-votes are ignored while a leader is there."""
+    """Replica 3 can send but not receive. The others ignore its pre-votes while they have a leader."""
     cluster = Cluster(1, 2, 3)
     leader = cluster.elect(1).core
     term = leader.state.term
@@ -414,7 +414,7 @@ def test_one_deaf_replica_does_not_depose_the_leader() -> None:
 
 
 def test_a_voter_of_an_older_term_grants_in_the_term_that_was_asked_for() -> None:
-    """Its grant would else look stale, and it would be of no use to anybody (canonical/raft #279)."""
+    """A grant with the voter's older term would be discarded as stale (canonical/raft #279)."""
     voter = voter_of(2, 1, 2, 3)
     voter.step(PreVote(1, 1, 2, 9, 1, 1))
     assert drain(voter).messages == [PreVoteReply(1, 2, 1, 9, True)] and voter.state.term == 1
@@ -427,7 +427,7 @@ def test_a_voter_of_an_older_term_grants_in_the_term_that_was_asked_for() -> Non
 
 @pytest.mark.parametrize("cut", [{(1, 2), (2, 1)}, {(1, 2)}, {(2, 1)}, {(1, 3), (2, 3)}, {(3, 1), (3, 2)}])
 def test_a_partial_partition_does_not_change_leaders_for_ever(cut: set[tuple[int, int]]) -> None:
-    """One replica reaches both others, or only one direction works: the cluster settles on one leader."""
+    """The cluster settles on one leader when a single link or one direction of traffic fails."""
     cluster = Cluster(1, 2, 3)
     cluster.elect(1)
     cluster.cuts = cut

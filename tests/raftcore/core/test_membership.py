@@ -1,4 +1,7 @@
-"""Membership changes, thesis chapter 4: one at a time, effective on append, without gaps in service."""
+"""Tests for membership changes (Raft thesis, chapter 4).
+
+Changes are made one at a time, take effect when appended, and do not interrupt service.
+"""
 
 from __future__ import annotations
 
@@ -251,7 +254,7 @@ def test_a_removed_replica_does_not_disturb_those_who_stay() -> None:
 
 
 def test_two_removals_in_a_row_finish_even_when_the_leader_of_the_first_dies() -> None:
-    """Thesis §4.2.2 and figure 4.6: four voters, two removed, of which one must still vote."""
+    """Two of four voters are removed, and one of them must still vote (Raft thesis §4.2.2, figure 4.6)."""
     cluster = Cluster(1, 2, 3, 4)
     leader = cluster.elect(1).core
     leader.change_membership(Remove(NodeId(1)), leader.state.membership_index)

@@ -1,4 +1,4 @@
-"""Quorums and membership changes hold for all inputs, not only for the usual ones."""
+"""Property tests for quorums, membership changes and replication progress."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Linearizable reads, thesis §6.4: confirmed by a quorum that was asked after the read came."""
+"""Tests for linearizable reads (Raft thesis §6.4).
+
+A read is confirmed by a quorum of responses to messages that were sent after the read arrived.
+"""
 
 from __future__ import annotations
 
@@ -209,7 +212,7 @@ def test_reads_on_every_replica_see_what_was_committed_before() -> None:
 
 
 def test_reads_neither_hold_up_a_transfer_nor_are_held_up_by_one_that_fails() -> None:
-    """A leader that goes on reading is replaced all the same; a target that is gone costs no read."""
+    """Pending reads do not delay a transfer, and a transfer to an unreachable target fails no read."""
     cluster = Cluster(1, 2, 3)
     leader = cluster.elect(1).core
     leader.transfer_leadership(NodeId(2))

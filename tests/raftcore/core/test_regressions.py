@@ -1,4 +1,4 @@
-"""Bugs that the simulator or a review found in the core, each by the shortest way to it."""
+"""Minimal regression tests for bugs in the Raft core that the simulator or a review found."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_snapshot_that_was_lost_at_its_source_is_replaced_by_one_of_the_same_i
 
 
 def test_a_peer_that_has_the_offered_snapshot_but_not_what_follows_is_offered_a_newer_one() -> None:
-    """Seeds 144 and 237: the log was compacted further while the snapshot travelled."""
+    """The log was compacted further during the snapshot transfer. Found by simulator seeds 144 and 237."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.cut = {3}

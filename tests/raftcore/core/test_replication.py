@@ -1,4 +1,4 @@
-"""Log replication and commitment, thesis §3.5, §3.6 and §10.2.1."""
+"""Tests for log replication and commitment (Raft thesis §3.5, §3.6 and §10.2.1)."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def append(
     commit: int = 0,
     term: int | None = None,
 ) -> Ready:
-    """An Append from replica 1, and what the follower makes of it."""
+    """Deliver an `Append` from replica 1 to ``core``, and return the resulting `Ready`."""
     core.step(
         Append(
             1,
@@ -275,7 +275,7 @@ def test_unreachable_peers_are_probed() -> None:
 def test_diverged_logs_meet_after_at_most_a_probe_per_term(
     leader_terms: tuple[int, ...], follower_terms: tuple[int, ...], probes_max: int
 ) -> None:
-    """Thesis §3.5, with the terms of figure 3.6 first."""
+    """See the Raft thesis §3.5. The first case uses the terms of figure 3.6."""
     leader = lead(voter_of(1, 1, 2, 3, terms=leader_terms, term=8), 3)
     follower = voter_of(2, 1, 2, 3, terms=follower_terms, term=leader.state.term)
     probes = appends(drain_all(leader), 2) or [first_probe(leader)]
@@ -296,7 +296,7 @@ def test_diverged_logs_meet_after_at_most_a_probe_per_term(
 
 
 def first_probe(leader: RaftCore) -> Append:
-    """The Append that left with the election, once more."""
+    """Make the leader resend its initial probe to replica 2, and return that `Append`."""
     leader.step(HeartbeatReply(1, 2, leader.state.node, leader.state.term, 0))
     return appends(drain_all(leader), 2)[0]
 
@@ -474,7 +474,7 @@ def test_term_and_first_entries_of_a_term_are_one_write() -> None:
     assert (write.hard_state.term, [e.term for e in write.entries]) == (4, [4])
 
 
-# Recovery, hand-out, lagging peers
+# Recovery, handing out committed entries, and lagging peers
 
 
 def test_recovery_starts_at_the_greatest_known_commit() -> None:
@@ -628,7 +628,7 @@ def test_a_restarted_cluster_has_everything_that_was_committed() -> None:
     assert all(cluster.data(id) == [b"%d" % n for n in range(5)] for id in (1, 2, 3))
 
 
-# Transfer, thesis §3.10
+# Leadership transfer (Raft thesis §3.10)
 
 
 def test_leadership_moves_to_a_voter_that_has_everything() -> None:

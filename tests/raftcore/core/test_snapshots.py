@@ -1,4 +1,4 @@
-"""Snapshots at the core's edge: what supersedes what, what a transfer says of its peer. Thesis §5."""
+"""Tests for how the Raft core offers, supersedes and installs snapshots (Raft thesis §5)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def meta_of(index: int, membership: Membership, *, term: int = 1, id: str = "s")
 
 
 def leader_with_a_peer_in_need() -> RaftCore:
-    """Replica 1, leading; replica 3 needs a snapshot, which is not made yet."""
+    """Return replica 1 as a leader that has requested a snapshot for replica 3 but has none yet."""
     core = lead(voter_of(1, 1, 2, 3, terms=(1,) * 6, commit=6, applied=6), 2)
     ack(core, 2, 7)
     core.compacted(Index(6))
@@ -51,7 +51,7 @@ def leader_with_a_peer_in_need() -> RaftCore:
     ],
 )
 def test_whatever_membership_a_snapshot_carries_is_in_force_after_it(membership: Membership) -> None:
-    """A voter may come back as a learner, as nothing, or into the middle of a joint change (etcd #10864)."""
+    """A snapshot may demote a voter, remove it, or put it in a joint membership (etcd #10864)."""
     core = voter_of(2, 1, 2, 3, term=3)
     meta = replace(meta_of(20, membership, term=3), membership_index=Index(17))
     core.step(Snapshot(core.state.shard, NodeId(1), core.state.node, core.state.term, meta))
@@ -98,7 +98,7 @@ def test_a_newer_snapshot_supersedes_the_one_under_way_and_an_older_does_not() -
 
 
 def test_how_a_transfer_ends_says_nothing_of_the_peer_being_alive() -> None:
-    """Only what is heard of it does (etcd #5879)."""
+    """Only a message from the peer counts as contact (etcd #5879)."""
     for ok in (True, False):
         core = leader_with_a_peer_in_need()
         core.snapshot_ready(NodeId(3), meta_of(6, membership_of(1, 2, 3)))
@@ -113,7 +113,7 @@ def test_how_a_transfer_ends_says_nothing_of_the_peer_being_alive() -> None:
 
 
 def test_heartbeats_and_their_answers_leave_a_transfer_alone() -> None:
-    """Heartbeats flow while it goes on, and nothing starts it again (etcd #9962)."""
+    """Heartbeats continue during the transfer, and no reply restarts it (etcd #9962)."""
     core = leader_with_a_peer_in_need()
     meta = meta_of(6, membership_of(1, 2, 3))
     core.snapshot_ready(NodeId(3), meta)
@@ -131,7 +131,7 @@ def test_heartbeats_and_their_answers_leave_a_transfer_alone() -> None:
 
 
 def test_a_replica_that_stands_still_answers_its_leader_and_keeps_its_promise() -> None:
-    """The answer counts for quorum contact, reads and leases; log and state are not looked at."""
+    """The reply counts for quorum contact, reads and leases. It does not access the log or the state."""
     core = voter_of(3, 1, 2, 3, term=2)
     core.step(Heartbeat(core.state.shard, NodeId(1), core.state.node, core.state.term, Index(0), 0))
     drain(core)
@@ -179,7 +179,7 @@ def test_a_snapshot_that_ends_before_the_log_begins_is_not_offered() -> None:
 
 
 def test_a_learner_that_was_added_while_it_was_cut_off_catches_up_by_snapshot() -> None:
-    """The log that names it is compacted away before it hears of anything (openraft #1828)."""
+    """The entry that adds the learner is compacted before it receives any message (openraft #1828)."""
     cluster = Cluster(1, 2, 3)
     core = cluster.elect(1).core
     for n in range(10):
@@ -200,7 +200,7 @@ def test_a_learner_that_was_added_while_it_was_cut_off_catches_up_by_snapshot() 
 
 
 def test_a_peer_far_behind_ends_up_with_the_log_though_it_is_compacted_all_the_time() -> None:
-    """No loop of snapshots (hashicorp/raft #212)."""
+    """The peer must not need one snapshot after another (hashicorp/raft #212)."""
     cluster = Cluster(1, 2, 3)
     cluster.elect(1)
     cluster.isolate(3)

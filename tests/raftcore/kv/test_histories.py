@@ -1,7 +1,8 @@
-"""A Jepsen-like test: clients call real processes, a nemesis harms them, and histories stay linearizable.
+"""Jepsen-style tests that client histories stay linearizable while faults are injected.
 
-The nemesis and the clients draw from a seed; a failure prints it with the command that runs it again, though
-no seed decides how processes interleave. ``KV_SEED`` and ``KV_SECONDS`` replace the seed and the length.
+The faults and the client operations derive from a seed. A failure prints the seed and a command to rerun it,
+although the seed does not control how the processes interleave. ``KV_SEED`` and ``KV_SECONDS`` override the
+seed and the duration.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ CLIENTS = 5
 
 @pytest.fixture
 async def made(tmp_path: Path):
-    """Makes clusters; ends what it made."""
+    """Yield a function that starts clusters, and stop them after the test."""
     ends = []
 
     async def make(size: int, *, partitions: bool = False) -> Cluster:
@@ -43,7 +44,11 @@ async def made(tmp_path: Path):
 
 
 async def torment(cluster: Cluster, seed: int, seconds: float, replay: str) -> None:
-    """Let clients and nemesis loose, heal, and check. :raises AssertionError: with the seed."""
+    """Run the clients with fault injection, then heal the cluster and check the history.
+
+    Raises:
+        AssertionError: If a check fails. A note on the error gives the seed.
+    """
     recorder, nemesis = Recorder(), Nemesis(cluster, seed)
     clients = [
         *(asyncio.create_task(recorder.client(number, cluster.endpoints, seed)) for number in range(CLIENTS)),
@@ -57,11 +62,11 @@ async def torment(cluster: Cluster, seed: int, seconds: float, replay: str) -> N
         running = [harm, *clients]
         for _ in range(10):
             await asyncio.wait(running, timeout=seconds, return_when=asyncio.FIRST_EXCEPTION)
-            # A busy machine takes longer for as much.
+            # A loaded machine needs more time to complete enough operations.
             has_enough = recorder.counts["ok"] > 10 * seconds and recorder.sessions_begun and nemesis.done[1:]
             if has_enough or any(one.done() for one in running):
                 break
-        # A trouble broken off halfway would leave nobody to end it.
+        # Let the current fault finish, because canceling it would skip its cleanup.
         nemesis.running = False
         await harm
         await cluster.heal()
@@ -87,7 +92,7 @@ async def torment(cluster: Cluster, seed: int, seconds: float, replay: str) -> N
 
 
 async def read_everything(cluster: Cluster, recorder: Recorder) -> None:
-    """Read every key once more at every node: what was acknowledged must be there."""
+    """Read every key on every node, so that the history reveals any lost acknowledged write."""
     for node in cluster.nodes:
         async with KvClient([node.address], timeout_s=10) as client:
             for generation in range(recorder.generation() + 1):
@@ -96,7 +101,7 @@ async def read_everything(cluster: Cluster, recorder: Recorder) -> None:
 
 
 async def assert_same_state(cluster: Cluster) -> None:
-    """All replicas hold the same keys, values and versions, and tell the same changes, each once."""
+    """Assert that all replicas hold the same items and report the same changes, each exactly once."""
     async with KvClient(cluster.endpoints, timeout_s=10) as client:
         last = await client.set(b"last", b"")
     states, histories = [], []
@@ -144,7 +149,7 @@ async def test_histories_are_linearizable_through_partitions(made, request, seed
 
 
 async def test_a_follower_that_reads_what_it_has_is_caught_and_one_that_waits_is_not(made) -> None:
-    """The checker checks: reads of what a follower has, just when it wakes up, make a history impossible."""
+    """This validates the checker: stale reads from a just-resumed follower must be reported."""
     cluster = await made(3)
     leader = await cluster.leader()
     follower = next(node for node in cluster.nodes if node is not leader)
@@ -157,7 +162,10 @@ async def test_a_follower_that_reads_what_it_has_is_caught_and_one_that_waits_is
 async def lagging_reads(
     leader: NodeProcess, follower: NodeProcess, *, stale: bool, rounds: int
 ) -> list[Operation]:
-    """Write while the follower stands still, and read there as it wakes up, until something old is read."""
+    """Write while the follower is paused, read from it as it resumes, and return the history.
+
+    This repeats ``rounds`` times, or until a ``stale`` read returns an outdated value.
+    """
     recorder = Recorder()
     key = f"stale={stale}"
     async with (
@@ -171,7 +179,7 @@ async def lagging_reads(
                 value = b"%d" % number
                 await recorder.record("writer", CallKind.WRITE, key, value, writer.set(key.encode(), value))
                 reading = asyncio.create_task(recorder.get("reader", reader, key, stale=stale))
-                # The call is to lie in the follower's socket when it wakes up.
+                # Let the request reach the follower's socket before the follower resumes.
                 await asyncio.sleep(0.02)
             finally:
                 follower.resume()

@@ -1,4 +1,4 @@
-"""The checker of client histories finds what is known to be wrong, and agrees with the definition."""
+"""Tests for the linearizability checker, using known histories and a brute-force reference."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_a_report_shows_the_value_and_the_call_that_denies_it() -> None:
 
 
 def test_a_long_history_with_unknown_writes_is_quick() -> None:
-    """Most unknown writes are seen by nobody; they must not multiply the search."""
+    """Most writes with an unknown outcome are never read, and must not enlarge the search."""
     history = []
     for number in range(2_000):
         at = number * 10.0
@@ -107,7 +107,7 @@ def test_a_long_history_with_unknown_writes_is_quick() -> None:
 
 
 def test_many_concurrent_calls_on_a_register_are_decided() -> None:
-    """A history that the search gives up: any write may come first, and no read tells until the end."""
+    """This history is too hard for the search: the writes overlap, and only the last reads order them."""
     many = [write(number, number / 100, 100 + number / 100) for number in range(60)]
     many += [read(number, 40 + number / 100, 101 + number) for number in range(0, 60, 7)]
     assert check(many, steps_max=1) is None
@@ -149,7 +149,7 @@ def histories(draw: st.DrawFn) -> list[Operation]:
 
 
 def effect(operation: Operation, value: object) -> tuple[object, object]:
-    """The value after the call, and its result: the specification once more, as plainly as it can be said."""
+    """Return the register's new value and the operation's result, as a reference specification."""
     if operation.kind is CallKind.READ:
         return value, value
     if operation.kind is CallKind.WRITE:
@@ -175,7 +175,10 @@ def fits(order: tuple[Operation, ...]) -> bool:
 
 
 def is_linearizable(history: list[Operation]) -> bool:
-    """By definition: some choice of the unknown calls, in some order, explains everything."""
+    """Check by brute force whether some order of the calls explains all results.
+
+    Each call with an unknown outcome may be included or left out.
+    """
     unknown = [operation for operation in history if operation.returned_at is None]
     for mask in range(1 << len(unknown)):
         left_out = {id(operation) for bit, operation in enumerate(unknown) if mask >> bit & 1}
@@ -193,7 +196,7 @@ def test_the_search_agrees_with_the_definition(history: list[Operation]) -> None
 
 @st.composite
 def registers(draw: st.DrawFn) -> list[Operation]:
-    """Unique writes, and reads of what is written, so that many are linearizable."""
+    """Generate a history of unique writes and plausible reads, so that many are linearizable."""
     operations: list[Operation] = []
     count = draw(st.integers(1, 7))
     for process in range(count):
@@ -211,6 +214,6 @@ def registers(draw: st.DrawFn) -> list[Operation]:
 @examples(600)
 @given(registers())
 def test_the_zones_of_a_register_agree_with_the_search(history: list[Operation]) -> None:
-    # A create that nobody saw, after everything, keeps the key from being taken for a plain register.
+    # Adding an unobserved create at the end disables the fast path for plain registers.
     searched = check([*history, Operation("c", CallKind.CREATE, "x", "late", 99, None)])
     assert (check(history) is None) is (searched is None)

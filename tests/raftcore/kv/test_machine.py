@@ -1,4 +1,4 @@
-"""The key-value machine: one meaning on every table, under every cut of the log, before and after a crash."""
+"""Tests that `KvMachine` behaves the same for every table type, log batching and crash point."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def result(done: bool, version: int, index: int, **named) -> WriteResult:
 
 
 class Driver:
-    """A machine and the log it was given."""
+    """A `KvMachine` with helpers that apply commands as consecutive log entries."""
 
     def __init__(self, table, *bounds) -> None:
         self.machine = KvMachine(table, *bounds)
@@ -128,7 +128,7 @@ LOGS = st.lists(st.lists(COMMANDS, max_size=4), max_size=12)
 
 
 class Model:
-    """What the commands mean, without tables, indexes and bounds but that on requests."""
+    """A reference model of the commands, with no storage and no limit except on request history."""
 
     def __init__(self) -> None:
         self.clock = self.version = self.index = self.leases_begun = 0
@@ -191,7 +191,7 @@ class Model:
         return result(True, self.version, self.index)
 
     def differs(self, wanted) -> int | None:
-        """The key's version when it is not what is expected."""
+        """Return the key's current version if the condition in ``wanted`` fails, or None if it holds."""
         item = self.keys.get(wanted.key)
         version = 0 if item is None else item.version
         fits = True
@@ -281,7 +281,7 @@ def test_every_table_and_cut_of_the_log_means_what_the_model_says(log, data, tmp
             assert machine.get(key) == model.keys.get(key)
             prefixed = [item for item in model.sorted_items() if item.key.startswith(key)]
             assert list(machine.scan(key, 100).items) == prefixed
-        # The position is kept with the last command, wherever the log was cut.
+        # Exclude the position row, which is saved with the last command and so depends on the batching.
         rows.append([row for row in machine.table.scan(b"", b"\xff") if row[0] != b"p"])
         machine.close()
     assert rows[0] == rows[1]
@@ -312,7 +312,7 @@ def test_a_lease_that_is_kept_keeps_its_keys_and_ends_them_together(driver: Driv
     assert len(machine.scan(b"", 10).items) == 4
     driver.do(Sweep(2), stamp_us=19_000)
     assert [item.key for item in machine.scan(b"", 10).items] == [b"c", b"d"]
-    # Its successor of the same name has other keys.
+    # A new lease with the same name does not inherit the old lease's keys.
     assert driver.do(Lease(b"mine", 10)).version != number
     driver.do(Set(b"e", b"v", lease=b"mine"))
     driver.do(Sweep(10))
@@ -485,7 +485,7 @@ def test_a_newcomer_becomes_the_checkpoint_of_a_table_of_either_kind(
 def test_a_crash_while_installing_leaves_the_old_state_or_the_new(
     driver: Driver, other_kind, step: int, tmp_path: Path, monkeypatch
 ) -> None:
-    """Every rename is a place to crash before; while the old state is there, so are the files."""
+    """Crash before each rename in turn. If the old state survives, the snapshot files must too."""
     driver.do(Set(b"new", b"v"))
     driver.do(Set(b"new", b"v"))
     driver.machine.sync()

@@ -1,4 +1,4 @@
-"""What a node refuses before it does anything, and errors on their way to a client."""
+"""Tests for request validation and for the encoding of errors that are sent to clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""raftcore.kv as its users meet it: the command line, expiry, retries, watching, joining by snapshot."""
+"""End-to-end tests for raftcore.kv: the command line, retries, watches and joining by snapshot."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def cluster(tmp_path: Path):
 
 @pytest.fixture
 async def nodes(tmp_path: Path):
-    """Three nodes of which nobody is started."""
+    """Yield three nodes that have not been started."""
     made = Cluster(tmp_path, 3)
     yield made.nodes
     await made.stop()
@@ -40,7 +40,7 @@ async def nodes(tmp_path: Path):
 
 @pytest.fixture
 def command(capfd):
-    """Runs a command line; returns its exit code, what it printed, and its lines on standard error."""
+    """Return a function that runs a command and returns its exit code, stdout and stderr lines."""
 
     async def run(*arguments: str) -> tuple[int, str, list[str]]:
         capfd.readouterr()
@@ -106,13 +106,13 @@ async def test_every_command_answers_with_its_documented_exit_code(cluster: Clus
 
 
 async def test_a_client_has_many_calls_under_way_on_one_connection(tmp_path: Path) -> None:
-    """It shows no cluster's name, as members do, and is no stranger all the same."""
+    """Unlike members, a client sends no cluster ID. The limits for unknown peers must not apply to it."""
     address = free_address()
     node = KvNode(HostConfig(name="n1", address=address, listen=address, data_dir=tmp_path / "log"))
     await node.start(bootstrap=True)
     try:
         asked = Request(info=AskInfo()).SerializeToString()
-        # grpcio's client would ask again, unseen, what was refused.
+        # Avoid grpcio's client, which would transparently retry rejected calls.
         channel = Channel(address, None, ConnectionLimits(), 1 << 20)
         await channel.ask(CALL, asked)
         async with asyncio.timeout(20):
@@ -186,7 +186,7 @@ async def test_a_watcher_leaves_a_node_that_nobody_tells_anything_any_more(clust
 
 @pytest.mark.long
 async def test_newcomers_join_by_snapshot_between_tables_of_both_kinds(nodes: list[NodeProcess]) -> None:
-    """The first keeps its state in RocksDB, the second in memory, the third in RocksDB again."""
+    """The first and third nodes store their state in RocksDB, and the second in memory."""
     for number, node in enumerate(nodes):
         await node.start(bootstrap=number == 0)
     async with KvClient([nodes[0].address], timeout_s=30) as client:

@@ -1,6 +1,6 @@
-"""A store on one host in this process: what watchers are told, what ends when, and how much it takes.
+"""Tests for watches, batches, expiry and size limits of a key-value store on one in-process host.
 
-Each rule has a planted bug: the check that finds nothing wrong is seen to find that.
+The main checks have a companion test that plants a bug and verifies that the check detects it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftcore.sim.linearizability import CallKind, Operation, check
 from tests.raftcore.host.led_host import config_of, led
 
 NEVER_S = 0.7
-"""Longer than what should not happen would take."""
+"""How long to wait, in seconds, before concluding that an event will not happen."""
 
 
 @asynccontextmanager
@@ -51,7 +51,7 @@ async def put(store: KvShard, key: bytes, value: bytes, **named: object) -> pb.W
 
 
 class Follower:
-    """Believes what a watch tells, and checks it against what was written."""
+    """A watch client that rebuilds the state from events, for comparison with the actual writes."""
 
     def __init__(self, prefix: bytes) -> None:
         self.prefix = prefix
@@ -82,7 +82,11 @@ class Follower:
             self.states.append((told.index, dict(self.keys)))
 
     def check(self, written: list[tuple[int, int, bytes, bytes | None]]) -> None:
-        """``written``: version, index, key and value of every change, in order."""
+        """Assert that every observed state matches the writes up to its index.
+
+        Args:
+            written: The (version, index, key, value) of every change, in order.
+        """
         assert self.states, "it never told a whole state"
         keys: dict[bytes, bytes] = {}
         at = 0
@@ -98,7 +102,11 @@ class Follower:
 
 @pytest.fixture
 def written(monkeypatch) -> list[tuple[int, int, bytes, bytes | None]]:
-    """Version, index, key and value of every change. What takes a thousand keys else is seen with a few."""
+    """Return a list that records the (version, index, key, value) of every change.
+
+    Also lower the watch and history limits, so that a few keys trigger behavior that normally takes a
+    thousand.
+    """
     monkeypatch.setattr(watches, "_CHANGES", 4)
     monkeypatch.setattr(watches, "_WAITING_MAX", 8)
     monkeypatch.setattr(KvMachine.__init__, "__defaults__", (HistoryBounds(changes=30),))
@@ -114,7 +122,10 @@ def written(monkeypatch) -> list[tuple[int, int, bytes, bytes | None]]:
 
 
 async def followed(store: KvShard, written: list[tuple], seed: int) -> list[Follower]:
-    """Write at random while some follow and connect again, until one has fallen back behind what is kept."""
+    """Write at random while several watchers read and reconnect, and return the watchers.
+
+    This continues until a watcher has fallen behind the retained history and has had to reload the state.
+    """
     dice = random.Random(seed)
     followers = [Follower(prefix) for prefix in (b"", b"a", b"ab", b"zz", b"")]
 
@@ -132,14 +143,14 @@ async def followed(store: KvShard, written: list[tuple], seed: int) -> list[Foll
             async for told in watching:
                 follower.take(told)
                 if not told.index:
-                    # The end of the state is another one before its next page is read.
+                    # Change a late key before the next page of the initial state is read.
                     await put(store, b"last", b"%d" % len(written))
                 await asyncio.sleep(dice.choice((0, 0, pause_s)))
                 left -= 1
                 if not left:
                     break
             await watching.aclose()
-            # Those who read slowly come back when what they missed is not all kept.
+            # Slow watchers reconnect only after some of the changes they missed have been evicted.
             target = len(written) + 40 if pause_s else 0
             while len(written) < target and not is_over:
                 await asyncio.sleep(0.001)
@@ -183,7 +194,7 @@ async def test_a_watch_whose_state_is_not_of_one_moment_is_caught(written, tmp_p
     scan = KvMachine.scan
 
     def late_scan(self: KvMachine, prefix: bytes, limit: int, after: bytes = b"") -> pb.Items:
-        """A page of the whole state at once, as it was when the first one was read."""
+        """Return a page from the state as it was when the first page was read (the planted bug)."""
         if not after:
             self.seen = scan(self, prefix, 10_000)
         items = [item for item in self.seen.items if item.key > after]
@@ -255,7 +266,10 @@ async def test_a_watch_of_a_store_that_was_replaced_by_an_older_copy_begins_agai
 
 
 async def exchanged(store: KvShard, seed: int) -> list[Operation]:
-    """Callers write two keys together, or swap them on a condition; readers see both in one scan."""
+    """Run concurrent clients on a pair of keys, and return their history.
+
+    Each operation writes both keys in a batch, with or without a condition, or reads both in one scan.
+    """
     history: list[Operation] = []
     dice = random.Random(seed)
 
@@ -308,18 +322,18 @@ async def test_batches_that_are_done_in_part_are_caught(tmp_path: Path, monkeypa
     pytest.fail("no seed noticed")
 
 
-# -- what ends
+# -- expiry
 
 
 async def owned_through_an_outage(directory: Path) -> bool:
-    """Whether a key is there all the time whose owner keeps its lease whenever it can."""
+    """Return True if a leased key survives an outage that is longer than the lease's TTL."""
     lease = pb.Lease(name=b"owner", ttl_ms=300)
     async with serving(directory) as store:
         await store.write(command(lease=lease), 10)
         await put(store, b"k", b"v", lease=b"owner")
     await asyncio.sleep(0.4)
     async with serving(directory) as store:
-        # The store has looked for what is over before the owner is back.
+        # Let the store run an expiry check before the owner renews the lease.
         await asyncio.sleep(NEVER_S)
         await store.write(command(lease=lease), 10)
         return await store.get(b"k", 10) is not None
@@ -352,7 +366,7 @@ async def test_what_nobody_keeps_ends(tmp_path: Path, monkeypatch) -> None:
 
 
 async def test_what_nobody_keeps_ends_though_leaders_come_and_go(tmp_path: Path, monkeypatch) -> None:
-    """Each leads for less than its time, and nobody writes anything else."""
+    """Each simulated leader lasts less than the key's TTL, and there are no other writes."""
     monkeypatch.setattr(LedTime, "GRACE_US", 0)
     monkeypatch.setattr(shard, "_WRITTEN_DOWN_US", 50_000)
     async with serving(tmp_path) as store:
@@ -375,13 +389,13 @@ def test_time_stands_still_in_elections_and_while_the_leader_does() -> None:
     led_time.begin()
     assert [after(1) for _ in range(5)] == [0, 0, 0, 1, 2]
     assert [after(0.5), after(60), after(1), after(1), after(1), after(0.5)] == [2.5, 2.5, 2.5, 2.5, 2.5, 3]
-    # Another leader went on, and this one again after it.
+    # Another leader advanced the time, and then this host became the leader again.
     led_time.begin()
     assert after(0.1, applied_us=7_000_000) == 7
     assert after(0.1, applied_us=7_500_000) == 7.5
 
 
-# -- how much
+# -- size limit
 
 
 async def test_a_full_store_takes_deletions_and_no_more(tmp_path: Path) -> None:

@@ -1,1 +1,1 @@
-"""Clients that record histories, and a nemesis, over real processes of raftcore.kv."""
+"""A Jepsen-style harness for raftcore.kv: server processes, recording clients and a fault injector."""

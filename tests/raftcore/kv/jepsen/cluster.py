@@ -1,4 +1,4 @@
-"""Nodes of raftcore.kv as processes, on loopback or each in a network namespace of its own."""
+"""A cluster of raftcore.kv processes, on loopback or in separate network namespaces."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ROOT = Path(__file__).resolve().parents[4]
 
 
 class NodeProcess:
-    """One node: alive, stopped by a signal, or dead; its data stays."""
+    """A server process that can be started, paused and killed. Its data survives restarts."""
 
     def __init__(self, name: str, directory: Path, address: str, prefix: list[str]) -> None:
         self.name = name
@@ -47,10 +47,10 @@ class NodeProcess:
                 *("--address", self.address),
                 *("--data-dir", str(self.directory)),
                 *("--election-timeout-ms", "300"),
-                # Logs are cut so soon that who was away for long, or is new, gets a snapshot.
+                # Compact the log early, so that a new or lagging node needs a snapshot.
                 *("--sync-interval-s", "0.5", "--trailing-entries", "50"),
                 *(["--bootstrap"] if bootstrap else []),
-                # Both tables take part in every test.
+                # Even-numbered nodes use the in-memory table, so that the tests cover both implementations.
                 *(["--in-memory"] if self._in_memory else []),
                 stdout=asyncio.subprocess.PIPE,
                 stderr=log,
@@ -80,7 +80,7 @@ class NodeProcess:
 
 
 class Cluster:
-    """``size`` nodes; the first forms the cluster and the others are added to it."""
+    """A cluster of ``size`` nodes. The first node bootstraps it, and the others are added."""
 
     def __init__(self, directory: Path, size: int, network: Network | None = None) -> None:
         self.network = network
@@ -111,7 +111,7 @@ class Cluster:
             await node.kill()
 
     async def info(self, node: NodeProcess) -> Info | None:
-        """What a node knows; None when it does not answer."""
+        """Return the node's view of the cluster, or None if it does not respond."""
         async with KvClient([node.address], timeout_s=0.5) as client:
             try:
                 return await client.info(node.address)
@@ -119,7 +119,7 @@ class Cluster:
                 return None
 
     async def leader(self) -> NodeProcess | None:
-        """The node that leads by its own account, in the newest term."""
+        """Return the node that reports itself as leader with the highest term, or None."""
         infos = await asyncio.gather(*(self.info(node) for node in self.nodes))
         leading = [
             (info.term, number)
@@ -139,7 +139,7 @@ class Cluster:
                 await client.change("remove-node", name)
 
     async def add(self, node: NodeProcess, timeout_s: float) -> bool:
-        """Whether ``node`` is a voter now."""
+        """Try to add ``node`` as a voter. Return True if it was added or is already a member."""
         async with KvClient(self.endpoints, timeout_s=timeout_s) as client:
             try:
                 await client.change("add-node", node.name, node.address)
@@ -150,7 +150,7 @@ class Cluster:
         return True
 
     async def heal(self) -> None:
-        """Everybody runs, votes and is reachable."""
+        """Remove all faults, and wait until every node is a running, reachable voter."""
         if self.network is not None:
             await self.network.heal()
         for node in self.nodes:
@@ -178,7 +178,7 @@ class Cluster:
 
 
 class Network:
-    """A bridge, and a namespace behind it for every node. A cut is a route that goes nowhere. Needs root."""
+    """A bridge with one network namespace per node. Partitions use blackhole routes. Requires root."""
 
     def __init__(self, size: int) -> None:
         self.size = size
@@ -191,11 +191,11 @@ class Network:
         return f"{self._subnet}.{number}"
 
     def prefix(self, number: int) -> list[str]:
-        """What runs a command inside node ``number``'s namespace, as the same process."""
+        """Return the command prefix that execs a program in the namespace of node ``number``."""
         return ["ip", "netns", "exec", self._name(number)]
 
     async def start(self) -> None:
-        """The test is skipped where there can be no bridge or no namespace."""
+        """Create the bridge and the namespaces, or skip the test if the system does not allow that."""
         try:
             await _ip("link", "add", self._bridge, "type", "bridge")
             await _ip("netns", "add", f"{self._bridge}-probe")
@@ -221,7 +221,7 @@ class Network:
             await _ip("link", "del", self._bridge)
 
     async def cut(self, source: int, target: int) -> None:
-        """Nothing that ``source`` sends reaches ``target``."""
+        """Drop all packets from node ``source`` to node ``target``."""
         if (source, target) not in self._cuts:
             self._cuts.add((source, target))
             await _ip("-n", self._name(source), "route", "add", "blackhole", f"{self.host(target)}/32")

@@ -1,4 +1,4 @@
-"""What goes wrong, drawn from a seed: one trouble at a time, each with its end."""
+"""Seeded fault injection for a test cluster. Each fault is reverted before the next one starts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from tests.raftcore.kv.jepsen.cluster import Cluster, NodeProcess
 
 
 class Nemesis:
-    """Does harm to ``cluster`` until `running` ends; ``done`` lists what it did."""
+    """A fault injector that disrupts ``cluster`` while ``running`` is true.
+
+    ``done`` lists a description of each fault that it has injected.
+    """
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
         self.done: list[str] = []
@@ -26,14 +29,14 @@ class Nemesis:
             self.remove_and_add,
         ]
         if cluster.network is not None:
-            # Partitions are what the namespaces are for: half of all troubles.
+            # Namespaces exist to test partitions, so about half of all faults are partitions.
             self._troubles += [self.isolate, self.isolate_leader, self.split, self.cut_one_way, self.ring]
 
     async def run(self) -> None:
         troubles: list[Callable[[], Awaitable[str]]] = []
         while self.running:
             if not troubles:
-                # Every trouble comes before any comes again.
+                # Every kind of fault occurs once before any kind is repeated.
                 troubles = self._dice.sample(self._troubles, len(self._troubles))
             self.done.append(await troubles.pop()())
             await asyncio.sleep(0.3 + self._dice.random())
@@ -107,7 +110,7 @@ class Nemesis:
         return await self._healed(f"cut {one} to {other}")
 
     async def ring(self) -> str:
-        """Everybody sees a majority, and no two see the same."""
+        """Partition the network for a while so that each node reaches a different majority."""
         size = len(self._cluster.nodes)
         order = self._dice.sample(range(1, size + 1), size)
         for at, one in enumerate(order):

@@ -1,7 +1,7 @@
-"""Clients that do random calls on a few keys and write down what they saw.
+"""Clients that run random operations on a few keys and record the results.
 
-Keys are left behind after a while, so that no history of one key grows beyond what the checker decides
-quickly. Every value is written once.
+The clients switch to new keys periodically, so that each key's history stays short enough to check quickly.
+Every written value is unique.
 """
 
 from __future__ import annotations
@@ -20,15 +20,19 @@ from raftcore.sim.linearizability import CallKind, Operation
 KEYS = 4
 GENERATION_S = 2.0
 TIMEOUTS_S = (3.0, 0.3)
-"""The patient learn what became of every write by repeating it; the impatient leave some unknown."""
+"""Client timeouts in seconds.
+
+With the long timeout, a client retries a write until it knows the outcome. With the short one, some outcomes
+remain unknown.
+"""
 OWNER_TTL_MS = 2_000
-"""Longer than a client takes to find another node."""
+"""The lease duration in milliseconds. It exceeds the time a client needs to fail over to another node."""
 
 _values = count(1)
 
 
 class Recorder:
-    """The history, and how calls ended."""
+    """The test's client workloads, with the operation history and outcome counts that they record."""
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []
@@ -36,14 +40,17 @@ class Recorder:
         self.sessions_begun = 0
         self.running = True
         self.mirror: dict[bytes, bytes] = {}
-        """All keys, as a watch tells them."""
+        """All keys and values, as reconstructed from a watch."""
         self._begun_s = time.monotonic()
 
     def generation(self) -> int:
         return int((time.monotonic() - self._begun_s) / GENERATION_S)
 
     async def client(self, number: int, endpoints: list[str], seed: int, *, stale: bool = False) -> None:
-        """Call until `running` ends. ``stale`` reads whatever the node has: a mutant."""
+        """Run random operations while ``running`` is true.
+
+        With ``stale``, reads use the node's local state. That is a deliberate bug for testing the checker.
+        """
         dice = random.Random(f"{seed}/{number}")
         dice.shuffle(endpoints := list(endpoints))
         timeout_s = TIMEOUTS_S[number % 2]
@@ -77,13 +84,15 @@ class Recorder:
                 if seen is None:
                     return
                 value = _value()
-                # Values are unique, so that a version says no more and no less than its value.
+                # Values are unique, so comparing the version is equivalent to comparing the value.
                 expected = dice.choice(({"expected_value": seen.value}, {"expected_version": seen.version}))
                 call = client.set(key.encode(), value, **expected)
                 await self.record(process, CallKind.SWAP, key, (seen.value, value), call)
 
     async def get(self, process: str, client: KvClient, key: str, *, stale: bool = False):
-        """The item that was read; None also when nothing was."""
+        """Read ``key``, record the read and return the item. Return None if it is absent or the read
+        fails.
+        """
         invoked_at = time.monotonic()
         try:
             item = await client.get(key.encode(), stale=stale)
@@ -111,7 +120,7 @@ class Recorder:
             self._add(read)
 
     async def exchange(self, process: str, client: KvClient, dice: random.Random, prefix: str) -> None:
-        """Write two keys together, half of the time only if one is as it was read."""
+        """Write a pair of keys atomically. Half of the writes require that one key is unchanged."""
         seen = await self.read_pair(process, client, prefix)
         value, conditions, kind, wanted = _value(), [], CallKind.WRITE, None
         if seen is not None and dice.random() < 0.5:
@@ -121,7 +130,11 @@ class Recorder:
         await self.record(process, kind, prefix, wanted or value, client.write_all(operations, conditions))
 
     async def read_pair(self, process: str, client: KvClient, prefix: str) -> bytes | None:
-        """What both keys have; if it is not the same, the history says so of a value that nobody wrote."""
+        """Read a pair of keys and return their common value, or None if there is none.
+
+        A mismatched pair is recorded as a value that was never written, which fails the linearizability
+        check.
+        """
         invoked_at = time.monotonic()
         try:
             items = (await client.scan(prefix.encode(), 10)).items
@@ -134,7 +147,11 @@ class Recorder:
         return seen if isinstance(seen, bytes) else None
 
     async def sessions(self, endpoints: list[str], seed: int) -> None:
-        """Keys with a time of their own neither end early nor come back. :raises AssertionError: they do."""
+        """Repeatedly set a key with a TTL and poll it until after it should have expired.
+
+        Raises:
+            AssertionError: If a key expires early or reappears.
+        """
         dice = random.Random(f"{seed}/sessions")
         async with KvClient(endpoints, TIMEOUTS_S[0], attempt_s=0.8) as client:
             while self.running:
@@ -156,7 +173,11 @@ class Recorder:
                     self.counts["refused"] += 1
 
     async def owner(self, endpoints: list[str]) -> None:
-        """What a living owner has never ends, whoever leads, or nobody. :raises AssertionError: it does."""
+        """Keep renewing a lease, and check that it survives leader changes and periods without a leader.
+
+        Raises:
+            AssertionError: If the lease or its key expires.
+        """
         number = 0
         async with KvClient(endpoints, TIMEOUTS_S[0], attempt_s=0.8) as client:
             while self.running:
@@ -172,13 +193,19 @@ class Recorder:
                 await asyncio.sleep(OWNER_TTL_MS / 6_000)
 
     async def until_ended(self, endpoints: list[str]) -> None:
-        """Nobody keeps anything any more, and nobody does harm: all that was to end does."""
+        """Wait until all TTL and lease keys have expired. Call this after renewals and faults have
+        stopped.
+        """
         async with KvClient(endpoints, timeout_s=10) as client, asyncio.timeout(20):
             while (await client.scan(b"session/", 1)).items or (await client.scan(b"owned", 1)).items:
                 await asyncio.sleep(0.05)
 
     async def follow(self, endpoints: list[str]) -> None:
-        """Keep `mirror` as a watch tells, over all connections. :raises AssertionError: it leaves one out."""
+        """Update `mirror` from a watch, across reconnects.
+
+        Raises:
+            AssertionError: If the watch skips a change.
+        """
         last = 0
         async with KvClient(endpoints) as client:
             async for change in client.watch():
@@ -197,7 +224,11 @@ class Recorder:
                     last = change.version
 
     async def until_followed(self, following: asyncio.Task, client: KvClient) -> None:
-        """:raises AssertionError: the mirror is not what is there."""
+        """Wait until `mirror` matches the contents of the store.
+
+        Raises:
+            AssertionError: If the watch stops, or the mirror still differs after about 10 seconds.
+        """
         items = {item.key: item.value for item in (await client.scan(b"", 10_000)).items}
         for _ in range(200):
             if self.mirror == items:

@@ -168,13 +168,13 @@ class World(Cluster):
 
 
 @pytest.mark.parametrize("seed", sampled(range(40), 15))
-def test_safety_under_faults_and_convergence_after_them(seed: int) -> None:
+def test_cluster_is_safe_under_faults_and_converges_afterward(seed: int) -> None:
     run(seed)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("first", range(1000, 11_000, 1000))
-def test_safety_in_many_worlds(first: int) -> None:
+def test_cluster_is_safe_for_many_seeds(first: int) -> None:
     for seed in range(first, first + 1000):
         run(seed)
 

@@ -56,7 +56,7 @@ def candidate_of(node: int, *voters: int) -> RaftCore:
     return core
 
 
-def test_one_of_three_is_elected_and_the_others_follow() -> None:
+def test_three_voters_elect_one_leader() -> None:
     cluster = Cluster(1, 2, 3)
     cluster.advance(5 * TIMEOUT)
     leader = cluster.leader.core
@@ -64,13 +64,13 @@ def test_one_of_three_is_elected_and_the_others_follow() -> None:
     assert all(node.core.state.commit == 2 for node in cluster.nodes.values())
 
 
-def test_a_single_voter_elects_itself() -> None:
+def test_single_voter_elects_itself() -> None:
     cluster = Cluster(1)
     cluster.advance(3 * TIMEOUT)
     assert cluster.leader.core.state.commit == 2
 
 
-def test_a_single_voter_leads_only_when_its_vote_is_durable() -> None:
+def test_single_voter_becomes_leader_only_when_its_vote_is_durable() -> None:
     core = voter_of(1, 1)
     time_out(core)
     ready = core.ready()
@@ -94,7 +94,7 @@ def test_vote_requests_wait_until_term_and_vote_are_durable() -> None:
     assert [(type(m), m.dst, m.term) for m in ready.messages_after_persist] == [(Vote, 2, 2), (Vote, 3, 2)]
 
 
-def test_a_granted_vote_waits_until_it_is_durable_and_survives_a_restart() -> None:
+def test_granted_vote_is_sent_once_durable_and_survives_a_restart() -> None:
     core = voter_of(2, 1, 2, 3)
     core.step(Vote(1, 1, 2, 2, 1, 1, False))
     ready = core.ready()
@@ -106,14 +106,14 @@ def test_a_granted_vote_waits_until_it_is_durable_and_survives_a_restart() -> No
     assert drain(again).messages == [VoteReply(1, 2, 3, 2, False)]
 
 
-def test_a_repeated_request_of_the_same_candidate_is_granted_again() -> None:
+def test_repeated_vote_request_is_granted_again() -> None:
     core = voter_of(2, 1, 2, 3)
     for _ in range(2):
         core.step(Vote(1, 1, 2, 2, 1, 1, False))
         assert drain(core).messages_after_persist == [VoteReply(1, 2, 1, 2, True)]
 
 
-def test_duplicated_votes_count_once() -> None:
+def test_duplicate_votes_count_once() -> None:
     core = candidate_of(1, 1, 2, 3, 4, 5)
     for _ in range(5):
         core.step(VoteReply(1, 2, 1, 2, True))
@@ -122,7 +122,7 @@ def test_duplicated_votes_count_once() -> None:
     assert core.state.role is Role.LEADER
 
 
-def test_votes_of_another_term_or_kind_do_not_elect() -> None:
+def test_pre_votes_and_votes_of_another_term_do_not_elect() -> None:
     core = candidate_of(1, 1, 2, 3)
     core.step(VoteReply(1, 2, 1, 1, True))
     core.step(PreVoteReply(1, 2, 1, 2, True))
@@ -130,14 +130,14 @@ def test_votes_of_another_term_or_kind_do_not_elect() -> None:
     assert (core.state.role, core.state.term) == (Role.CANDIDATE, 2)
 
 
-def test_a_lost_election_ends_at_once() -> None:
+def test_candidate_steps_down_immediately_when_a_majority_rejects_it() -> None:
     core = candidate_of(1, 1, 2, 3)
     core.step(VoteReply(1, 2, 1, 2, False))
     core.step(VoteReply(1, 3, 1, 2, False))
     assert (core.state.role, core.state.term, core.state.vote) == (Role.FOLLOWER, 2, 1)
 
 
-def test_granting_a_pre_vote_changes_nothing() -> None:
+def test_granting_a_pre_vote_changes_no_state() -> None:
     core = voter_of(2, 1, 2, 3)
     before = (
         core.state.term,
@@ -162,7 +162,7 @@ def test_granting_a_pre_vote_changes_nothing() -> None:
     assert ready.messages == [PreVoteReply(1, 2, 1, 7, True)]
 
 
-def test_a_pre_vote_refusal_brings_a_candidate_up_to_the_voters_term() -> None:
+def test_pre_vote_rejection_advances_the_candidate_term() -> None:
     voter = voter_of(2, 1, 2, 3, term=9)
     voter.step(PreVote(1, 1, 2, 2, 1, 1))
     (refusal,) = drain(voter).messages
@@ -177,7 +177,7 @@ def test_a_pre_vote_refusal_brings_a_candidate_up_to_the_voters_term() -> None:
     ("last_index", "last_term", "granted"),
     [(3, 2, True), (4, 2, True), (2, 3, True), (2, 2, False), (9, 1, False)],
 )
-def test_only_a_log_that_is_up_to_date_is_voted_for(last_index: int, last_term: int, granted: bool) -> None:
+def test_vote_is_granted_only_to_an_up_to_date_log(last_index: int, last_term: int, granted: bool) -> None:
     """The log with the later last term wins, and then the longer log (Raft thesis §3.6.1)."""
     for request, reply in (
         (Vote(1, 1, 2, 9, last_index, last_term, False), VoteReply(1, 2, 1, 9, granted)),
@@ -189,7 +189,7 @@ def test_only_a_log_that_is_up_to_date_is_voted_for(last_index: int, last_term: 
         assert ready.messages + ready.messages_after_persist == [reply]
 
 
-def test_who_hears_a_leader_ignores_elections_unless_the_leader_asked_for_one() -> None:
+def test_follower_with_a_live_leader_ignores_votes_except_for_a_transfer() -> None:
     core = voter_of(2, 1, 2, 3)
     core.step(Heartbeat(1, 1, 2, 1, 0, 0))
     drain(core)
@@ -201,7 +201,7 @@ def test_who_hears_a_leader_ignores_elections_unless_the_leader_asked_for_one() 
     assert core.state.term == 5 and drain(core).messages_after_persist == [VoteReply(1, 2, 3, 5, True)]
 
 
-def test_after_the_least_timeout_elections_are_heard_again() -> None:
+def test_pre_vote_is_granted_after_the_minimum_election_timeout() -> None:
     core = voter_of(2, 1, 2, 3)
     core.step(Heartbeat(1, 1, 2, 1, 0, 0))
     drain(core)
@@ -210,7 +210,7 @@ def test_after_the_least_timeout_elections_are_heard_again() -> None:
     assert drain(core).messages == [PreVoteReply(1, 2, 3, 5, True)]
 
 
-def test_the_known_leader_itself_may_ask() -> None:
+def test_pre_vote_from_the_current_leader_is_granted() -> None:
     core = voter_of(2, 1, 2, 3)
     core.step(Heartbeat(1, 1, 2, 1, 0, 0))
     drain(core)
@@ -218,7 +218,7 @@ def test_the_known_leader_itself_may_ask() -> None:
     assert drain(core).messages == [PreVoteReply(1, 2, 1, 2, True)]
 
 
-def test_two_survivors_elect_one_of_them() -> None:
+def test_remaining_voters_elect_a_leader_when_the_leader_is_isolated() -> None:
     cluster = Cluster(1, 2, 3)
     cluster.elect(1)
     cluster.isolate(1)
@@ -226,7 +226,7 @@ def test_two_survivors_elect_one_of_them() -> None:
     assert cluster.leader.core.state.node in (2, 3)
 
 
-def test_long_log_of_a_low_term_and_short_log_of_a_high_term_elect_somebody() -> None:
+def test_longer_log_wins_against_a_shorter_log_with_a_higher_current_term() -> None:
     cluster = Cluster(1, 2, 3)
     cluster.nodes.clear()
     first = config_entry(1, 1, membership_of(1, 2, 3))
@@ -236,7 +236,7 @@ def test_long_log_of_a_low_term_and_short_log_of_a_high_term_elect_somebody() ->
     assert cluster.leader.core.state.node == 1
 
 
-def test_a_leader_without_a_quorum_steps_down() -> None:
+def test_leader_steps_down_without_a_quorum() -> None:
     cluster = Cluster(1, 2, 3)
     leader = cluster.elect(1).core
     cluster.isolate(1)
@@ -244,7 +244,7 @@ def test_a_leader_without_a_quorum_steps_down() -> None:
     assert (leader.state.role, leader.state.leader) == (Role.FOLLOWER, 0) or leader.role is Role.PRE_CANDIDATE
 
 
-def test_a_leader_that_hears_only_a_learner_steps_down() -> None:
+def test_leader_steps_down_when_only_a_learner_responds() -> None:
     membership = membership_of(1, 2, 3, learners=[4])
     core = core_of(recovered_of(1, term=1, entries=[config_entry(1, 1, membership)]))
     lead(core, 2, 3)
@@ -255,7 +255,7 @@ def test_a_leader_that_hears_only_a_learner_steps_down() -> None:
     assert core.state.leader == 0
 
 
-def test_a_stale_leader_is_told_the_term_and_steps_down() -> None:
+def test_stale_leader_steps_down_when_it_receives_a_higher_term() -> None:
     stuck = voter_of(3, 1, 2, 3, term=7)
     stuck.step(Heartbeat(1, 1, 3, 2, 0, 0))
     (answer,) = drain(stuck).messages
@@ -265,13 +265,13 @@ def test_a_stale_leader_is_told_the_term_and_steps_down() -> None:
     assert (leader.state.role, leader.state.term) == (Role.FOLLOWER, 7)
 
 
-def test_candidates_follow_a_leader_of_their_term() -> None:
+def test_candidate_follows_a_leader_of_its_term() -> None:
     core = candidate_of(1, 1, 2, 3)
     core.step(Append(1, 2, 1, 2, 1, 1, 0, 0, entries_of(2, 2)))
     assert (core.state.role, core.state.leader, core.state.vote) == (Role.FOLLOWER, 2, 1)
 
 
-def test_a_second_leader_in_the_same_term_halts_the_shard() -> None:
+def test_second_leader_in_the_same_term_raises_invariant_violation() -> None:
     leader = voter_of(1, 1, 2, 3)
     lead(leader, 2)
     with pytest.raises(InvariantViolation, match="one leader"):
@@ -283,7 +283,7 @@ def test_a_second_leader_in_the_same_term_halts_the_shard() -> None:
 
 
 @pytest.mark.parametrize("term", [0, 1, 2])
-def test_a_leader_answers_or_ignores_vote_requests_of_old_terms(term: int) -> None:
+def test_leader_rejects_or_ignores_vote_requests_of_old_terms(term: int) -> None:
     leader = voter_of(1, 1, 2, 3)
     lead(leader, 2)
     leader.step(Vote(1, 3, 1, term, 9, 1, False))
@@ -292,7 +292,7 @@ def test_a_leader_answers_or_ignores_vote_requests_of_old_terms(term: int) -> No
     assert leader.state.role is Role.LEADER
 
 
-def test_waits_differ_between_replicas_and_rounds() -> None:
+def test_election_timeouts_are_randomized_per_replica_and_round() -> None:
     waits = set()
     for seed in range(50):
         core = RaftCore(
@@ -307,12 +307,12 @@ def test_waits_differ_between_replicas_and_rounds() -> None:
     assert len(waits) > 100
 
 
-def test_heartbeats_must_be_faster_than_elections() -> None:
+def test_config_rejects_a_heartbeat_interval_too_close_to_the_election_timeout() -> None:
     with pytest.raises(ValueError, match="heartbeat_interval_us"):
         CoreConfig(election_timeout_us=100, heartbeat_interval_us=60)
 
 
-def test_a_learner_never_campaigns_but_votes() -> None:
+def test_learner_votes_but_never_campaigns() -> None:
     membership = membership_of(1, 2, learners=[3])
     core = core_of(recovered_of(3, term=1, entries=[config_entry(1, 1, membership)]))
     for _ in range(3):
@@ -322,7 +322,7 @@ def test_a_learner_never_campaigns_but_votes() -> None:
     assert drain(core).messages_after_persist == [VoteReply(1, 3, 1, 2, True)]
 
 
-def test_a_newcomer_knows_nobody_and_waits_for_any_leader() -> None:
+def test_new_replica_does_not_campaign_and_accepts_any_leader() -> None:
     core = core_of(recovered_of(9))
     time_out(core)
     core.step(TimeoutNow(1, 1, 9, 0))
@@ -336,7 +336,7 @@ def test_a_newcomer_knows_nobody_and_waits_for_any_leader() -> None:
     )
 
 
-def test_a_replica_whose_removal_is_uncommitted_may_still_campaign_without_its_own_vote() -> None:
+def test_replica_with_uncommitted_removal_campaigns_without_its_own_vote() -> None:
     entries = [config_entry(1, 1, membership_of(1, 2, 3)), config_entry(1, 2, membership_of(2, 3))]
     core = core_of(recovered_of(1, term=1, commit=1, entries=entries))
     time_out(core)
@@ -347,14 +347,14 @@ def test_a_replica_whose_removal_is_uncommitted_may_still_campaign_without_its_o
     assert core.state.role is Role.CANDIDATE
 
 
-def test_a_replica_whose_removal_is_committed_never_campaigns() -> None:
+def test_replica_with_committed_removal_never_campaigns() -> None:
     entries = [config_entry(1, 1, membership_of(1, 2, 3)), config_entry(1, 2, membership_of(2, 3))]
     core = core_of(recovered_of(1, term=1, commit=2, entries=entries))
     time_out(core)
     assert core.state.role is Role.FOLLOWER and not drain(core).messages
 
 
-def test_a_removed_replica_that_missed_it_is_told_and_stops_campaigning() -> None:
+def test_removed_replica_stops_campaigning_when_notified_of_its_removal() -> None:
     entries = [config_entry(1, 1, membership_of(1, 2, 3)), config_entry(1, 2, membership_of(2, 3))]
     voter = core_of(recovered_of(2, term=1, commit=2, entries=entries))
     removed = voter_of(1, 1, 2, 3)
@@ -368,13 +368,13 @@ def test_a_removed_replica_that_missed_it_is_told_and_stops_campaigning() -> Non
     assert removed.state.role is Role.FOLLOWER
 
 
-def test_a_candidate_that_knows_a_later_membership_is_no_stranger() -> None:
+def test_unknown_candidate_with_a_longer_log_is_granted_a_pre_vote() -> None:
     voter = core_of(recovered_of(2, term=1, commit=1, entries=[config_entry(1, 1, membership_of(2))]))
     voter.step(PreVote(1, 5, 2, 2, 3, 1))
     assert drain(voter).messages == [PreVoteReply(1, 2, 5, 2, True)]
 
 
-def test_a_membership_change_that_nobody_committed_blocks_no_election() -> None:
+def test_uncommitted_membership_change_does_not_block_elections() -> None:
     cluster = Cluster(1, 2, 3)
     leader = cluster.elect(1).core
     cluster.is_lost = lambda message: isinstance(message, Append) and message.dst == 3
@@ -387,7 +387,7 @@ def test_a_membership_change_that_nobody_committed_blocks_no_election() -> None:
     assert cluster.leader.core.state.commit == cluster.leader.core.state.last_index
 
 
-def test_messages_for_another_replica_or_shard_are_refused() -> None:
+def test_message_for_another_replica_or_shard_is_rejected() -> None:
     core = voter_of(1, 1, 2, 3)
     with pytest.raises(WrongReplica):
         core.step(Heartbeat(1, 2, 3, 1, 0, 0))
@@ -395,7 +395,7 @@ def test_messages_for_another_replica_or_shard_are_refused() -> None:
         core.step(Heartbeat(2, 2, 1, 1, 0, 0))
 
 
-def test_an_inbox_that_holds_a_heartbeat_prevents_the_election_of_a_paused_process() -> None:
+def test_queued_heartbeat_prevents_an_election_after_a_pause() -> None:
     core = voter_of(2, 1, 2, 3)
     core.observe(Instant(START + 50 * TIMEOUT))
     core.step(Heartbeat(1, 1, 2, 1, 0, 0))
@@ -403,7 +403,7 @@ def test_an_inbox_that_holds_a_heartbeat_prevents_the_election_of_a_paused_proce
     assert (core.state.role, core.state.leader) == (Role.FOLLOWER, 1)
 
 
-def test_one_deaf_replica_does_not_depose_the_leader() -> None:
+def test_replica_that_receives_no_messages_does_not_depose_the_leader() -> None:
     """Replica 3 can send but not receive. The others ignore its pre-votes while they have a leader."""
     cluster = Cluster(1, 2, 3)
     leader = cluster.elect(1).core
@@ -413,7 +413,7 @@ def test_one_deaf_replica_does_not_depose_the_leader() -> None:
     assert leader.state.role is Role.LEADER and leader.state.term == term
 
 
-def test_a_voter_of_an_older_term_grants_in_the_term_that_was_asked_for() -> None:
+def test_pre_vote_is_granted_in_the_requested_term() -> None:
     """A grant with the voter's older term would be discarded as stale (canonical/raft #279)."""
     voter = voter_of(2, 1, 2, 3)
     voter.step(PreVote(1, 1, 2, 9, 1, 1))
@@ -426,7 +426,7 @@ def test_a_voter_of_an_older_term_grants_in_the_term_that_was_asked_for() -> Non
 
 
 @pytest.mark.parametrize("cut", [{(1, 2), (2, 1)}, {(1, 2)}, {(2, 1)}, {(1, 3), (2, 3)}, {(3, 1), (3, 2)}])
-def test_a_partial_partition_does_not_change_leaders_for_ever(cut: set[tuple[int, int]]) -> None:
+def test_leadership_stabilizes_under_a_partial_partition(cut: set[tuple[int, int]]) -> None:
     """The cluster settles on one leader when a single link or one direction of traffic fails."""
     cluster = Cluster(1, 2, 3)
     cluster.elect(1)

@@ -50,7 +50,7 @@ pytestmark = pytest.mark.fast
 NEW = AddLearner("peer4", "127.0.0.1:7004")
 
 
-def test_a_change_waits_for_the_first_commit_of_the_term_and_for_the_one_before() -> None:
+def test_change_is_rejected_until_the_term_and_the_previous_change_commit() -> None:
     core = lead(voter_of(1, 1, 2, 3, commit=1), 2)
     with pytest.raises(ChangePending):
         core.change_membership(NEW, Index(1))
@@ -63,7 +63,7 @@ def test_a_change_waits_for_the_first_commit_of_the_term_and_for_the_one_before(
     core.change_membership(NEW, added.index)
 
 
-def test_a_change_is_compared_with_the_membership_it_was_made_for() -> None:
+def test_change_is_rejected_when_based_on_a_stale_membership_index() -> None:
     core = leader_of(1, 2, 3)
     added = core.change_membership(NEW, Index(1))
     drain(core)
@@ -73,12 +73,12 @@ def test_a_change_is_compared_with_the_membership_it_was_made_for() -> None:
     assert core.state.membership_index == added.index
 
 
-def test_only_a_leader_changes_the_membership() -> None:
+def test_only_the_leader_changes_the_membership() -> None:
     with pytest.raises(NotLeader):
         voter_of(1, 1, 2).change_membership(NEW, Index(1))
 
 
-def test_a_learners_id_is_the_index_of_its_entry_and_exceeds_every_older_id() -> None:
+def test_learner_id_is_its_entry_index_and_exceeds_all_older_ids() -> None:
     core = lead(voter_of(1, 1, 2, 9), 2)
     ack(core, 2, 2)
     added = core.change_membership(NEW, Index(1))
@@ -87,7 +87,7 @@ def test_a_learners_id_is_the_index_of_its_entry_and_exceeds_every_older_id() ->
     assert core.state.membership.members[-1] == Member(NodeId(10), "peer4", "127.0.0.1:7004")
 
 
-def test_ids_that_were_removed_never_come_again() -> None:
+def test_removed_ids_are_never_reused() -> None:
     core = lead(voter_of(1, 1, 2, 5), 2)
     ack(core, 2, 2)
     removed = core.change_membership(Remove(5), Index(1))
@@ -97,7 +97,7 @@ def test_ids_that_were_removed_never_come_again() -> None:
     assert added.index > 5
 
 
-def test_a_change_is_effective_when_appended_and_undone_when_overwritten() -> None:
+def test_change_takes_effect_when_appended_and_reverts_when_overwritten() -> None:
     core = voter_of(2, 1, 2, 3)
     smaller = membership_of(1, 2)
     core.step(Append(1, 1, 2, 1, 1, 1, 0, 0, [config_entry(1, 2, smaller)]))
@@ -110,7 +110,7 @@ def test_a_change_is_effective_when_appended_and_undone_when_overwritten() -> No
     assert core.state.membership_index == 1
 
 
-def test_effective_and_undone_hold_across_a_restart() -> None:
+def test_uncommitted_change_applies_and_reverts_after_a_restart() -> None:
     entries = [config_entry(1, 1, membership_of(1, 2, 3)), config_entry(1, 2, membership_of(1, 2))]
     core = core_of(recovered_of(2, term=1, commit=1, entries=entries))
     assert core.state.membership == membership_of(1, 2)
@@ -118,7 +118,7 @@ def test_effective_and_undone_hold_across_a_restart() -> None:
     assert core.state.membership == membership_of(1, 2, 3)
 
 
-def test_a_learner_does_not_count() -> None:
+def test_learner_does_not_count_toward_commit() -> None:
     core = leader_of(1, 2, 3)
     added = core.change_membership(NEW, Index(1))
     drain(core)
@@ -128,7 +128,7 @@ def test_a_learner_does_not_count() -> None:
     assert core.state.commit == added.index
 
 
-def test_only_a_learner_that_has_caught_up_is_promoted() -> None:
+def test_learner_is_promoted_only_when_caught_up() -> None:
     config = replace(CONFIG, promote_lag_max=2)
     core = core_of(recovered_of(1, term=1, entries=[config_entry(1, 1, membership_of(1))]), config)
     lead(core)
@@ -147,7 +147,7 @@ def test_only_a_learner_that_has_caught_up_is_promoted() -> None:
     assert core.state.membership.voters == {1, learner}
 
 
-def test_a_learner_that_fell_silent_is_not_promoted() -> None:
+def test_unresponsive_learner_is_not_promoted() -> None:
     core = lead(voter_of(1, 1))
     learner = core.change_membership(NEW, Index(1)).index
     drain(core)
@@ -157,7 +157,7 @@ def test_a_learner_that_fell_silent_is_not_promoted() -> None:
         core.change_membership(Promote(NodeId(learner)), Index(learner))
 
 
-def test_changes_that_make_no_sense_are_refused() -> None:
+def test_invalid_changes_are_rejected() -> None:
     core = leader_of(1, 2, 3)
     for change in (Promote(NodeId(2)), Promote(NodeId(99)), Remove(NodeId(99))):
         with pytest.raises(UnknownMember):
@@ -173,7 +173,7 @@ def test_changes_that_make_no_sense_are_refused() -> None:
         far.change_membership(NEW, Index(1))
 
 
-def test_adding_an_unreachable_peer_never_stops_writes() -> None:
+def test_adding_an_unreachable_peer_does_not_block_writes() -> None:
     cluster = Cluster(1)
     leader = cluster.elect(1).core
     leader.change_membership(NEW, leader.state.membership_index)
@@ -182,7 +182,7 @@ def test_adding_an_unreachable_peer_never_stops_writes() -> None:
     assert leader.state.commit == leader.state.last_index
 
 
-def test_a_cluster_grows_from_one_to_three_and_survives_the_first() -> None:
+def test_cluster_grows_to_three_voters_and_survives_losing_the_first() -> None:
     cluster = Cluster(1)
     leader = cluster.elect(1).core
     cluster.propose(b"before")
@@ -201,7 +201,7 @@ def test_a_cluster_grows_from_one_to_three_and_survives_the_first() -> None:
     assert cluster.data(cluster.leader.core.state.node) == [b"before"]
 
 
-def test_a_just_added_voter_does_not_depose_the_leader() -> None:
+def test_newly_promoted_voter_does_not_make_the_leader_step_down() -> None:
     core = lead(voter_of(1, 1))
     learner = core.change_membership(NEW, Index(1)).index
     drain(core)
@@ -213,7 +213,7 @@ def test_a_just_added_voter_does_not_depose_the_leader() -> None:
     assert core.state.role is Role.LEADER
 
 
-def test_a_leader_that_is_removed_commits_that_without_itself_and_hands_over() -> None:
+def test_removed_leader_commits_without_its_own_ack_and_transfers_leadership() -> None:
     core = leader_of(1, 2, 3)
     removal = core.change_membership(Remove(NodeId(1)), Index(1))
     drain(core)
@@ -229,7 +229,7 @@ def test_a_leader_that_is_removed_commits_that_without_itself_and_hands_over() -
     assert not any(isinstance(m, PreVote) for m in drain(core).messages)
 
 
-def test_removing_the_leader_of_a_cluster_elects_another_at_once() -> None:
+def test_removing_the_leader_elects_another_immediately() -> None:
     cluster = Cluster(1, 2, 3)
     leader = cluster.elect(1).core
     leader.change_membership(Remove(NodeId(1)), leader.state.membership_index)
@@ -240,7 +240,7 @@ def test_removing_the_leader_of_a_cluster_elects_another_at_once() -> None:
     assert cluster.data(2) == cluster.data(3) == [b"after"]
 
 
-def test_a_removed_replica_does_not_disturb_those_who_stay() -> None:
+def test_removed_replica_does_not_disrupt_the_cluster() -> None:
     cluster = Cluster(1, 2, 3)
     leader = cluster.elect(1).core
     cluster.isolate(3)
@@ -253,7 +253,7 @@ def test_a_removed_replica_does_not_disturb_those_who_stay() -> None:
     assert cluster.nodes[3].core.state.is_removed
 
 
-def test_two_removals_in_a_row_finish_even_when_the_leader_of_the_first_dies() -> None:
+def test_two_consecutive_leader_removals_complete() -> None:
     """Two of four voters are removed, and one of them must still vote (Raft thesis §4.2.2, figure 4.6)."""
     cluster = Cluster(1, 2, 3, 4)
     leader = cluster.elect(1).core
@@ -270,7 +270,7 @@ def test_two_removals_in_a_row_finish_even_when_the_leader_of_the_first_dies() -
     assert cluster.leader.core.state.commit == cluster.leader.core.state.last_index
 
 
-def test_a_joint_membership_needs_both_majorities_and_a_new_leader_leaves_it() -> None:
+def test_joint_membership_needs_both_majorities_and_a_new_leader_finalizes_it() -> None:
     joint = membership_of(1, 2, 3, outgoing=(1, 4, 5))
     core = core_of(recovered_of(1, term=1, entries=[config_entry(1, 1, joint)]))
     core.observe(Instant(core.deadline()))
@@ -298,7 +298,7 @@ def lead_jointly(core: RaftCore) -> None:
         drain(core)
 
 
-def test_the_history_of_memberships_follows_the_log() -> None:
+def test_config_history_tracks_append_truncate_and_compact() -> None:
     first, second, third = membership_of(1), membership_of(1, 2), membership_of(1, 2, 3)
     history = ConfigHistory([(Index(1), first)])
     history.append(Index(5), second)
@@ -314,7 +314,7 @@ def test_the_history_of_memberships_follows_the_log() -> None:
         history.append(Index(5), third)
 
 
-def test_nobody_is_voter_and_learner_at_once() -> None:
+def test_invalid_memberships_raise_invariant_violation() -> None:
     with pytest.raises(InvariantViolation, match="at once"):
         check_membership(membership_of(1, 2, learners=[2]))
     with pytest.raises(InvariantViolation, match="has a voter"):
@@ -323,13 +323,13 @@ def test_nobody_is_voter_and_learner_at_once() -> None:
         check_membership(Membership(voters=frozenset({NodeId(1)})))
 
 
-def test_an_id_in_use_is_never_given_to_a_newcomer() -> None:
+def test_new_learner_never_gets_an_id_in_use() -> None:
     with pytest.raises(InvariantViolation, match="never used again"):
         Changer(membership_of(1, 7), Index(5)).simple(NEW)
 
 
 @pytest.mark.parametrize("data", [b"", b"\x07" + bytes(10), encode_membership(membership_of(1, 2))[:-1]])
-def test_bytes_that_are_no_membership_are_refused(data: bytes) -> None:
+def test_malformed_membership_bytes_are_rejected(data: bytes) -> None:
     with pytest.raises(BadFrame):
         decode_membership(data)
     with pytest.raises(BadFrame):

@@ -53,7 +53,7 @@ def reached(voters: frozenset[NodeId], match: dict[NodeId, int], index: int) -> 
 
 
 @given(memberships(), matches)
-def test_the_commit_index_is_the_largest_that_both_majorities_have(
+def test_commit_index_is_the_highest_index_on_both_majorities(
     membership: Membership, match: dict[NodeId, int]
 ) -> None:
     index = committed_index(membership, match)
@@ -63,14 +63,16 @@ def test_the_commit_index_is_the_largest_that_both_majorities_have(
 
 
 @given(memberships(), matches)
-def test_learners_and_strangers_never_count(membership: Membership, match: dict[NodeId, int]) -> None:
+def test_learners_and_non_members_do_not_affect_the_commit_index(
+    membership: Membership, match: dict[NodeId, int]
+) -> None:
     voters = membership.voters | membership.outgoing
     only_voters = {node: index for node, index in match.items() if node in voters}
     assert committed_index(membership, match) == committed_index(membership, only_voters)
 
 
 @given(memberships(), st.dictionaries(ids, st.booleans()))
-def test_an_election_is_won_by_both_majorities_and_lost_when_one_cannot_be_had(
+def test_election_is_won_with_both_majorities_and_lost_when_one_is_impossible(
     membership: Membership, votes: dict[NodeId, bool]
 ) -> None:
     groups = [group for group in (membership.voters, membership.outgoing) if group]
@@ -81,7 +83,7 @@ def test_an_election_is_won_by_both_majorities_and_lost_when_one_cannot_be_had(
 
 
 @given(memberships())
-def test_a_membership_survives_its_bytes(membership: Membership) -> None:
+def test_membership_encoding_round_trips(membership: Membership) -> None:
     assert decode_membership(encode_membership(membership)) == membership
 
 
@@ -95,7 +97,9 @@ changes = st.one_of(
 
 
 @given(memberships(joint=False), st.lists(changes, max_size=5))
-def test_any_chain_of_changes_keeps_the_rules(base: Membership, chain: list[ConfigChange]) -> None:
+def test_any_sequence_of_changes_preserves_membership_invariants(
+    base: Membership, chain: list[ConfigChange]
+) -> None:
     membership = base
     for index, change in enumerate(chain, 13):
         try:
@@ -119,7 +123,7 @@ steps = st.lists(
 
 
 @given(steps)
-def test_match_never_falls_and_stays_below_next(actions: list[tuple[str, int, int]]) -> None:
+def test_match_index_never_decreases_and_stays_below_next(actions: list[tuple[str, int, int]]) -> None:
     progress = Progress(next=Index(10), inflights=Inflights(4, 1000), contact=Instant(0))
     for action, a, b in actions:
         match = progress.match
@@ -147,7 +151,7 @@ def test_match_never_falls_and_stays_below_next(actions: list[tuple[str, int, in
 
 
 @given(st.lists(st.tuples(st.integers(1, 5), st.integers(1, 300)), max_size=30), st.integers(0, 200))
-def test_a_window_is_never_overfull_and_frees_what_arrived(sent: list[tuple[int, int]], arrived: int) -> None:
+def test_inflight_window_frees_acknowledged_messages(sent: list[tuple[int, int]], arrived: int) -> None:
     window = Inflights(5, 600)
     last = 0
     open_lasts = []

@@ -31,7 +31,7 @@ from tests.raftcore.core.cluster import (
 pytestmark = pytest.mark.fast
 
 
-def test_a_read_is_confirmed_by_a_quorum_of_echoes_of_its_own_position() -> None:
+def test_read_is_confirmed_by_a_quorum_echoing_its_position() -> None:
     core = leader_of(1, 2, 3)
     first = core.read()
     beats = drain(core).messages
@@ -46,7 +46,7 @@ def test_a_read_is_confirmed_by_a_quorum_of_echoes_of_its_own_position() -> None
     assert drain(core).reads == [ReadConfirmed(second, Index(2))]
 
 
-def test_reads_of_one_turn_share_one_round() -> None:
+def test_concurrent_reads_share_one_heartbeat_round() -> None:
     core = leader_of(1, 2, 3)
     reads = [core.read() for _ in range(10)]
     assert len(drain(core).messages) == 2
@@ -54,7 +54,7 @@ def test_reads_of_one_turn_share_one_round() -> None:
     assert [read.id for read in drain(core).reads] == reads
 
 
-def test_acknowledgements_of_appends_confirm_reads_too() -> None:
+def test_append_replies_also_confirm_reads() -> None:
     core = leader_of(1, 2, 3)
     read = core.read()
     drain(core)
@@ -62,7 +62,7 @@ def test_acknowledgements_of_appends_confirm_reads_too() -> None:
     assert [r.id for r in drain(core).reads] == [read]
 
 
-def test_no_read_before_a_commit_in_the_own_term() -> None:
+def test_read_waits_for_a_commit_in_the_current_term() -> None:
     core = lead(voter_of(1, 1, 2, 3, terms=(1, 1), commit=2), 2)
     read = core.read()
     drain(core)
@@ -75,7 +75,7 @@ def test_no_read_before_a_commit_in_the_own_term() -> None:
     assert drain(core).reads == [ReadConfirmed(read, Index(3))]
 
 
-def test_a_single_voter_reads_only_after_its_own_commit_too() -> None:
+def test_single_voter_read_waits_for_a_commit_in_the_current_term() -> None:
     core = voter_of(1, 1, terms=(1, 1), commit=1)
     core.observe(Instant(core.deadline()))
     core.expire()
@@ -90,7 +90,7 @@ def test_a_single_voter_reads_only_after_its_own_commit_too() -> None:
     assert drain(core).reads == [ReadConfirmed(again, Index(3))]
 
 
-def test_a_lost_heartbeat_does_not_lose_the_read() -> None:
+def test_pending_read_is_retried_with_the_next_heartbeat() -> None:
     core = leader_of(1, 2, 3)
     core.read()
     drain(core)
@@ -111,7 +111,7 @@ def test_stepping_down_fails_every_pending_read() -> None:
     assert ReadReply(1, 1, 2, 9, 77, Index(0)) in ready.messages_after_persist
 
 
-def test_a_smaller_quorum_confirms_at_once() -> None:
+def test_read_is_confirmed_immediately_when_the_quorum_shrinks() -> None:
     core = leader_of(1, 2)
     read = core.read()
     drain(core)
@@ -119,7 +119,7 @@ def test_a_smaller_quorum_confirms_at_once() -> None:
     assert [r.id for r in drain(core).reads] == [read]
 
 
-def test_joint_memberships_confirm_by_both_majorities() -> None:
+def test_read_needs_both_majorities_in_a_joint_membership() -> None:
     core = leader_of(1, 2, 3)
     joint = membership_of(1, 4, 5, outgoing=(1, 2, 3))
     core._role._append_membership(joint)  # type: ignore[union-attr]
@@ -144,7 +144,7 @@ def test_pending_reads_are_bounded() -> None:
     assert ReadReply(1, 1, 2, core.state.term, 6, Index(0)) in drain(core).messages
 
 
-def test_a_follower_asks_its_leader_once_per_turn() -> None:
+def test_follower_batches_reads_into_one_request() -> None:
     core = voter_of(2, 1, 2, 3)
     with pytest.raises(NotLeader):
         core.read()
@@ -159,7 +159,7 @@ def test_a_follower_asks_its_leader_once_per_turn() -> None:
     assert not drain(core).reads
 
 
-def test_a_follower_fails_reads_that_are_refused_or_never_answered_or_whose_leader_is_gone() -> None:
+def test_follower_fails_reads_on_rejection_timeout_or_leader_change() -> None:
     core = voter_of(2, 1, 2, 3)
     core.step(Heartbeat(1, 1, 2, 1, 0, 0))
     drain(core)
@@ -179,7 +179,7 @@ def test_a_follower_fails_reads_that_are_refused_or_never_answered_or_whose_lead
     assert drain(core).failed_reads == [orphan]
 
 
-def test_request_ids_do_not_come_again_after_a_restart() -> None:
+def test_read_request_ids_differ_after_a_restart() -> None:
     ids = set()
     for seed in range(20):
         core = core_of(recovered_of(2, term=1, entries=[config_entry(1, 1, membership_of(1, 2))]), seed=seed)
@@ -191,7 +191,7 @@ def test_request_ids_do_not_come_again_after_a_restart() -> None:
     assert len(ids) == 20
 
 
-def test_an_isolated_leader_serves_no_read() -> None:
+def test_isolated_leader_serves_no_reads() -> None:
     cluster = Cluster(1, 2, 3)
     old = cluster.elect(1)
     cluster.isolate(1)
@@ -201,7 +201,7 @@ def test_an_isolated_leader_serves_no_read() -> None:
     assert read not in old.reads and read in old.failed_reads
 
 
-def test_reads_on_every_replica_see_what_was_committed_before() -> None:
+def test_reads_on_every_replica_see_earlier_commits() -> None:
     cluster = Cluster(1, 2, 3)
     leader = cluster.elect(1).core
     cluster.propose(b"a")
@@ -211,7 +211,7 @@ def test_reads_on_every_replica_see_what_was_committed_before() -> None:
     assert isinstance(cluster.sent[-1], (ReadReply, HeartbeatReply, AppendReply, Heartbeat))
 
 
-def test_reads_neither_hold_up_a_transfer_nor_are_held_up_by_one_that_fails() -> None:
+def test_reads_and_leadership_transfers_do_not_block_each_other() -> None:
     """Pending reads do not delay a transfer, and a transfer to an unreachable target fails no read."""
     cluster = Cluster(1, 2, 3)
     leader = cluster.elect(1).core

@@ -14,7 +14,7 @@ from tests.raftcore.replica.driver import CONFIG, SHARD, Cluster
 pytestmark = pytest.mark.fast
 
 
-def test_a_snapshot_that_was_lost_at_its_source_is_replaced_by_one_of_the_same_index() -> None:
+def test_snapshot_lost_at_its_source_is_replaced_by_one_with_the_same_index() -> None:
     cluster = Cluster(3)
     core = cluster[2].core
     first = SnapshotMeta(Index(40), Term(3), core.state.membership, core.state.membership_index, "lost")
@@ -34,7 +34,7 @@ def test_a_snapshot_that_was_lost_at_its_source_is_replaced_by_one_of_the_same_i
     assert core.state.installing == second
 
 
-def test_a_peer_that_has_the_offered_snapshot_but_not_what_follows_is_offered_a_newer_one() -> None:
+def test_newer_snapshot_is_offered_when_the_log_is_compacted_during_a_transfer() -> None:
     """The log was compacted further during the snapshot transfer. Found by simulator seeds 144 and 237."""
     cluster = Cluster(3)
     cluster.elect(1)

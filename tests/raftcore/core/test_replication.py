@@ -84,7 +84,7 @@ def terms_of(core: RaftCore) -> list[int | None]:
 # Leader
 
 
-def test_a_new_leader_appends_an_empty_entry_and_commits_what_earlier_terms_left() -> None:
+def test_new_leader_appends_a_noop_that_commits_entries_of_earlier_terms() -> None:
     core = lead(voter_of(1, 1, 2, 3, terms=(1, 1, 1)), 2)
     assert core.state.log.slice(Index(4), Index(5))[0].kind is EntryKind.NOOP  # type: ignore[index]
     assert core.state.commit == 0
@@ -103,7 +103,7 @@ def test_figure_3_7_entries_of_older_terms_are_not_committed_by_counting() -> No
     assert core.state.commit == 4
 
 
-def test_figure_3_7_in_a_cluster() -> None:
+def test_figure_3_7_uncommitted_entry_is_overwritten_by_a_new_leader() -> None:
     """S1 replicates entry 2 of term 2 to S2 and fails; S5 overwrites it; nothing committed is lost."""
     cluster = Cluster(1, 2, 3, 4, 5)
     cluster.elect(1)
@@ -121,7 +121,7 @@ def test_figure_3_7_in_a_cluster() -> None:
     assert all(cluster.data(id) == [b"new"] for id in cluster.nodes)
 
 
-def test_a_leaders_appends_leave_beside_its_own_write() -> None:
+def test_leader_sends_appends_concurrently_with_its_own_write() -> None:
     core = lead(voter_of(1, 1, 2, 3), 2)
     ack(core, 2, 2)
     ack(core, 3, 2)
@@ -135,7 +135,7 @@ def test_a_leaders_appends_leave_beside_its_own_write() -> None:
     assert not ready.messages_after_persist
 
 
-def test_the_leaders_own_disk_is_one_vote_among_others() -> None:
+def test_leader_can_commit_before_its_own_write_is_durable() -> None:
     core = lead(voter_of(1, 1, 2, 3), 2)
     ack(core, 2, 2)
     drain(core)
@@ -154,7 +154,7 @@ def test_the_leaders_own_disk_is_one_vote_among_others() -> None:
     assert applied is not None and applied.committed == Range(Index(3), Index(4))
 
 
-def test_a_single_voter_commits_only_what_is_durable() -> None:
+def test_single_voter_commits_only_durable_entries() -> None:
     core = lead(voter_of(1, 1))
     core.propose(b"a")
     ready = core.ready()
@@ -163,7 +163,7 @@ def test_a_single_voter_commits_only_what_is_durable() -> None:
     assert core.state.commit == 3
 
 
-def test_the_commit_index_reaches_peers_once_without_waiting_for_a_heartbeat() -> None:
+def test_commit_index_is_sent_once_without_waiting_for_a_heartbeat() -> None:
     core = lead(voter_of(1, 1, 2, 3), 2)
     for peer in (2, 3):
         ack(core, peer, 2)
@@ -180,7 +180,7 @@ def test_the_commit_index_reaches_peers_once_without_waiting_for_a_heartbeat() -
     assert not drain(core).messages
 
 
-def test_commit_in_a_heartbeat_never_exceeds_what_the_peer_has() -> None:
+def test_heartbeat_commit_index_never_exceeds_the_peer_match_index() -> None:
     core = lead(voter_of(1, 1, 2, 3, terms=(1, 1, 1)), 2)
     ack(core, 2, 4)
     drain(core)
@@ -190,7 +190,7 @@ def test_commit_in_a_heartbeat_never_exceeds_what_the_peer_has() -> None:
     assert beats == {2: 4, 3: 0}
 
 
-def test_lost_messages_with_a_full_window_are_repaired_by_heartbeats() -> None:
+def test_heartbeats_recover_lost_appends_when_the_window_is_full() -> None:
     config = replace(CONFIG, inflight_messages_max=2, append_bytes_max=1)
     cluster = Cluster(1, 2, 3, config=config)
     leader = cluster.elect(1).core
@@ -202,7 +202,7 @@ def test_lost_messages_with_a_full_window_are_repaired_by_heartbeats() -> None:
     assert cluster.nodes[2].core.state.commit == leader.state.commit == leader.state.last_index
 
 
-def test_one_lost_append_without_further_traffic_is_repaired_by_heartbeats() -> None:
+def test_heartbeats_recover_a_lost_append_when_the_cluster_is_idle() -> None:
     cluster = Cluster(1, 2, 3)
     leader = cluster.elect(1).core
     cluster.is_lost = lambda m: isinstance(m, Append)
@@ -224,7 +224,7 @@ def test_appends_respect_the_byte_limit_but_carry_at_least_one_entry() -> None:
     assert [[len(e.data) for e in m.entries] for m in sent] == [[1000], [100, 100], [100]]
 
 
-def test_the_window_bounds_what_a_silent_peer_is_sent() -> None:
+def test_inflight_window_limits_appends_to_an_unresponsive_peer() -> None:
     config = replace(CONFIG, inflight_messages_max=3)
     core = core_of(recovered_of(1, term=1, entries=[config_entry(1, 1, membership_of(1, 2))]), config)
     lead(core, 2)
@@ -239,7 +239,7 @@ def test_the_window_bounds_what_a_silent_peer_is_sent() -> None:
     assert [len(m.entries) for m in appends(drain(core).messages, 2)] == [7]
 
 
-def test_a_probe_is_one_message_until_there_is_a_sign_of_life() -> None:
+def test_probe_is_not_repeated_until_the_peer_responds() -> None:
     core = lead(voter_of(1, 1, 2, 3), 2)
     for _ in range(3):
         core.propose(b"x")
@@ -272,7 +272,7 @@ def test_unreachable_peers_are_probed() -> None:
         ((1, 1, 1, 1, 1, 1), (1, 2, 2, 2, 2, 2, 2, 2), 3),
     ],
 )
-def test_diverged_logs_meet_after_at_most_a_probe_per_term(
+def test_diverged_logs_converge_with_at_most_one_probe_per_term(
     leader_terms: tuple[int, ...], follower_terms: tuple[int, ...], probes_max: int
 ) -> None:
     """See the Raft thesis §3.5. The first case uses the terms of figure 3.6."""
@@ -311,7 +311,7 @@ def answers(core: RaftCore) -> list[Message]:
 
 
 @pytest.mark.parametrize("state", ProgressState)
-def test_stale_answers_move_nothing(state: ProgressState) -> None:
+def test_stale_replies_do_not_change_progress(state: ProgressState) -> None:
     core = lead(voter_of(1, 1, 2, 3, terms=(1,) * 6, commit=6, applied=6), 2)
     if state is ProgressState.REPLICATE:
         ack(core, 3, 5)
@@ -329,7 +329,7 @@ def test_stale_answers_move_nothing(state: ProgressState) -> None:
     assert (progress.state, progress.match, progress.next) == before
 
 
-def test_proposals_are_refused_elsewhere_and_when_too_large() -> None:
+def test_proposal_is_rejected_on_a_follower_or_when_too_large() -> None:
     core = voter_of(1, 1, 2, 3)
     core.step(Heartbeat(1, 2, 1, 1, 0, 0))
     with pytest.raises(NotLeader) as refused:
@@ -342,7 +342,7 @@ def test_proposals_are_refused_elsewhere_and_when_too_large() -> None:
         core.propose(b"x" * 11)
 
 
-def test_uncommitted_bytes_are_bounded_and_free_again_after_a_commit_or_a_new_term() -> None:
+def test_uncommitted_byte_limit_is_released_by_a_commit_or_a_new_term() -> None:
     config = replace(CONFIG, uncommitted_bytes_max=200)
     core = core_of(recovered_of(1, term=1, entries=[config_entry(1, 1, membership_of(1, 2, 3))]), config)
     lead(core, 2)
@@ -363,14 +363,14 @@ def test_uncommitted_bytes_are_bounded_and_free_again_after_a_commit_or_a_new_te
 # Follower
 
 
-def test_a_matching_or_older_append_deletes_nothing() -> None:
+def test_matching_append_does_not_truncate_the_log() -> None:
     core = voter_of(2, 1, 2, 3, terms=(1, 1, 1, 1, 1))
     ready = append(core, prev=1, prev_term=1, terms=(1, 1))
     assert core.state.last_index == 5 and ready.write is None
     assert ready.messages == [AppendReply(1, 2, 1, 1, False, 3, 0, 0, 0, 0)]
 
 
-def test_only_a_conflict_of_terms_truncates() -> None:
+def test_log_is_truncated_only_at_a_term_conflict() -> None:
     core = voter_of(2, 1, 2, 3, terms=(1, 1, 1, 1, 1), term=2)
     ready = append(core, prev=2, prev_term=1, terms=(1, 2))
     assert terms_of(core) == [1, 1, 1, 2]
@@ -378,7 +378,7 @@ def test_only_a_conflict_of_terms_truncates() -> None:
     assert (ready.write.truncate_from, [e.index for e in ready.write.entries]) == (4, [4])
 
 
-def test_truncating_what_is_committed_halts_the_shard() -> None:
+def test_truncating_committed_entries_raises_invariant_violation() -> None:
     core = voter_of(2, 1, 2, 3, terms=(1, 1, 1), commit=3, term=2)
     with pytest.raises(InvariantViolation, match="committed"):
         core.state.truncate(Index(3))
@@ -389,7 +389,7 @@ def test_truncating_what_is_committed_halts_the_shard() -> None:
     ("commit", "prev", "terms", "expected"),
     [(9, 3, (), 3), (9, 1, (1,), 2), (2, 3, (1,), 2), (9, 3, (1, 1), 5)],
 )
-def test_a_follower_commits_only_what_the_message_verified(
+def test_follower_commits_only_entries_verified_by_the_append(
     commit: int, prev: int, terms: tuple[int, ...], expected: int
 ) -> None:
     core = voter_of(2, 1, 2, 3, terms=(1, 1, 1))
@@ -399,19 +399,19 @@ def test_a_follower_commits_only_what_the_message_verified(
     assert core.state.commit == expected
 
 
-def test_a_commit_beyond_the_log_means_that_the_log_was_lost() -> None:
+def test_commit_index_beyond_the_log_starts_a_repair() -> None:
     core = voter_of(2, 1, 2, 3)
     core.step(Heartbeat(1, 1, 2, 1, 50, 0))
     assert core.state.is_repairing and core.state.commit == 0
 
 
-def test_a_refused_append_tells_where_the_logs_may_meet() -> None:
+def test_append_rejection_includes_a_conflict_hint() -> None:
     core = voter_of(2, 1, 2, 3, terms=(1, 1, 1, 3, 3, 3), term=5)
     assert append(core, prev=9, prev_term=5).messages == [AppendReply(1, 2, 1, 5, True, 0, 9, 6, 3, 0)]
     assert append(core, prev=6, prev_term=2).messages == [AppendReply(1, 2, 1, 5, True, 0, 6, 3, 1, 0)]
 
 
-def test_acknowledgements_wait_for_the_disk_and_are_sent_once_per_turn() -> None:
+def test_append_replies_are_coalesced_and_sent_after_persisting() -> None:
     core = voter_of(2, 1, 2, 3)
     core.step(Append(1, 1, 2, 1, 1, 1, 0, 4, entries_of(2, 1)))
     core.step(Append(1, 1, 2, 1, 2, 1, 0, 5, entries_of(3, 1)))
@@ -421,7 +421,7 @@ def test_acknowledgements_wait_for_the_disk_and_are_sent_once_per_turn() -> None
     assert ready.messages_after_persist == [AppendReply(1, 2, 1, 1, False, 3, 0, 0, 0, 5)]
 
 
-def test_a_tail_that_was_overwritten_and_came_back_is_durable_only_with_its_last_write() -> None:
+def test_rewritten_tail_is_durable_only_after_its_last_write() -> None:
     core = voter_of(2, 1, 2, 3, terms=(1,))
     tokens = []
     for term, prev, terms in ((1, 1, (1, 1)), (2, 1, (2,)), (3, 1, (1, 1))):
@@ -438,7 +438,7 @@ def test_a_tail_that_was_overwritten_and_came_back_is_durable_only_with_its_last
     assert core.state.durable == 3
 
 
-def test_a_token_stands_for_all_earlier_ones() -> None:
+def test_persisted_token_covers_all_earlier_tokens() -> None:
     core = voter_of(2, 1, 2, 3)
     writes = []
     for prev in (1, 2, 3):
@@ -452,7 +452,7 @@ def test_a_token_stands_for_all_earlier_ones() -> None:
     assert core.state.durable == 3
 
 
-def test_a_commit_index_alone_needs_no_sync_and_waits_for_messages_that_need_one() -> None:
+def test_commit_index_update_needs_no_sync_and_its_reply_waits_for_earlier_writes() -> None:
     core = voter_of(2, 1, 2, 3)
     core.step(Append(1, 1, 2, 1, 1, 1, 0, 0, entries_of(2, 1)))
     first = core.ready()
@@ -467,7 +467,7 @@ def test_a_commit_index_alone_needs_no_sync_and_waits_for_messages_that_need_one
     assert third.write.hard_state.commit == 2
 
 
-def test_term_and_first_entries_of_a_term_are_one_write() -> None:
+def test_new_term_and_its_first_entries_are_one_write() -> None:
     core = voter_of(2, 1, 2, 3)
     write = append(core, prev=1, prev_term=1, terms=(4,), term=4).write
     assert write is not None and write.hard_state is not None
@@ -477,12 +477,12 @@ def test_term_and_first_entries_of_a_term_are_one_write() -> None:
 # Recovery, handing out committed entries, and lagging peers
 
 
-def test_recovery_starts_at_the_greatest_known_commit() -> None:
+def test_recovery_starts_at_the_highest_known_commit_index() -> None:
     assert voter_of(1, 1, terms=(1, 1, 1), commit=1, applied=2).state.commit == 2
     assert voter_of(1, 1, terms=(1, 1, 1), commit=3, applied=2).state.commit == 3
 
 
-def test_recovery_refuses_a_log_that_lost_entries() -> None:
+def test_recovery_rejects_a_log_that_lost_entries() -> None:
     with pytest.raises(DataLost):
         voter_of(1, 1, terms=(1, 1), applied=3)
     with pytest.raises(DataLost):
@@ -491,7 +491,7 @@ def test_recovery_refuses_a_log_that_lost_entries() -> None:
         core_of(recovered_of(1, term=1, first=5, previous_term=1, applied=2))
 
 
-def test_committed_entries_are_handed_out_in_bounded_pieces() -> None:
+def test_committed_entries_are_handed_out_in_bounded_batches() -> None:
     config = replace(CONFIG, committed_bytes_max=100)
     entries = [config_entry(1, 1, membership_of(1)), *entries_of(2, *[1] * 20)]
     core = core_of(recovered_of(1, term=1, commit=21, entries=entries), config)
@@ -507,7 +507,7 @@ def test_committed_entries_are_handed_out_in_bounded_pieces() -> None:
     assert len(pieces) > 4 and all(a.hi == b.lo for a, b in pairwise(pieces))
 
 
-def test_nothing_more_is_handed_out_while_the_applier_lags() -> None:
+def test_committed_entries_are_withheld_while_the_applier_lags() -> None:
     config = replace(CONFIG, committed_bytes_max=50)
     entries = [config_entry(1, 1, membership_of(1)), *entries_of(2, *[1] * 20)]
     core = core_of(recovered_of(1, term=1, commit=21, entries=entries), config)
@@ -519,13 +519,13 @@ def test_nothing_more_is_handed_out_while_the_applier_lags() -> None:
     assert drain(core).committed is not None
 
 
-def test_only_what_was_handed_out_can_be_applied() -> None:
+def test_only_handed_out_entries_can_be_reported_as_applied() -> None:
     core = voter_of(1, 1, terms=(1, 1, 1), commit=3)
     with pytest.raises(InvariantViolation):
         core.applied_to(Index(3))
 
 
-def test_entries_outside_of_memory_are_loaded_for_a_lagging_peer() -> None:
+def test_entries_not_in_memory_are_loaded_for_a_lagging_peer() -> None:
     entries = [config_entry(1, 1, membership_of(1, 2, 3)), *entries_of(2, *[1] * 9)]
     core = core_of(recovered_of(1, term=1, entries=entries, tail_count=3))
     lead(core, 2)
@@ -540,7 +540,7 @@ def test_entries_outside_of_memory_are_loaded_for_a_lagging_peer() -> None:
     assert (sent.prev_index, [e.index for e in sent.entries]) == (4, [5, 6, 7])
 
 
-def test_a_peer_that_needs_compacted_entries_is_offered_a_snapshot() -> None:
+def test_peer_that_needs_compacted_entries_is_offered_a_snapshot() -> None:
     core = lead(voter_of(1, 1, 2, 3, terms=(1,) * 6, commit=6, applied=6), 2)
     ack(core, 2, 7)
     core.compacted(Index(6))
@@ -557,7 +557,7 @@ def test_a_peer_that_needs_compacted_entries_is_offered_a_snapshot() -> None:
     assert [e.index for m in appends(drain(core).messages, 3) for e in m.entries] == [7, 8]
 
 
-def test_a_compacted_log_still_matches_at_its_boundary() -> None:
+def test_compacted_log_matches_at_its_boundary() -> None:
     core = core_of(
         recovered_of(
             2, term=3, commit=9, applied=9, first=10, previous_term=2, configs=[(1, membership_of(1, 2, 3))]
@@ -566,7 +566,7 @@ def test_a_compacted_log_still_matches_at_its_boundary() -> None:
     assert append(core, prev=9, prev_term=2, terms=(3,)).messages_after_persist[0].match == 10  # type: ignore[union-attr]
 
 
-def test_an_old_snapshot_is_ignored_and_a_matching_one_moves_the_commit_index() -> None:
+def test_old_snapshot_is_ignored_and_a_matching_one_advances_the_commit_index() -> None:
     core = voter_of(2, 1, 2, 3, terms=(1, 1, 1, 1), commit=2)
     old = SnapshotMeta(Index(2), 1, membership_of(1, 2, 3), Index(1), "old")
     core.step(Snapshot(1, 1, 2, 1, old))
@@ -577,7 +577,7 @@ def test_an_old_snapshot_is_ignored_and_a_matching_one_moves_the_commit_index() 
     assert ready.snapshot is None and core.state.commit == 3 and core.state.last_index == 4
 
 
-def test_an_installed_snapshot_replaces_the_log_and_keeps_term_and_vote() -> None:
+def test_installed_snapshot_replaces_the_log_and_keeps_the_term() -> None:
     core = voter_of(2, 1, 2, 3, terms=(1, 1), term=6)
     members = membership_of(1, 2, 3, learners=[5])
     meta = SnapshotMeta(Index(20), 4, members, Index(15), "new")
@@ -601,7 +601,7 @@ def test_an_installed_snapshot_replaces_the_log_and_keeps_term_and_vote() -> Non
     assert append(core, prev=20, prev_term=4, terms=(6,)).write is not None
 
 
-def test_a_lagging_replica_catches_up_by_snapshot() -> None:
+def test_lagging_replica_catches_up_by_snapshot() -> None:
     cluster = Cluster(1, 2, 3)
     cluster.elect(1)
     cluster.isolate(3)
@@ -617,7 +617,7 @@ def test_a_lagging_replica_catches_up_by_snapshot() -> None:
     )
 
 
-def test_a_restarted_cluster_has_everything_that_was_committed() -> None:
+def test_restarted_cluster_keeps_all_committed_entries() -> None:
     cluster = Cluster(1, 2, 3)
     cluster.elect(1)
     for n in range(5):
@@ -631,7 +631,7 @@ def test_a_restarted_cluster_has_everything_that_was_committed() -> None:
 # Leadership transfer (Raft thesis §3.10)
 
 
-def test_leadership_moves_to_a_voter_that_has_everything() -> None:
+def test_leadership_transfers_to_an_up_to_date_voter() -> None:
     cluster = Cluster(1, 2, 3)
     leader = cluster.elect(1).core
     leader.transfer_leadership(2)
@@ -639,7 +639,7 @@ def test_leadership_moves_to_a_voter_that_has_everything() -> None:
     assert cluster.leader.core.state.node == 2
 
 
-def test_a_lagging_target_catches_up_first_and_proposals_wait() -> None:
+def test_transfer_waits_for_a_lagging_target_and_rejects_proposals() -> None:
     core = lead(voter_of(1, 1, 2, 3), 2)
     core.transfer_leadership(3)
     assert not [m for m in drain(core).messages if isinstance(m, TimeoutNow)]
@@ -649,7 +649,7 @@ def test_a_lagging_target_catches_up_first_and_proposals_wait() -> None:
     assert drain(core).messages[0] == TimeoutNow(1, 1, 3, core.state.term)
 
 
-def test_a_transfer_that_fails_is_given_up() -> None:
+def test_failed_transfer_is_aborted_after_an_election_timeout() -> None:
     cluster = Cluster(1, 2, 3)
     leader = cluster.elect(1).core
     cluster.is_lost = lambda m: isinstance(m, TimeoutNow)
@@ -662,7 +662,7 @@ def test_a_transfer_that_fails_is_given_up() -> None:
     assert leader.state.role is Role.LEADER
 
 
-def test_a_second_transfer_replaces_the_first_and_oneself_calls_it_off() -> None:
+def test_second_transfer_replaces_the_first_and_transfer_to_self_cancels_it() -> None:
     core = lead(voter_of(1, 1, 2, 3), 2)
     core.transfer_leadership(3)
     core.transfer_leadership(2)
@@ -675,7 +675,7 @@ def test_a_second_transfer_replaces_the_first_and_oneself_calls_it_off() -> None
     core.propose(b"x")
 
 
-def test_acknowledgements_do_not_take_back_what_was_sent_ahead() -> None:
+def test_append_reply_does_not_rewind_pipelined_appends() -> None:
     core = lead(voter_of(1, 1, 2, 3), 2)
     ack(core, 2, 2)
     for _ in range(3):
@@ -686,7 +686,7 @@ def test_acknowledgements_do_not_take_back_what_was_sent_ahead() -> None:
     assert not [m for m in appends(drain(core).messages, 2) if m.entries]
 
 
-def test_memory_keeps_what_is_not_yet_on_disk_whatever_its_bound() -> None:
+def test_unpersisted_entries_stay_in_memory_beyond_the_tail_limit() -> None:
     config = replace(CONFIG, tail_bytes_max=1000)
     core = core_of(recovered_of(2, term=1, entries=[config_entry(1, 1, membership_of(1, 2, 3))]), config)
     tokens = []
@@ -708,7 +708,7 @@ def test_memory_keeps_what_is_not_yet_on_disk_whatever_its_bound() -> None:
     )
 
 
-def test_memory_holds_a_bounded_tail_of_the_log() -> None:
+def test_in_memory_log_tail_is_bounded() -> None:
     config: CoreConfig = replace(CONFIG, tail_bytes_max=10_000)
     cluster = Cluster(1, 2, 3, config=config)
     cluster.elect(1)

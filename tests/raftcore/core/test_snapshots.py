@@ -50,7 +50,7 @@ def leader_with_a_peer_in_need() -> RaftCore:
         membership_of(1, 3, 4, outgoing=[1, 2, 3]),
     ],
 )
-def test_whatever_membership_a_snapshot_carries_is_in_force_after_it(membership: Membership) -> None:
+def test_snapshot_membership_takes_effect_after_installation(membership: Membership) -> None:
     """A snapshot may demote a voter, remove it, or put it in a joint membership (etcd #10864)."""
     core = voter_of(2, 1, 2, 3, term=3)
     meta = replace(meta_of(20, membership, term=3), membership_index=Index(17))
@@ -69,7 +69,7 @@ def test_whatever_membership_a_snapshot_carries_is_in_force_after_it(membership:
     assert (again.state.membership, again.state.membership_index) == (membership, 17)
 
 
-def test_a_voter_that_became_a_learner_by_snapshot_becomes_a_voter_again() -> None:
+def test_voter_demoted_by_a_snapshot_can_become_a_voter_again() -> None:
     core = voter_of(2, 1, 2, 3)
     for index, membership in ((20, membership_of(1, 3, learners=[2])), (40, membership_of(1, 2, 3))):
         meta = meta_of(index, membership)
@@ -81,7 +81,7 @@ def test_a_voter_that_became_a_learner_by_snapshot_becomes_a_voter_again() -> No
     assert core.state.role is Role.PRE_CANDIDATE
 
 
-def test_a_newer_snapshot_supersedes_the_one_under_way_and_an_older_does_not() -> None:
+def test_only_a_newer_snapshot_supersedes_the_one_in_progress() -> None:
     core = voter_of(2, 1, 2, 3)
     membership = membership_of(1, 2, 3)
 
@@ -97,7 +97,7 @@ def test_a_newer_snapshot_supersedes_the_one_under_way_and_an_older_does_not() -
     assert offer(from_another, src=3, term=2) == InstallSnapshot(NodeId(3), from_another)
 
 
-def test_how_a_transfer_ends_says_nothing_of_the_peer_being_alive() -> None:
+def test_snapshot_transfer_outcome_does_not_count_as_peer_contact() -> None:
     """Only a message from the peer counts as contact (etcd #5879)."""
     for ok in (True, False):
         core = leader_with_a_peer_in_need()
@@ -112,7 +112,7 @@ def test_how_a_transfer_ends_says_nothing_of_the_peer_being_alive() -> None:
         assert progress.next == (7 if ok else progress.match + 1)
 
 
-def test_heartbeats_and_their_answers_leave_a_transfer_alone() -> None:
+def test_heartbeats_and_replies_do_not_restart_a_snapshot_transfer() -> None:
     """Heartbeats continue during the transfer, and no reply restarts it (etcd #9962)."""
     core = leader_with_a_peer_in_need()
     meta = meta_of(6, membership_of(1, 2, 3))
@@ -130,7 +130,7 @@ def test_heartbeats_and_their_answers_leave_a_transfer_alone() -> None:
     assert core.state.progress[NodeId(3)].snapshot == meta
 
 
-def test_a_replica_that_stands_still_answers_its_leader_and_keeps_its_promise() -> None:
+def test_installing_replica_replies_to_heartbeats_and_ignores_pre_votes() -> None:
     """The reply counts for quorum contact, reads and leases. It does not access the log or the state."""
     core = voter_of(3, 1, 2, 3, term=2)
     core.step(Heartbeat(core.state.shard, NodeId(1), core.state.node, core.state.term, Index(0), 0))
@@ -152,7 +152,7 @@ def test_a_replica_that_stands_still_answers_its_leader_and_keeps_its_promise() 
     assert not drain(core).messages, "it has heard its leader"
 
 
-def test_a_replica_that_stands_still_says_nothing_that_a_crash_could_take_back() -> None:
+def test_installing_replica_does_not_reply_in_an_unpersisted_term() -> None:
     core = voter_of(3, 1, 2, 3, term=2)
     core.step(Heartbeat(core.state.shard, NodeId(1), core.state.node, Term(5), Index(0), 0))
     assert core.state.term == 5
@@ -164,7 +164,7 @@ def test_a_replica_that_stands_still_says_nothing_that_a_crash_could_take_back()
     )
 
 
-def test_a_leader_without_a_snapshot_to_offer_asks_again_at_the_next_sign_of_life() -> None:
+def test_leader_requests_a_snapshot_again_when_the_peer_next_responds() -> None:
     core = leader_with_a_peer_in_need()
     core.snapshot_ready(NodeId(3), None)
     assert drain(core).snapshot is None, "not in a loop: only when the peer is heard again"
@@ -172,13 +172,13 @@ def test_a_leader_without_a_snapshot_to_offer_asks_again_at_the_next_sign_of_lif
     assert drain(core).snapshot == SnapshotWanted(NodeId(3))
 
 
-def test_a_snapshot_that_ends_before_the_log_begins_is_not_offered() -> None:
+def test_snapshot_that_ends_before_the_log_starts_is_not_offered() -> None:
     core = leader_with_a_peer_in_need()
     core.snapshot_ready(NodeId(3), meta_of(4, membership_of(1, 2, 3)))
     assert not [message for message in drain(core).messages if isinstance(message, Snapshot)]
 
 
-def test_a_learner_that_was_added_while_it_was_cut_off_catches_up_by_snapshot() -> None:
+def test_learner_added_while_unreachable_catches_up_by_snapshot() -> None:
     """The entry that adds the learner is compacted before it receives any message (openraft #1828)."""
     cluster = Cluster(1, 2, 3)
     core = cluster.elect(1).core
@@ -199,7 +199,7 @@ def test_a_learner_that_was_added_while_it_was_cut_off_catches_up_by_snapshot() 
     assert cluster.leader.core.state.progress[NodeId(learner)].state is ProgressState.REPLICATE
 
 
-def test_a_peer_far_behind_ends_up_with_the_log_though_it_is_compacted_all_the_time() -> None:
+def test_lagging_peer_catches_up_despite_continuous_compaction() -> None:
     """The peer must not need one snapshot after another (hashicorp/raft #212)."""
     cluster = Cluster(1, 2, 3)
     cluster.elect(1)

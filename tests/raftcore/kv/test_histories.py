@@ -128,7 +128,7 @@ def seeds_or(*defaults: int) -> list[int]:
 
 
 @pytest.mark.parametrize("seed", seeds_or(1))
-async def test_histories_of_three_processes_are_linearizable_whatever_dies(made, request, seed: int) -> None:
+async def test_three_node_history_is_linearizable_under_crashes(made, request, seed: int) -> None:
     await torment(await made(3), seed, seconds_or(8), request.node.nodeid)
 
 
@@ -144,11 +144,11 @@ async def test_histories_are_linearizable_for_minutes(made, request, seed: int, 
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="needs root and iproute2")
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("seed", seeds_or(21, 22))
-async def test_histories_are_linearizable_through_partitions(made, request, seed: int, size: int) -> None:
+async def test_histories_are_linearizable_under_partitions(made, request, seed: int, size: int) -> None:
     await torment(await made(size, partitions=True), seed, seconds_or(60), request.node.nodeid)
 
 
-async def test_a_follower_that_reads_what_it_has_is_caught_and_one_that_waits_is_not(made) -> None:
+async def test_checker_flags_stale_follower_reads_but_not_linearizable_ones(made) -> None:
     """This validates the checker: stale reads from a just-resumed follower must be reported."""
     cluster = await made(3)
     leader = await cluster.leader()

@@ -74,19 +74,19 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_a_linearizable_history_is_accepted(name: str) -> None:
+def test_linearizable_history_is_accepted(name: str) -> None:
     assert check(GOOD[name]) is None
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_a_history_that_is_not_linearizable_is_found(name: str) -> None:
+def test_non_linearizable_history_is_reported(name: str) -> None:
     violation = check(BAD[name])
     assert violation is not None
     assert violation.stuck, "the report names the calls that do not fit"
     assert repr(violation.key) in str(violation)
 
 
-def test_a_report_shows_the_value_and_the_call_that_denies_it() -> None:
+def test_violation_reports_the_value_and_the_conflicting_call() -> None:
     violation = check(BAD["stale read"])
     assert violation is not None
     assert violation.value == 2
@@ -94,7 +94,7 @@ def test_a_report_shows_the_value_and_the_call_that_denies_it() -> None:
     assert "r: read None -> 1" in str(violation)
 
 
-def test_a_long_history_with_unknown_writes_is_quick() -> None:
+def test_long_history_with_unknown_writes_needs_few_steps() -> None:
     """Most writes with an unknown outcome are never read, and must not enlarge the search."""
     history = []
     for number in range(2_000):
@@ -106,7 +106,7 @@ def test_a_long_history_with_unknown_writes_is_quick() -> None:
     assert check(history, steps_max=10_000) is None
 
 
-def test_many_concurrent_calls_on_a_register_are_decided() -> None:
+def test_many_concurrent_register_calls_are_decided_without_search() -> None:
     """This history is too hard for the search: the writes overlap, and only the last reads order them."""
     many = [write(number, number / 100, 100 + number / 100) for number in range(60)]
     many += [read(number, 40 + number / 100, 101 + number) for number in range(0, 60, 7)]
@@ -114,14 +114,14 @@ def test_many_concurrent_calls_on_a_register_are_decided() -> None:
     assert check([*many, read(59, 300, 301), read(58, 302, 303)]) is not None
 
 
-def test_a_search_without_end_is_given_up() -> None:
+def test_search_raises_undecided_at_the_step_limit() -> None:
     swaps = [Operation(n, CallKind.SWAP, "x", (n, n + 1), 0, None) for n in range(30)]
     swaps += [Operation(n, CallKind.SWAP, "x", (n + 1, n), 0, None) for n in range(30)]
     with pytest.raises(Undecided):
         check([write(0, 0, 1), *swaps, read("never", 2, 3)], steps_max=20)
 
 
-def test_a_call_cannot_return_before_it_began() -> None:
+def test_operation_cannot_return_before_it_is_invoked() -> None:
     with pytest.raises(ValueError, match="before"):
         write(1, 2, 1)
 
@@ -190,7 +190,7 @@ def is_linearizable(history: list[Operation]) -> bool:
 
 @examples(400)
 @given(histories())
-def test_the_search_agrees_with_the_definition(history: list[Operation]) -> None:
+def test_search_agrees_with_brute_force(history: list[Operation]) -> None:
     assert (check(history) is None) is is_linearizable(history)
 
 
@@ -213,7 +213,7 @@ def registers(draw: st.DrawFn) -> list[Operation]:
 
 @examples(600)
 @given(registers())
-def test_the_zones_of_a_register_agree_with_the_search(history: list[Operation]) -> None:
+def test_register_zone_check_agrees_with_the_search(history: list[Operation]) -> None:
     # Adding an unobserved create at the end disables the fast path for plain registers.
     searched = check([*history, Operation("c", CallKind.CREATE, "x", "late", 99, None)])
     assert (check(history) is None) is (searched is None)

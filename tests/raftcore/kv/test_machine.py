@@ -242,7 +242,7 @@ class Model:
 
 @examples(30, HealthCheck.function_scoped_fixture)
 @given(log=LOGS, data=st.data())
-def test_every_table_and_cut_of_the_log_means_what_the_model_says(log, data, tmp_path_factory) -> None:
+def test_machine_matches_the_model_for_every_table_and_log_batching(log, data, tmp_path_factory) -> None:
     model = Model()
     entries, expected = [], []
     for commands in log:
@@ -287,7 +287,7 @@ def test_every_table_and_cut_of_the_log_means_what_the_model_says(log, data, tmp
     assert rows[0] == rows[1]
 
 
-def test_what_has_ended_is_there_until_bounded_sweeps_have_removed_it(driver: Driver) -> None:
+def test_expired_keys_remain_until_a_bounded_sweep_removes_them(driver: Driver) -> None:
     machine = driver.machine
     for number in range(3):
         driver.do(Set(b"k%d" % number, b"v", ttl_ms=1 + number), stamp_us=1_000)
@@ -300,7 +300,7 @@ def test_what_has_ended_is_there_until_bounded_sweeps_have_removed_it(driver: Dr
     assert [item.key for item in machine.scan(b"", 10).items] == [b"k2"]
 
 
-def test_a_lease_that_is_kept_keeps_its_keys_and_ends_them_together(driver: Driver) -> None:
+def test_lease_keys_survive_renewal_and_are_removed_when_the_lease_ends(driver: Driver) -> None:
     machine = driver.machine
     assert driver.do(Set(b"a", b"v", lease=b"mine")) == result(False, 0, 1, missing_lease=b"mine")
     number = driver.do(Lease(b"mine", 10), stamp_us=0).version
@@ -323,7 +323,7 @@ def test_a_lease_that_is_kept_keeps_its_keys_and_ends_them_together(driver: Driv
     assert not machine.is_due(10**9)
 
 
-def test_a_batch_is_done_whole_or_not_at_all(driver: Driver) -> None:
+def test_batch_is_atomic(driver: Driver) -> None:
     driver.do(Set(b"a", b"1"))
     off = pb.Condition(key=b"a", expected_version=7)
     fits = pb.Condition(key=b"a", expected_value=b"1")
@@ -337,7 +337,7 @@ def test_a_batch_is_done_whole_or_not_at_all(driver: Driver) -> None:
     assert [change.kind for change in driver.machine.changes(4, 10).changes] == ["set", "delete"]
 
 
-def test_a_state_of_the_last_release_is_counted_when_it_is_opened(tmp_path: Path) -> None:
+def test_size_is_computed_when_opening_a_state_of_the_previous_release(tmp_path: Path) -> None:
     driver = Driver(RocksTable(tmp_path / "state"))
     driver.do(Set(b"key", b"value"))
     at = pb.Position.FromString(driver.machine.table.get(b"p"))
@@ -351,7 +351,7 @@ def test_a_state_of_the_last_release_is_counted_when_it_is_opened(tmp_path: Path
     driver.machine.close()
 
 
-def test_a_state_is_blank_until_a_command_is_applied_whoever_was_sent_a_copy(tmp_path: Path) -> None:
+def test_state_is_blank_until_a_command_is_applied_even_after_a_checkpoint(tmp_path: Path) -> None:
     machine = KvMachine(RocksTable(tmp_path / "state"))
     machine.open()
     machine.apply([Entry(Term(1), Index(1), EntryKind.NOOP, b"")])
@@ -363,7 +363,7 @@ def test_a_state_is_blank_until_a_command_is_applied_whoever_was_sent_a_copy(tmp
     machine.close()
 
 
-def test_a_repeated_request_changes_nothing_until_it_is_forgotten(driver: Driver) -> None:
+def test_repeated_request_is_deduplicated_until_evicted(driver: Driver) -> None:
     first = driver.do(Set(b"k", b"v"), request_id=b"mine")
     for number in range(2):
         driver.do(Set(b"k", b"%d" % number), request_id=b"other%d" % number)
@@ -404,7 +404,7 @@ def test_scoped_request_id_is_applied_once_and_does_not_affect_other_keys(
     driver.machine.close()
 
 
-def test_a_version_is_never_seen_twice_even_within_one_entry(driver: Driver) -> None:
+def test_versions_are_unique_within_one_entry(driver: Driver) -> None:
     one, two, late = driver.entry(
         Command(0, b"", Set(b"k", b"1")),
         Command(0, b"", Set(b"k", b"2")),
@@ -413,7 +413,7 @@ def test_a_version_is_never_seen_twice_even_within_one_entry(driver: Driver) -> 
     assert (one.version, two.version, late.done) == (1, 2, False)
 
 
-def test_a_watch_tells_every_change_of_whole_entries_until_they_are_dropped(driver: Driver) -> None:
+def test_changes_are_returned_in_whole_entries_until_evicted(driver: Driver) -> None:
     driver.entry(*[Command(0, b"", Set(b"k%d" % number, b"v")) for number in range(3)])
     driver.do(Delete(b"k0"))
     driver.do(Sweep(1))
@@ -429,14 +429,14 @@ def test_a_watch_tells_every_change_of_whole_entries_until_they_are_dropped(driv
     assert len(driver.machine.changes(2, 10).changes) == 4
 
 
-def test_changes_are_bounded_in_bytes_but_the_newest_is_kept(driver: Driver) -> None:
+def test_change_history_is_bounded_in_bytes_but_keeps_the_newest(driver: Driver) -> None:
     for _ in range(3):
         driver.do(Set(b"k", b"x" * 300))
     assert driver.machine.first_index == 3
     assert len(driver.machine.changes(3, 10).changes) == 1
 
 
-def test_a_scan_goes_on_after_the_last_key_it_told(driver: Driver) -> None:
+def test_scan_resumes_after_the_last_returned_key(driver: Driver) -> None:
     keys = [b"p", b"p\0", b"pa", b"p\xff"]
     for key in [*keys, b"o", b"q"]:
         driver.do(Set(key, b"v"))
@@ -450,7 +450,7 @@ def test_a_scan_goes_on_after_the_last_key_it_told(driver: Driver) -> None:
     assert found == keys
 
 
-def test_answers_are_bounded_in_bytes_and_go_on(table_kind, tmp_path: Path, monkeypatch) -> None:
+def test_scan_and_change_responses_are_paginated_by_size(table_kind, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("raftcore.kv.machine.ANSWER_BYTES_MAX", 250)
     driver = Driver(table_kind(tmp_path / "state"))
     for number in range(5):
@@ -464,9 +464,7 @@ def test_answers_are_bounded_in_bytes_and_go_on(table_kind, tmp_path: Path, monk
 
 
 @pytest.mark.parametrize("other_kind", TABLES.values(), ids=TABLES)
-def test_a_newcomer_becomes_the_checkpoint_of_a_table_of_either_kind(
-    driver: Driver, other_kind, tmp_path: Path
-) -> None:
+def test_checkpoint_installs_into_either_table_type(driver: Driver, other_kind, tmp_path: Path) -> None:
     driver.do(Set(b"k", b"v", ttl_ms=9), stamp_us=1, request_id=b"mine")
     driver.machine.sync()
     assert driver.machine.checkpoint(tmp_path / "copy") == 1
@@ -482,7 +480,7 @@ def test_a_newcomer_becomes_the_checkpoint_of_a_table_of_either_kind(
 
 @pytest.mark.parametrize("step", range(4))
 @pytest.mark.parametrize("other_kind", TABLES.values(), ids=TABLES)
-def test_a_crash_while_installing_leaves_the_old_state_or_the_new(
+def test_crash_during_install_leaves_the_old_or_the_new_state(
     driver: Driver, other_kind, step: int, tmp_path: Path, monkeypatch
 ) -> None:
     """Crash before each rename in turn. If the old state survives, the snapshot files must too."""
@@ -519,7 +517,7 @@ def test_a_crash_while_installing_leaves_the_old_state_or_the_new(
     found.machine.close()
 
 
-def test_what_a_store_refuses_for_now_is_applied_when_it_is_given_again(tmp_path: Path, monkeypatch) -> None:
+def test_stalled_write_has_no_effect_and_can_be_retried(tmp_path: Path, monkeypatch) -> None:
     driver = Driver(RocksTable(tmp_path / "state"), BOUNDS)
     driver.do(Set(b"k", b"1"), stamp_us=5)
 
@@ -536,7 +534,7 @@ def test_what_a_store_refuses_for_now_is_applied_when_it_is_given_again(tmp_path
     driver.machine.close()
 
 
-def test_a_damaged_state_is_refused(tmp_path: Path) -> None:
+def test_corrupt_state_fails_to_open(tmp_path: Path) -> None:
     driver = Driver(MemoryTable(tmp_path))
     driver.do(Set(b"k", b"v" * 100))
     driver.machine.sync()

@@ -66,7 +66,7 @@ def batch(*operations: Operation, conditions: tuple[Condition, ...] = ()) -> Com
         ),
     ],
 )
-def test_a_field_out_of_range_is_named(command: Command, named: str) -> None:
+def test_validation_error_names_the_invalid_field(command: Command, named: str) -> None:
     with pytest.raises(BadRequest, match=f"^{named}"):
         check(command)
 
@@ -88,7 +88,7 @@ def test_a_field_out_of_range_is_named(command: Command, named: str) -> None:
         ),
     ],
 )
-def test_what_is_in_range_passes_with_what_it_adds(command: Command, added: int) -> None:
+def test_valid_command_returns_the_bytes_it_adds(command: Command, added: int) -> None:
     assert check(command) == added
 
 
@@ -103,11 +103,11 @@ def test_what_is_in_range_passes_with_what_it_adds(command: Command, added: int)
     ],
     ids=repr,
 )
-def test_an_error_arrives_as_it_was_raised(error: Exception) -> None:
+def test_error_encoding_round_trips(error: Exception) -> None:
     arrived = error_of(Failure.FromString(failure(error).SerializeToString()))
     assert (type(arrived), str(arrived), arrived.args) == (type(error), str(error), error.args)
 
 
-def test_an_error_of_no_kind_leaves_the_outcome_unknown() -> None:
+def test_unrecognized_errors_map_to_outcome_unknown_or_kv_error() -> None:
     assert isinstance(error_of(failure(DiskFull("full"))), OutcomeUnknown)
     assert type(error_of(Failure(kind="FromTheFuture", detail="d"))) is KvError

@@ -52,7 +52,7 @@ def command(capfd):
 
 
 @pytest.mark.long
-async def test_every_command_answers_with_its_documented_exit_code(cluster: Cluster, command) -> None:
+async def test_every_command_returns_its_documented_exit_code(cluster: Cluster, command) -> None:
     at = ("--endpoints", ",".join(reversed(cluster.endpoints)))
 
     async def expect(code: int, *arguments: str) -> str:
@@ -105,7 +105,7 @@ async def test_every_command_answers_with_its_documented_exit_code(cluster: Clus
         assert (code, len(problems)) == (UNAVAILABLE, 1), (call, problems)
 
 
-async def test_a_client_has_many_calls_under_way_on_one_connection(tmp_path: Path) -> None:
+async def test_client_can_run_many_concurrent_calls_on_one_connection(tmp_path: Path) -> None:
     """Unlike members, a client sends no cluster ID. The limits for unknown peers must not apply to it."""
     address = free_address()
     node = KvNode(HostConfig(name="n1", address=address, listen=address, data_dir=tmp_path / "log"))
@@ -123,7 +123,7 @@ async def test_a_client_has_many_calls_under_way_on_one_connection(tmp_path: Pat
         await node.stop()
 
 
-async def test_a_write_repeated_at_another_leader_is_done_once(cluster: Cluster) -> None:
+async def test_write_retried_on_a_new_leader_is_applied_once(cluster: Cluster) -> None:
     async with KvClient(cluster.endpoints, timeout_s=20) as client:
         first = await client.set(b"k", b"1", request_id=b"the first")
         await client.set(b"k", b"2", request_id=b"the second")
@@ -135,7 +135,7 @@ async def test_a_write_repeated_at_another_leader_is_done_once(cluster: Cluster)
 
 
 @pytest.mark.long
-async def test_a_watcher_sees_every_change_once_and_in_order_though_nodes_die(cluster: Cluster) -> None:
+async def test_watch_delivers_every_change_once_and_in_order_when_nodes_die(cluster: Cluster) -> None:
     expected = [b"%d" % number for number in range(60)]
 
     async def watched() -> list[bytes]:
@@ -160,7 +160,7 @@ async def test_a_watcher_sees_every_change_once_and_in_order_though_nodes_die(cl
 
 
 @pytest.mark.long
-async def test_a_watcher_leaves_a_node_that_nobody_tells_anything_any_more(cluster: Cluster) -> None:
+async def test_watch_fails_over_when_its_node_is_removed(cluster: Cluster) -> None:
     _, removed, other = cluster.nodes
     seen = []
 
@@ -185,7 +185,7 @@ async def test_a_watcher_leaves_a_node_that_nobody_tells_anything_any_more(clust
 
 
 @pytest.mark.long
-async def test_newcomers_join_by_snapshot_between_tables_of_both_kinds(nodes: list[NodeProcess]) -> None:
+async def test_nodes_join_by_snapshot_across_both_table_types(nodes: list[NodeProcess]) -> None:
     """The first and third nodes store their state in RocksDB, and the second in memory."""
     for number, node in enumerate(nodes):
         await node.start(bootstrap=number == 0)
@@ -211,7 +211,7 @@ async def until_logged(node: NodeProcess, event: str) -> None:
             await asyncio.sleep(0.05)
 
 
-async def test_a_node_of_no_cluster_says_so(nodes: list[NodeProcess]) -> None:
+async def test_node_without_a_cluster_is_unavailable(nodes: list[NodeProcess]) -> None:
     await nodes[0].start()
     async with KvClient([nodes[0].address], timeout_s=0.5) as client:
         for call in (client.get(b"k", stale=True), client.get(b"k"), client.set(b"k", b"v")):
@@ -220,7 +220,7 @@ async def test_a_node_of_no_cluster_says_so(nodes: list[NodeProcess]) -> None:
         assert (await client.info(nodes[0].address)).id == 0
 
 
-async def test_a_node_stops_cleanly_when_told_and_fails_by_name_where_it_cannot_listen(
+async def test_node_stops_cleanly_on_sigterm_and_reports_an_address_in_use(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     leader = await cluster.leader()

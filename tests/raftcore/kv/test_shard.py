@@ -183,14 +183,14 @@ async def followed(store: KvShard, written: list[tuple], seed: int) -> list[Foll
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_who_watches_is_told_the_state_and_then_every_change_once(seed, written, tmp_path) -> None:
+async def test_watch_delivers_the_state_and_then_every_change_once(seed, written, tmp_path) -> None:
     async with serving(tmp_path) as store:
         followers = await followed(store, written, seed)
     for follower in followers:
         follower.check(written)
 
 
-async def test_a_watch_whose_state_is_not_of_one_moment_is_caught(written, tmp_path, monkeypatch) -> None:
+async def test_watch_check_detects_an_inconsistent_initial_state(written, tmp_path, monkeypatch) -> None:
     scan = KvMachine.scan
 
     def late_scan(self: KvMachine, prefix: bytes, limit: int, after: bytes = b"") -> pb.Items:
@@ -208,7 +208,7 @@ async def test_a_watch_whose_state_is_not_of_one_moment_is_caught(written, tmp_p
             follower.check(written)
 
 
-async def test_writes_wake_only_those_who_watch_their_keys(tmp_path: Path) -> None:
+async def test_write_wakes_only_watchers_of_its_key(tmp_path: Path) -> None:
     async with serving(tmp_path) as store:
         told: list[pb.Changes] = []
 
@@ -231,7 +231,7 @@ async def test_writes_wake_only_those_who_watch_their_keys(tmp_path: Path) -> No
         await asyncio.gather(watching, return_exceptions=True)
 
 
-async def test_who_reads_slowly_has_few_bytes_waiting_and_misses_nothing(tmp_path: Path, monkeypatch) -> None:
+async def test_slow_watcher_has_a_bounded_buffer_and_misses_no_changes(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(watches, "_WAITING_BYTES_MAX", 1_000)
     async with serving(tmp_path) as store, asyncio.timeout(60):
         watching = store.watch(b"", 0, 10)
@@ -254,7 +254,7 @@ async def test_who_reads_slowly_has_few_bytes_waiting_and_misses_nothing(tmp_pat
         await watching.aclose()
 
 
-async def test_a_watch_of_a_store_that_was_replaced_by_an_older_copy_begins_again(tmp_path: Path) -> None:
+async def test_watch_restarts_when_its_index_is_ahead_of_the_store(tmp_path: Path) -> None:
     async with serving(tmp_path) as store:
         await put(store, b"k", b"v")
         async with asyncio.timeout(60):
@@ -300,13 +300,13 @@ async def exchanged(store: KvShard, seed: int) -> list[Operation]:
     return history
 
 
-async def test_histories_of_batches_are_linearizable(tmp_path: Path) -> None:
+async def test_batch_histories_are_linearizable(tmp_path: Path) -> None:
     async with serving(tmp_path) as store:
         violation = check(await exchanged(store, 1))
         assert violation is None, str(violation)
 
 
-async def test_batches_that_are_done_in_part_are_caught(tmp_path: Path, monkeypatch) -> None:
+async def test_checker_detects_partially_applied_batches(tmp_path: Path, monkeypatch) -> None:
     write_all = KvMachine._write_all
 
     def in_part(self: KvMachine, batch: pb.Batch, result: pb.WriteResult) -> None:
@@ -339,16 +339,16 @@ async def owned_through_an_outage(directory: Path) -> bool:
         return await store.get(b"k", 10) is not None
 
 
-async def test_what_a_living_owner_has_outlives_an_outage_longer_than_its_time(tmp_path: Path) -> None:
+async def test_lease_survives_an_outage_longer_than_its_ttl(tmp_path: Path) -> None:
     assert await owned_through_an_outage(tmp_path)
 
 
-async def test_ends_by_wall_clocks_are_caught(tmp_path: Path, monkeypatch) -> None:
+async def test_outage_check_detects_expiry_by_wall_clock(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(LedTime, "now_us", lambda _self, _applied_us: time.time_ns() // 1000)
     assert not await owned_through_an_outage(tmp_path)
 
 
-async def test_what_nobody_keeps_ends(tmp_path: Path, monkeypatch) -> None:
+async def test_ttl_keys_and_unrenewed_leases_expire(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(LedTime, "GRACE_US", 0)
     async with serving(tmp_path) as store:
         await store.write(command(lease=pb.Lease(name=b"gone", ttl_ms=60_000)), 10)
@@ -365,7 +365,7 @@ async def test_what_nobody_keeps_ends(tmp_path: Path, monkeypatch) -> None:
         assert sorted(change.key for change in changes if change.kind == "expire") == [b"leased", b"own"]
 
 
-async def test_what_nobody_keeps_ends_though_leaders_come_and_go(tmp_path: Path, monkeypatch) -> None:
+async def test_key_expires_despite_frequent_leader_changes(tmp_path: Path, monkeypatch) -> None:
     """Each simulated leader lasts less than the key's TTL, and there are no other writes."""
     monkeypatch.setattr(LedTime, "GRACE_US", 0)
     monkeypatch.setattr(shard, "_WRITTEN_DOWN_US", 50_000)
@@ -377,7 +377,7 @@ async def test_what_nobody_keeps_ends_though_leaders_come_and_go(tmp_path: Path,
                 store._time.begin()
 
 
-def test_time_stands_still_in_elections_and_while_the_leader_does() -> None:
+def test_lease_time_pauses_during_elections_and_leader_stalls() -> None:
     clock = 0
     led_time = LedTime(lambda: clock)
 
@@ -398,7 +398,7 @@ def test_time_stands_still_in_elections_and_while_the_leader_does() -> None:
 # -- size limit
 
 
-async def test_a_full_store_takes_deletions_and_no_more(tmp_path: Path) -> None:
+async def test_full_store_accepts_deletes_and_renewals_but_rejects_sets(tmp_path: Path) -> None:
     async with serving(tmp_path, bytes_max=1_000) as store:
         await store.write(command(lease=pb.Lease(name=b"owner", ttl_ms=60_000)), 10)
         for number in range(9):

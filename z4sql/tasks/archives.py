@@ -1,10 +1,11 @@
-"""Archives: how far the finished tasks of a namespace are exported. Retention deletes none before.
+"""Tracks how far the finished tasks of each namespace have been exported to its archive.
 
-Tasks are archived in the order in which they finished. Retention forgets none that is not archived. When one
-is redriven before, its record as it was is kept until it is archived: so each finish is, once.
+Tasks are archived in the order in which they finished, and retention never deletes a task that is not
+archived yet. If a task is redriven before it is archived, a copy of its finished record is retained until
+then. Each completion of a task is therefore archived exactly once.
 
-An archive changes by `SetArchive`, which does nothing unless its sender knows the present state: of two
-programs that archive the same namespace only one gets on.
+An archive changes through `SetArchive`, which has no effect unless it carries the current revision. If two
+programs archive the same namespace, only one of them makes progress.
 
 From cluster version 4, the copy of a redriven task includes its payload and counts toward quotas. Copies are
 deleted by key range, which does not reveal their sizes, so the archive record has their totals in two
@@ -41,13 +42,19 @@ from z4sql.urls import strip_credentials
 _TAIL_BYTES: Final = TIME_BYTES + SUFFIX_BYTES
 _AFTER_ALL: Final = b"\xff" * (_TAIL_BYTES + 1)
 SET: Final = b"\1"
-"""The result of a command that was carried out; nothing of one that was not."""
+"""The result of a `SetArchive` command that took effect. A rejected command has an empty result."""
 _TEXT_BYTES_MAX: Final = 4_096
-"""Of a location or a file: the longest path. Every list of namespaces has the locations."""
+"""The maximum size of an archive's location or file name, in bytes.
+
+It allows the longest file path. The limit matters because every namespace listing includes the locations.
+"""
 
 
 class Finish(NamedTuple):
-    """A task as it finished. ``position``: its place in the order of finishing."""
+    """A task's key and its record at the time it finished.
+
+    ``position`` is its sort key in the order in which the tasks of the namespace finished.
+    """
 
     position: bytes
     place: bytes
@@ -66,21 +73,30 @@ class ArchiveTable:
         self._quotas = quotas
         self._archives: dict[bytes, pb.Archive] = {}
         self._kept: dict[bytes, bytes] = {}
-        """The last position that is kept of a namespace, where some is."""
+        """The position of the last retained copy, for each namespace that has copies."""
         self._batch: Batch
 
     def open(self, store: Store) -> None:
-        """Start from what ``store`` holds."""
+        """Load the archives and the positions of retained copies from ``store``."""
         self._archives = dict(archives_in(store))
         keys = store.keys(KEPT, bytes((KEPT[0] + 1,)))
         self._kept = {key[1:-_TAIL_BYTES]: key[-_TAIL_BYTES:] for key in keys}
 
     def begin(self, batch: Batch) -> None:
-        """Put changes into ``batch`` from now on; the one before is written."""
+        """Direct further changes to ``batch``. The previous batch must already be written."""
         self._batch = batch
 
     def set(self, part: bytes, command: pb.SetArchive, revision: int) -> bytes:
-        """Begin, move on or end an archive. ``revision``: what its new state is known by."""
+        """Create, advance or delete the archive of a namespace.
+
+        Args:
+            part: The length-prefixed namespace.
+            command: The change. It takes effect only if it carries the archive's current revision.
+            revision: The revision to assign to the new state.
+
+        Returns:
+            `SET` if the change took effect, or empty bytes if the revision did not match.
+        """
         former = self._archives.get(part)
         if command.revision != (0 if former is None else former.revision):
             return b""
@@ -105,7 +121,7 @@ class ArchiveTable:
         return SET
 
     def forget(self, part: bytes) -> None:
-        """The namespace is deleted."""
+        """Delete the archive record of a namespace and all copies retained for it."""
         if (archive := self._archives.pop(part, None)) is not None:
             self._release_copies(part, archive, _AFTER_ALL)
             self._batch.delete(ARCHIVE + part)
@@ -167,12 +183,13 @@ class ArchiveTable:
 
 
 def archives_in(store: Store) -> Iterator[tuple[bytes, pb.Archive]]:
-    """Every namespace with an archive, as it stands in keys."""
+    """Yield the length-prefixed name and the archive record of every namespace that has an archive."""
     for key, value in store.scan(ARCHIVE, bytes((ARCHIVE[0] + 1,))):
         yield key[1:], _decode(value)
 
 
 def archive_of(store: Store, part: bytes) -> pb.Archive | None:
+    """Return the archive record of a length-prefixed namespace, or None if it has none."""
     value = store.get(ARCHIVE + part)
     return None if value is None else _decode(value)
 
@@ -185,7 +202,15 @@ def _decode(value: bytes) -> pb.Archive:
 
 
 def check_archive(archive: pb.Archive, now_us: int) -> None:
-    """What an archiver says, when the count is ``now_us``. :raises InvalidTask: naming what cannot be."""
+    """Validate the archive state that an archiver submits.
+
+    Args:
+        archive: The submitted state.
+        now_us: The current monotonic cluster time.
+
+    Raises:
+        InvalidTask: If a string is too long, or if the position is malformed or in the future.
+    """
     for name in ("location", "file", "cluster_id"):
         size = len(getattr(archive, name).encode())
         if size > _TEXT_BYTES_MAX:
@@ -200,14 +225,15 @@ def check_archive(archive: pb.Archive, now_us: int) -> None:
 
 
 def position_us(position: bytes) -> int:
-    """When the task at a position finished, by the count; all before it are archived."""
+    """Return the finish time encoded in an archive position, in monotonic cluster time."""
     return int.from_bytes(position[:TIME_BYTES], "big") - BIAS if position else -BIAS
 
 
 def finishes(store: Store, part: bytes, *, after: bytes, until: bytes, limit: int) -> list[Finish]:
-    """The next ``limit`` finishes of a namespace behind the position ``after`` and before ``until``.
+    """Return up to ``limit`` finished tasks of a namespace, in the order in which they finished.
 
-    Only a machine with a finish index has them.
+    Only tasks whose positions are after ``after`` and before ``until`` are returned. The store must have a
+    finish index.
     """
     while True:
         found = _finishes(store, part, after, until, limit)
@@ -216,7 +242,7 @@ def finishes(store: Store, part: bytes, *, after: bytes, until: bytes, limit: in
 
 
 def _finishes(store: Store, part: bytes, after: bytes, until: bytes, limit: int) -> list[Finish] | None:
-    """None when one was removed or redriven meanwhile."""
+    """Read the tasks for `finishes`, or return None if one was concurrently removed or redriven."""
     kept = store.scan(KEPT + part + after + b"\0", KEPT + part + until)
     keys = store.keys(FINISH + part + after + b"\0", FINISH + part + until)
     try:

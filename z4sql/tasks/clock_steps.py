@@ -1,10 +1,12 @@
-"""Converts the count, which is the time that passed, to what the cluster's clock showed then.
+"""Converts monotonic cluster time to wall-clock time.
 
-The count (`raftcore.host.cluster_time`) stamps the commands and never runs backwards. The clock is the count
-and an offset: 0 until somebody sets a clock, then changed by a `SetClock` command. Records hold counts, but
-for what was asked for as a time: deliver_at, expire_at, and next_attempt_at where `FLAG_BY_CLOCK` says so.
-Whoever shows a count adds the offset that was in force then, so that history does not move when a clock is
-set.
+Monotonic cluster time (`raftcore.host.cluster_time`) stamps the commands and never runs backward. The
+cluster's wall-clock time is that time plus an offset. The offset is 0 until a system clock is changed, and a
+`SetClock` command then updates it.
+
+Records store monotonic times, except for times that the client specified as wall-clock times: deliver_at,
+expire_at, and next_attempt_at if `FLAG_BY_CLOCK` is set. A monotonic time is displayed with the offset that
+was in effect at that time, so past timestamps do not move when the clock is changed.
 """
 
 from __future__ import annotations
@@ -22,19 +24,22 @@ from z4sql.tasks.record import FLAG_BY_CLOCK, NONE, Header
 
 CLOCK_KEY: Final = META + b"clock"
 STEPS_MAX: Final = 1_000
-"""Instants before the oldest step that is kept are shown as if that had been the first."""
+"""The number of clock changes that are retained. Earlier timestamps are displayed without an offset."""
 _STEP: Final = struct.Struct("<qq")
 
 
 class ClusterMoment(NamedTuple):
-    """When something happens: by the count, and as the cluster's clock shows it. Microseconds."""
+    """A point in time, as monotonic cluster time and as wall-clock time, both in microseconds."""
 
     count_us: int
     clock_us: int
 
 
 class ClockSteps:
-    """Since which count the clock was ahead of it by how much; immutable. Microseconds."""
+    """An immutable history of the offset between wall-clock time and monotonic cluster time.
+
+    Each step holds an offset and the monotonic time from which it applies, both in microseconds.
+    """
 
     __slots__ = ("_counts", "_offsets", "offset_us")
 
@@ -42,45 +47,45 @@ class ClockSteps:
         self._counts = counts
         self._offsets = offsets
         self.offset_us = offsets[-1] if offsets else 0
-        """By how much the clock is ahead of the count now."""
+        """The current wall-clock time minus the monotonic cluster time, in microseconds."""
 
     @property
     def reach_us(self) -> int:
-        """How far apart it may show an instant of the count before and after it is set."""
+        """The difference between the largest and the smallest offset in the history, including 0."""
         return max(0, *self._offsets) - min(0, *self._offsets) if self._offsets else 0
 
     @property
     def set_back_us(self) -> int:
-        """How far behind it is now, compared with when it was furthest ahead of the count."""
+        """How far the current offset is below the largest offset in the history, in microseconds."""
         return max(0, *self._offsets) - self.offset_us if self._offsets else 0
 
     def __bool__(self) -> bool:
-        """Whether the clock was ever set; else every count is what the clock showed."""
+        """Return True if the clock was ever changed. Otherwise, monotonic and wall-clock time are equal."""
         return bool(self._counts)
 
     def stepped(self, count_us: int, offset_us: int) -> ClockSteps:
-        """The clock shows the count and ``offset_us`` from ``count_us`` on."""
+        """Return a copy of the history in which ``offset_us`` applies from monotonic time ``count_us``."""
         return ClockSteps(
             (*self._counts, count_us)[-STEPS_MAX:],
             (*self._offsets, offset_us)[-STEPS_MAX:],
         )
 
     def shown(self, count_us: int) -> int:
-        """What the clock showed at an instant, or will show if nobody sets it."""
+        """Convert a monotonic cluster time to wall-clock time. Future times use the current offset."""
         if not self._counts or count_us == NONE:
             return count_us
         at = bisect_right(self._counts, count_us)
         return count_us + self._offsets[at - 1] if at else count_us
 
     def all_shown(self, counts_us: NDArray[np.int64]) -> NDArray[np.int64]:
-        """As `shown`, of many."""
+        """Convert an array of monotonic cluster times to wall-clock times. `NONE` values are preserved."""
         if not self._counts:
             return counts_us
         at = np.searchsorted(np.array(self._counts, np.int64), counts_us, side="right")
         return np.where(counts_us == NONE, counts_us, counts_us + np.array((0, *self._offsets), np.int64)[at])
 
     def show(self, header: Header) -> None:
-        """Turn the counts of a record's fixed part into what the clock showed."""
+        """Convert the monotonic timestamps in a record header to wall-clock time, in place."""
         if not self._counts:
             return
         header.created_at_us = self.shown(header.created_at_us)
@@ -98,7 +103,7 @@ NEVER_SET: Final = ClockSteps()
 
 
 def read_clock(store: Store) -> ClockSteps:
-    """The steps that a state knows of."""
+    """Return the history of clock changes that is stored in ``store``."""
     value = store.get(CLOCK_KEY)
     if value is None:
         return NEVER_SET

@@ -1,10 +1,12 @@
-"""Commands for the replicated machine, made by the leader; and what their results mean.
+"""Builds commands for the task state machine on the leader, and decodes their results.
 
-Everything that depends on time or chance is decided here and carried in the command. A command's stamp is the
-count of the time that passes (`raftcore.host.cluster_time`), never less than the newest stamp of the log: the
-builder remembers its own, and asks the machine for those of earlier leaders. So a leader may make commands
-only once it has applied what the leaders before it left. What is due after a delay waits for a count, what is
-due at a time for the cluster's clock (`z4sql.tasks.clock_steps`).
+Everything that depends on time or randomness is decided here and carried in the command. A command's stamp is
+the monotonic cluster time (`raftcore.host.cluster_time`), and is never less than the newest stamp in the log.
+The builder remembers its own stamps and reads those of earlier leaders from the state machine. A leader may
+therefore build commands only after it has applied all entries of earlier leaders.
+
+A task with a delay is scheduled in monotonic time. A task with an explicit delivery time is scheduled in
+wall-clock time (`z4sql.tasks.clock_steps`).
 """
 
 from __future__ import annotations
@@ -78,32 +80,36 @@ FINGERPRINT_BYTES = 16
 _DELAY = struct.Struct(">Q")
 
 CREATED = struct.Struct("<BQq")
-"""Result of a create: `CreateOutcome`, the first task's sequence, the time that delays were reckoned from."""
+"""The result of a create: a `CreateOutcome`, the first sequence number, and the base time of delays."""
 _ITEM_BYTES = 17
 _OVER_QUOTA_ITEM = struct.Struct("<IIQ")
 """Replaces the task key in an `ItemOutcome.OVER_QUOTA` item: an index, the added amount, and the usage."""
 
 
 class CreateOutcome(IntEnum):
+    """The overall result of a command that creates tasks."""
+
     DONE = 0
     """All tasks of the command were created, in order."""
     MIXED = 1
-    """Single tasks were known already: the result goes on with one `ItemOutcome` and place for each."""
+    """Tasks were checked individually. The result continues with an `ItemOutcome` and an ID for each."""
     CONFLICT = 2
-    """The command's request id was used for another content; nothing was done."""
+    """The command's request ID was already used for a different request. Nothing was created."""
     STALE = 3
-    """The schedule waits for another occurrence than this; nothing was done."""
+    """The occurrence is no longer the schedule's next one. Nothing was created."""
     OVER_QUOTA = 4
     """The tasks of a schedule do not fit into a quota. Nothing was done, and the schedule is still due."""
 
 
 class ItemOutcome(IntEnum):
+    """The result for one task of a `CreateOutcome.MIXED` command."""
+
     CREATED = 0
     KNOWN = 1
-    """The id is that of an earlier request, or of the task that has the unique key."""
+    """No task was created. The ID is that of an earlier request, or of the holder of the unique key."""
     CONFLICT = 2
     HELD = 3
-    """Refused: another task has the unique key."""
+    """The task was rejected because another task holds its unique key."""
     OVER_QUOTA = 4
     """The task does not fit into a quota. See `ExceededLimits`."""
 
@@ -134,7 +140,7 @@ def item_outcomes(command: pb.CreateTasks, result: bytes) -> bytes:
 
 
 def created_count(command: pb.CreateTasks, result: bytes) -> int:
-    """How many tasks a command created that was carried out."""
+    """Return the number of tasks that an applied create command created."""
     if result[0] == CreateOutcome.DONE:
         return len(command.records)
     return item_outcomes(command, result).count(ItemOutcome.CREATED)
@@ -142,25 +148,28 @@ def created_count(command: pb.CreateTasks, result: bytes) -> int:
 
 @dataclass(slots=True, frozen=True)
 class Created:
-    """How a create ended for each task asked for: an id, or why there is none."""
+    """The result of a create request: an ID or an error for each requested task."""
 
     ids: list[str]
-    """One for each task; empty text where ``problems`` has an entry."""
+    """The ID of each task, or an empty string at positions that have an entry in ``problems``."""
     problems: dict[int, Refusal]
     etags: list[str] = field(default_factory=list)
-    """When they were asked for, one for each task: empty text where the command created none."""
+    """The etag of each task, if etags were requested. It is empty for tasks not created by this command."""
 
 
 @dataclass(slots=True, frozen=True)
 class Conflict:
-    """A request id was used before for another content; ``task_id`` is what that made, if known."""
+    """A rejection because the request ID was already used for a different request.
+
+    ``task_id`` is the task that the earlier request created, or empty if that is unknown.
+    """
 
     task_id: str
 
 
 @dataclass(slots=True, frozen=True)
 class KeyHeld:
-    """The task ``task_id`` has the unique key, and nothing was to be created then."""
+    """A rejection because the task ``task_id`` already holds the unique key."""
 
     task_id: str
 
@@ -170,7 +179,7 @@ Refusal = InvalidTask | Conflict | KeyHeld | QuotaExceeded
 
 
 class CreateCommand:
-    """A command for the log that creates tasks, and the key to its result."""
+    """An encoded command that creates tasks, with the information needed to decode its result."""
 
     __slots__ = ("_accepted", "_clock_us", "_etags", "_namespaces", "_tasks", "data", "invalid")
 
@@ -185,9 +194,19 @@ class CreateCommand:
         etags: Sequence[str] = (),
         clock_us: int = 0,
     ) -> None:
-        """``etags``: of the accepted tasks, when they were asked for. ``clock_us``: when delays began."""
+        """Store the command and the requested tasks.
+
+        Args:
+            data: The encoded command, or None if no task is valid.
+            tasks: All requested tasks.
+            accepted: The positions in ``tasks`` of the tasks that the command contains.
+            invalid: The validation errors of the other tasks, by position.
+            namespaces: The namespaces of the tasks.
+            etags: The etags of the accepted tasks, if they were requested.
+            clock_us: The wall-clock time from which delays are measured.
+        """
         self.data = data
-        """None when no task is valid: there is nothing to propose."""
+        """The encoded command, or None if no task is valid and there is nothing to propose."""
         self.invalid = invalid
         self._tasks = tasks
         self._accepted = accepted
@@ -196,7 +215,7 @@ class CreateCommand:
         self._clock_us = clock_us
 
     def counts(self, created: Created) -> Mapping[str, int]:
-        """How many tasks there are by their namespaces, of those that ``created`` has an id for."""
+        """Return the number of tasks that have an ID in ``created``, by namespace."""
         if len(self._namespaces) == 1:
             (namespace,) = self._namespaces
             return {namespace: len(created.ids) - len(created.problems)}
@@ -205,7 +224,7 @@ class CreateCommand:
         )
 
     def outcome(self, result: bytes | None) -> Created:
-        """What ``result`` of the machine means; None when nothing was proposed."""
+        """Decode the state machine's result into task IDs and errors. Pass None if nothing was proposed."""
         ids = [""] * len(self._tasks)
         problems: dict[int, Refusal] = dict(self.invalid)
         if result is None:
@@ -215,7 +234,7 @@ class CreateCommand:
             problems |= {position: Conflict("") for position in self._accepted}
         elif outcome == CreateOutcome.MIXED:
             self._read_items(result, ids, problems)
-        elif len(self._accepted) < 64:  # all at once takes as long as these, however few they are
+        elif len(self._accepted) < 64:  # vectorizing has a fixed cost of about 64 single IDs
             for ordinal, position in enumerate(self._accepted):
                 ids[position] = format_id(self._tasks[position].due_us(clock_us), first + ordinal)
         else:
@@ -227,7 +246,10 @@ class CreateCommand:
         return Created(ids, problems, self._etags_of(outcome, clock_us, result))
 
     def _etags_of(self, outcome: int, clock_us: int, result: bytes) -> list[str]:
-        """What an earlier command created may have been changed since: then there is no telling here."""
+        """Return the etag of each task that this command created, and empty strings for the others.
+
+        A task that an earlier command created may have changed since, so its etag is not known here.
+        """
         if not self._etags:
             return []
         etags = [""] * len(self._tasks)
@@ -285,7 +307,10 @@ class CommandBuilder:
         self._last_stamp_us = 0
 
     def stamp_us(self) -> int:
-        """The count, never running backwards: not in this process, and not behind what is in the log."""
+        """Return the monotonic cluster time for a new command.
+
+        The result is never less than an earlier result or than the stamp of the last applied command.
+        """
         stamp = max(self.count_us(), self._last_stamp_us, self._machine_clock_us())
         self._last_stamp_us = stamp
         return stamp
@@ -298,10 +323,17 @@ class CommandBuilder:
         with_etags: bool = False,
         occurrence: pb.Occurrence | None = None,
     ) -> CreateCommand:
-        """One command for all valid tasks; invalid ones are told by position and do not stop the others.
+        """Build one command that creates all valid tasks in ``tasks``.
 
-        ``request_id`` makes the whole command idempotent; when it is invalid, so is every task.
-        ``occurrence``: of a schedule, whose tasks they are; there may be none then.
+        Invalid tasks are reported by position in the result and do not affect the others.
+
+        Args:
+            tasks: The tasks to create.
+            request_id: Makes the whole command idempotent. If it is invalid, every task is reported as
+                invalid.
+            with_etags: Whether to compute the etags of the new tasks.
+            occurrence: The schedule occurrence that the tasks belong to. If it is given, ``tasks`` may be
+                empty.
         """
         try:
             checked_request_id(request_id)
@@ -315,7 +347,7 @@ class CommandBuilder:
         places: list[bytes] = []
         records: list[bytes] = []
         delays: dict[int, bytes] = {}
-        """Instead of places, where the time was not asked for."""
+        """For tasks without an explicit time, the value that replaces the task key in the fingerprint."""
         accepted: list[int] = []
         invalid: dict[int, InvalidTask] = {}
         prefixes: dict[str, bytes] = {}
@@ -335,13 +367,14 @@ class CommandBuilder:
                 if task.unique_key or task.unique_for_ms or task.on_existing:
                     unique = _unique_task(task)
             except InvalidTask as problem:
-                # Its traceback would refer to this very frame: thousands of them hold up the loop as garbage.
+                # The traceback would form a reference cycle with this frame. Collecting thousands of such
+                # cycles blocks the event loop.
                 invalid[position] = problem.with_traceback(None)
                 continue
             except UnicodeEncodeError:
                 invalid[position] = InvalidTask("metadata", "is not valid Unicode")
                 continue
-            # The very number that was given, when that counts: a delay may come to an equal one.
+            # Compare by identity, because a delay may happen to produce an equal timestamp.
             by_clock = due_us is task.deliver_at_us
             record = new_record(
                 created_at_us=stamp,
@@ -384,12 +417,18 @@ class CommandBuilder:
     def set_namespace(
         self, namespace: str, change: SettingsChange, request_id: str = "", targets: Sequence[str] = ()
     ) -> bytes:
-        """Settings of a namespace, which comes into being if it is new; see `settings_outcome`.
+        """Return a command that changes the settings of a namespace, and creates it if necessary.
 
-        Idempotent under ``request_id`` when given. ``targets`` restricts a pattern to these names, and needs
-        cluster version 4.
+        Decode the result with `settings_outcome`.
 
-        :raises InvalidTask: naming the setting that is out of its limits.
+        Args:
+            namespace: A namespace or a pattern.
+            change: The settings to change.
+            request_id: If given, makes the command idempotent.
+            targets: Restricts a pattern to these names. This requires cluster version 4.
+
+        Raises:
+            InvalidTask: If the name or the request ID is invalid, or if a setting is out of range.
         """
         checked_request_id(request_id)
         new_namespace(namespace, may_be_pattern=True)
@@ -408,7 +447,11 @@ class CommandBuilder:
         ).SerializeToString()
 
     def delete_namespace(self, namespace: str) -> bytes:
-        """Forget a namespace that has no tasks. :raises InvalidTask: when it cannot exist."""
+        """Return a command that deletes a namespace that has no tasks.
+
+        Raises:
+            InvalidTask: If the name is invalid.
+        """
         checked_namespace(namespace)
         return pb.Command(
             version=self.cluster_version(),
@@ -417,7 +460,13 @@ class CommandBuilder:
         ).SerializeToString()
 
     def set_archive(self, namespace: str, revision: int, archive: pb.Archive | None) -> bytes:
-        """Begin, move on or end (None) the archive of a namespace. :raises InvalidTask:"""
+        """Return a command that creates or advances an archive, or deletes it if ``archive`` is None.
+
+        The command has no effect unless ``revision`` is the archive's current revision (0 for a new archive).
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
+        """
         checked_namespace(namespace)
         command = pb.SetArchive(namespace=namespace, revision=revision, archive=archive)
         return pb.Command(
@@ -432,9 +481,18 @@ class CommandBuilder:
         running_max: int | None = None,
         starts_per_second: float | None = None,
     ) -> bytes:
-        """A limit key's own limits; None leaves one as it is, -1 running and 0 starts are the namespace's.
+        """Return a command that sets the concurrency and rate limits of a limit key.
 
-        :raises InvalidTask: naming the limit that is out of its limits.
+        Args:
+            namespace: The namespace of the key.
+            limit_key: The key.
+            running_max: The concurrency limit. -1 restores the namespace's default, and None leaves it
+                unchanged.
+            starts_per_second: The rate limit. 0 restores the namespace's default, and None leaves it
+                unchanged.
+
+        Raises:
+            InvalidTask: If a name is invalid or a limit is out of range.
         """
         new_namespace(namespace)
         checked_name("limit_key", limit_key)
@@ -475,13 +533,13 @@ class CommandBuilder:
         ).SerializeToString()
 
     def raise_cluster_version(self, version: int) -> bytes:
-        """Everything is written with ``version`` from there on; whoever does not know it halts."""
+        """Return a command that raises the cluster version. Replicas that do not support it halt."""
         return pb.Command(
             version=version, stamp_us=self.stamp_us(), raise_cluster_version=pb.RaiseClusterVersion()
         ).SerializeToString()
 
     def create_shard(self, shard: ShardId, membership: Membership) -> bytes:
-        """Another shard begins there, with the members that this one has."""
+        """Return a command that creates another shard. ``membership`` is that of the task shard."""
         return pb.Command(
             version=self.cluster_version(),
             stamp_us=self.stamp_us(),
@@ -489,7 +547,7 @@ class CommandBuilder:
         ).SerializeToString()
 
     def set_clock(self, offset_us: int) -> bytes:
-        """From now on the cluster's clock is ahead of the count by ``offset_us``."""
+        """Return a command that sets the offset of wall-clock time from monotonic cluster time."""
         return pb.Command(
             version=self.cluster_version(),
             stamp_us=self.stamp_us(),
@@ -497,7 +555,7 @@ class CommandBuilder:
         ).SerializeToString()
 
     def register_member(self, member: MemberAddresses) -> bytes:
-        """A peer's addresses, for everybody to know."""
+        """Return a command that publishes a peer's addresses to the cluster."""
         return pb.Command(
             version=self.cluster_version(),
             stamp_us=self.stamp_us(),
@@ -530,7 +588,11 @@ def _add_tasks(
 
 
 def _unique_task(task: NewTask) -> pb.UniqueTask:
-    """:raises InvalidTask: when what is said of the unique key cannot be."""
+    """Validate and encode the unique key options of a task.
+
+    Raises:
+        InvalidTask: If an option is invalid, or is given without a unique key.
+    """
     for name in ("unique_for_ms", "on_existing"):
         if getattr(task, name) and not task.unique_key:
             raise InvalidTask(name, "says something of the unique key, which is not given: give unique_key")
@@ -549,9 +611,10 @@ _CONFLICT = 2
 
 
 def settings_result(settings: NamespaceSettings | InvalidTask | None) -> bytes:
-    """The result of setting a namespace: 1 and what is set now, 0 and what was wrong, 2 for a conflict.
+    """Encode the result of a change of namespace settings.
 
-    None: the request id was used for another request.
+    The result is the byte 1 followed by the new settings, or 0 followed by the validation error. If
+    ``settings`` is None, it is the byte 2, which means that the request ID was used for a different request.
     """
     if settings is None:
         return bytes((_CONFLICT,))
@@ -561,9 +624,11 @@ def settings_result(settings: NamespaceSettings | InvalidTask | None) -> bytes:
 
 
 def settings_outcome(result: bytes) -> NamespaceSettings:
-    """The settings as they were then.
+    """Decode the result of a settings change, and return the settings immediately after the change.
 
-    :raises InvalidTask: when the change contradicted what was set. :raises RequestIdReused:
+    Raises:
+        InvalidTask: If the change contradicted the existing settings.
+        RequestIdReused: If the request ID was already used for a different request.
     """
     if result[0] == _CONFLICT:
         raise RequestIdReused("request_id: was used for another request")
@@ -573,7 +638,7 @@ def settings_outcome(result: bytes) -> NamespaceSettings:
 
 
 def digest(data: bytes) -> bytes:
-    """The fingerprint of what was asked, to tell a retry from another request under the same id."""
+    """Return a request fingerprint, which distinguishes a retry from another request with the same ID."""
     return blake2b(data, digest_size=FINGERPRINT_BYTES).digest()
 
 
@@ -587,14 +652,14 @@ def _request_scope(cluster_version: int, parts: Iterable[bytes]) -> bytes:
 
 
 def _delay(task: NewTask) -> bytes:
-    """A delay in the place of a time: no time from 1970 on begins with so low a byte."""
+    """Encode a task's delay for a fingerprint. It cannot collide with an encoded time from 1970 on."""
     return _DELAY.pack(task.tts_seconds * 1_000 + task.tts_ms)
 
 
 def _batch_fingerprint(
     command: pb.CreateTasks, places: Sequence[bytes], records: Sequence[bytes], delays: Mapping[int, bytes]
 ) -> bytes:
-    """Of the tasks as asked for, however their messages were encoded."""
+    """Return the fingerprint of a batch of requested tasks, independent of their wire encoding."""
     times = list(places)
     for position, delay in delays.items():
         times[position] = delay
@@ -605,7 +670,11 @@ def _batch_fingerprint(
 
 
 def _fingerprint(task: NewTask, metadata_text: bytes, extras: bytes) -> bytes:
-    """Of the task as asked for: a delay stays the same when a retry is later, and wins over a time."""
+    """Return the fingerprint of one requested task.
+
+    It covers the delay instead of the resulting time, so that a later retry has the same fingerprint. A delay
+    takes precedence over an explicit time.
+    """
     delay_ms = task.tts_seconds * 1_000 + task.tts_ms
     time = f"+{delay_ms}" if delay_ms else str(task.deliver_at_us)
     times = f"{time}|{task.expire_at_us}|"
@@ -632,10 +701,11 @@ class LifeCommands:
         *,
         by_calls: bool = False,
     ) -> bytes:
-        """Due tasks to one consumer, until ``lease_until_us``; see `lease_outcome`.
+        """Return a command that leases due tasks to one consumer until ``lease_until_us``.
 
-        Each is taken only if it is scheduled for just that time and the time has come by the command's stamp.
-        The log remembers the consumer's session for the next leader.
+        A task is leased only if it is still scheduled for the time given in ``takes``, and is due at the
+        command's stamp. The log records the consumer's session for the next leader. Decode the result with
+        `lease_outcome`.
         """
         command = pb.Lease(
             places=[take.place for take in takes],
@@ -649,7 +719,10 @@ class LifeCommands:
         return self._command(lease=command)
 
     def settle(self, items: Sequence[Settlement]) -> bytes:
-        """What consumers and the leader say of leases, in order; see `settle_outcome`."""
+        """Return a command that applies acks, nacks and other lease settlements in order.
+
+        Decode the result with `settle_outcome`.
+        """
         kinds = bytes([item.kind for item in items])
         results = {position: item.result for position, item in enumerate(items) if item.result}
         command = pb.Settle(
@@ -667,9 +740,12 @@ class LifeCommands:
         return self._command(settle=command)
 
     def change_task(self, change: TaskChange, request_id: str = "") -> bytes:
-        """One change of one task, idempotent under ``request_id`` when given; see `change_outcome`.
+        """Return a command that changes one task. It is idempotent if ``request_id`` is given.
 
-        :raises InvalidTask: naming what is wrong with the change.
+        Decode the result with `change_outcome`.
+
+        Raises:
+            InvalidTask: If the request ID or a field of the change is invalid.
         """
         checked_request_id(request_id)
         command = pb.ChangeTask(id_place=change.id_place, kind=pb.ChangeTask.Kind.Name(change.kind))
@@ -691,7 +767,10 @@ class LifeCommands:
         )
 
     def change_tasks(self, change: RangeChange) -> bytes:
-        """One step of a change of many tasks; see `range_outcome`."""
+        """Return a command for one step of a change to a range of tasks.
+
+        Decode the result with `range_outcome`.
+        """
         command = pb.ChangeTasks(
             from_place=change.from_place,
             to_place=change.to_place,
@@ -702,13 +781,20 @@ class LifeCommands:
         return self._command(change_tasks=command)
 
     def refresh_lanes(self, lanes: Sequence[bytes]) -> bytes:
-        """Put lanes right after their limits changed; see `z4sql.tasks.lanes.LaneTable.refresh`."""
+        """Return a command that reindexes lanes after their limits have changed.
+
+        See `z4sql.tasks.lanes.LaneTable.refresh`.
+        """
         return self._command(refresh_lanes=pb.RefreshLanes(lanes=lanes))
 
     def retire(self, forget: Sequence[bytes], expire: Sequence[bytes]) -> bytes:
-        """Places of finished tasks to forget, and of scheduled ones whose expire_at passed.
+        """Return a command that deletes finished tasks and expires overdue ones.
 
-        At most `RETIRED_MAX` together; see `retire_outcome`.
+        The two lists may hold at most `RETIRED_MAX` keys in total. Decode the result with `retire_outcome`.
+
+        Args:
+            forget: The keys of finished tasks to delete.
+            expire: The keys of scheduled tasks whose expire_at has passed.
         """
         require(len(forget) + len(expire) <= RETIRED_MAX, "a step of retirement is bounded")
         return self._command(retire=pb.Retire(forget=forget, expire=expire))
@@ -742,7 +828,11 @@ class LifeCommands:
 
 
 def checked_etag(etag: str) -> bytes:
-    """An etag as it is compared. :raises InvalidTask: when no task can have it."""
+    """Convert a hexadecimal etag to bytes.
+
+    Raises:
+        InvalidTask: If the etag is not hexadecimal or has the wrong length.
+    """
     try:
         value = bytes.fromhex(etag)
     except ValueError:

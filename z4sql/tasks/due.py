@@ -1,11 +1,13 @@
-"""Reads the indexes by time: unfinished tasks by their next attempt, finished ones by their end.
+"""Reads the time indexes: unfinished tasks by next attempt, and finished tasks by finish time.
 
-Tasks that wait for the count, and tasks that wait for the clock (`z4sql.tasks.clock_steps`), have an index
-each. They are read as one, by the count: all cursors and times here are of it. When the clock is set, those
-that wait for it stand elsewhere in that order, and every cursor has lost its meaning: `DueReader.clock_set`.
+Tasks scheduled in monotonic cluster time and tasks scheduled in wall-clock time (`z4sql.tasks.clock_steps`)
+have separate indexes. This module merges them, and all its cursors and times are in monotonic time. Changing
+the clock moves the wall-clock tasks within the merged order and invalidates every cursor (see
+`DueReader.clock_set`).
 
-Only stores of machines with a due index have them. What is told is what is applied at the moment; tasks
-change behind it, so every command made from it says what it saw, and the machine leaves alone what changed.
+The indexes exist only if the state machine maintains a due index. Reads reflect the applied state, and tasks
+may change afterward. Every command built from a read therefore includes the values that were read, and the
+state machine skips tasks that have changed.
 """
 
 from __future__ import annotations
@@ -40,93 +42,107 @@ _VALUE: Final = struct.Struct("<Qq")
 _INSTANT_MAX: Final = (1 << 63) - 1
 
 _Item = tuple[bytes, bytes, int | None]
-"""Key, value, and what the key's time is ahead of the count, where it is a time of the clock."""
+"""An index key, its value, and the clock offset if the key holds a wall-clock time (otherwise None)."""
 
 
 class Due(NamedTuple):
-    """A task as it stands in the due index. Microseconds.
+    """An entry of the due index. Times are in microseconds.
 
-    ``lease_token`` is 0 unless the task is leased; then ``next_attempt_at_us`` is the end of the lease, and
-    a due task is one whose lease ran out. It must not be delivered when the clock shows ``expire_at_us``.
+    ``lease_token`` is 0 unless the task is leased. For a leased task, ``next_attempt_at_us`` is the lease
+    deadline, so a due entry means that the lease has expired. The task must not be delivered at or after the
+    wall-clock time ``expire_at_us``.
     """
 
     place: bytes
     next_attempt_at_us: int
-    """As its record says."""
+    """The time as it is stored in the record, which may be monotonic or wall-clock time."""
     lease_token: int
     expire_at_us: int | None
     offset_us: int | None = None
-    """What ``next_attempt_at_us`` is ahead of the count, where that is a time of the clock; else None."""
+    """The clock offset if ``next_attempt_at_us`` is a wall-clock time, otherwise None."""
     stands: bytes = b""
-    """Its cursor, where that does not follow from place and time: under a level of the index."""
+    """The cursor of an entry in a priority level, which cannot be derived from the task key and time."""
 
     @property
     def due_us(self) -> int:
-        """When it is due, by the count."""
+        """The due time in monotonic cluster time."""
         return self.next_attempt_at_us - (self.offset_us or 0)
 
     @property
     def cursor(self) -> bytes:
-        """Where the task stands; `DueReader.due` goes on behind it."""
+        """The entry's position in the index. Pass it to `DueReader.due` to continue after this entry."""
         return self.stands or index_key(b"", self.place, self.due_us)
 
 
 def cursor_before(namespace: bytes, time_us: int) -> bytes:
-    """A cursor in front of all that is due at ``time_us`` or later, and behind all before."""
+    """Return a cursor that is after all tasks due before ``time_us``, and before all other tasks."""
     return namespace_part(namespace) + time_bytes(time_us)
 
 
 class DueReader:
-    """Reads one store. A ``namespace`` is its UTF-8, without the length that stands in keys."""
+    """A reader for the due and finish indexes of one store.
+
+    A ``namespace`` argument is UTF-8 without a length prefix.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._finished_from: dict[bytes, bytes] = {}
-        """The earliest time of the finish index when last seen; stamps never run backwards."""
+        """The last known start of each namespace's finish index. No entry is ever inserted before it."""
         self._offset_us = read_clock(store).offset_us
         self._times_from: dict[bytes, bytes] = {}
-        """By namespace: a cursor in front of all that waits for a time of the clock."""
+        """For each namespace, a cursor that is before all tasks scheduled in wall-clock time."""
 
     def clock_set(self) -> None:
-        """The cluster's clock is another one: cursors begin anew."""
+        """Reload the clock offset after the cluster's clock has changed. All cursors become invalid."""
         self._offset_us = read_clock(self._store).offset_us
         self._times_from.clear()
 
     def times_arrived(self, namespace: bytes | None, cursor: bytes) -> None:
-        """Tasks came to wait for a time of the clock, behind ``cursor``; None: anywhere, in any namespace."""
+        """Record that tasks scheduled in wall-clock time were inserted after ``cursor``.
+
+        If ``namespace`` is None, they may be at any position in any namespace.
+        """
         if namespace is None:
             self._times_from.clear()
         elif cursor < self._times_from.get(namespace, b""):
             self._times_from[namespace] = cursor
 
     def due(self, namespace: bytes, *, after: bytes | None, until_us: int, limit: int) -> list[Due]:
-        """At most ``limit`` tasks due at or before ``until_us``, earliest first.
+        """Return up to ``limit`` tasks that are due at or before ``until_us``, earliest first.
 
-        Strictly behind the cursor ``after`` (`Due.cursor`, `cursor_before`; None: from the beginning). A
-        cursor keeps the walk off what was deleted before it; tasks that come to stand there are not seen.
+        The scan starts strictly after the cursor ``after`` (see `Due.cursor` and `cursor_before`), or at the
+        start if it is None. A cursor avoids scanning deleted entries, but it also skips tasks that are
+        inserted before it later.
         """
         return [_due(*item) for item in self._standing(namespace, after, until_us, limit)]
 
     def held_up(
         self, namespace: bytes, *, after: bytes | None, until_us: int, examined_max: int
     ) -> tuple[list[Due], bytes | None, bytes | None]:
-        """Of the next ``examined_max`` tasks as of `due`, those that are leased or expire.
+        """Scan up to ``examined_max`` due tasks for those that are leased or have an expiry time.
 
-        And a cursor in front of the first one examined, None when there was none; and the cursor behind them
-        all, None when there were not so many.
+        Returns:
+            The matching tasks, a cursor before the first examined task (None if there was none), and a cursor
+            after the last one (None if fewer than ``examined_max`` were examined).
         """
         items = self._standing(namespace, after, until_us, examined_max)
         found = [_due(*item) for item in items if item[1]]
-        # A key without its last byte sorts before the whole key, so that a scan behind it finds that.
+        # Dropping the last byte gives a cursor that sorts just before the key, so a scan includes the key.
         first = _cursor_of(items[0])[:-1] if items else None
         return found, first, _cursor_of(items[-1]) if len(items) == examined_max else None
 
     def next_due_us(self, namespace: bytes, after: bytes | None = None) -> int | None:
-        """When the first task behind the cursor is due, past or future; None when there is none."""
+        """Return the due time of the first task after the cursor, past or future, or None if there is
+        none.
+        """
         return self.next_standing_us(namespace_part(namespace), after)
 
     def standing(self, part: bytes, *, after: bytes | None, until_us: int, limit: int) -> list[bytes]:
-        """Cursors of what stands under a level (`level_part`), as `due` tells tasks."""
+        """Return the cursors of up to ``limit`` due entries in one index level, earliest first.
+
+        ``part`` is the result of `level_part`. The other arguments are as for `due`.
+        """
         found: list[bytes] = []
         for kind, offset_us in ((DUE, 0), (AT_TIME, self._offset_us)):
             keys = self._store.keys(*_between(kind, part, after, until_us, offset_us))
@@ -139,7 +155,7 @@ class DueReader:
         return found[:limit]
 
     def has_levels(self, part: bytes, count: int) -> bool:
-        """Whether something stands under the first ``count`` levels of a namespace, as it stands in keys."""
+        """Return True if a length-prefixed namespace has entries in index levels 1 to ``count`` - 1."""
         lo, hi = level_part(part, 1), level_part(part, count)
         for kind in (DUE, AT_TIME):
             keys = self._store.keys(kind + lo, kind + hi)
@@ -151,7 +167,7 @@ class DueReader:
         return False
 
     def next_standing_us(self, part: bytes, after: bytes | None) -> int | None:
-        """As `next_due_us`, of a level."""
+        """Return the due time of the first entry after the cursor in one index level, or None."""
         found = (
             self._first_us(DUE, part, after, 0),
             self._first_us(AT_TIME, part, after, self._offset_us),
@@ -159,14 +175,17 @@ class DueReader:
         return min((first_us for first_us in found if first_us is not None), default=None)
 
     def first_waiting_us(self, namespace: bytes) -> int | None:
-        """When the first task is due that may start, or whose lease ends, whatever its priority or lane."""
+        """Return the earliest time at which a task may start or a lease expires, across all priorities."""
         part = namespace_part(namespace)
         levels = range(LEVELS if self.has_levels(part, LEVELS) else 1)
         found = [self.next_standing_us(level_part(part, level), None) for level in levels]
         return min((first_us for first_us in found if first_us is not None), default=None)
 
     def first_waiting_of_all(self) -> dict[bytes, int]:
-        """As `first_waiting_us`, of every namespace that has any: a fifth of the work of asking for each."""
+        """Return `first_waiting_us` for every namespace that has indexed tasks.
+
+        This takes about a fifth of the work of querying each namespace separately.
+        """
         found: dict[bytes, int] = {}
         cursor = self._store.cursor()
         for kind, ahead_us in ((DUE, 0), (AT_TIME, self._offset_us)):
@@ -179,14 +198,14 @@ class DueReader:
         return found
 
     def count_due(self, namespace: bytes, until_us: int, count_max: int | None = None) -> int:
-        """How many tasks are due at or before ``until_us``, ``count_max`` at most; counts them one by one."""
+        """Count the tasks that are due at or before ``until_us`` by scanning, up to ``count_max``."""
         return sum(
             1 for _ in islice(self._due_keys(namespace_part(namespace), until_us, count_max), count_max)
         )
 
     def _due_keys(self, part: bytes, until_us: int, waiting_max: int | None) -> Iterator[bytes]:
-        """Of what waits in lanes ``waiting_max`` keys are looked at, due or not."""
-        # Heads of lanes are counted where they wait.
+        """Yield the keys of due tasks. At most ``waiting_max`` keys are examined in lanes, due or not."""
+        # Skip the odd levels. They hold the heads of lanes, which are counted in their lane queues below.
         for level in (0, *range(2, LEVELS, 2)) if self.has_levels(part, LEVELS) else (0,):
             for kind, ahead_us in ((DUE, 0), (AT_TIME, self._offset_us)):
                 yield from self._store.keys(
@@ -199,12 +218,12 @@ class DueReader:
                 yield key
 
     def finished_before(self, namespace: bytes, until_us: int, limit: int) -> list[bytes]:
-        """Places of at most ``limit`` tasks that finished before ``until_us``, earliest first."""
+        """Return the keys of up to ``limit`` tasks that finished before ``until_us``, earliest first."""
         keys = self._finished(namespace, FINISH + namespace_part(namespace) + time_bytes(until_us), limit)
         return [split_index_key(key)[0] for key in keys]
 
     def _finished(self, namespace: bytes, hi: bytes, limit: int) -> list[bytes]:
-        """The first keys of the finish index, without a walk over all that is forgotten."""
+        """Return the first keys of the finish index, skipping the range that is known to be deleted."""
         lo = self._finished_from.get(namespace, FINISH + namespace_part(namespace))
         if lo >= hi:
             return []
@@ -218,7 +237,7 @@ class DueReader:
         return found
 
     def _standing(self, namespace: bytes, after: bytes | None, until_us: int, limit: int) -> list[_Item]:
-        """The first of both indexes, in the order of cursors."""
+        """Return the first due entries of the monotonic and wall-clock indexes, merged in cursor order."""
         part = namespace_part(namespace)
         by_count = self._items(_between(DUE, part, after, until_us, 0), limit, None)
         behind = cursor_before(namespace, min(until_us, _INSTANT_MAX - 1) + 1)
@@ -230,7 +249,7 @@ class DueReader:
             if not by_count:
                 return by_clock
             return list(islice(merge(by_count, by_clock, key=_cursor_of), limit))
-        # Not looked for again until something is due there, or came to stand there.
+        # Skip the wall-clock index until its first entry is due or a new entry is inserted.
         first_us = self._first_us(AT_TIME, part, self._times_from.get(namespace), self._offset_us)
         self._times_from[namespace] = cursor_before(namespace, _INSTANT_MAX if first_us is None else first_us)
         return by_count
@@ -254,9 +273,10 @@ class DueReader:
 def _between(
     kind: bytes, part: bytes, after: bytes | None, until_us: int, offset_us: int
 ) -> tuple[bytes, bytes]:
-    """The keys ``[lo, hi)`` of what stands behind a cursor, at ``until_us`` or before; both are counts.
+    """Return the key range ``[lo, hi)`` of the entries after a cursor that are due by ``until_us``.
 
-    ``part``: a namespace or a level of it, as it stands in keys.
+    The cursor and ``until_us`` are in monotonic time. ``part`` is a length-prefixed namespace or one of its
+    levels.
     """
     end_us = until_us + 1 + offset_us
     hi = kind + part + (time_bytes(end_us) if end_us < BIAS else b"\xff" * 9)

@@ -1,12 +1,12 @@
-"""Errors of tasks and commands.
+"""Exceptions for tasks and commands.
 
 ::
 
     TaskError
-    ├── InvalidTask      a field of a request is wrong; nothing was done
-    ├── RequestIdReused  the request id was used for another request; nothing was done
-    ├── QuotaExceeded    the change does not fit into a quota; nothing was done
-    └── NewerCommand   the log holds a command of a newer version: this replica must halt, not skip it
+    ├── InvalidTask      a field of a request is invalid; nothing was changed
+    ├── RequestIdReused  the request ID was used for a different request; nothing was changed
+    ├── QuotaExceeded    the change does not fit into a quota; nothing was changed
+    └── NewerCommand     the log holds a command of a newer version; the replica must halt, not skip it
 """
 
 from __future__ import annotations
@@ -17,7 +17,12 @@ class TaskError(Exception):
 
 
 class InvalidTask(TaskError):
-    """``field`` is the request's name for what is wrong; ``problem`` says what, and what is right."""
+    """A field of a request is invalid.
+
+    Attributes:
+        field: The name of the field in the request.
+        problem: A description of the error and of the valid values.
+    """
 
     def __init__(self, field: str, problem: str) -> None:
         super().__init__(f"{field}: {problem}")

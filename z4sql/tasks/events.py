@@ -1,7 +1,8 @@
-"""What happened to a task: the newest events of its life, as they lie in its record.
+"""Encodes the history of a task, which is stored in its record as a list of recent events.
 
-Little-endian, oldest first, each: kind u8, at i64 us, attempt u32, length of the detail u8, detail. That a
-task was created follows from its record and is not stored.
+Events are stored oldest first. Each has these little-endian fields: kind (u8), time in microseconds (i64),
+attempt (u32), detail length (u8) and detail. The creation event is not stored, because it can be derived from
+the record.
 """
 
 from __future__ import annotations
@@ -14,10 +15,10 @@ from typing import Final
 EVENTS_MAX: Final = 16
 DETAIL_BYTES_MAX: Final = 255
 EVENT: Final = struct.Struct("<BqIB")
-"""What stands before an event's detail."""
+"""The fixed-size fields that precede an event's detail."""
 _DETAIL_AT: Final = EVENT.size
 ROOM_BYTES: Final = EVENTS_MAX * _DETAIL_AT
-"""Events that take fewer bytes than this are fewer than `EVENTS_MAX`: there is room for one more."""
+"""A size in bytes below which an encoded history always has fewer than `EVENTS_MAX` events."""
 
 
 class EventKind(IntEnum):
@@ -44,7 +45,11 @@ EVENT_NAMES: Final = tuple(kind.name.lower() for kind in EventKind)
 
 @dataclass(slots=True, frozen=True)
 class TaskEvent:
-    """``at_us``: the stamp of the command, UTC. ``attempt``: how many attempts had begun by then."""
+    """One event in the history of a task.
+
+    ``at_us`` is the stamp of the command that caused it, in microseconds since the epoch (UTC). ``attempt``
+    is the number of attempts that had started by then.
+    """
 
     kind: EventKind
     at_us: int
@@ -53,14 +58,15 @@ class TaskEvent:
 
 
 def clipped(data: bytes, length: int) -> bytes:
-    """The first ``length`` bytes of UTF-8, without half a character at the end."""
+    """Truncate UTF-8 data to at most ``length`` bytes without splitting a character."""
     return data if len(data) <= length else data[:length].decode(errors="ignore").encode()
 
 
 def appended(events: bytes, kind: int, at_us: int, attempt: int, detail: bytes = b"") -> bytes:
-    """``events`` and one more, without the oldest when they are too many.
+    """Append an event to an encoded history, dropping the oldest event if the history is full.
 
-    Extensions of one lease replace each other: a consumer that works long would drive out all else.
+    Consecutive extensions of one lease replace each other. Otherwise, a long-running task would push all
+    other events out of the history.
     """
     if kind == _EXTENDED or len(events) >= ROOM_BYTES:
         starts = _starts(events)
@@ -76,7 +82,7 @@ def appended(events: bytes, kind: int, at_us: int, attempt: int, detail: bytes =
 
 
 def decode_events(events: bytes) -> tuple[TaskEvent, ...]:
-    """The events as they lie in a record."""
+    """Decode the event history of a record, oldest first."""
     found = []
     for start in _starts(events):
         kind, at_us, attempt, length = EVENT.unpack_from(events, start)
@@ -86,7 +92,7 @@ def decode_events(events: bytes) -> tuple[TaskEvent, ...]:
 
 
 def _starts(events: bytes) -> list[int]:
-    """Where each event begins."""
+    """Return the byte offset of each event."""
     starts, at = [], 0
     while at < len(events):
         starts.append(at)

@@ -1,19 +1,20 @@
-"""Lanes: tasks that run one after another, or so many at once, or start so many a second.
+"""Enforces the order of groups, and the concurrency and rate limits of limit keys and namespaces.
 
-A *lane* is what waits and runs of one group, or under one limit key. Its tasks wait in queues of their own.
-Only the *head* of each queue stands in the due index, and only while the lane may start one. So nobody has to
-look at the others, however many they are and however long they are due.
+A *lane* consists of the waiting and running tasks of one group or one limit key. Its tasks wait in separate
+queues. Only the *head* of each queue is in the due index, and only while the lane may start a task. The
+dispatcher therefore never scans blocked tasks, regardless of their number and age.
 
-A group has one queue, in the order of deliver_at, and runs one task at a time. A limit key has two for each
-priority, by the next attempt: one for counts and one for times of the clock, which moves against the count
-when it is set. A new head stands behind all that is due already, so that lanes take turns.
+A group has one queue, ordered by deliver_at, and runs one task at a time. A limit key has two queues per
+priority, ordered by next attempt. One is for monotonic times and one for wall-clock times, which shift when
+the clock is changed. A new head is indexed after all entries that are already due, so lanes are served
+round-robin.
 
-In the due index heads stand under a level (`z4sql.tasks.keys.level_part`): twice the priority, and one more.
-Tasks with a priority and no lane stand under twice their priority; and all tasks, while they are leased,
-under none. What waits with an expire_at stands under `EXPIRING` besides, and so expires wherever it waits.
+The due index is divided into levels (`z4sql.tasks.keys.level_part`). Heads are at level ``2 * priority + 1``,
+and tasks that have a priority but no lane are at level ``2 * priority``. All leased tasks are at level 0. A
+waiting task with an expire_at is also indexed at level `EXPIRING`, so that it expires even if it is blocked.
 
-All of it changes in the batch that changes the tasks. A lease is refused here when its lane has no room, so
-limits and order hold whatever a leader believed.
+Lanes are updated in the same batch as their tasks. The state machine rejects a lease if the lane has no
+capacity, so limits and order hold even if the leader's view was stale.
 """
 
 from __future__ import annotations
@@ -57,30 +58,38 @@ from z4sql.tasks.record import (
 LEVELS: Final = 2 * PRIORITY_MAX + 2
 EXPIRING: Final = 255
 SLACK_US: Final = 20_000
-"""So much too early a start may come where they follow each other faster: a round of the log takes long."""
+"""How early a task may start under a high rate limit, in microseconds.
+
+It applies if the interval between starts is shorter than this, to allow for the latency of a log commit.
+"""
 LATE_US: Final = 50_000
 UNLIMITED: Final = 1 << 31
 _SECOND_US: Final = 1_000_000
 _GROUP: Final = bytes((Extra.GROUP,))
 LIMIT_KEY: Final = bytes((Extra.LIMIT_KEY,))
-"""What the names of lanes begin with in keys."""
+"""The byte that starts the encoded name of a limit key's lane."""
 _NOWHERE: Final = b"\0"
 _LANE: Final = struct.Struct("<IIQqid")
 _PLACE: Final = struct.Struct("<BBqQ")
-"""Value of the key that a task waits under: its level, whether it waits for the clock, its next attempt, and
-how many had come to wait in its lane by then. See `Lane.read_latest`."""
+"""The value of a waiting task's key.
+
+It holds the index level, a wall-clock flag, the time of the next attempt, and the lane's arrival count when
+the task was added. See `Lane.read_latest`.
+"""
 _TURN_BYTES: Final = TIME_BYTES + SUFFIX_BYTES
 _HEAD: Final = struct.Struct(f"B{len(_NOWHERE)}s{TIME_BYTES}s{_TURN_BYTES}s{_PLACE.size}s")
-"""Of each queue, behind `_LANE`: its number, in which index its head stands and when, its turn and place."""
+"""A queue head as stored after `_LANE`: queue number, index kind, index time, sort key and value."""
 _READ_AHEAD: Final = 32
 _KEPT_MAX: Final = 16_384
-"""Lanes that stay decoded from batch to batch."""
+"""The number of decoded lanes that are cached between batches."""
 
 
 class Limits(NamedTuple):
-    """Of a lane, or of all tasks of a namespace: how many run at once, and the time from start to start.
+    """The concurrency and rate limits of a lane or of a whole namespace.
 
-    ``interval_us`` 0: any number may start.
+    Attributes:
+        running_max: The maximum number of concurrently running tasks.
+        interval_us: The time between two starts, or 0 if there is no rate limit.
     """
 
     running_max: int = UNLIMITED
@@ -89,7 +98,7 @@ class Limits(NamedTuple):
     @classmethod
     @lru_cache(maxsize=1_024)
     def of(cls, running_max: int | None, starts_per_second: float | None) -> Limits:
-        """None: without a limit."""
+        """Create limits from a concurrency limit and a rate. None means unlimited."""
         interval_us = round(_SECOND_US / starts_per_second) if starts_per_second else 0
         return cls(UNLIMITED if running_max is None else running_max, interval_us)
 
@@ -99,23 +108,26 @@ class Limits(NamedTuple):
 
     @property
     def slack_us(self) -> int:
+        """How early a task may start, in microseconds. See `SLACK_US`."""
         return SLACK_US if self.interval_us < SLACK_US else 0
 
     @property
     def late_us(self) -> int:
-        """A start that is late by no more than this is made up for: the next comes as if it had not been."""
+        """How late a start may be without delaying the following start, in microseconds."""
         return 0 if self.slack_us else min(self.interval_us, LATE_US)
 
     def next_start_us(self, noted_us: int, stamp_us: int) -> int:
-        """From when on the rate allows a start, as long as that matters; else 0. ``noted_us``: as stored.
+        """Return the earliest time at which the rate limit allows a start, or 0 if it has no effect.
 
-        What lies further ahead than one start can bring about is of a former, lower rate.
+        ``noted_us`` is the stored next start time. It is ignored if it has passed by more than `late_us`. It
+        is also ignored if it is further ahead than one start can cause, because it then stems from an
+        earlier, lower rate.
         """
         is_noted = -self.late_us <= noted_us - stamp_us <= self.interval_us + self.slack_us
         return noted_us if is_noted and self.interval_us else 0
 
     def room(self, running: int, next_start_us: int, stamp_us: int) -> int:
-        """How many more may start now; 0 or less: none."""
+        """Return the number of tasks that may start at ``stamp_us``. Zero or less means that none may."""
         free = self.running_max - running
         if not self.interval_us:
             return free
@@ -124,7 +136,7 @@ class Limits(NamedTuple):
         return min(free, in_time)
 
     def after_start_us(self, next_start_us: int, stamp_us: int) -> int:
-        """What to note when one starts; 0 where any number may."""
+        """Return the next start time to store after a task starts, or 0 if there is no rate limit."""
         begun_us = self.next_start_us(next_start_us, stamp_us) or stamp_us
         return begun_us + self.interval_us if self.interval_us else 0
 
@@ -134,48 +146,50 @@ _ONE_AFTER_ANOTHER: Final = Limits(running_max=1)
 
 
 _Item = tuple[bytes, bytes]
-"""What a task waits under: a key, and its value."""
+"""The key and the value of a task in a lane's queue."""
 
 
 class Head(NamedTuple):
-    """The first task of a queue. ``stands_in``: in which index, at ``stands_us``."""
+    """The first task of a lane's queue, and its entry in the due index (``stands_in``, ``stands_us``)."""
 
     suffix: bytes
     level: int
     by_clock: bool
     at_us: int
-    """Its next attempt."""
+    """The time of the task's next attempt."""
     stands_in: bytes
-    """Empty while it stands in none."""
+    """The kind byte of the index that contains the task, or empty if it is not indexed."""
     stands_us: int
 
 
 class _Queue:
-    """Tasks of a lane that wait: the first ones, and what changed behind them since the last write.
+    """One queue of a lane: a cache of its first tasks, and unwritten changes to the rest.
 
-    ``head``: the first one when the last command ended; ``stands``: its key in the due index, empty while it
-    has none. ``ahead``: all that stand before ``_end``, in order. Of a long queue that is little, and of one
-    that ends before ``_end`` everything.
+    Attributes:
+        head: The first task at the end of the last command.
+        stands: The head's key in the due index, or empty if it is not indexed.
+        ahead: All tasks before the key ``_end``, in order. This is a short prefix of a long queue, or all of
+            a short one.
     """
 
     __slots__ = ("_beyond", "_end", "ahead", "encoded", "head", "last", "prefix", "stands", "unwritten")
 
     def __init__(self, lane: bytes, number: int) -> None:
-        """``lane``: what all keys of its tasks begin with."""
+        """Create an empty queue. ``lane`` is the key prefix of all waiting tasks of the lane."""
         self.prefix, self._beyond = lane + bytes((number,)), lane + bytes((number + 1,))
         self.head: _Item | None = None
         self.stands = b""
         self.encoded: bytes | None = None
-        """What the lane's value tells of the head, until that changes."""
+        """The cached encoding of the head for the lane's value, or None if it has changed."""
         self.ahead: list[_Item] = []
         self._end = self._beyond
         self.last: bytes | None = b""
-        """The last key, empty without any; None: it is to be looked for."""
+        """The last key in the queue. It is empty if the queue is empty, and None if it must be looked up."""
         self.unwritten: dict[bytes, bytes | None] = {}
-        """By key, from ``_end`` on; None: it went."""
+        """Unwritten changes to keys from ``_end`` on. None marks a deletion."""
 
     def begin(self, head: _Item, stands: bytes) -> None:
-        """As it is stored: of the tasks that wait, only the first stands with the lane."""
+        """Initialize the queue from the lane's stored value, which contains only the head."""
         self.head, self.stands = head, stands
         self.ahead.append(head)
         self._end = head[0] + b"\0"
@@ -212,14 +226,17 @@ class _Queue:
         return self.encoded
 
     def written(self) -> None:
-        """All of it is in the store, and can be read there again."""
+        """Discard unwritten changes and trim the cache, because the store now has all of the queue."""
         self.unwritten.clear()
         if len(self.ahead) > 2 * _READ_AHEAD:
             del self.ahead[_READ_AHEAD:]
             self._end = self.ahead[-1][0] + b"\0"
 
     def read_last(self, store: Store) -> int:
-        """How many had come with the last one, where no change is unwritten; 0 when all went meanwhile."""
+        """Read the last key from the store, and return its arrival count, or 0 if the queue is empty.
+
+        The queue must have no unwritten changes.
+        """
         scan = store.scan(self.prefix, self._beyond, backwards=True)
         try:
             self.last, value = next(scan, (b"", b""))
@@ -228,7 +245,7 @@ class _Queue:
         return _PLACE.unpack(value)[3] if value else 0
 
     def find_last(self, store: Store) -> bytes:
-        """Look for ``last``."""
+        """Find, cache and return the last key of the queue, including unwritten changes."""
         known = [self.ahead[-1][0]] if self.ahead else [b""]
         if self._end < self._beyond:
             unwritten = self.unwritten
@@ -242,7 +259,7 @@ class _Queue:
         return self.last
 
     def first(self, store: Store) -> _Item | None:
-        """The first one of ``ahead``, which is read when it is empty."""
+        """Return the first task of the queue, or None. Refill the cache from ``store`` if it is empty."""
         if not self.ahead and self._end < self._beyond:
             self._read(store)
         return self.ahead[0] if self.ahead else None
@@ -260,11 +277,15 @@ class _Queue:
 
 
 class Lane:
-    """A lane as it is stored. The one without a name is that of all tasks of its namespace.
+    """The stored state of one group or limit key.
 
-    ``came``: how many tasks ever began to wait in it; ``latest``: those who came since and are not counted in
-    ``came`` and ``waiting`` yet, see `read_latest`. ``running_max`` and ``starts_per_second`` are its own
-    limits: None, the namespace's.
+    The lane with an empty name represents the whole namespace.
+
+    Attributes:
+        came: The arrival count, which is the number of tasks added since the lane last had none waiting.
+        latest: The number of arrivals not yet included in ``came`` and ``waiting``. See `read_latest`.
+        running_max: The lane's own concurrency limit, or None to use the namespace's default.
+        starts_per_second: The lane's own rate limit, or None to use the namespace's default.
     """
 
     __slots__ = (
@@ -291,7 +312,7 @@ class Lane:
         self.running_max: int | None = None
         self.starts_per_second: float | None = None
         self.queues: dict[int, _Queue] = {}
-        """In the order of their numbers."""
+        """The queues by number, in ascending order."""
         if value is not None:
             self.running, self.waiting, self.came, *limits = _LANE.unpack_from(value)
             self.next_start_us, running_max, per_second = limits
@@ -303,27 +324,28 @@ class Lane:
                 queue.begin((queue.prefix + turn, waits), b"" if index == _NOWHERE else stands)
 
     def read_latest(self, store: Store) -> None:
-        """Count also those who came to wait since the lane was written.
+        """Update the counters with the tasks that were added after the lane was last written.
 
-        It is not written for whoever comes to stand behind all others of a queue: most tasks do. The last one
-        tells how many had come.
+        Most tasks are appended to the end of a queue, which does not rewrite the lane. Instead, each task
+        stores the arrival count, so the last task has the current value.
         """
         came = max((queue.read_last(store) for queue in self.queues.values()), default=0)
         self.latest = max(0, came - self.came)
         self.count_latest()
 
     def count_latest(self) -> None:
+        """Add the uncounted arrivals in ``latest`` to ``waiting`` and ``came``."""
         self.waiting += self.latest
         self.came += self.latest
         self.latest = 0
 
     def count_out(self) -> None:
-        """One of those who are counted waits no more."""
+        """Decrement the number of waiting tasks."""
         if self.waiting <= 0:
             require(False, "a task that waits in a lane is counted there")
         self.waiting -= 1
         if not self.waiting:
-            # Nobody is there to tell another number.
+            # No waiting task stores an arrival count, so it is safe to reset.
             self.came = 0
 
     @property
@@ -336,12 +358,12 @@ class Lane:
 
     @property
     def text(self) -> str:
-        """The name that people gave it."""
+        """The name of the group or limit key, as the client specified it."""
         return self.name[EXTRA.size :].decode()
 
     @property
     def heads(self) -> Mapping[int, Head]:
-        """The first task of each queue that has some."""
+        """The first task of each nonempty queue, by queue number."""
         found = {}
         for number, queue in self.queues.items():
             if queue.head is not None:
@@ -351,6 +373,7 @@ class Lane:
         return found
 
     def limits(self, settings: NamespaceSettings | None) -> Limits:
+        """Return the lane's effective limits, using the namespace's ``settings`` as defaults."""
         if self.is_group:
             return _ONE_AFTER_ANOTHER
         if settings is None:
@@ -363,18 +386,22 @@ class Lane:
         )
 
     def begins_with(self, place: bytes) -> bool:
-        """Whether the task at a place is the first of a group."""
+        """Return True if the task with the key ``place`` is the first waiting task of this group."""
         queue = self.queues.get(0)
         return queue is not None and queue.head is not None and queue.head[0].endswith(place[-SUFFIX_BYTES:])
 
     def starts_from_us(self, due_us: int, limits: Limits, now_us: int) -> int:
-        """The count from which on time and rate allow a task to start."""
+        """Return the earliest monotonic time at which the rate limit lets a task due at ``due_us`` start."""
         if not limits.interval_us:
             return due_us
         return max(due_us, limits.next_start_us(self.next_start_us, now_us) - limits.slack_us)
 
     def stands_right(self, queue: _Queue, limits: Limits, now: ClusterMoment) -> bool:
-        """Whether a queue's head stands in the index if it should, neither too early nor too late."""
+        """Return True if a queue's head is correctly indexed.
+
+        The head must be in the due index exactly if the lane has capacity, at a time that is neither too
+        early nor too late.
+        """
         is_full = self.running >= limits.running_max
         if queue.head is None or is_full or not queue.stands:
             return (queue.head is None or is_full) and not queue.stands
@@ -385,14 +412,14 @@ class Lane:
         return from_us <= stands_us - (index == AT_TIME) * ahead_us <= max(from_us, now.count_us)
 
     def is_right(self, settings: NamespaceSettings | None, now: ClusterMoment) -> bool:
-        """Whether `LaneTable.refresh` would change nothing."""
+        """Return True if the lane is up to date, so that `LaneTable.refresh` would change nothing."""
         limits = self.limits(settings)
         if not self.waiting and not self.running and self.next_start_us:
             return limits.next_start_us(self.next_start_us, now.count_us) > 0
         return all(self.stands_right(queue, limits, now) for queue in self.queues.values())
 
     def queue(self, priority: int, by_clock: bool) -> _Queue:
-        """The one in which a task waits."""
+        """Return the queue for tasks with this priority and kind of time, creating it if necessary."""
         number = 0 if self.is_group else 2 * (PRIORITY_MAX - priority) + by_clock
         queue = self.queues.get(number)
         if queue is None:
@@ -404,14 +431,18 @@ class Lane:
         return self.queue_key(queue) + self.turn(at_us, suffix) + suffix
 
     def turn(self, at_us: int, suffix: bytes) -> bytes:
-        """In a group a task keeps its turn while it waits for a retry; under a limit key it steps aside."""
+        """Return the encoded time by which a task is ordered in its queue.
+
+        A group uses deliver_at, so a task retains its position while it waits for a retry. A limit key uses
+        the next attempt ``at_us``, so other tasks can overtake it.
+        """
         return suffix[:TIME_BYTES] if self.is_group else time_bytes(at_us)
 
     def queue_key(self, queue: int) -> bytes:
         return self._prefix + bytes((queue,))
 
     def encode(self) -> bytes:
-        """Nothing when there is nothing to remember."""
+        """Return the lane's stored value, or empty bytes if it has no state to store."""
         own_max, per_second = self.running_max, self.starts_per_second or 0.0
         if own_max is None:
             if not (self.running or self.waiting or self.next_start_us or per_second):
@@ -427,44 +458,46 @@ _STANDS_AT: Final = slice(-SUFFIX_BYTES - TIME_BYTES, -SUFFIX_BYTES)
 
 
 def _standing(key: bytes) -> tuple[bytes, int]:
-    """The index and the time of a key in the due index."""
+    """Return the kind byte and the time of a due index key."""
     return key[:1], int.from_bytes(key[_STANDS_AT], "big") - BIAS
 
 
 def limit_key_lane(limit_key: str) -> bytes:
-    """The lane of a limit key, as it stands in keys."""
+    """Return the encoded lane name of a limit key."""
     return encode_extra(Extra.LIMIT_KEY, limit_key.encode())
 
 
 def group_lane(group: str) -> bytes:
-    """The same of a group."""
+    """Return the encoded lane name of a group."""
     return encode_extra(Extra.GROUP, group.encode())
 
 
 def waits_for_clock(key: bytes, part: bytes) -> bool:
-    """Whether the time in a key of a lane's queue is one of the clock; ``part``: its namespace."""
+    """Return True if a lane queue key holds a wall-clock time. ``part`` is its encoded namespace."""
     return key[1 + len(part) :].startswith(_GROUP) or bool(key[-SUFFIX_BYTES - TIME_BYTES - 1] % 2)
 
 
 def lanes_in(store: Store, part: bytes, after: bytes = b"") -> Iterator[Lane]:
-    """The lanes of a namespace, as it stands in keys, whose names are behind ``after``."""
+    """Yield the lanes of a length-prefixed namespace whose encoded names sort after ``after``."""
     lo, hi = LANE + part + after, LANE + part + b"\xff"
     for key, value in store.scan(lo + b"\0" if after else lo, hi):
         yield Lane(part, key[1 + len(part) :], value)
 
 
 def lanes_of_all(store: Store) -> Iterator[Lane]:
-    """Those of every namespace, in the order of keys."""
+    """Yield the lanes of all namespaces in key order."""
     for key, value in store.scan(LANE, bytes([LANE[0] + 1])):
         end = 2 + key[1]
         yield Lane(key[1:end], key[end:], value)
 
 
 class LaneTable:
-    """Reads through what was changed but is not yet written.
+    """The lanes of a task state machine, including changes that are not written yet.
 
-    ``now`` is the moment of the command that is being applied. ``arrived``: by level (`level_part`), a cursor
-    in front of what came to stand there since somebody took it.
+    Attributes:
+        now: The time of the command that is being applied.
+        arrived: For each index level (`level_part`), a cursor before all entries that were inserted since the
+            last call to `take_arrived`.
     """
 
     def __init__(self) -> None:
@@ -473,16 +506,16 @@ class LaneTable:
         self._store: Store
         self._batch: Batch
         self.limited: Mapping[bytes, NamespaceSettings]
-        """The settings of namespaces that limit their tasks."""
+        """The settings of the namespaces that have concurrency or rate limits."""
         self._leased: Callable[[bytes], int]
         self._indexed = True
         self._kept: dict[bytes, Lane] = {}
-        """As they stand in the store, but for those changed since."""
+        """A cache of decoded lanes, including their unwritten changes."""
         self._changed: dict[Lane, None] = {}
         self._grown: dict[_Queue, None] = {}
-        """Those that tasks were added to, of lanes that are not written for that."""
+        """Queues that had tasks appended without a rewrite of their lane."""
         self._touched: dict[Lane, None] = {}
-        """Those that are to be put right at the end of the command."""
+        """Lanes that `put_right` must reindex at the end of the command."""
 
     def open(
         self,
@@ -492,10 +525,13 @@ class LaneTable:
         *,
         indexed: bool,
     ) -> None:
-        """Start from what ``store`` holds.
+        """Reset the table to the state in ``store``.
 
-        ``leased``: how many tasks of a namespace are leased. ``indexed`` is off for a copy that has no due
-        index.
+        Args:
+            store: The task store.
+            limited: The settings of the namespaces that have limits.
+            leased: Returns the number of leased tasks in a namespace.
+            indexed: False for a copy of the state that has no due index.
         """
         self._store, self.limited, self._leased, self._indexed = store, limited, leased, indexed
         self._kept.clear()
@@ -504,7 +540,7 @@ class LaneTable:
         self._touched.clear()
 
     def begin(self, batch: Batch) -> None:
-        """Put changes into ``batch`` from now on; the one before is written."""
+        """Direct further changes to ``batch``. The previous batch must already be written."""
         self._batch = batch
         self._changed.clear()
         self._grown.clear()
@@ -512,9 +548,14 @@ class LaneTable:
             self._kept.clear()
 
     def changed(self, place: bytes, record: Record, data: bytes, former: bytes, order: Order) -> None:
-        """A task was changed, or moved from ``former``: it waits elsewhere, runs, or ended.
+        """Update the queues and counters after a task's state, due time or key has changed.
 
-        ``data``: the record as it is stored now.
+        Args:
+            place: The task's current key.
+            record: The changed record.
+            data: The encoded form of ``record``.
+            former: The task's previous key.
+            order: The task's priority and lane.
         """
         was, state = record.was_state, record.state
         if was == state == State.SCHEDULED and place == former:
@@ -529,7 +570,10 @@ class LaneTable:
             self.wait([place], [data], [order])
 
     def wait(self, places: Iterable[bytes], records: Iterable[bytes], orders: Iterable[Order]) -> None:
-        """Scheduled tasks begin to wait for their next attempt, and maybe to expire; not the plain ones."""
+        """Add scheduled tasks to their lane queues or priority levels, and index their expiry times.
+
+        Tasks that have neither a priority nor a lane are skipped.
+        """
         kept, grown, put = self._kept, self._grown, self._batch.put
         for place, record, order in zip(places, records, orders, strict=True):
             if not order:
@@ -561,7 +605,7 @@ class LaneTable:
                 self._touched[lane] = None
 
     def _leave(self, place: bytes, order: Order, at_us: int, by_clock: bool, expire_at_us: int) -> None:
-        """A task waits no more where `wait` put it."""
+        """Remove the entries that `wait` added for a task."""
         part, suffix, priority, name = place[:-SUFFIX_BYTES], place[-SUFFIX_BYTES:], order[0], order[1:]
         if expire_at_us != NONE:
             self._expires_no_more(part, suffix, expire_at_us)
@@ -581,13 +625,13 @@ class LaneTable:
             self._batch.delete(AT_TIME + level_part(part, EXPIRING) + time_bytes(expire_at_us) + suffix)
 
     def _left(self, place: bytes, record: Record, order: Order) -> None:
-        """A task, as it was found, waits no more."""
+        """Remove the entries that `wait` added for a task, using the record's values before the change."""
         self._leave(
             place, order, record.was_at_us, record.was_flags & FLAG_BY_CLOCK != 0, record.expire_at_us
         )
 
     def ended(self, place: bytes, order: Order) -> None:
-        """A task is not leased any more."""
+        """Release a task's concurrency slot in its lane because its lease has ended."""
         if name := order[1:]:
             part = place[:-SUFFIX_BYTES]
             lane = self._changing(part, name)
@@ -598,20 +642,20 @@ class LaneTable:
                 if part in self.limited or lane.has_own_limits or lane.next_start_us:
                     self._touched[lane] = None
             elif (queue := lane.queues.get(0)) is not None and queue.head is not None:
-                # The next one may start, unless another comes before it in this command: see `put_right`.
+                # Index the next task. `put_right` corrects this if the command inserts an earlier one.
                 self._show(lane, queue, queue.head, _ONE_AFTER_ANOTHER)
 
     def removed(self, place: bytes, record: Record, order: Order) -> None:
-        """A task, as it was found, is forgotten."""
+        """Update the queues and counters for a task that is being deleted."""
         if record.was_state == State.SCHEDULED:
             self._left(place, record, order)
         elif record.was_state == State.LEASED:
             self.ended(place, order)
 
     def start(self, place: bytes, record: bytes, order: Order) -> bool:
-        """Whether a due task may be leased now, by its order and all limits; then it is taken to be.
+        """Start a due task if its group order and all limits allow it, and return True if they do.
 
-        Whoever leases several counts each before the next.
+        When leasing several tasks, the caller must update the namespace's leased count after each one.
         """
         part, name, stamp_us = place[:-SUFFIX_BYTES], order[1:], self.now.count_us
         settings = self.limited.get(part)
@@ -638,9 +682,9 @@ class LaneTable:
         return True
 
     def _start_group(self, part: bytes, suffix: bytes, name: bytes) -> bool:
-        """Whether this is the first task of a group in which none runs; then it runs, and the next is first.
+        """Start a task if it is the head of an idle group, and return True if it was started.
 
-        All that `put_right` would do is done here at once: a group is full with one.
+        This also does the work of `put_right`, which is simple because one running task fills a group.
         """
         lane = self._changing(part, name)
         queue = lane.queue(0, by_clock=False)
@@ -658,7 +702,7 @@ class LaneTable:
         return True
 
     def _start_under_key(self, part: bytes, name: bytes, settings: NamespaceSettings | None) -> bool:
-        """Whether a limit key lets one more of its tasks run; then it is counted."""
+        """Count one more running task under a limit key and return True, or return False at its limit."""
         lane, stamp_us = self._touch(part, name), self.now.count_us
         limits = lane.limits(settings)
         if limits.room(lane.running, lane.next_start_us, stamp_us) <= 0:
@@ -669,14 +713,18 @@ class LaneTable:
         return True
 
     def look_again(self, place: bytes, order: Order) -> None:
-        """A task was not leased that stood there as if it could be: its lane is put right."""
+        """Mark a task's lane for reindexing because the task was indexed as due but could not be leased."""
         if name := order[1:]:
             self._touch(place[:-SUFFIX_BYTES], name)
 
     def set_limits(
         self, part: bytes, name: bytes, running_max: int | None, starts_per_second: float | None
     ) -> None:
-        """A lane's own limits; None leaves one as it is, -1 and 0 are the namespace's."""
+        """Set a lane's own limits.
+
+        None leaves a limit unchanged. A ``running_max`` of -1 or a ``starts_per_second`` of 0 restores the
+        namespace's default.
+        """
         lane = self._touch(part, name)
         if running_max is not None:
             lane.running_max = None if running_max < 0 else running_max
@@ -699,12 +747,15 @@ class LaneTable:
         return is_complete
 
     def refresh(self, key: bytes) -> None:
-        """Put a lane right: its limits may have changed, or nothing is left of it."""
+        """Mark a lane for reindexing because its limits may have changed or its state may be obsolete.
+
+        ``key`` is the length-prefixed namespace followed by the encoded lane name.
+        """
         at = 1 + key[0]
         self._touch(key[:at], key[at:])
 
     def put_right(self) -> None:
-        """At the end of a command: what it touched has its heads, and they stand where they should."""
+        """Update the queue heads and due index entries of all marked lanes. Call this after each command."""
         wanted: list[tuple[Lane, _Queue, _Item, Limits]] = []
         for lane in self._touched:
             limits = lane.limits(self.limited.get(lane.part))
@@ -716,28 +767,29 @@ class LaneTable:
                 if queue.stands and (
                     is_full or first != queue.head or not lane.stands_right(queue, limits, self.now)
                 ):
-                    # The first task is another one now, or waits for another time.
+                    # The index entry is obsolete: the lane is full, or the head or its time has changed.
                     self._hide(queue)
                 queue.head = first
                 queue.encoded = None
                 if first is not None and not is_full and not queue.stands:
                     wanted.append((lane, queue, first, limits))
         self._touched.clear()
-        # Last, for a task that went to another queue may stand under the very key that it had in the former.
+        # Insert after all deletions, because a task that moved to another queue may reuse its index key.
         for one in wanted:
             self._show(*one)
 
     def take_arrived(self) -> dict[bytes, bytes]:
-        """What is told by `arrived`, and not again."""
+        """Return and reset `arrived`, the cursors before newly inserted index entries."""
         arrived, self.arrived = self.arrived, {}
         return arrived
 
     @property
     def is_touched(self) -> bool:
+        """True if any lane is marked for reindexing by `put_right`."""
         return bool(self._touched)
 
     def write(self, batch: Batch) -> None:
-        """Put the lanes that were changed, into the last batch before `begin`."""
+        """Put all changed lanes into ``batch``, which must be the last batch before the next `begin`."""
         for lane in self._changed:
             if value := lane.encode():
                 batch.put(lane.key, value)
@@ -751,13 +803,13 @@ class LaneTable:
                 queue.written()
 
     def _stored(self, part: bytes, name: bytes) -> Lane:
-        """A lane that is not kept yet."""
+        """Load a lane from the store into the cache, and return it."""
         lane = self._kept[part + name] = Lane(part, name, self._store.get(LANE + part + name))
         lane.read_latest(self._store)
         return lane
 
     def _changing(self, part: bytes, name: bytes) -> Lane:
-        """A lane that changes."""
+        """Return a lane and mark it to be written."""
         lane = self._kept.get(part + name) or self._stored(part, name)
         self._changed[lane] = None
         if lane.latest:
@@ -765,13 +817,13 @@ class LaneTable:
         return lane
 
     def _touch(self, part: bytes, name: bytes) -> Lane:
-        """A lane that changes, and is put right at the end of the command."""
+        """Return a lane, and mark it to be written and to be reindexed at the end of the command."""
         lane = self._changing(part, name)
         self._touched[lane] = None
         return lane
 
     def _show(self, lane: Lane, queue: _Queue, head: _Item, limits: Limits) -> None:
-        """A head comes to stand in the index, from when on it may start: behind all that is due."""
+        """Insert a queue's head into the due index at its earliest start, after all entries already due."""
         stamp_us, clock_us = self.now
         level, by_clock, at_us, _ = _PLACE.unpack(head[1])
         due_us = at_us - clock_us + stamp_us if by_clock else at_us
@@ -789,12 +841,12 @@ class LaneTable:
         queue.stands, queue.encoded = b"", None
 
     def _stand(self, index: bytes, level: bytes, time: bytes, suffix: bytes) -> bytes:
-        """Something comes to stand in the due index, at a time of the clock or a count; its key there."""
+        """Insert an entry into the monotonic or wall-clock due index, and return its key."""
         key = index + level + time + suffix
         if not self._indexed:
             return key
         self._batch.put(key, b"")
-        # A key without its last byte sorts before the whole key, so that a scan behind it finds that.
+        # Dropping the last byte gives a cursor that sorts just before the key, so a scan includes the key.
         cursor = key[1:-1]
         if index == AT_TIME and (ahead_us := self.now.clock_us - self.now.count_us):
             at_us = int.from_bytes(time, "big") - BIAS - ahead_us

@@ -1,10 +1,11 @@
-"""The life of a task: what can happen to it in which state, and how each command does it on every replica.
+"""Defines the state transitions of a task, and applies them identically on every replica.
 
-Leases, and what consumers say of them; changes that people ask for, of one task or of a range; retirement
-when the time of a task is over. Whatever depends on time, chance or settings (when to try again, whether that
-was the last attempt) is decided by the leader (`z4sql.tasks.commands`). What a command says it saw (the time
-of the attempt, the lease's token, the etag) is compared with the record here: a task that went another way is
-left alone.
+This covers leases and their settlement, changes that users request for one task or a range, expiry, and
+deletion after the retention period. The leader (`z4sql.tasks.commands`) decides everything that depends on
+time, randomness or settings, such as when to retry and whether an attempt was the last one.
+
+A command carries the values that it expects: the time of the attempt, the lease token or the etag. If the
+record no longer matches them, the task is left unchanged.
 """
 
 from __future__ import annotations
@@ -45,9 +46,9 @@ from z4sql.tasks.table import TaskTable, id_place_of, index_of
 from z4sql.tasks.unique_keys import KeyHolder
 
 RANGE_LIMIT_MAX: Final = 1_000
-"""Tasks that one change of a range examines at most, whatever its limit says."""
+"""The maximum number of tasks that one range command examines, regardless of the requested limit."""
 RETIRED_MAX: Final = 1_000
-"""Places that one Retire command may name."""
+"""The maximum number of task keys in one `Retire` command."""
 _MAX_COPIED_BYTES: Final = 4 << 20
 """The size of archive copies at which the redrive of a range stops. It must be the same on all replicas."""
 
@@ -66,28 +67,28 @@ _RETIRED = struct.Struct("<II")
 
 
 class SettleKind(IntEnum):
-    """What is said of a lease; `Settlement.at_us` is what each needs."""
+    """The operation that settles or extends a lease. Some kinds take a time in `Settlement.at_us`."""
 
     ACK = 0
-    """Done."""
+    """The attempt succeeded, and the task is done."""
     NACK = 1
-    """Failed: scheduled at ``at_us``."""
+    """The attempt failed, and the task is retried at ``at_us``."""
     DEAD = 2
-    """Failed, no further attempt."""
+    """The attempt failed, and the task is not retried."""
     EXTEND = 3
-    """The lease ends at ``at_us``."""
+    """The lease deadline moves to ``at_us``."""
     RELEASE = 4
-    """Given back untouched: scheduled for the time that its lease named; the attempt does not count."""
+    """The task is returned unprocessed and retains its due time. The attempt does not count."""
     LEASE_EXPIRED = 5
-    """The lease ended unanswered: scheduled at ``at_us``. Refused while the lease lasts, by the stamp."""
+    """The lease timed out, and the task is retried at ``at_us``. It is rejected before the deadline."""
     LEASE_EXPIRED_DEAD = 6
-    """As before, and attempts are used up."""
+    """Like `LEASE_EXPIRED`, but no attempts remain and the task becomes dead."""
     SNOOZE = 7
-    """Put off: scheduled at ``at_us``; the attempt does not count."""
+    """The task is postponed until ``at_us``. The attempt does not count."""
 
 
 class Settlement(NamedTuple):
-    """What is said of the lease ``token`` of the task at ``place``."""
+    """A request to settle or extend the lease ``token`` of the task with the key ``place``."""
 
     place: bytes
     token: int
@@ -95,15 +96,15 @@ class Settlement(NamedTuple):
     at_us: int = 0
     error: str = ""
     result: bytes = b""
-    """Of an acknowledgement: what the task keeps."""
+    """The result to store in the task when it is acknowledged."""
 
 
 class SettleOutcome(IntEnum):
     DONE = 0
     STALE = 1
-    """The task is gone or not under this lease any more; nothing was done."""
+    """The task no longer exists or no longer has this lease. Nothing was changed."""
     REPEATED = 2
-    """An acknowledgement that was carried out before; nothing was done, and nothing more was asked for."""
+    """The acknowledgment was already applied. Nothing was changed, and the request counts as a success."""
 
 
 _OUTCOMES: Final = tuple(SettleOutcome)
@@ -113,25 +114,26 @@ _OUTCOME_DONE: Final = int(SettleOutcome.DONE)
 
 class ChangeKind(IntEnum):
     CANCEL = 0
-    """scheduled, leased -> canceled"""
+    """Cancel a scheduled or leased task."""
     RESCHEDULE = 1
-    """A new deliver_at for a scheduled task; its id stays, and so does its expire_at."""
+    """Set a new deliver_at for a scheduled task. Its ID and expire_at do not change."""
     RUN_NOW = 2
-    """A scheduled task is due at once; attempts are kept."""
+    """Make a scheduled task due immediately. Its attempt count does not change."""
     UPDATE = 3
-    """Metadata, payload or both of a scheduled task are replaced."""
+    """Replace the metadata, the payload or both of a scheduled task."""
     REDRIVE = 4
-    """dead, expired, canceled -> scheduled, due at once, attempts from 0; a past expire_at is dropped.
+    """Schedule a dead, expired or canceled task for immediate delivery.
 
-    Not while another task has its unique key, and is not finished.
+    The attempt count is reset, and an expire_at in the past is cleared. The change is rejected if another
+    unfinished task holds the task's unique key.
     """
     REMOVE = 5
-    """The task is forgotten, whatever its state."""
+    """Delete the task, regardless of its state."""
 
 
 class RangeKind(IntEnum):
     PURGE = 0
-    """The tasks are forgotten."""
+    """Delete the tasks."""
     CANCEL = 1
     RUN_NOW = 2
     REDRIVE = 3
@@ -145,7 +147,10 @@ ALLOWED_STATES: Final[Mapping[ChangeKind, frozenset[State]]] = {
     ChangeKind.REDRIVE: frozenset({State.DEAD, State.EXPIRED, State.CANCELED}),
     ChangeKind.REMOVE: frozenset(State),
 }
-"""States in which a task can be changed so. A consumer would not see an update of what it holds."""
+"""The task states in which each change is allowed.
+
+A leased task cannot be updated, because its consumer would not see the update.
+"""
 
 CHANGE_OF_RANGE: Final[Mapping[RangeKind, ChangeKind]] = {
     RangeKind.PURGE: ChangeKind.REMOVE,
@@ -153,24 +158,31 @@ CHANGE_OF_RANGE: Final[Mapping[RangeKind, ChangeKind]] = {
     RangeKind.RUN_NOW: ChangeKind.RUN_NOW,
     RangeKind.REDRIVE: ChangeKind.REDRIVE,
 }
-"""What a change of a range does to each task of it."""
+"""The change that each kind of range change applies to the individual tasks."""
 
 
 class ChangeProblem(IntEnum):
+    """The reason why a change to a task was rejected."""
+
     NOT_FOUND = 1
     WRONG_STATE = 2
     WRONG_ETAG = 3
     CONFLICT = 4
-    """The request id was used for something else."""
+    """The request ID was already used for a different request."""
     UNIQUE_KEY_HELD = 5
 
 
 @dataclass(slots=True, frozen=True)
 class TaskChange:
-    """One change of the task of an id; ``id_place`` by `id_place`.
+    """A request to change one task.
 
-    ``etag``: carried out only if the task's is this one, when given. ``deliver_at_us`` for RESCHEDULE.
-    ``metadata`` and ``payload`` for UPDATE; None leaves it as it is.
+    Attributes:
+        id_place: The task key that its ID encodes, as returned by `id_place`.
+        kind: The change to apply.
+        etag: If given, the change is applied only if the task has this etag.
+        deliver_at_us: The new delivery time for RESCHEDULE.
+        metadata: The new metadata for UPDATE, or None to leave it unchanged.
+        payload: The new payload for UPDATE, or None to leave it unchanged.
     """
 
     id_place: bytes
@@ -183,9 +195,10 @@ class TaskChange:
 
 @dataclass(slots=True, frozen=True)
 class RangeChange:
-    """One change of the tasks at ``[from_place, to_place)`` (`range_places`); at most ``limit`` are examined.
+    """A request to change the tasks with keys in ``[from_place, to_place)`` (see `range_places`).
 
-    ``states``: only tasks in one of these; empty: in every state that the change is allowed in.
+    At most ``limit`` tasks are examined, and only those in one of ``states`` are changed. If ``states`` is
+    empty, all states that allow the change are included.
     """
 
     from_place: bytes
@@ -197,9 +210,12 @@ class RangeChange:
 
 @dataclass(slots=True, frozen=True)
 class Changed:
-    """``place``: where the task lies now, or lay when it was removed.
+    """The result of a change to one task.
 
-    With a problem None, or the place that the id of the task carries which is in the way.
+    Attributes:
+        place: The task's key after the change, or its last key if it was removed. For a unique key conflict,
+            it is the key encoded in the ID of the conflicting task. For other problems, it is None.
+        problem: The reason why the change was rejected, or None on success.
     """
 
     place: bytes | None
@@ -208,7 +224,10 @@ class Changed:
 
 @dataclass(slots=True, frozen=True)
 class RangeChanged:
-    """``next_place``: the `RangeChange.from_place` of the next step; None at the end of the range."""
+    """The result of one step of a range change.
+
+    ``next_place`` is the `RangeChange.from_place` for the next step, or None at the end of the range.
+    """
 
     changed: int
     examined: int
@@ -217,12 +236,18 @@ class RangeChanged:
 
 @dataclass(slots=True, frozen=True)
 class Retired:
+    """The numbers of tasks that a `Retire` command deleted and expired."""
+
     forgotten: int
     expired: int
 
 
 def known_kind(kinds: type[K], number: int) -> K:
-    """The kind of a number in the log. :raises NewerCommand: when only a newer program knows it."""
+    """Convert a number from the log to a member of the enumeration ``kinds``.
+
+    Raises:
+        NewerCommand: If the number is unknown, which means that a newer version wrote it.
+    """
     try:
         return kinds(number)
     except ValueError:
@@ -234,17 +259,17 @@ def lease_result(tokens: Sequence[int]) -> bytes:
 
 
 def lease_outcome(result: bytes) -> list[int]:
-    """A token for each take, in order; 0 where the task was not taken."""
+    """Decode the result of a lease command into one token per task, which is 0 if it was not leased."""
     return list(struct.unpack(f"<{len(result) // 8}Q", result))
 
 
 def settle_outcome(result: bytes) -> list[SettleOutcome]:
-    """One for each item, in order."""
+    """Decode the result of a settle command into one outcome per settlement, in order."""
     return [_OUTCOMES[outcome] for outcome in result]
 
 
 def change_result(changed: Changed) -> bytes:
-    """0 or the problem's number, then the place."""
+    """Encode the result of a change as the problem number (0 on success) followed by the task key."""
     return bytes((changed.problem or 0,)) + (changed.place or b"")
 
 
@@ -286,9 +311,10 @@ def retire_outcome(result: bytes) -> Retired:
 
 
 def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -> bytes:
-    """Take what is scheduled for just the time that the command says, if that has come.
+    """Apply a lease command, and return the encoded lease tokens.
 
-    ``token`` is the first item's; every item has its own, taken or not.
+    A task is leased only if it is still scheduled for the time in the command and that time has come.
+    ``token`` is the token of the first item. Every item uses one consecutive token, even if it is not leased.
     """
     owner, until_us = clipped(command.owner, LEASE_OWNER_BYTES_MAX), command.lease_until_us
     places, until = list(command.places), time_bytes(until_us)
@@ -321,7 +347,7 @@ def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -
         if (is_limited or order) and not table.lanes.start(place, data, order):
             continue
         if is_limited:
-            # Counted at once: it counts towards the limits when the next task is looked at.
+            # Update the count now, because the limit check for the next task depends on it.
             table.count([place], State.SCHEDULED, State.LEASED)
             counted.add(place)
         taken.add(place)
@@ -335,7 +361,10 @@ def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -
 
 
 def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
-    """One `SettleOutcome` for each item; items whose lease is not the task's present one change nothing."""
+    """Apply a settle command, and return one `SettleOutcome` byte per item.
+
+    An item has no effect unless its token matches the task's current lease.
+    """
     places, finished = list(command.places), time_bytes(stamp_us)
     outcomes = bytearray([SettleOutcome.STALE]) * len(places)
     seen: set[bytes] = set()
@@ -373,14 +402,14 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
 
 
 def end_lease(record: Record) -> None:
-    """The task is nobody's any more."""
+    """Clear the lease token, deadline and owner of a record."""
     record.lease_token = 0
     record.lease_until_us = NONE
     record.lease_owner = b""
 
 
 def finish(record: Record, state: State, stamp_us: int) -> None:
-    """The task is over, leased or not."""
+    """Move a record to the finished state ``state``, and clear its lease if it has one."""
     end_lease(record)
     record.state = state
     record.next_attempt_at_us = NONE
@@ -388,13 +417,13 @@ def finish(record: Record, state: State, stamp_us: int) -> None:
 
 
 def _settle(record: Record, kind: SettleKind, stamp_us: int, at_us: int, error: bytes) -> bool:
-    """Carry out what is said of a lease; False when it means nothing any more."""
+    """Apply a settlement to a leased record. Return False if it is an expiry that no longer applies."""
     match kind:
         case SettleKind.ACK:
             record.add_event(EventKind.ACKED, stamp_us, error)
             token = record.lease_token
             finish(record, State.DONE, stamp_us)
-            # An acknowledgement whose answer was lost is told from one that came too late.
+            # Retain the token to distinguish a retried acknowledgment from one that arrived too late.
             record.lease_token = token
         case SettleKind.EXTEND:
             record.add_event(EventKind.EXTENDED, stamp_us, record.lease_owner)
@@ -417,7 +446,7 @@ def _settle(record: Record, kind: SettleKind, stamp_us: int, at_us: int, error: 
             record.add_event(EventKind.DEAD, stamp_us, error)
             _give_up(record, stamp_us, error)
         case _ if record.lease_until_us > stamp_us:
-            # An extension came before: the consumer was told that the task is still its own.
+            # The lease was extended first, and the consumer may rely on that extension.
             return False
         case SettleKind.LEASE_EXPIRED:
             record.add_event(EventKind.LEASE_EXPIRED, stamp_us, error or _UNANSWERED)
@@ -442,14 +471,14 @@ def _give_up(record: Record, stamp_us: int, error: bytes) -> None:
 
 
 def change_task(table: TaskTable, command: pb.ChangeTask, now: ClusterMoment, *, by_clock: bool) -> bytes:
-    """The result is that of `z4sql.tasks.lifecycle.change_outcome`.
+    """Apply a change to one task, and return a result that `change_outcome` decodes.
 
-    ``by_clock``: a task that is rescheduled waits for the clock to show its time.
+    If ``by_clock`` is set, a rescheduled task is scheduled in wall-clock time instead of monotonic time.
     """
     place = table.located(command.id_place)
     data = table.find(place)
     record = None if data is None else Record(data)
-    # Where a task was moved to is no id.
+    # The key that a task was moved to is not a valid ID for it.
     if data is None or record is None or id_place_of(place, record) != command.id_place:
         return _refused(ChangeProblem.NOT_FOUND)
     if command.etag and command.etag != etag(data):
@@ -492,7 +521,7 @@ def _added_bytes(record: Record, update: pb.ChangeTask) -> int:
 
 
 def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) -> bytes:
-    """The result is that of `z4sql.tasks.lifecycle.range_outcome`."""
+    """Apply one step of a range change, and return a result that `range_outcome` decodes."""
     kind = CHANGE_OF_RANGE[known_kind(RangeKind, command.kind)]
     wanted = {state for state in ALLOWED_STATES[kind] if not command.states or command.states >> state & 1}
     limit = max(1, min(command.limit, RANGE_LIMIT_MAX))
@@ -528,7 +557,7 @@ def _change(
     asked: pb.ChangeTask,
     by_clock: bool = False,
 ) -> bytes:
-    """Change a task in a state that allows it; where it lies then, or lay."""
+    """Apply a change that the task's state allows, and return the task's new or last key."""
     stamp_us = now.count_us
     match kind:
         case ChangeKind.REMOVE:
@@ -573,7 +602,7 @@ def _change(
 
 
 def _rival(table: TaskTable, place: bytes, record: Record, now: ClusterMoment) -> bytes | None:
-    """Where the id of another task lies that has the unique key of this one, and is not finished."""
+    """Return the ID key of another unfinished task that holds this task's unique key, or None."""
     if (name := record.extras.get(Extra.UNIQUE_KEY)) is None:
         return None
     holder = key_holder(table, place[:-SUFFIX_BYTES], name, now)
@@ -583,9 +612,10 @@ def _rival(table: TaskTable, place: bytes, record: Record, now: ClusterMoment) -
 
 
 def key_holder(table: TaskTable, part: bytes, name: bytes, now: ClusterMoment) -> KeyHolder | None:
-    """Who has a unique key; None when it is free.
+    """Return the task that holds a unique key, or None if the key is free.
 
-    Whose time was over while it waited, for its retry say, will not run: it expires now, and frees its key.
+    If the holder is scheduled (for a retry, for example) and is past its expire_at, it can never run. This
+    function then expires it, which frees the key.
     """
     holder = table.unique_keys.holder(part, name, now.count_us)
     if holder is None or holder.record is None:
@@ -602,9 +632,9 @@ def replace_waiting(
     payload: bytes | None,
     stamp_us: int,
 ) -> None:
-    """The task of an id, which waits, becomes the one with the record ``data``.
+    """Replace a scheduled task with the record ``data``, retaining its ID, creation time and history.
 
-    ``payload``: where it lies apart.
+    ``payload`` is the new payload if it is stored separately from the record, otherwise None.
     """
     place = table.located(id_place)
     found = table.find(place)
@@ -625,7 +655,7 @@ def _refused(problem: ChangeProblem) -> bytes:
 
 
 def retire(table: TaskTable, command: pb.Retire, now: ClusterMoment) -> bytes:
-    """Whatever went another way since the command was made is left alone."""
+    """Apply a `Retire` command. Tasks that are no longer eligible for deletion or expiry are skipped."""
     forgotten = expired = 0
     forget = dict.fromkeys(command.forget)
     for place, data in zip(forget, table.find_many(list(forget)), strict=True):
@@ -641,7 +671,7 @@ def retire(table: TaskTable, command: pb.Retire, now: ClusterMoment) -> bytes:
 
 
 def _expire(table: TaskTable, place: bytes, record: Record, now: ClusterMoment) -> bool:
-    """Whether the time of a task that waits was over: then it is expired."""
+    """Expire a task if it is scheduled and past its expire_at, and return True if it was expired."""
     if record.state != State.SCHEDULED or not NONE < record.expire_at_us <= now.clock_us:
         return False
     record.add_event(EventKind.EXPIRED, now.count_us)

@@ -1,10 +1,12 @@
-"""The replicated task machine: entries in, keys and records out, the same on every replica.
+"""The replicated state machine, which applies log entries to the task store on every replica.
 
-What `TaskMachine.apply` is given becomes one RocksDB batch, which also stores the applied index: after any
-crash the state is exactly a prefix of the log. What the batch holds is not readable before it is written, so
-whatever a command looks up is also kept in memory until then (`NamespaceTable`, `RequestTable`, `TaskTable`);
-the result of an entry never depends on how entries were cut into slices. Only tasks that are created are not
-kept: a batch that holds some is written before an entry is applied that looks tasks up.
+`TaskMachine.apply` turns its entries into one RocksDB batch that also stores the applied index. After any
+crash, the state therefore corresponds exactly to a prefix of the log.
+
+A batch cannot be read until it is written, so the data that commands look up is also held in memory until
+then (`NamespaceTable`, `RequestTable`, `TaskTable`). The result of an entry never depends on how the entries
+were divided into batches. Newly created tasks are the exception and are not held in memory. Instead, a batch
+that contains them is written before any entry that looks up tasks is applied.
 """
 
 from __future__ import annotations
@@ -105,42 +107,48 @@ _TASKS_MAX = 1 << SEQUENCE_BITS
 _OVER_QUOTA = frozenset({ItemOutcome.OVER_QUOTA})
 _COMMANDS = int(EntryKind.COMMANDS)
 _LOOKING_UP = frozenset({"lease", "settle", "change_task", "change_tasks", "retire", "set_quota"})
-"""Commands that look tasks up; and so do creates of tasks with unique keys."""
+"""The kinds of commands that look up existing tasks. Creates with unique keys do so as well."""
 _NOT_SETTINGS = ("namespace", "targets")
 _FORGOTTEN_AT_ONCE_MAX = 1_000
 """The number of unique keys, and of limit keys, that one command deletes with a namespace."""
 _UNWRITTEN_BYTES_MAX = 16 << 20
-"""Changed tasks held in memory before they are written, at the end of an entry."""
+"""The size of changed tasks in memory, in bytes, above which the batch is written between entries."""
 
 
 class ChangeObserver(Protocol):
-    """Learns which tasks change, before anybody can read the change."""
+    """An observer that is notified of task changes before readers can see them."""
 
     def changing(self, places: Collection[bytes]) -> AbstractContextManager[None]:
-        """Entered before the tasks at these places are written, left when they are or could not be."""
+        """Return a context manager that is entered while the tasks with these keys are written.
+
+        It exits when the write has completed or failed.
+        """
         ...
 
     def changed(self, records: Mapping[bytes, bytes | None]) -> None:
-        """The records of these tasks as they are written now, None of what is removed; inside `changing`.
+        """Receive the newly written records by task key, inside `changing`. None marks a deleted task.
 
-        Not of all that are created: they wait for their first attempt.
+        Newly created tasks may be omitted. They are waiting for their first attempt.
         """
         ...
 
     def clock_set(self) -> None:
-        """Instants of any task may be shown as other times from now on; called inside `changing`."""
+        """Handle a clock change, which may alter any task's displayed times. Called inside `changing`."""
         ...
 
 
 _SCANS_END_S = 10.0
-"""How long those who still walk a state that was replaced may take to notice."""
+"""How long to wait for running scans to release a state that was replaced, in seconds."""
 
 
 class TaskMachine:
-    """A `raftcore.host.machine.StateMachine` in the directory ``path``.
+    """The `raftcore.host.machine.StateMachine` that stores tasks.
 
-    ``with_due_index`` is off for a copy that only answers queries: it never delivers, and has neither the
-    due nor the finish index. ``observer`` is told of every task that is created, changed, moved or removed.
+    Args:
+        path: The directory of the state.
+        with_due_index: False for a copy that only serves queries. It never delivers tasks, so it has neither
+            a due index nor a finish index.
+        observer: Is notified of every task that is created, changed, moved or removed.
     """
 
     syncs_while_applying = True
@@ -163,29 +171,32 @@ class TaskMachine:
         self.applied_index = Index(0)
         self.applied_term = 0
         self.clock_us = 0
-        """The newest stamp applied."""
+        """The newest command stamp that was applied, in monotonic cluster time."""
         self.command_version = 0
-        """Of the newest command applied; 0 before the first."""
+        """The cluster version of the newest applied command, or 0 before the first command."""
         self.clock = NEVER_SET
-        """What the cluster's clock shows."""
+        """The history of offsets that converts monotonic cluster time to wall-clock time."""
         self.created_shards: tuple[CreatedShard, ...] = ()
-        """The other shards that begin out of this one."""
+        """The other shards that were created by commands in this shard's log."""
         self.snapshot_at_s = 0.0
-        """When a copy of the state was last made or taken over, by the wall clock; 0: not since the start."""
+        """The Unix time of the last checkpoint taken or installed, or 0 if there was none since startup."""
 
     @property
     def is_open(self) -> bool:
-        """Whether there is a `store`."""
+        """True if the machine has an open `store`."""
         return self._store is not None
 
     @property
     def open_store(self) -> Store | None:
-        """See `raftcore.host.machine.StoreMachine`."""
+        """The store, or None if it is closed. See `raftcore.host.machine.StoreMachine`."""
         return self._store
 
     @property
     def cluster_version(self) -> int:
-        """That of the newest command applied: a new cluster begins with the newest that its founder knows."""
+        """The cluster version of the newest applied command.
+
+        A new cluster starts with the newest version that its founding peer supports.
+        """
         return max(self.command_version or NEWEST, OLDEST)
 
     @property
@@ -195,9 +206,11 @@ class TaskMachine:
         return self._store
 
     def open(self, *, patience_s: float = 0.0) -> Index:
-        """Open the state; its applied index. ``patience_s`` as for a `Store`.
+        """Open the state and return its applied index. ``patience_s`` is passed to `Store.open`.
 
-        :raises OtherFormat: another release wrote it. :raises StorageError:
+        Raises:
+            OtherFormat: If the state was written by an incompatible release.
+            StorageError: If the store cannot be opened.
         """
         self.directory.parent.mkdir(parents=True, exist_ok=True)
         settle_directory(self.directory)
@@ -206,13 +219,14 @@ class TaskMachine:
         return self.applied_index
 
     def apply(self, entries: Sequence[Entry]) -> list[list[bytes]]:
-        """Apply entries in order; for each, one result per command.
+        """Apply entries in order, and return one list of command results per applied entry.
 
-        When the store takes no more for now, only those that it took are answered; the others can be given
-        again. When this raises anything else, ``applied_index`` tells what is applied.
+        If the store stalls partway, only the results of the written entries are returned, and the caller can
+        pass the others again. After any exception, ``applied_index`` is the last entry that was applied.
 
-        :raises Stalled: the store took none.
-        :raises NewerCommand: the log is of a newer version: halt.
+        Raises:
+            Stalled: If the store temporarily rejects writes and no entry was written.
+            NewerCommand: If the log has a command of a newer version. The replica must halt.
         """
         former, results = self.applied_index, []
         try:
@@ -221,7 +235,7 @@ class TaskMachine:
                 results.append(application.entry(entry))
             application.write()
         except BaseException as error:
-            # Memory is ahead of the store, which has taken nothing of what failed.
+            # The failed batch was not written, so the in-memory state is ahead of the store. Reload it.
             self._read_position()
             if isinstance(error, Stalled) and self.applied_index > former:
                 return results[: self.applied_index - former]
@@ -229,16 +243,17 @@ class TaskMachine:
         return results
 
     def counts(self, namespace: str) -> Mapping[State, int]:
-        """How many tasks of a namespace are in each state. Exact, for what is applied.
+        """Return the exact number of tasks in each state of a namespace, as of the applied index.
 
-        :raises InvalidTask: when the namespace cannot exist.
+        Raises:
+            InvalidTask: If the namespace is invalid.
         """
         return self.counters.counts(namespace_part(checked_namespace(namespace)))
 
     def let_found(self, node: NodeId, index: Index) -> None:
-        """Let a cluster be formed with this state, whose log begins behind ``index``.
+        """Prepare this state to found a new cluster whose log starts after ``index``.
 
-        Its replica ``node`` begins the other shards alone.
+        ``node`` becomes the only initial member of the other shards.
         """
         batch = Batch()
         batch.put(APPLIED_KEY, POSITION.pack(index, self.applied_term, self.clock_us))
@@ -249,30 +264,34 @@ class TaskMachine:
         self._read_position()
 
     def sync(self) -> Index:
-        """Make the state durable; the applied index that is. May be called from another thread."""
+        """Flush the state to disk and return the durable applied index. Safe to call from another thread."""
         index = self.applied_index
         self.store.flush()
         return index
 
     def mend(self) -> None:
-        """See `Store.mend`."""
+        """Recover the store after a write error. See `Store.mend`."""
         self.store.mend()
 
     def reclaim(self) -> bool:
-        """See `Store.reclaim`."""
+        """Reclaim disk space. See `Store.reclaim`."""
         return self.store.reclaim()
 
     def checkpoint(self, path: Path) -> Index:
-        """Copy the state by hard links into the new directory ``path``; its applied index."""
+        """Hard-link a copy of the state into the new directory ``path``, and return its applied index."""
         index = self.applied_index
         self.store.checkpoint(path)
         self.snapshot_at_s = time.time()
         return index
 
     def install(self, path: Path) -> Index:
-        """Replace the state by the checkpoint at ``path``, which is taken over; its applied index.
+        """Replace the state by moving the checkpoint at ``path`` into place, and return its applied index.
 
-        Meanwhile there is no `store`. :raises StorageError: :raises OSError:
+        `store` is unavailable during the call.
+
+        Raises:
+            StorageError: If the new state cannot be opened.
+            OSError: If the directory cannot be replaced.
         """
         self.close()
         replace_directory(path, self.directory)
@@ -285,7 +304,7 @@ class TaskMachine:
             store.close()
 
     def _read_position(self) -> None:
-        """Stand where the store stands."""
+        """Reload all in-memory state from the store."""
         position = self.store.get(APPLIED_KEY)
         self.command_version = 0 if position is None else self._checked_format()
         index, self.applied_term, self.clock_us = POSITION.unpack(position) if position else (0, 0, 0)
@@ -304,7 +323,11 @@ class TaskMachine:
         )
 
     def _checked_format(self) -> int:
-        """What `command_version` is in the store. :raises OtherFormat: another release wrote it."""
+        """Return the cluster version that is recorded in the store.
+
+        Raises:
+            OtherFormat: If this release does not support that version.
+        """
         stored = self.store.get(FORMAT_KEY) or b"1"
         version = int(stored) if stored.isdigit() else NEWEST + 1
         if version and not OLDEST <= version <= NEWEST:
@@ -313,7 +336,7 @@ class TaskMachine:
 
 
 class _Slice:
-    """Entries being applied: their batch, and where the state will stand when it is written."""
+    """The entries of one `TaskMachine.apply` call, with their write batch and the resulting position."""
 
     __slots__ = (
         "_batch",
@@ -368,16 +391,17 @@ class _Slice:
     def _begin(self) -> None:
         self._batch = Batch()
         self._created: list[bytes] = []
-        """Places of created tasks, for the observer."""
+        """The keys of newly created tasks, for the observer."""
         self._tasks.begin(self._batch)
         self._schedules.begin(self._batch)
         self._lanes.begin(self._batch)
         self._blind = False
-        """The batch holds created tasks that cannot be looked up."""
+        """True if the batch contains new tasks that cannot be looked up until it is written."""
         self._looked_up = False
-        """Tasks created by the present entry may be looked up by its later commands."""
+        """True if the current entry looks up tasks, so the tasks that it creates must be held in memory."""
 
     def entry(self, entry: Entry) -> list[bytes]:
+        """Apply one log entry, and return the result of each of its commands."""
         require(
             entry.index == self._index + 1,
             "entries are applied in order, each once",
@@ -392,7 +416,8 @@ class _Slice:
             looked_up = not _LOOKING_UP.isdisjoint(kinds) or any(
                 command.create_tasks.unique_tasks for command in commands
             )
-            # Expiry walks the store: it must find there what earlier entries did, however they were sliced.
+            # Request expiry scans the store, so earlier entries must be written first. Otherwise, the result
+            # would depend on how entries were batched.
             newest_us = max((command.stamp_us for command in commands), default=0)
             if self._pending and (
                 (looked_up and self._blind)
@@ -422,7 +447,7 @@ class _Slice:
         return self._index != self._machine.applied_index
 
     def write(self) -> None:
-        """Write what was applied so far, and the position with it."""
+        """Write the pending changes to the store, together with the applied index."""
         if not self._pending:
             return
         machine = self._machine
@@ -506,7 +531,7 @@ class _Slice:
                 self._create_shard(command.create_shard)
                 return b""
             case "set_clock":
-                # A microsecond of its own: what came before it is shown by the former clock.
+                # Advance by one microsecond, so that earlier commands are displayed with the old offset.
                 self._clock_us += 1
                 self._clock = self._clock.stepped(self._clock_us, command.set_clock.offset_us)
                 self._batch.put(CLOCK_KEY, self._clock.encode())
@@ -574,7 +599,7 @@ class _Slice:
         self._created_shards = (*self._created_shards, created)
 
     def _set_once(self, command: pb.Command, now: ClusterMoment) -> bytes:
-        """Set a namespace, unless the command's request id says that it was done."""
+        """Change a namespace's settings, or return the original result if the request ID is a retry."""
         if not command.request_id:
             return self._set_namespace(command, now)
         known = self._find_request(command)
@@ -614,7 +639,7 @@ class _Slice:
         return b"\1"
 
     def _set_limit(self, limit: pb.SetLimit) -> bytes:
-        """Of a limit key, which need not have any tasks yet."""
+        """Set the limits of a limit key, which does not need to have any tasks yet."""
         part = namespace_part(limit.namespace.encode())
         self._namespaces.know(self._batch, {part}, self._clock_us)
         self._lanes.set_limits(
@@ -626,7 +651,7 @@ class _Slice:
         return b""
 
     def _create_once(self, command: pb.Command, first: int) -> bytes:
-        """Create, unless the command's request id says that it was done."""
+        """Create tasks, or return the original result if the request ID is a retry."""
         if command.create_tasks.HasField("occurrence"):
             return self._create_occurrence(command, first)
         if not command.request_id:
@@ -643,7 +668,7 @@ class _Slice:
         return result
 
     def _create_occurrence(self, command: pb.Command, first: int) -> bytes:
-        """Create the tasks of a schedule that still waits for them, and let it wait for its next time."""
+        """Create the tasks of an occurrence and advance its schedule, unless the occurrence is stale."""
         occurrence = command.create_tasks.occurrence
         if not self._schedules.waits_for(occurrence):
             return CREATED.pack(CreateOutcome.STALE, 0, _reckoned_from(command))
@@ -656,7 +681,7 @@ class _Slice:
         return result
 
     def _change_once(self, command: pb.Command, now: ClusterMoment) -> bytes:
-        """Change a task, unless the command's request id says that it was done."""
+        """Change a task, or return the original result if the request ID is a retry."""
         by_clock = command.version >= 3
         if not command.request_id:
             return change_task(self._tasks, command.change_task, now, by_clock=by_clock)
@@ -670,7 +695,7 @@ class _Slice:
         return result
 
     def _take_sequences(self, count: int) -> int:
-        """Numbers of the entry for tasks or leases; the first of them."""
+        """Reserve ``count`` ordinals in the current entry for tasks or leases, and return the first."""
         require(self._made + count < _TASKS_MAX, "an entry makes no more than sequences have room for")
         first = self._made
         self._made += count
@@ -711,7 +736,7 @@ class _Slice:
         return CREATED.pack(CreateOutcome.DONE, first, _reckoned_from(command))
 
     def _put_plain(self, create: pb.CreateTasks, keys: Sequence[bytes], records: Sequence[bytes]) -> None:
-        """Tasks without priorities and lanes, as `TaskTable.put_new` puts them."""
+        """Add tasks that have no priority or lane to the batch. This is a faster `TaskTable.put_new`."""
         put = self._batch.put
         for key, record in zip(keys, records, strict=True):
             put(TASK + key, record)
@@ -721,14 +746,14 @@ class _Slice:
             for key, record in zip(keys, records, strict=True):
                 put(first_standing(key, record), due_value(record))
         else:
-            # Due when it is delivered: that time stands twice.
+            # Without a clock offset, the due time equals deliver_at, so the index key repeats that time.
             for key, record in zip(keys, records, strict=True):
                 index = AT_TIME if record[FLAGS_AT] & FLAG_BY_CLOCK else DUE
                 value = b"" if record[EXPIRES_AT] == NEVER else record[DUE_VALUE]
                 put(index + key[:-8] + key[-16:], value)
 
     def _create_each_once(self, command: pb.Command, first: int) -> bytes:
-        """As `_create`, for tasks of which some have their own request ID, a unique key or a quota."""
+        """Create tasks one by one, checking each task's request ID, unique key and quotas."""
         create, table, batch = command.create_tasks, self._requests, self._batch
         parts = [CREATED.pack(CreateOutcome.MIXED, first, _reckoned_from(command))]
         created: Counter[bytes] = Counter()
@@ -779,9 +804,10 @@ class _Slice:
     def _take_unique_key(
         self, create: pb.CreateTasks, position: int, made: bytes
     ) -> tuple[ItemOutcome, bytes]:
-        """What comes of a task that wants a unique key, and the place in the id of the one that has it then.
+        """Try to acquire the unique key for a new task, whose 16-byte ID is ``made``.
 
-        ``made``: its own.
+        Returns:
+            The outcome for the task, and the 16-byte ID of the task that holds the key afterward.
 
         Raises:
             QuotaExceeded: If the new or the replacing task does not fit into a quota.
@@ -821,14 +847,14 @@ class _Slice:
         return ItemOutcome.CREATED, made
 
     def _count(self, created: Mapping[bytes, int], stamp_us: int) -> None:
-        """So many tasks were created in each of these namespaces."""
+        """Add new tasks to the counters of their namespaces, and create namespaces that do not exist."""
         self._namespaces.know(self._batch, created.keys(), stamp_us)
         for name, count in created.items():
             self._counters.created(name, count)
 
 
 def _reckoned_from(command: pb.Command) -> int:
-    """What the clock showed when delays were reckoned."""
+    """Return the wall-clock time from which the delays of a create command were measured."""
     return command.create_tasks.clock_us or command.stamp_us
 
 

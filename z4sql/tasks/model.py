@@ -1,4 +1,4 @@
-"""Tasks as the API takes and gives them, and the limits of their fields."""
+"""Defines tasks as the API accepts and returns them, and validates their fields."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from z4sql.tasks.record import NONE, Extra, Record, State, etag, metadata_json
 NAMESPACE_BYTES_MAX: Final = 255
 REQUEST_ID_BYTES_MAX: Final = 255
 NAME_BYTES_MAX: Final = 255
-"""Of a group, a limit key or a unique key."""
+"""The maximum size of a group name, a limit key or a unique key, in bytes."""
 UNIQUE_FOR_MS_MAX: Final = 10 * 366 * 86_400_000
 PRIORITY_MAX: Final = 9
 METADATA_PAIRS_MAX: Final = 64
@@ -34,17 +34,23 @@ METADATA_BYTES_MAX: Final = 16 << 10
 PAYLOAD_BYTES_MAX: Final = 1 << 20
 DELIVER_AT_MIN_US: Final = 0
 DELIVER_AT_MAX_US: Final = 253_402_300_799_999_999
-"""9999-12-31 23:59:59.999999"""
+"""The latest delivery time, 9999-12-31 23:59:59.999999 UTC, in microseconds since the epoch."""
 NANOS_WRONG_US: Final = 1 << 62
-"""Stands for an instant that was given with impossible nanoseconds."""
+"""A sentinel for a timestamp whose nanoseconds field was out of range."""
 TTS_SECONDS_MAX: Final = 7_000 * 365 * 86_400
-"""7000 years. The clock has no say in it: what was a good request is one when it is repeated later."""
+"""The maximum delay in seconds (7,000 years).
+
+The limit does not depend on the current time, so a valid request is still valid when it is retried.
+"""
 _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
 
 
 @dataclass(slots=True)
 class NewTask:
-    """A task as asked for. ``deliver_at_us`` None and no delay (``tts_seconds``, ``tts_ms``) mean now."""
+    """A request to create a task.
+
+    The task is due immediately if it has neither ``deliver_at_us`` nor a delay (``tts_seconds``, ``tts_ms``).
+    """
 
     namespace: str
     metadata: Mapping[str, str] = field(default_factory=dict)
@@ -53,35 +59,42 @@ class NewTask:
     tts_seconds: int = 0
     request_id: str = ""
     expire_at_us: int | None = None
-    """Not delivered at or after this time."""
+    """The time from which the task is no longer delivered, in microseconds since the epoch."""
     tts_ms: int = 0
-    """Adds to ``tts_seconds``."""
+    """A delay in milliseconds that is added to ``tts_seconds``."""
     priority: int = 0
-    """0 to 9: of the tasks that are due the highest goes first."""
+    """The priority, from 0 to 9. Among due tasks, the highest priority is delivered first."""
     group: str = ""
-    """Tasks of one group run one after another, in the order of their time."""
+    """The task's group. Tasks of one group run one at a time, in order of delivery time."""
     limit_key: str = ""
-    """Tasks under one key keep its limits together."""
+    """The name under which tasks share a concurrency limit and a rate limit."""
     unique_key: str = ""
-    """One task has it at a time (`z4sql.tasks.unique_keys`)."""
+    """A name that only one task of the namespace can hold at a time (`z4sql.tasks.unique_keys`)."""
     unique_for_ms: int = 0
-    """So long it has the key, finished or not; 0: until it is finished."""
+    """The minimum time to hold the unique key, in milliseconds. If 0, it is held until the task finishes."""
     on_existing: str = ""
-    """When another task has the key: skip, replace or refuse; empty is skip."""
+    """The action if another task holds the unique key: "skip" (the default), "replace" or "refuse"."""
 
     @property
     def is_delayed(self) -> bool:
         return self.tts_seconds > 0 or self.tts_ms > 0
 
     def due_us(self, now_us: int) -> int:
-        """When it is due, for a leader's clock of ``now_us``; a delay wins over a given time."""
+        """Return the delivery time if the leader's clock reads ``now_us``.
+
+        A delay takes precedence over ``deliver_at_us``.
+        """
         if self.tts_seconds > 0 or self.tts_ms:
             return now_us + self.tts_seconds * 1_000_000 + self.tts_ms * 1_000
         return now_us if self.deliver_at_us is None else self.deliver_at_us
 
 
 def encoded(field_name: str, text: str) -> bytes:
-    """``text`` as UTF-8. :raises InvalidTask: when it holds half of a surrogate pair."""
+    """Encode the value of the request field ``field_name`` as UTF-8.
+
+    Raises:
+        InvalidTask: If the string contains an unpaired surrogate.
+    """
     try:
         return text.encode()
     except UnicodeEncodeError:
@@ -89,7 +102,11 @@ def encoded(field_name: str, text: str) -> bytes:
 
 
 def checked_namespace(name: str) -> bytes:
-    """A namespace's bytes. :raises InvalidTask:"""
+    """Validate a namespace name and return it as UTF-8.
+
+    Raises:
+        InvalidTask: If the name is empty, too long, not valid Unicode, or contains a NUL character.
+    """
     namespace = encoded("namespace", name)
     if not namespace:
         raise InvalidTask("namespace", "is required")
@@ -101,9 +118,14 @@ def checked_namespace(name: str) -> bytes:
 
 
 def new_namespace(name: str, *, may_be_pattern: bool = False) -> bytes:
-    """As `checked_namespace`, for what may bring the namespace into being.
+    """Validate a name for a request that may create the namespace, and return it as UTF-8.
 
-    A pattern such as ``mail.*`` has settings, and nothing else. :raises InvalidTask:
+    A pattern such as ``mail.*`` can have settings but no tasks, so it is accepted only if ``may_be_pattern``
+    is set.
+
+    Raises:
+        InvalidTask: If `checked_namespace` rejects the name, or if it contains control characters or is a
+            pattern that is not allowed.
     """
     namespace = checked_namespace(name)
     if _CONTROL.search(name):
@@ -114,7 +136,11 @@ def new_namespace(name: str, *, may_be_pattern: bool = False) -> bytes:
 
 
 def checked_request_id(request_id: str) -> bytes:
-    """A request id's bytes. :raises InvalidTask: when it is too long."""
+    """Validate a request ID and return it as UTF-8.
+
+    Raises:
+        InvalidTask: If the ID is too long or not valid Unicode.
+    """
     request = encoded("request_id", request_id)
     if len(request) > REQUEST_ID_BYTES_MAX:
         raise InvalidTask("request_id", f"has {len(request)} bytes; the limit is {REQUEST_ID_BYTES_MAX}")
@@ -122,9 +148,10 @@ def checked_request_id(request_id: str) -> bytes:
 
 
 def id_place(namespace: str, task_id: str) -> bytes:
-    """The place that an id carries: where its task lies unless it was rescheduled.
+    """Return the task key that an ID encodes. The task is stored there unless it was rescheduled.
 
-    :raises InvalidTask: when the namespace or the id cannot exist.
+    Raises:
+        InvalidTask: If the namespace or the ID is invalid.
     """
     part = namespace_part(checked_namespace(namespace))
     deliver_at_us, sequence = parse_id(task_id)
@@ -134,22 +161,27 @@ def id_place(namespace: str, task_id: str) -> bytes:
 
 
 def range_places(namespace: str, from_us: int, to_us: int) -> tuple[bytes, bytes]:
-    """The places ``[lo, hi)`` of a namespace's tasks with deliver_at in ``[from_us, to_us)``.
+    """Return the key range ``[lo, hi)`` of a namespace's tasks with deliver_at in ``[from_us, to_us)``.
 
-    :raises InvalidTask: when the namespace cannot exist.
+    Raises:
+        InvalidTask: If the namespace is invalid.
     """
     return places_between(namespace_part(checked_namespace(namespace)), from_us, to_us)
 
 
 def out_of_range(field_name: str, instant_us: int) -> InvalidTask:
-    """What is wrong with an instant that no task can have."""
+    """Return the validation error for a timestamp that is outside the supported range."""
     if instant_us == NANOS_WRONG_US:
         return InvalidTask(field_name, "has nanos outside 0 to 999999999")
     return InvalidTask(field_name, "must lie in the years 1970 to 9999")
 
 
 def checked_extras(task: NewTask) -> dict[int, bytes]:
-    """What only some tasks have. :raises InvalidTask: naming what is wrong."""
+    """Validate a task's priority, group, limit key and unique key, and return them by `Extra` number.
+
+    Raises:
+        InvalidTask: If one of them is invalid, or if the task has both a group and a limit key.
+    """
     extras: dict[int, bytes] = {}
     if task.priority:
         if not 0 <= task.priority <= PRIORITY_MAX:
@@ -170,7 +202,11 @@ def checked_extras(task: NewTask) -> dict[int, bytes]:
 
 
 def checked_name(field_name: str, name: str) -> bytes:
-    """The bytes of a group, a limit key or a unique key. :raises InvalidTask:"""
+    """Validate a group name, a limit key or a unique key, and return it as UTF-8.
+
+    Raises:
+        InvalidTask: If the name is empty, too long, not valid Unicode, or contains control characters.
+    """
     text = encoded(field_name, name)
     if not text:
         raise InvalidTask(field_name, "is required")
@@ -182,11 +218,13 @@ def checked_name(field_name: str, name: str) -> bytes:
 
 
 def check_time(task: NewTask, due_us: int) -> None:
-    """What is wrong is wrong whenever it is asked: a request that is repeated later has the same outcome.
+    """Validate the delay, the delivery time ``due_us`` and the expiry time of a task.
 
-    So a task that is past its expire_at when it arrives is created, and expires.
+    The checks do not compare with the current time, so a retry has the same outcome. A task that is already
+    past its expire_at is therefore created, and then expires.
 
-    :raises InvalidTask: when the task's time is out of range.
+    Raises:
+        InvalidTask: If a time is out of range, or if expire_at is not after an explicit delivery time.
     """
     if task.tts_seconds < 0:
         raise InvalidTask("tts_seconds", f"must not be negative, is {task.tts_seconds}")
@@ -227,7 +265,7 @@ def check_sizes(task: NewTask) -> bytes:
 
 @dataclass(slots=True, frozen=True)
 class Task:
-    """A stored task. Instants are microseconds, UTC; None stands for NULL."""
+    """A stored task. Timestamps are microseconds since the epoch (UTC), and None represents NULL."""
 
     id: str
     namespace: str
@@ -246,25 +284,28 @@ class Task:
     request_id: str
     expire_at_us: int | None
     lease_token: int
-    """Of its lease; when it is done, of the one it was acknowledged under. Else 0."""
+    """The token of the current lease, or of the acknowledged lease if the task is done. Otherwise 0."""
     events: tuple[TaskEvent, ...]
-    """The newest of its life, oldest first; the first one is always that it was created."""
+    """The task's most recent events, oldest first. The first event is always its creation."""
     place: bytes
-    """Where it lies: its key without the kind."""
+    """The task's storage key, without the kind byte."""
     etag: str
-    """Changes with every change of the task."""
+    """A version identifier that changes whenever the task changes."""
     priority: int = 0
     group: str = ""
     limit_key: str = ""
     unique_key: str = ""
     result: bytes = b""
-    """What its worker left when it was done."""
+    """The result that the worker reported when it acknowledged the task."""
     held_up_by: str = ""
-    """What keeps it from starting once it is due; told to who reads one task."""
+    """The reason why the task cannot start when it is due. It is set only when a single task is read."""
 
     @classmethod
     def from_record(cls, place: bytes, data: bytes, payload: bytes, clock: ClockSteps = NEVER_SET) -> Task:
-        """The task that lies at ``place`` with the record ``data``, with instants as ``clock`` shows them."""
+        """Decode the record ``data`` stored under the key ``place``.
+
+        ``clock`` converts the record's monotonic timestamps to wall-clock time.
+        """
         record = Record(data)
         clock.show(record)
         events = decode_events(record.events)
@@ -307,7 +348,7 @@ def _instant(stored: int) -> int | None:
 
 @dataclass(slots=True, frozen=True)
 class MemberAddresses:
-    """Where a peer's listeners are, as it registered them."""
+    """The network addresses that a peer has registered with the cluster."""
 
     name: str
     peer_address: str
@@ -315,4 +356,4 @@ class MemberAddresses:
     sql_address: str
     metrics_address: str
     version: str = ""
-    """Of the z4 that runs there."""
+    """The z4 release that the peer runs."""

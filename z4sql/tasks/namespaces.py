@@ -1,7 +1,7 @@
-"""Namespaces: how their tasks are delivered and kept, and where that is stored.
+"""Defines, validates and stores the delivery and retention settings of namespaces.
 
-**A new setting** is a field of `NamespaceSettings`, of `SettingsChange` and of both ``SetNamespace`` messages
-(``proto/``), and its limits. Stored settings without it have its default.
+To add a setting, add a field to `NamespaceSettings`, `SettingsChange` and both ``SetNamespace`` messages
+(``proto/``), and add its range to `LIMITS`. Stored settings that lack the field use its default.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from z4sql.tasks.model import DELIVER_AT_MAX_US, out_of_range
 
 @dataclass(slots=True, frozen=True)
 class NamespaceSettings:
-    """How the tasks of a namespace are delivered and kept; these are the cluster's defaults.
+    """The delivery and retention settings of a namespace. The field defaults are the cluster's defaults.
 
-    Changed by `z4sql.tasks.namespaces`.
+    Use `SettingsChange` to change them.
     """
 
     created_at_us: int = 0
@@ -35,28 +35,28 @@ class NamespaceSettings:
     backoff_multiplier: float = 2.0
     retention_seconds: int = 86_400
     paused: bool = False
-    """Nothing is delivered; `is_paused` tells until when."""
+    """True if delivery was paused. Use `is_paused`, which also considers ``paused_until_us``."""
     paused_until_us: int | None = None
-    """When a pause ends by itself."""
+    """The wall-clock time at which the pause ends automatically, or None."""
     running_max: int | None = None
-    """So many of its tasks are leased at once; None: any number. 0 holds them all."""
+    """The maximum number of concurrently leased tasks. None means unlimited, and 0 blocks all delivery."""
     starts_per_second: float | None = None
     key_running_max: int | None = None
-    """The same for the tasks under each limit key, unless it has limits of its own."""
+    """The concurrency limit for each limit key that does not have its own."""
     key_starts_per_second: float | None = None
 
     @property
     def has_limits(self) -> bool:
-        """Whether some of its tasks may have to wait for others."""
+        """True if any concurrency or rate limit is set."""
         return any(getattr(self, name) is not None for name in _NO_LIMIT)
 
     def is_paused(self, now_us: int) -> bool:
-        """Whether the pause, if any, lasts at ``now_us``."""
+        """Return True if delivery is paused at the wall-clock time ``now_us``."""
         return self.paused and (self.paused_until_us is None or now_us < self.paused_until_us)
 
     def to_fields(self) -> dict[str, object]:
         """Return the settings by name. Unset limits are omitted, which is part of the stored format."""
-        # Not `asdict`, which takes four times as long: a change for a pattern is one for thousands of them.
+        # `asdict` takes four times as long, and a change to a pattern can affect thousands of namespaces.
         fields = {name: getattr(self, name) for name in self.__slots__}
         return {name: value for name, value in fields.items() if value is not None or name not in _NO_LIMIT}
 
@@ -67,7 +67,7 @@ _NO_LIMIT: Final[Mapping[str, int]] = {
     "key_running_max": -1,
     "key_starts_per_second": 0,
 }
-"""What stands for no limit in a change of settings."""
+"""The value that removes each limit in a `SettingsChange`."""
 _WEEK_SECONDS: Final = 7 * 86_400
 LIMITS: Final[Mapping[str, tuple[float, float]]] = {
     "ack_deadline_seconds": (1, _WEEK_SECONDS),
@@ -81,14 +81,14 @@ LIMITS: Final[Mapping[str, tuple[float, float]]] = {
     "key_running_max": (-1, 1_000_000_000),
     "key_starts_per_second": (0, 1_000_000),
 }
-"""The least and the greatest value that can be set. Checked by the leader, never when applying."""
+"""The minimum and maximum of each setting. The leader checks them, and the state machine does not."""
 _RATE_MIN: Final = 1e-7
-"""A start in four months. The time from one to the next is kept in 64 bits, as microseconds."""
+"""The lowest rate limit, about one start in four months. Intervals must fit in 64-bit microseconds."""
 
 
 @dataclass(slots=True, frozen=True)
 class SettingsChange:
-    """What to set; None leaves a setting as it is."""
+    """A change to the settings of a namespace. A field that is None leaves its setting unchanged."""
 
     ack_deadline_seconds: int | None = None
     attempts_max: int | None = None
@@ -98,26 +98,33 @@ class SettingsChange:
     retention_seconds: int | None = None
     paused: bool | None = None
     paused_until_us: int | None = None
-    """Paused until then; 0: until resumed. Resuming drops it, as does a pause that comes later."""
+    """The time until which to pause, or 0 to pause until resumed.
+
+    Resuming clears this time, as does a new pause after it has passed.
+    """
     running_max: int | None = None
-    """-1: any number."""
+    """The concurrency limit, or -1 to remove it."""
     starts_per_second: float | None = None
-    """0: any number."""
+    """The rate limit, or 0 to remove it."""
     key_running_max: int | None = None
     key_starts_per_second: float | None = None
 
     @property
     def limits(self) -> list[str]:
-        """The limits to change, by name."""
+        """The names of the concurrency and rate limits that this change sets or removes."""
         return [name for name in _NO_LIMIT if getattr(self, name) is not None]
 
     def given(self) -> dict[str, int | float | bool]:
-        """The settings to change, by name."""
+        """Return the new values of the settings to change, by name."""
         return {name: value for name in self.__slots__ if (value := getattr(self, name)) is not None}
 
 
 def check_change(change: SettingsChange) -> None:
-    """:raises InvalidTask: naming the setting that is out of its limits."""
+    """Validate a settings change without considering the current settings.
+
+    Raises:
+        InvalidTask: If a setting is out of range, or if the change both resumes and sets a pause time.
+    """
     until_us = change.paused_until_us
     if until_us is not None and not 0 <= until_us <= DELIVER_AT_MAX_US:
         raise out_of_range("paused_until", until_us)
@@ -134,11 +141,12 @@ def check_change(change: SettingsChange) -> None:
 
 
 def merged(settings: NamespaceSettings, change: Mapping[str, object], now_us: int) -> NamespaceSettings:
-    """The settings after a change, by name, when the clock shows ``now_us``.
+    """Return the result of applying ``change`` to ``settings`` at the wall-clock time ``now_us``.
 
-    A pause without an end keeps one that is yet to come, and drops one that has come.
+    Pausing without an end time retains an existing end time in the future, and clears one that has passed.
 
-    :raises InvalidTask: when they would contradict each other.
+    Raises:
+        InvalidTask: If the minimum backoff would exceed the maximum backoff.
     """
     change = dict(change)
     if "paused_until_us" in change:
@@ -163,12 +171,12 @@ def merged(settings: NamespaceSettings, change: Mapping[str, object], now_us: in
 
 
 ANY: Final = "*"
-"""Ends a pattern: ``mail.*`` means all namespaces that begin with ``mail.``"""
+"""The wildcard that ends a pattern. ``mail.*`` matches all namespaces that start with ``mail.``"""
 _ANY_BYTES: Final = ANY.encode()
 
 
 def meant_by(name: bytes, namespaces: Collection[bytes]) -> list[bytes]:
-    """Those of ``namespaces`` that a name or a pattern means. All are as they stand in keys."""
+    """Return the ``namespaces`` that match a name or a pattern. All names are length-prefixed."""
     found = [name] if name in namespaces else []
     if name.endswith(_ANY_BYTES):
         prefix = name[1:-1]
@@ -177,11 +185,11 @@ def meant_by(name: bytes, namespaces: Collection[bytes]) -> list[bytes]:
 
 
 _KEPT_MAX: Final = 16_384
-"""Settings that stay decoded: they change seldom, and are read with every list of namespaces."""
+"""The number of decoded settings to cache. They rarely change, and every namespace listing reads them."""
 
 
 def encode_settings(settings: NamespaceSettings) -> bytes:
-    """The settings as stored: compact JSON."""
+    """Encode settings in their stored form, which is compact JSON."""
     return json.dumps(settings.to_fields(), separators=(",", ":")).encode()
 
 
@@ -194,11 +202,16 @@ _SPREAD: Final = 0.25
 
 
 def backoff_ms(settings: NamespaceSettings, attempts: int, random: float) -> int:
-    """The delay before the next attempt: ``backoff_min_ms * backoff_multiplier ** (attempts - 1)``, spread
-    by a quarter to either side, never outside of ``[backoff_min_ms, backoff_max_ms]``.
+    """Return the delay before the next attempt, in milliseconds.
 
-    ``attempts`` is how many were made, 1 or more; ``random`` lies in ``[0, 1)``. Decided once, by the leader,
-    and carried in the command.
+    The delay is ``backoff_min_ms * backoff_multiplier ** (attempts - 1)`` with 25% jitter in either
+    direction, limited to ``[backoff_min_ms, backoff_max_ms]``. The leader computes it once and puts the
+    result into the command.
+
+    Args:
+        settings: The settings of the task's namespace.
+        attempts: The number of attempts so far, at least 1.
+        random: A random number in ``[0, 1)``.
     """
     least, most = settings.backoff_min_ms, settings.backoff_max_ms
     try:
@@ -215,13 +228,13 @@ _LIMIT_NAMED: Final = re.compile(rb"running_max|starts_per_second")
 
 
 def namespaces_in(store: Store) -> Iterator[bytes]:
-    """Every namespace, as it stands in keys."""
+    """Yield the length-prefixed name of every namespace."""
     for key in store.keys(NAMESPACE, _END):
         yield key[1:]
 
 
 class NamespaceTable:
-    """Names are as they stand in keys: with their length."""
+    """The namespace settings of a task state machine. All names are length-prefixed."""
 
     def __init__(self) -> None:
         self._store: Store
@@ -231,11 +244,11 @@ class NamespaceTable:
         self.limited: dict[bytes, NamespaceSettings] = {}
         """Settings of the namespaces that have limits."""
         self.heeds_patterns = True
-        """Whether settings of a pattern are those of all namespaces that it means, and will mean."""
+        """True if a pattern's settings apply to all existing and future namespaces that match it."""
         self._unwritten: dict[bytes, NamespaceSettings | None] = {}
 
     def open(self, store: Store) -> None:
-        """Start from what ``store`` holds."""
+        """Reset the table to the state in ``store``."""
         self._store = store
         self._known.clear()
         self._unwritten.clear()
@@ -246,12 +259,12 @@ class NamespaceTable:
                 self.limited[key[1:]] = decode_settings(value)
 
     def know(self, batch: Batch, names: Set[bytes], stamp_us: int) -> None:
-        """A namespace comes into being on first use."""
+        """Create each namespace in ``names`` that does not exist yet."""
         for name in sorted(names - self._known):
             self._put(batch, name, self._new(name, stamp_us))
 
     def _new(self, name: bytes, stamp_us: int) -> NamespaceSettings:
-        """The settings of the longest pattern that means the namespace, or the cluster's defaults."""
+        """Return a new namespace's settings: those of the longest matching pattern, or the defaults."""
         settings = None
         for size in sorted(self._pattern_sizes, reverse=True) if self.heeds_patterns else ():
             pattern = b"%c%b*" % (size, name[1:size])
@@ -291,14 +304,14 @@ class NamespaceTable:
         return self._settings(name) or NamespaceSettings()
 
     def forget(self, batch: Batch, name: bytes) -> None:
-        """A namespace is there no more."""
+        """Delete the settings of a namespace."""
         batch.delete(NAMESPACE + name)
         self._known.discard(name)
         self._unwritten[name] = None
         self.limited.pop(name, None)
 
     def written(self) -> None:
-        """What was changed is in the store."""
+        """Discard the pending changes because their batch has been written."""
         self._unwritten.clear()
 
     def _add_name(self, name: bytes) -> None:

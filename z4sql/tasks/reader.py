@@ -1,4 +1,4 @@
-"""Reads the task store: single tasks, pages of them, namespaces, members, and a hash of all of it."""
+"""Reads tasks, namespaces, schedules, quotas and members from the task store, and hashes its state."""
 
 from __future__ import annotations
 
@@ -54,16 +54,19 @@ from z4sql.tasks.table import decoded_counts, id_place_of
 
 APPLIED_KEY = META + b"applied"
 FORMAT_KEY = META + b"format"
-"""The cluster version, as decimal digits: keys and values are of its format. 0 before the first command."""
+"""The key of the cluster version, which determines the storage format.
+
+The value is in decimal digits, and is 0 before the first command.
+"""
 MEMBER_PREFIX = META + b"member/"
 SHARD_PREFIX = META + b"shard/"
 POSITION = struct.Struct("<QQq")
-"""Applied index, its term, the newest stamp."""
+"""The value of `APPLIED_KEY`: the applied index, its term, and the newest command stamp."""
 
 EXAMINED_MAX = 10_000
-"""Tasks that are looked at for one page."""
+"""The maximum number of tasks that are examined for one page."""
 PAGE_BYTES = 2 << 20
-"""A page ends with the task that reaches this size."""
+"""The size limit of a page, in bytes. The task that reaches it is the last one in the page."""
 _ELEMENT_BYTES = 128
 """The size that a metadata pair or an event adds to a page. Converting one takes microseconds."""
 
@@ -73,57 +76,64 @@ _HASHED_IN_ONE_GO = 64
 
 @dataclass(slots=True, frozen=True)
 class Page:
-    """Tasks in the order of their keys; ``after`` asks for the next page, None at the end."""
+    """One page of tasks in key order. ``after`` is the cursor for the next page, or None at the end."""
 
     tasks: list[Task]
     after: str | None
 
 
 def task_bounds(namespace: str, from_us: int, to_us: int) -> tuple[bytes, bytes]:
-    """The keys ``[lo, hi)`` of a namespace's tasks with deliver_at in ``[from_us, to_us)``."""
+    """Return the store keys ``[lo, hi)`` of a namespace's tasks with deliver_at in ``[from_us, to_us)``."""
     lo, hi = places_between(namespace_part(namespace.encode()), from_us, to_us)
     return TASK + lo, TASK + hi
 
 
 class FinishedTask(NamedTuple):
-    """``position``: its place in the order of finishing."""
+    """A finished task, with its ``position`` in the order in which tasks finished."""
 
     position: bytes
     task: Task
 
 
 class TaskReader:
-    """Point reads of a store; each sees what is applied at its moment."""
+    """A reader for the task store. Each call sees the state that is applied at that moment."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
 
     def clock(self) -> ClockSteps:
-        """What the cluster's clock showed when."""
+        """Return the history of offsets that converts monotonic cluster time to wall-clock time."""
         return read_clock(self._store)
 
     def get(self, namespace: str, task_id: str, *, with_payload: bool = True) -> Task | None:
-        """The task with that id. :raises InvalidTask: when the namespace or the id cannot exist."""
+        """Return the task with this ID, or None if it does not exist.
+
+        Raises:
+            InvalidTask: If the namespace or the ID is invalid.
+        """
         where = id_place(namespace, task_id)
         moved = self._store.get(MOVED + where)
         lies_at = where if moved is None else where[:-SUFFIX_BYTES] + moved + where[-TIME_BYTES:]
         task = self.task_at(lies_at, with_payload=with_payload)
-        # Where a task was moved to is no id.
+        # The key that a task was moved to is not a valid ID for it.
         return task if task is not None and task.id == task_id.upper() else None
 
     def task_at(self, place: bytes, *, with_payload: bool = True) -> Task | None:
-        """The task that lies at a place, which is not always that of its id."""
+        """Return the task stored under the key ``place``, or None.
+
+        The key of a rescheduled task differs from the key that its ID encodes.
+        """
         record = self._store.get(TASK + place)
         if record is None:
             return None
         return self._decode(place, record, self.clock(), with_payload=with_payload)
 
     def records_at(self, places: Sequence[bytes]) -> list[bytes | None]:
-        """The records of the tasks that lie at places, as they are stored."""
+        """Return the encoded record for each task key, or None for a task that does not exist."""
         return self._store.get_many([TASK + place for place in places])
 
     def payload_of(self, place: bytes, record: bytes) -> bytes:
-        """The payload of the task with that record."""
+        """Return a task's payload, reading it from its separate key if it is not in ``record``."""
         within = payload_within(record, read_header(record))
         if within is not None:
             return within
@@ -147,14 +157,22 @@ class TaskReader:
         states: frozenset[State] = frozenset(State),
         with_payload: bool = True,
     ) -> Page:
-        """At most ``limit`` tasks of a namespace with deliver_at in ``[from_us, to_us)``, earliest first.
+        """Return one page of a namespace's tasks with deliver_at in ``[from_us, to_us)``, earliest first.
 
-        ``after`` is that of the page before: a place, which stays good when the task there is gone. Only
-        tasks in one of ``states``; at most `EXAMINED_MAX` are looked at for one page, so that it can hold few
-        or none and yet have a next one. A page also ends at `PAGE_BYTES`. Payloads are left empty unless
-        ``with_payload``.
+        A page also ends at `PAGE_BYTES`, or after `EXAMINED_MAX` tasks were examined. It can therefore be
+        short or empty and still have a next page.
 
-        :raises InvalidTask: when the namespace or ``after`` cannot exist.
+        Args:
+            namespace: The namespace to read.
+            from_us: The inclusive lower bound of deliver_at.
+            to_us: The exclusive upper bound of deliver_at.
+            limit: The maximum number of tasks to return.
+            after: The cursor from the previous page. It remains valid if tasks are deleted.
+            states: The states of the tasks to include.
+            with_payload: If False, payloads are left empty.
+
+        Raises:
+            InvalidTask: If the namespace or the cursor is invalid.
         """
         part = namespace_part(checked_namespace(namespace))
         lo, hi = task_bounds(namespace, from_us, to_us)
@@ -178,16 +196,24 @@ class TaskReader:
         return Page(tasks, None)
 
     def archive(self, namespace: str) -> pb.Archive | None:
-        """How far the finished tasks of a namespace are archived. :raises InvalidTask:"""
+        """Return the archive progress of a namespace, or None if it has no archive.
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
+        """
         return archive_of(self._store, namespace_part(checked_namespace(namespace)))
 
     def finishes(self, namespace: str, after: bytes, limit: int) -> tuple[list[FinishedTask], bytes | None]:
-        """The next ``limit`` tasks that finished behind a position, as they did; fewer at `PAGE_BYTES`.
+        """Return up to ``limit`` tasks that finished after the position ``after``, in finish order.
 
-        And, when there are no more, the position behind all that has finished. None finishes any more in
-        front of it: later commands have later stamps.
+        Each task is returned as it was when it finished. The list ends early at `PAGE_BYTES`.
 
-        :raises InvalidTask: when the namespace cannot exist.
+        Returns:
+            The tasks, and None if more may follow. Otherwise, the tasks and the position after all of them.
+            No task can later finish before that position, because command stamps never decrease.
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
         """
         part = namespace_part(checked_namespace(namespace))
         _, _, newest_us = self.applied()
@@ -212,44 +238,53 @@ class TaskReader:
         return found, None if len(found) == limit else max(after, end)
 
     def count(self, namespace: str, from_us: int = 0, to_us: int = _INSTANT_MAX) -> int:
-        """How many tasks of a namespace have deliver_at in ``[from_us, to_us)``."""
+        """Count the tasks of a namespace with deliver_at in ``[from_us, to_us)``."""
         return sum(1 for _ in self._store.keys(*task_bounds(namespace, from_us, to_us)))
 
     def counts(self, namespace: str) -> Mapping[State, int]:
-        """How many tasks of a namespace are in each state. :raises InvalidTask: when it cannot exist."""
+        """Return the number of tasks in each state of a namespace.
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
+        """
         return decoded_counts(self._store.get(COUNTER + namespace_part(checked_namespace(namespace))))
 
     def counts_of_namespaces(self) -> dict[str, Mapping[State, int]]:
-        """As `counts`, for every namespace that ever had a task, by name."""
+        """Return the number of tasks in each state, for every namespace that has had a task."""
         counters = self._store.scan(COUNTER, bytes([COUNTER[0] + 1]))
         return {key[2:].decode(): decoded_counts(value) for key, value in counters}
 
     def due_since_us(self, namespace: str, now_us: int) -> int | None:
-        """Since when the first task of a namespace is due that nobody has; None when none is.
+        """Return the time at which the oldest task awaiting delivery became due, or None if none is due.
 
-        ``now_us`` is what the clock shows, and so is what is told.
+        ``now_us`` and the result are wall-clock times.
         """
         due_us = self.first_due_us(namespace)
         return None if due_us is None or due_us > now_us else due_us
 
     def first_due_us(self, namespace: str) -> int | None:
-        """When the first task of a namespace is due that nobody has, past or future, by the clock."""
+        """Return the wall-clock time of a namespace's next delivery or lease expiry, or None.
+
+        The time may be in the past.
+        """
         due_us = DueReader(self._store).first_waiting_us(namespace.encode())
         return None if due_us is None else self.clock().shown(due_us)
 
     def first_dues_us(self) -> dict[str, int]:
-        """As `first_due_us`, of every namespace that has such a task."""
+        """Return `first_due_us` for every namespace that has such a time, by name."""
         clock = self.clock()
         found = DueReader(self._store).first_waiting_of_all()
         return {name.decode(): clock.shown(due_us) for name, due_us in found.items()}
 
     def count_due(self, namespace: str, until_us: int, count_max: int) -> int:
-        """How many tasks of a namespace are due when the clock shows ``until_us``, ``count_max`` at most."""
+        """Count the tasks of a namespace that are due by wall-clock time ``until_us``, up to
+        ``count_max``.
+        """
         count_us = until_us - self.clock().offset_us
         return DueReader(self._store).count_due(namespace.encode(), count_us, count_max)
 
     def namespaces(self) -> dict[str, NamespaceSettings]:
-        """Every namespace and its settings, by name."""
+        """Return the settings of every namespace, by name."""
         found = {}
         for key, value in self._store.scan(NAMESPACE, bytes([NAMESPACE[0] + 1])):
             found[key[2:].decode()] = decode_settings(value)
@@ -261,38 +296,46 @@ class TaskReader:
         return [key[2:].decode() for key in islice(keys, limit)]
 
     def member(self, name: str) -> MemberAddresses | None:
-        """Where a peer's listeners are; None when it has not registered."""
+        """Return the addresses of a peer, or None if it has not registered."""
         value = self._store.get(MEMBER_PREFIX + name.encode())
         return None if value is None else _member(value)
 
     def members(self) -> list[MemberAddresses]:
-        """Every registered peer, by name."""
+        """Return the addresses of all registered peers, sorted by name."""
         end = MEMBER_PREFIX[:-1] + bytes([MEMBER_PREFIX[-1] + 1])
         return [_member(value) for _, value in self._store.scan(MEMBER_PREFIX, end)]
 
     def applied(self) -> tuple[int, int, int]:
-        """(index, term, newest stamp) of the last entry applied."""
+        """Return the index and term of the last applied entry, and the newest command stamp."""
         position = self._store.get(APPLIED_KEY)
         return (0, 0, 0) if position is None else POSITION.unpack(position)
 
     def settings(self, namespace: str) -> NamespaceSettings | None:
-        """A namespace's settings; None when it was never used. :raises InvalidTask: when it cannot exist."""
+        """Return the settings of a namespace, or None if it does not exist.
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
+        """
         value = self._store.get(NAMESPACE + namespace_part(checked_namespace(namespace)))
         return None if value is None else decode_settings(value)
 
     def limit_keys(self, namespace: str, after: str, limit: int) -> list[Lane]:
-        """Those behind ``after`` that have limits of their own, or unfinished tasks; short names first.
+        """Return the lanes of up to ``limit`` limit keys that follow ``after``, shortest name first.
 
-        :raises InvalidTask: when the namespace cannot exist.
+        Only keys that have their own limits or unfinished tasks are stored.
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
         """
         part = namespace_part(checked_namespace(namespace))
         found = takewhile(lambda lane: lane.is_limit_key, lanes_in(self._store, part, limit_key_lane(after)))
         return list(islice(found, limit))
 
     def lane(self, namespace: str, name: bytes = b"") -> Lane:
-        """What runs and waits in a lane; without a name that of the whole namespace.
+        """Return the state of the lane with the encoded ``name``, or of the whole namespace if it is empty.
 
-        :raises InvalidTask: when the namespace cannot exist.
+        Raises:
+            InvalidTask: If the namespace is invalid.
         """
         part = namespace_part(checked_namespace(namespace))
         lane = Lane(part, name, self._store.get(LANE + part + name))
@@ -300,25 +343,33 @@ class TaskReader:
         return lane
 
     def has_lanes(self, namespace: str) -> bool:
-        """Whether there are groups or limit keys with unfinished tasks, or limits of their own."""
-        # The first may be that of the whole namespace.
+        """Return True if a namespace has a group or limit key with unfinished tasks or its own limits."""
+        # Read two, because the first lane may be the unnamed one for the whole namespace.
         first = islice(lanes_in(self._store, namespace_part(namespace.encode())), 2)
         return any(lane.name for lane in first)
 
     def lane_of(self, task: Task) -> Lane | None:
-        """The group or limit key of a task, if it has one."""
+        """Return the lane of a task's group or limit key, or None if it has neither."""
         record = self._store.get(TASK + task.place)
         name = b"" if record is None else order_of(record)[1:]
         return self.lane(task.namespace, name) if name else None
 
     def schedule(self, namespace: str, name: str) -> Schedule | None:
-        """:raises InvalidTask: when the namespace or the name cannot exist."""
+        """Return a schedule, or None if it does not exist.
+
+        Raises:
+            InvalidTask: If the namespace or the name is invalid.
+        """
         checked_namespace(namespace)
         encoded("name", name)
         return schedule_of(self._store, schedule_key(namespace, name))
 
     def schedules(self, namespace: str = "", after: bytes = b"") -> Iterator[Schedule]:
-        """Those of a namespace, or of all, behind the one with the key ``after``. :raises InvalidTask:"""
+        """Yield the schedules after the key ``after``, in one namespace or, if it is empty, in all.
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
+        """
         part = namespace_part(checked_namespace(namespace)) if namespace else b""
         return schedules_in(self._store, part, after)
 
@@ -340,19 +391,22 @@ class TaskReader:
         return quotas_covering(self._store, checked_namespace(namespace))
 
     def state_hash(self, *, with_due_index: bool = True) -> str:
-        """A hash of every key and value: equal on all replicas at the same applied index.
+        """Return a hash of all keys and values. Replicas at the same applied index have the same hash.
 
-        A follower copy keeps neither due nor finish index: compare without them.
+        To compare with a query-only copy, which has no due or finish index, set ``with_due_index`` to False.
         """
         return self.hashed_state(with_due_index=with_due_index)[1]
 
     def hashed_state(self, *, with_due_index: bool = True) -> tuple[int, str]:
-        """(applied index, `state_hash`) of one moment, whatever is applied meanwhile. Slow: use a thread."""
+        """Return the applied index and the `state_hash` of one consistent snapshot.
+
+        This is slow, so call it in a thread. Entries may be applied concurrently.
+        """
         applied = 0
         state = blake2b(digest_size=16)
         for number, (key, value) in enumerate(self._store.scan(b"", b"\xff")):
             if not number % _HASHED_IN_ONE_GO:
-                # Lets the event loop run, which would else wait for the interpreter's switch interval.
+                # Release the GIL, so that the event loop does not wait for the interpreter's switch interval.
                 time.sleep(0)
             if key == APPLIED_KEY:
                 applied = POSITION.unpack(value)[0]

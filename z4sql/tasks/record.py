@@ -1,19 +1,21 @@
-"""The stored value of a task, a *record*: a fixed header, then the variable parts, the payload last.
+"""Defines the *record*, which is the stored value of a task.
 
-The leader builds it with the command that creates the task. Replicas store these bytes, change them as
-commands say, and SQL reads them as they lie::
+The leader builds the record as part of the command that creates the task. Replicas store these bytes and
+modify them as they apply commands, and SQL queries read them directly. A fixed header is followed by the
+variable-length parts::
 
     Header | metadata | lease_owner | last_error | request_id | origin | extras | events | payload
 
-``metadata`` is JSON text in MySQL's canonical form (`metadata_json`). The id and deliver_at are in the key;
-``origin`` (i64, only after a task was rescheduled) is the deliver_at that the id carries. ``extras`` (only of
-tasks that have some) is a length (u16), then for each its `Extra` (u8), its length (u16) and its bytes.
-``events``: `z4sql.tasks.events`. A payload above `PAYLOAD_INLINE_BYTES_MAX` lies under a key of its own.
+The task's ID and deliver_at are in its key. ``metadata`` is JSON in MySQL's canonical form (`metadata_json`).
+``origin`` (i64) is present only after a task was rescheduled, and is the deliver_at encoded in its ID.
+``extras`` is present only if the task has optional fields. It consists of a total length (u16), followed by
+the `Extra` number (u8), length (u16) and value of each field. `z4sql.tasks.events` describes ``events``. A
+payload larger than `PAYLOAD_INLINE_BYTES_MAX` is stored under a separate key.
 
-**A new field** is a line at the end of `Header` and another `RECORD_VERSION`: all that stores, changes or
-scans records follows. Records of the last release have to be read too (`z4sql.versions`): what only some
-tasks have is another `Extra`, and costs the others nothing. `z4sql.tasks.model.Task` and
-`z4sql.sql.scan.record_columns.TYPES` show it to people.
+To add a field to all tasks, append it to `Header` and increment `RECORD_VERSION`. The code that stores,
+changes and scans records derives its layout from `Header`. Records of the previous release must remain
+readable (`z4sql.versions`). If only some tasks have the field, add an `Extra` instead, which costs the other
+tasks nothing. `z4sql.tasks.model.Task` and `z4sql.sql.scan.record_columns.TYPES` expose fields to users.
 """
 
 from __future__ import annotations
@@ -32,15 +34,18 @@ from z4sql.tasks.keys import SUFFIX_BYTES, format_id, unpack_place
 
 RECORD_VERSION: Final = 2
 NONE: Final = -(1 << 63)
-"""The instant that stands for NULL."""
+"""The timestamp value that represents NULL."""
 
 FLAG_PAYLOAD_APART: Final = 1
 FLAG_MOVED: Final = 2
-"""``origin`` is present."""
+"""Set if the task was rescheduled, so that the record has an ``origin`` field."""
 FLAG_BY_CLOCK: Final = 4
-"""next_attempt_at was asked for as a time; else it is a count, as all other instants but expire_at."""
+"""Set if next_attempt_at is a wall-clock time.
+
+Otherwise, it is in monotonic cluster time, like all timestamps in the header except expire_at.
+"""
 FLAG_EXTRAS: Final = 8
-"""``extras`` is present."""
+"""Set if the record has an ``extras`` field."""
 PAYLOAD_INLINE_BYTES_MAX: Final = 4096
 LEASE_OWNER_BYTES_MAX: Final = 255
 LAST_ERROR_BYTES_MAX: Final = 1024
@@ -50,7 +55,7 @@ _ATTEMPTS_MAX: Final = (1 << 32) - 1
 
 ORIGIN_BYTES: Final = 8
 EXTRA: Final = struct.Struct("<BH")
-"""In front of each of the extras: its kind and its length."""
+"""The kind and the length that precede the value of each optional field."""
 EXTRAS_LENGTH_BYTES: Final = 2
 
 U8 = Annotated[int, c_uint8]
@@ -71,18 +76,18 @@ class State(IntEnum):
 
 
 class Extra(IntEnum):
-    """What only some tasks have. Written to disk: numbers are for ever."""
+    """The optional fields of a record. The numbers are stored on disk and must never change."""
 
     PRIORITY = 1
-    """One byte, 1 to 9."""
+    """The priority as one byte, from 1 to 9."""
     GROUP = 2
-    """The name of the group whose tasks run one after another."""
+    """The name of the task's group, whose tasks run one at a time."""
     LIMIT_KEY = 3
-    """The name that its limits are kept under."""
+    """The name under which the task shares concurrency and rate limits."""
     UNIQUE_KEY = 4
-    """The name that one task has at a time (`z4sql.tasks.unique_keys`)."""
+    """The name that only one task can hold at a time (`z4sql.tasks.unique_keys`)."""
     RESULT = 5
-    """What its worker left when it was done."""
+    """The result that the worker reported when it acknowledged the task."""
 
 
 _PLANS_MAX: Final = 1024
@@ -90,7 +95,7 @@ _PLAN_NAMES_MAX: Final = 64
 _PLAN_CHARACTERS_MAX: Final = 1024
 _plans: dict[tuple[str, ...], tuple[tuple[str, str], ...]] = {}
 _SCHEDULED, _LEASED, _DONE = int(State.SCHEDULED), int(State.LEASED), int(State.DONE)
-# Members of an enumeration, read from it, cost more than all else here.
+# Use plain integers, because looking up an enum member would dominate the hot paths below.
 _LEASED_EVENT, _ACKED_EVENT = EventKind.LEASED.value, EventKind.ACKED.value
 _PRIORITY: Final = Extra.PRIORITY.value
 STATE_NAMES = tuple(state.name.lower() for state in State)
@@ -98,7 +103,7 @@ FINISHED = frozenset({State.DONE, State.DEAD, State.CANCELED, State.EXPIRED})
 
 
 class Header(LittleEndianStructure):
-    """The fixed part of a record: its fields in their order, without gaps between them."""
+    """The fixed-size part of a record. Fields are stored in this order, without padding."""
 
     __slots__ = ()
     _pack_ = 1
@@ -110,19 +115,21 @@ class Header(LittleEndianStructure):
     attempts: U32
     created_at_us: Instant
     next_attempt_at_us: Instant
-    """NONE when finished; while leased, when this attempt was due."""
+    """The time of the next attempt. It is the current attempt's due time if leased, and `NONE` if
+    finished.
+    """
     lease_until_us: Instant
     finished_at_us: Instant
     last_attempt_at_us: Instant
     metadata_length: U32
     payload_length: U32
-    """Also when the payload lies apart."""
+    """The payload size in bytes, even if the payload is stored under a separate key."""
     lease_owner_length: U16
     last_error_length: U16
     request_id_length: U16
     events_length: U16
     lease_token: U64
-    """0 without a lease; of a done task, the one that it was acknowledged under."""
+    """The token of the current lease, or of the acknowledged lease if the task is done. Otherwise 0."""
     expire_at_us: Instant
 
 
@@ -135,7 +142,7 @@ HEADER_BYTES: Final = sizeof(Header)
 
 
 def _bytes_of(first: str, last: str) -> slice:
-    """Where the fields from ``first`` to ``last`` lie in a record."""
+    """Return the byte range of the header fields from ``first`` to ``last``, inclusive."""
     start, end = getattr(Header, first), getattr(Header, last)
     return slice(start.offset, end.offset + end.size)
 
@@ -143,23 +150,23 @@ def _bytes_of(first: str, last: str) -> slice:
 STATE_AT: Final = _bytes_of("state", "state").start
 FLAGS_AT: Final = _bytes_of("flags", "flags").start
 ASKED_FROM: Final = _bytes_of("metadata_length", "metadata_length").start
-"""Behind the instants of a new record lies what was asked for, with its lengths."""
+"""The offset from which a new record holds only requested content, independent of its creation time."""
 DUE_VALUE: Final = _bytes_of("lease_token", "expire_at_us")
-"""What of a record is the value of its key in the due index; see `due_value`."""
+"""The byte range of a record that is stored as its value in the due index. See `due_value`."""
 EXPIRES_AT: Final = DUE_VALUE.stop - 1
 NEVER: Final = 0x80
-"""The highest byte of expire_at is this only when there is none."""
+"""The value of the most significant byte of expire_at if, and only if, the task never expires."""
 _NEITHER: Final = struct.pack("<Qq", 0, NONE)
 _TOKEN: Final = struct.Struct("<Q")
 _LENGTHS: Final = struct.Struct("<I4xHHH")
-"""Of what stands in front of the extras, from ``metadata_length`` on."""
+"""The lengths of the parts that precede the extras, read from the offset of ``metadata_length``."""
 _NEXT_ATTEMPT_AT: Final = _bytes_of("next_attempt_at_us", "next_attempt_at_us").start
 _TIMES: Final = struct.Struct(f"<q{DUE_VALUE.stop - _NEXT_ATTEMPT_AT - 16}xq")
-"""next_attempt_at and expire_at."""
+"""The layout for reading next_attempt_at and expire_at in one call."""
 
 
 def read_header(record: bytes) -> Header:
-    """A copy of the fixed part."""
+    """Return a copy of the header of an encoded record."""
     header = Header.from_buffer_copy(record)
     if header.version != RECORD_VERSION:
         require(False, "records are of the version that this program writes", version=header.version)
@@ -167,10 +174,10 @@ def read_header(record: bytes) -> Header:
 
 
 class Record(Header):
-    """A record taken apart, to be changed and put together again.
+    """A decoded record that can be modified and encoded again.
 
-    ``payload`` is empty when it lies apart. ``was_state``, ``was_flags`` and ``was_at_us``: its state, and
-    where it stood in which index, when it was taken apart.
+    ``payload`` is empty if the payload is stored under a separate key. ``was_state``, ``was_flags`` and
+    ``was_at_us`` hold the state, flags and index time at decoding, which identify the old index entry.
     """
 
     __slots__ = (
@@ -222,13 +229,13 @@ class Record(Header):
         return b"".join((self, metadata, owner, error, *parts))
 
     def wait_until(self, at_us: int, *, by_clock: bool = False) -> None:
-        """The next attempt is due at ``at_us``: of the count, or when the clock shows it."""
+        """Schedule the next attempt at ``at_us``, in wall-clock time if ``by_clock``, else monotonic time."""
         self.next_attempt_at_us = at_us
         self.flags = self.flags | FLAG_BY_CLOCK if by_clock else self.flags & ~FLAG_BY_CLOCK
 
     @property
     def stands_at_us(self) -> int:
-        """The time under which the task stands in the due index, or in that of finished tasks."""
+        """The time in the task's index entry: its next attempt, its lease deadline or its finish time."""
         state = self.state
         if state == _LEASED:
             return self.lease_until_us
@@ -236,17 +243,17 @@ class Record(Header):
 
     @property
     def priority(self) -> int:
-        """0 to 9; the highest goes first."""
+        """The priority, from 0 to 9. The highest is delivered first."""
         return self.extras.get(Extra.PRIORITY, b"\0")[0]
 
     @property
     def lane(self) -> bytes:
-        """The lane that it waits in, as it stands in keys; empty without one."""
+        """The encoded name of the task's group or limit key, or empty if it has neither."""
         return next((encode_extra(kind, self.extras[kind]) for kind in _LANES if kind in self.extras), b"")
 
     @property
     def order(self) -> Order:
-        """As `order_of` tells it."""
+        """The task's priority and lane, encoded as an `Order`."""
         order = bytes((self.priority,)) + self.lane if self.extras else b""
         return b"" if order == b"\0" else order
 
@@ -257,12 +264,12 @@ class Record(Header):
 
     @property
     def apart(self) -> bool:
-        """Whether the payload lies under its own key."""
+        """True if the payload is stored under a separate key."""
         return bool(self.flags & FLAG_PAYLOAD_APART)
 
     @property
     def origin_us(self) -> int:
-        """The deliver_at that the id carries; NONE unless the task was moved."""
+        """The deliver_at encoded in the task's ID if the task was rescheduled, otherwise `NONE`."""
         return int.from_bytes(self._origin, "little", signed=True) if self._origin else NONE
 
     @origin_us.setter
@@ -275,7 +282,7 @@ class Record(Header):
             self.flags |= FLAG_MOVED
 
     def set_payload(self, payload: bytes) -> None:
-        """Another payload; a large one is left to a key of its own."""
+        """Replace the payload. If it is too large for the record, the caller must store it separately."""
         self.payload_length = len(payload)
         if len(payload) > PAYLOAD_INLINE_BYTES_MAX:
             self.flags |= FLAG_PAYLOAD_APART
@@ -285,42 +292,44 @@ class Record(Header):
             self.payload = payload
 
     def add_event(self, kind: EventKind, at_us: int, detail: bytes = b"") -> None:
-        """Something happened to the task, at this number of attempts."""
+        """Append an event with the current attempt count to the task's history."""
         self.events = appended(self.events, kind, at_us, self.attempts, detail)
 
 
 Order = bytes
-"""Of a task that does not simply wait for its time: its priority, 0 to 9, of which the highest goes first,
-and behind this byte its lane as it stands in keys, if it has one. Empty for a task with neither.
-`z4sql.tasks.lanes` says where such a task waits."""
+"""A task's priority (one byte, 0 to 9) followed by its encoded lane name, if it has a lane.
+
+It is empty for a task that has neither a priority nor a lane. `z4sql.tasks.lanes` describes how the other
+tasks are indexed.
+"""
 _LANES: Final = (Extra.GROUP.value, Extra.LIMIT_KEY.value)
-"""A lane stands in keys as in records: see `encode_extra`. So no lane's name begins with another's."""
+"""The extras that name a lane. Keys also use `encode_extra`, so no lane name is a prefix of another."""
 
 
 def order_of(record: bytes) -> Order:
-    """Where a task waits, beside its time."""
+    """Return the priority and lane of an encoded record, without decoding the rest of it."""
     flags = record[FLAGS_AT]
     if not flags & FLAG_EXTRAS:
         return b""
-    # Read three times in the life of each such task: as little as can be.
+    # This runs three times for every task that has extras, so it parses as little as possible.
     metadata, owner, error, request_id = _LENGTHS.unpack_from(record, ASKED_FROM)
     start = HEADER_BYTES + metadata + owner + error + request_id
     if flags & FLAG_MOVED:
         start += ORIGIN_BYTES
-    # They stand in the order of their numbers.
+    # Extras are sorted by number, so the priority and the lane come first.
     at, priority = start + EXTRAS_LENGTH_BYTES, b"\0"
     if record[at] == _PRIORITY:
         priority, at = record[at + EXTRA.size : at + EXTRA.size + 1], at + EXTRA.size + 1
         if at == start + EXTRAS_LENGTH_BYTES + extras_length(record, start):
             return priority
     if record[at] in _LANES:
-        # No name has more bytes than the first of its length can tell.
+        # Names have at most 255 bytes, so the low byte of the length is enough.
         return priority + record[at : at + EXTRA.size + record[at + 1]]
     return b"" if priority == b"\0" else priority
 
 
 def waits_for(record: bytes) -> tuple[int, bool, int]:
-    """Of a scheduled task: when its next attempt is due, whether by the clock, and expire_at or `NONE`."""
+    """Return a scheduled task's next attempt time, its wall-clock flag, and its expire_at or `NONE`."""
     at_us, expire_at_us = _TIMES.unpack_from(record, _NEXT_ATTEMPT_AT)
     return at_us, record[FLAGS_AT] & FLAG_BY_CLOCK != 0, expire_at_us
 
@@ -330,7 +339,7 @@ def encode_extra(kind: int, value: bytes) -> bytes:
 
 
 def encode_extras(extras: Mapping[int, bytes]) -> bytes:
-    """As they stand in a record; nothing when there are none."""
+    """Encode optional fields for a record. The result is empty if there are none."""
     if not extras:
         return b""
     parts = [encode_extra(kind, value) for kind, value in sorted(extras.items())]
@@ -338,7 +347,7 @@ def encode_extras(extras: Mapping[int, bytes]) -> bytes:
 
 
 def decode_extras(data: bytes) -> dict[int, bytes]:
-    """What `encode_extras` made."""
+    """Decode the output of `encode_extras` into values by `Extra` number."""
     extras, at = {}, EXTRAS_LENGTH_BYTES
     while at < len(data):
         kind, length = EXTRA.unpack_from(data, at)
@@ -348,15 +357,16 @@ def decode_extras(data: bytes) -> dict[int, bytes]:
 
 
 def extras_length(record: bytes, at: int) -> int:
-    """How many bytes of extras follow their length, which lies at ``at``."""
+    """Return the total size of a record's extras, read from the length field at offset ``at``."""
     return int.from_bytes(record[at : at + EXTRAS_LENGTH_BYTES], "little")
 
 
 def metadata_json(metadata: Mapping[str, str]) -> bytes:
-    """Metadata as MySQL prints a JSON object: keys by (byte length, bytes), ``", "`` and ``": "`` between.
+    """Encode metadata as a JSON object in MySQL's canonical form.
 
-    MySQL manual: The JSON Data Type, Normalization. The order of a set of keys is worked out once: services
-    use few sets.
+    Keys are sorted by byte length and then by bytes, and the separators are ``", "`` and ``": "`` (MySQL
+    manual: The JSON Data Type, Normalization). The order is cached for each set of keys, because applications
+    use few distinct sets.
     """
     if not metadata:
         return b"{}"
@@ -371,7 +381,7 @@ def metadata_json(metadata: Mapping[str, str]) -> bytes:
 def _plan(names: tuple[str, ...]) -> tuple[tuple[str, str], ...]:
     ordered = sorted(names, key=lambda name: (len(name.encode()), name.encode()))
     plan = tuple((name, _quote(name) + ": ") for name in ordered)
-    # Clients choose the names: what they make this process remember is bounded in number and in size.
+    # Clients choose the keys, so both the number and the size of cache entries must be bounded.
     if len(names) <= _PLAN_NAMES_MAX and sum(map(len, names)) <= _PLAN_CHARACTERS_MAX:
         if len(_plans) >= _PLANS_MAX:
             _plans.clear()
@@ -390,9 +400,11 @@ def new_record(
     by_clock: bool = False,
     extras: bytes = b"",
 ) -> bytes:
-    """The record of a task that has not been attempted; a large payload is left to a key of its own.
+    """Return the encoded record of a new task.
 
-    ``by_clock``: it is due when the clock shows ``due_us``. ``extras``: by `encode_extras`.
+    A payload larger than `PAYLOAD_INLINE_BYTES_MAX` is omitted, and the caller must store it separately.
+    ``due_us`` is a wall-clock time if ``by_clock`` is set, otherwise a monotonic time. ``extras`` is the
+    output of `encode_extras`.
     """
     apart = len(payload) > PAYLOAD_INLINE_BYTES_MAX
     flags = apart * FLAG_PAYLOAD_APART | by_clock * FLAG_BY_CLOCK | bool(extras) * FLAG_EXTRAS
@@ -413,13 +425,13 @@ _UNATTEMPTED: Final = bytes(
     )
 )
 _CREATED: Final = struct.Struct("<H4xqq")
-"""Of a new record, from ``flags`` on: these, created_at and next_attempt_at."""
+"""The layout for writing the flags, created_at and next_attempt_at of a new record."""
 _ASKED: Final = struct.Struct("<II4xH10xq")
-"""From ``metadata_length`` on: the lengths of metadata, payload and request_id, and expire_at."""
+"""The layout for writing the metadata, payload and request ID lengths and expire_at of a new record."""
 
 
-# What happens to every task that is delivered, from bytes to bytes: a `Record`, taken apart, changed and put
-# together, gives the same for twice the time.
+# Every delivered task passes through the next two functions, so they work directly on bytes. Decoding,
+# changing and encoding a `Record` gives the same result but takes twice as long.
 
 
 def leased(
@@ -432,8 +444,10 @@ def leased(
     stamp_us: int,
     clock_us: int,
 ) -> bytes | None:
-    """The record with a lease; None when the task is not scheduled for just that time, or that has not come,
-    or it expired. ``clock_us``: what the clock shows at ``stamp_us``.
+    """Return the record with a new lease, or None if the task cannot be leased.
+
+    The task must be scheduled for exactly ``next_attempt_at_us``, be due, and not have expired. ``stamp_us``
+    is the current monotonic time, and ``clock_us`` is the corresponding wall-clock time.
     """
     header = read_header(record)
     if header.state != _SCHEDULED or header.next_attempt_at_us != next_attempt_at_us:
@@ -452,9 +466,11 @@ def leased(
 
 
 def acknowledged(record: bytes, token: int, stamp_us: int) -> tuple[bytes, int] | None:
-    """The record of a task that is done, and when its lease would have ended; None when not so leased.
+    """Apply an acknowledgment that has no message or result to an encoded record.
 
-    Of an acknowledgement without words.
+    Returns:
+        The record in the done state and the former lease deadline, or None if the task is not leased with
+        ``token``.
     """
     header = read_header(record)
     if header.state != _LEASED or header.lease_token != token:
@@ -467,7 +483,7 @@ def acknowledged(record: bytes, token: int, stamp_us: int) -> tuple[bytes, int] 
 
 
 def _with_event(header: Header, record: bytes, owner: bytes, kind: int, at_us: int) -> bytes:
-    """A record under its changed header, with another lease owner and one more event that names it."""
+    """Rebuild a record with a new header and lease owner, and append an event with the owner as detail."""
     owner_at = HEADER_BYTES + header.metadata_length
     error_at = owner_at + header.lease_owner_length
     events_at = error_at + header.last_error_length + header.request_id_length
@@ -489,28 +505,28 @@ def _with_event(header: Header, record: bytes, owner: bytes, kind: int, at_us: i
 
 
 def due_value(record: bytes) -> bytes:
-    """The value of a task's key in the due index: its lease's token and its expire_at, empty without both."""
+    """Return a task's due index value: its lease token and expire_at, or empty if it has neither."""
     value = record[DUE_VALUE]
     return b"" if value == _NEITHER else value
 
 
 def token_of(record: bytes) -> int:
-    """The token of its lease, or of the one it was acknowledged under; 0 without either."""
+    """Return the token of a record's current or acknowledged lease, or 0 if it has neither."""
     return _TOKEN.unpack_from(record, DUE_VALUE.start)[0]  # type: ignore[no-any-return]  # struct is untyped
 
 
 def payload_within(record: bytes, header: Header) -> bytes | None:
-    """The payload, unless it lies under its own key."""
+    """Return the payload in a record, or None if it is stored under a separate key."""
     return None if header.flags & FLAG_PAYLOAD_APART else record[len(record) - header.payload_length :]
 
 
 def etag(record: bytes) -> bytes:
-    """A digest of a stored record, different after every change of the task."""
+    """Return a digest of an encoded record, which changes whenever the task changes."""
     return blake2b(record, digest_size=ETAG_BYTES).digest()
 
 
 def task_id_of(place: bytes, record: bytes) -> str:
-    """The id of the task that lies at a place."""
+    """Return the ID of the task with this key and record, even if the task was rescheduled."""
     deliver_at_us, sequence = unpack_place(place[-SUFFIX_BYTES:])
     if record[FLAGS_AT] & FLAG_MOVED:
         deliver_at_us = Record(record).origin_us

@@ -1,9 +1,9 @@
-"""Idempotency: the request ids that were used within the window, and their first results.
+"""Stores recent request IDs and their original results, which makes retries idempotent.
 
-Unique keys (`z4sql.tasks.unique_keys`) are kept in the same table.
+Unique keys (`z4sql.tasks.unique_keys`) are stored in the same table.
 
-The window is reckoned on the stamps inside the commands, so every replica forgets the same ids at the same
-entry. What is older than the window counts as forgotten, whether or not it is deleted yet.
+The deduplication window is measured with command stamps, so every replica expires the same IDs at the same
+log entry. An ID that is older than the window is treated as unknown, even if it has not been deleted yet.
 """
 
 from __future__ import annotations
@@ -19,12 +19,14 @@ from z4sql.tasks.keys import BIAS, EXPIRY, REQUEST, time_bytes
 WINDOW_US: Final = 15 * 60 * 1_000_000
 EXPIRED_PER_COMMAND_MIN: Final = 256
 EXPIRED_PER_REQUEST: Final = 2
-"""More ids are forgotten than a command brings, so the table shrinks to what the window holds at any load."""
+"""The number of expired IDs to delete per added ID. It exceeds 1 so that expiry keeps up at any load."""
 _VALUE = struct.Struct("<qB")
 _TIME_BYTES = 8
 
 
 class KnownRequest(NamedTuple):
+    """The fingerprint and the original result of a request that was already applied."""
+
     fingerprint: bytes
     result: bytes
 
@@ -39,12 +41,12 @@ def command_key(request_id: str, scope: bytes = b"") -> bytes:
 
 
 def task_key(namespace_part: bytes, request_id: str) -> bytes:
-    """Key of a single task's request id, which counts within its namespace."""
+    """Return the key for the request ID of a single task, which is scoped to its namespace."""
     return REQUEST + namespace_part + request_id.encode()
 
 
 class RequestTable:
-    """Reads through what was remembered but is not yet written."""
+    """The request IDs and unique keys of a task state machine, including unwritten changes."""
 
     def __init__(self) -> None:
         self._store: Store
@@ -52,10 +54,10 @@ class RequestTable:
         self._unwritten_since_us: int | None = None
         self._expired_to = EXPIRY
         self._oldest_us: int | None = None
-        """No stored id is older; None when there is none."""
+        """A lower bound for the stamps of all stored IDs, or None if there are none."""
 
     def open(self, store: Store) -> None:
-        """Start from what ``store`` holds."""
+        """Reset the table to the state in ``store``."""
         self._store = store
         self._unwritten.clear()
         self._unwritten_since_us = None
@@ -63,7 +65,7 @@ class RequestTable:
         self._oldest_us = self._next_expiry()
 
     def find(self, key: bytes, clock_us: int) -> KnownRequest | None:
-        """What came of the request, if it is within the window at ``clock_us``."""
+        """Return the request stored under ``key``, or None if it is unknown or expired at ``clock_us``."""
         value = self.read(key)
         if value is None:
             return None
@@ -74,15 +76,16 @@ class RequestTable:
         return KnownRequest(value[at : at + length], value[at + length :])
 
     def remember(self, batch: Batch, key: bytes, clock_us: int, fingerprint: bytes, result: bytes) -> None:
+        """Store the fingerprint and result of a request for `WINDOW_US`, starting at ``clock_us``."""
         self.put(batch, key, _VALUE.pack(clock_us, len(fingerprint)) + fingerprint + result)
         self.forget_after(batch, key, clock_us)
 
     def read(self, key: bytes) -> bytes | None:
-        """What stands under a key, in the window or not."""
+        """Return the raw value of a key, even if it has expired, or None if there is none."""
         return self._unwritten[key] if key in self._unwritten else self._store.get(key)
 
     def put(self, batch: Batch, key: bytes, value: bytes | None) -> None:
-        """Set what stands under a key, for good; None: nothing."""
+        """Set the value of a key without scheduling its expiry. None deletes the key."""
         if value is None:
             batch.delete(key)
         else:
@@ -90,32 +93,35 @@ class RequestTable:
         self._unwritten[key] = value
 
     def clear(self, batch: Batch, prefix: bytes, count_max: int) -> bool:
-        """Delete what stands under keys that begin so, at most ``count_max``; whether that was all."""
+        """Delete up to ``count_max`` keys with this prefix, and return True if there were fewer than that."""
         unwritten = self._unwritten
         stored = (key for key in self._store.keys(prefix, prefix + b"\xff") if key not in unwritten)
         changed = [key for key, value in unwritten.items() if value is not None and key.startswith(prefix)]
-        # In one order, however entries were cut into batches.
+        # Merge in key order, so that the result does not depend on how entries were batched.
         found = list(islice(merge(sorted(changed), stored), count_max))
         for key in found:
             self.put(batch, key, None)
         return len(found) < count_max
 
     def forget_after(self, batch: Batch, key: bytes, stamp_us: int) -> None:
-        """Delete a key when the window of ``stamp_us`` is over, if its value still begins with that stamp."""
+        """Schedule a key for deletion `WINDOW_US` after ``stamp_us``.
+
+        The key is deleted only if its value still starts with that stamp.
+        """
         batch.put(EXPIRY + time_bytes(stamp_us) + key, b"")
         since_us, oldest_us = self._unwritten_since_us, self._oldest_us
         self._unwritten_since_us = stamp_us if since_us is None else min(since_us, stamp_us)
         self._oldest_us = stamp_us if oldest_us is None else min(oldest_us, stamp_us)
 
     def due(self, clock_us: int) -> bool:
-        """Whether some id left the window by ``clock_us``."""
+        """Return True if a stored ID may have expired by ``clock_us``."""
         return self._oldest_us is not None and self._oldest_us <= clock_us - WINDOW_US
 
     def expire(self, batch: Batch, clock_us: int, max_count: int) -> None:
-        """Delete up to ``max_count`` ids that left the window.
+        """Delete up to ``max_count`` IDs that have expired by ``clock_us``.
 
-        The walk goes on behind what it deleted before: deletions of the entry being
-        applied are not in the store yet, and the number deleted must not depend on that.
+        The scan resumes after the last deleted key. The deletions of the current entry are not in the store
+        yet, and the number of deleted IDs must not depend on that.
         """
         end_us = clock_us - WINDOW_US
         end = EXPIRY + time_bytes(max(end_us, 0)) + b"\xff"
@@ -129,15 +135,15 @@ class RequestTable:
         self._oldest_us = min(known, default=None)
 
     def written(self) -> None:
-        """What was remembered is in the store."""
+        """Discard the pending changes because their batch has been written."""
         if self._unwritten_since_us is not None:
-            # Ids of one stamp sort by their text: some may lie before the place that expiry has reached.
+            # IDs with the same stamp sort by name, so a new one may be before the expiry cursor.
             self._expired_to = min(self._expired_to, EXPIRY + time_bytes(self._unwritten_since_us))
         self._unwritten.clear()
         self._unwritten_since_us = None
 
     def _is_of(self, key: bytes, expiry: bytes) -> bool:
-        """Whether the stored request is what ``expiry`` stands for, not a later use of the same id."""
+        """Return True if the key ``expiry`` refers to the stored request, not to an earlier use of its ID."""
         if key in self._unwritten:
             return False
         value = self._store.get(key)

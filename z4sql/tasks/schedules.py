@@ -1,10 +1,10 @@
-"""Schedules: tasks that are made again and again, at the times of a cron expression or in intervals.
+"""Schedules, which create recurring tasks from a cron expression or a fixed interval.
 
-The replicated state holds what a schedule is, and its next time. The leader works out when that is, and says
-it in the command that makes the task of an occurrence: which does nothing unless the schedule still waits for
-just that one. So each occurrence has one task, whoever leads.
+The replicated state holds each schedule's plan and its next time. The leader computes the occurrences and
+includes them in the command that creates their tasks. That command has no effect unless the schedule's next
+time is still the expected one, so an occurrence never creates two tasks, even if the leader changes.
 
-All times are of the cluster's clock (`z4sql.tasks.clock_steps`), in microseconds.
+All times are the cluster's wall-clock time (`z4sql.tasks.clock_steps`), in microseconds.
 """
 
 from __future__ import annotations
@@ -42,23 +42,29 @@ JITTER_MS_MAX: Final = 86_400_000
 OVERLAPS: Final = ("skip", "queue", "all")
 CATCH_UPS: Final = ("last", "none", "all")
 CATCH_UP_WITHIN_MS: Final = 7 * 86_400_000
-"""When catch_up is all, and nothing else is said."""
+"""The default for how far back missed occurrences are created if catch_up is "all", in milliseconds."""
 ON_TIME_US: Final = 60_000_000
-"""What is less than this late is made whatever catch_up says: an election is no outage."""
+"""The lateness, in microseconds, below which an occurrence is created regardless of catch_up.
+
+This prevents a leader election from counting as an outage.
+"""
 SET_BACK_US: Final = 3 * 3_600_000_000
-"""A clock that is set back by no more repeats nothing. By more: it was wrong. Debian manual, cron(8)."""
+"""The largest backward clock change that does not repeat occurrences, in microseconds.
+
+A larger change is treated as the correction of a wrong clock, as in Debian's cron(8).
+"""
 MADE_AT_ONCE_MAX: Final = 100
-"""Tasks that one command makes for a schedule."""
+"""The maximum number of tasks that one command creates for a schedule."""
 MAX_BACKLOG_COMMAND_BYTES: Final = 512 << 10
 """The payload and metadata bytes in one command for a schedule. A command always has room for one task."""
 _MAX_CLEARED_SCHEDULES: Final = 1_000
 _MAX_CLEARED_BYTES: Final = 16 << 20
 """The limits for one step of deleting a namespace. They must be the same on all replicas."""
 _STATE: Final = struct.Struct("<qqQ")
-"""Next time, last time, how many tasks were made."""
+"""The stored state of a schedule: its next time, its last time and the number of tasks created."""
 _NEVER: Final = 0
 _YEAR_MAX: Final = 9_900
-"""No times are reckoned behind it: a last day there, 9999-12-31 say, bounds nothing."""
+"""The last supported year. A later last_day, such as 9999-12-31, means that there is no end."""
 _SEARCH_YEARS: Final = 50
 """How far cronsim searches. Every combination of a date and a weekday recurs within 40 years."""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -73,22 +79,22 @@ _NAMED: Final = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
-"""Debian manual, crontab(5)."""
+"""The cron shorthands of Debian's crontab(5)."""
 
 
 @dataclass(slots=True, frozen=True)
 class Schedule:
-    """As it stands in the state."""
+    """A stored schedule, with its plan and its progress."""
 
     namespace: str
     name: str
     plan: pb.Schedule
     next_us: int | None
-    """None while it is paused, and when it is over."""
+    """The time of the next occurrence, or None if the schedule is paused or has ended."""
     last_us: int | None
-    """The last time that came, though an earlier task may have been in its way."""
+    """The time of the last occurrence, even if it was skipped because of an unfinished earlier task."""
     count: int
-    """How many tasks it made."""
+    """The number of tasks that the schedule has created."""
 
     @property
     def key(self) -> bytes:
@@ -103,14 +109,14 @@ class Schedule:
 
 
 def schedules_in(store: Store, part: bytes = b"", after: bytes = b"") -> Iterator[Schedule]:
-    """The schedules of a namespace, as it stands in keys, or of all; those behind the key ``after``."""
+    """Yield the schedules after the key ``after``, in the length-prefixed namespace ``part`` or in all."""
     lo, hi = SCHEDULE + part, SCHEDULE + part + b"\xff"
     for key, value in store.scan(max(lo, after + b"\0"), hi):
         yield _decoded(key, value)
 
 
 def schedule_of(store: Store, key: bytes) -> Schedule | None:
-    """The schedule that lies there, if there is one."""
+    """Return the schedule stored under ``key``, or None."""
     value = store.get(key)
     return None if value is None else _decoded(key, value)
 
@@ -139,7 +145,7 @@ def _decoded(key: bytes, value: bytes) -> Schedule:
 
 
 class ScheduleTable:
-    """The schedules of a machine; reads through what was changed but is not yet written."""
+    """The schedules of a task state machine, including changes that are not written yet."""
 
     def __init__(self) -> None:
         self._store: Store
@@ -147,17 +153,17 @@ class ScheduleTable:
         self._unwritten: dict[bytes, bytes | None] = {}
 
     def open(self, store: Store) -> None:
-        """Start from what ``store`` holds."""
+        """Reset the table to the state in ``store``."""
         self._store = store
         self._unwritten.clear()
 
     def begin(self, batch: Batch) -> None:
-        """Put changes into ``batch`` from now on; the one before is written."""
+        """Direct further changes to ``batch``. The previous batch must already be written."""
         self._batch = batch
         self._unwritten.clear()
 
     def set(self, command: pb.SetSchedule) -> None:
-        """Make, change or delete one."""
+        """Create or update a schedule, or delete it if the command has no plan."""
         key = schedule_key(command.namespace, command.name)
         former = self._read(key)
         if not command.HasField("plan"):
@@ -169,12 +175,12 @@ class ScheduleTable:
         self._put(key, former, _STATE.pack(next_us, last_us, count) + command.plan)
 
     def waits_for(self, occurrence: pb.Occurrence) -> bool:
-        """Whether that is the next one of its schedule."""
+        """Return True if ``occurrence`` is the next occurrence of its schedule."""
         value = self._read(schedule_key(occurrence.namespace, occurrence.name))
         return value is not None and _STATE.unpack_from(value)[0] == occurrence.due_us != _NEVER
 
     def go_on(self, occurrence: pb.Occurrence, created: int) -> None:
-        """So many tasks were created for it: the schedule waits for its next time."""
+        """Advance a schedule past ``occurrence``, for which ``created`` tasks were created."""
         key = schedule_key(occurrence.namespace, occurrence.name)
         former = self._read(key)
         require(former is not None, "a schedule whose tasks are created is there")
@@ -216,15 +222,19 @@ class ScheduleTable:
 
 
 class Calendar:
-    """The times of a plan, in the zone that it names.
+    """Computes the occurrences of a schedule's plan in its time zone.
 
-    A cron expression that names its hour and minute comes once on a day that has them twice, and on a day
-    that lacks them with the first minute after the gap. One with ``*`` in minute or hour goes by the time
-    that passes. That is the rule of Debian's cron.
+    Daylight saving time is handled as in Debian's cron. An expression with a fixed hour and minute fires once
+    if that local time occurs twice, and fires in the first minute after the gap if that time is skipped. An
+    expression with ``*`` in the minute or hour field follows elapsed time.
     """
 
     def __init__(self, plan: pb.Schedule) -> None:
-        """:raises InvalidTask: naming what of the plan cannot be."""
+        """Parse the timing fields of ``plan``.
+
+        Raises:
+            InvalidTask: If the cron expression, the time zone, or the first or last day is invalid.
+        """
         if len(plan.cron) > MAX_CRON_LENGTH:
             raise InvalidTask("cron", f"has {len(plan.cron)} characters; the limit is {MAX_CRON_LENGTH}")
         self._every_us = plan.every_ms * 1_000
@@ -242,14 +252,14 @@ class Calendar:
         self._cron = _parse_cron(plan.cron, self._zone) if plan.cron else None
 
     def after(self, at_us: int) -> int | None:
-        """The first time later than ``at_us``; None when there is none."""
+        """Return the first occurrence after ``at_us``, or None if there is none."""
         if self._first_us is not None:
             at_us = max(at_us, self._first_us - 1)
         found = self._next_interval(at_us) if self._every_us else self._next_cron(at_us)
         return None if found is None or (self._end_us is not None and found >= self._end_us) else found
 
     def last(self, from_us: int, until_us: int) -> int:
-        """The last time until ``until_us``, where ``from_us`` is one."""
+        """Return the last occurrence at or before ``until_us``. ``from_us`` must be a known occurrence."""
         if self._end_us is not None:
             until_us = min(until_us, self._end_us - 1)
         if self._every_us:
@@ -268,7 +278,7 @@ class Calendar:
 
     def _next_interval(self, at_us: int) -> int:
         first_us = self._anchor_us if self._first_us is None else self._first_us
-        # Made by a clock that was ahead, it begins later than now.
+        # The anchor may be in the future if the schedule was created while the clock was ahead.
         return first_us + ((at_us - first_us) // self._every_us + 1) * self._every_us
 
     def _next_cron(self, at_us: int) -> int | None:
@@ -279,7 +289,7 @@ class Calendar:
         local = at.astimezone(self._zone).replace(microsecond=0)
         times.dt = local.replace(tzinfo=None) if times.fixup_tz else local
         for found in times:
-            # Where an hour comes twice, the first of both may be over.
+            # If an hour repeats, the match may be in its first pass, which is already over.
             if (found_us := (found - _EPOCH) // _MICROSECOND) > at_us:
                 return found_us
         return None
@@ -335,7 +345,7 @@ def _parse_cron(expression: str, zone: tzinfo) -> CronSim:
 
 
 _OF_ONE_MACHINE: Final = frozenset({"localtime", "Factory"})
-"""Files beside those of time zones, which say something else on the next leader."""
+"""Files in the time zone database that are machine-specific, and so could differ on the next leader."""
 
 
 @cache
@@ -376,12 +386,18 @@ def has_same_times(plan: pb.Schedule, other: pb.Schedule) -> bool:
 
 
 def checked_plan(given: pb.Schedule, former: pb.Schedule | None, now_us: int) -> pb.Schedule:
-    """The plan to store, with what was not said.
+    """Validate a requested plan, fill in its defaults, and return the plan to store.
 
-    ``former``: what stands there. An interval goes on where it is the same, and a pause lasts. Programs
-    say it again at each start: what was right is so when it is over, too.
+    An unchanged interval retains its phase, and a paused schedule remains paused. Applications submit their
+    schedules at every startup, so a plan with unchanged times is accepted even after its last occurrence.
 
-    :raises InvalidTask: naming what cannot be.
+    Args:
+        given: The requested plan.
+        former: The stored plan, or None if the schedule is new.
+        now_us: The current wall-clock time.
+
+    Raises:
+        InvalidTask: If a field is invalid, or if new times have no future occurrence.
     """
     plan = pb.Schedule()
     plan.CopyFrom(given)
@@ -395,7 +411,7 @@ def checked_plan(given: pb.Schedule, former: pb.Schedule | None, now_us: int) ->
         raise InvalidTask("jitter_ms", f"must not exceed {JITTER_MS_MAX}, which are a day")
     plan.catch_up = plan.catch_up or CATCH_UPS[0]
     if not plan.overlap:
-        # With catch_up = all, missed tasks must not be skipped because the first of them runs.
+        # With catch_up = all, missed occurrences must not be skipped while the first one runs.
         lined_up = "all" if plan.group or plan.limit_key else "queue"
         plan.overlap = lined_up if plan.catch_up == "all" else OVERLAPS[0]
     for field, value, known in (("overlap", plan.overlap, OVERLAPS), ("catch_up", plan.catch_up, CATCH_UPS)):
@@ -421,7 +437,7 @@ def checked_plan(given: pb.Schedule, former: pb.Schedule | None, now_us: int) ->
 
 
 class Owed(NamedTuple):
-    """Occurrences whose tasks are to be made, and the next time behind them."""
+    """The times of the occurrences that need a task, and the time of the following occurrence."""
 
     times: Sequence[int]
     next_us: int | None
@@ -452,13 +468,13 @@ def owed(schedule: Schedule, now_us: int, max_tasks: int = MADE_AT_ONCE_MAX) -> 
 
 
 class ScheduleCommands:
-    """Makes commands on the leader."""
+    """Builds the commands that change schedules and create their tasks, on the leader."""
 
     def __init__(self, builder: CommandBuilder) -> None:
         self._builder = builder
 
     def clock_us(self) -> int:
-        """What the cluster's clock shows."""
+        """Return the cluster's current wall-clock time, in microseconds."""
         return self._builder.stamp_us() + self._builder.offset_us()
 
     def set(
@@ -539,7 +555,7 @@ class ScheduleCommands:
         )
         tasks = [_task(schedule.namespace, schedule.name, schedule.plan, at_us) for at_us in times]
         if times and (schedule.last_us or 0) > times[0] and tasks[0].unique_key:
-            # The one before may wait for a time that a wrong clock showed.
+            # The previous task may be waiting for a future time that came from a wrong clock.
             tasks[0].on_existing = "replace"
         command = self._builder.create_tasks(tasks, occurrence=occurrence)
         for problem in command.invalid.values():
@@ -569,7 +585,10 @@ def _task_size(schedule: Schedule) -> int:
 
 
 def task_of(schedule: Schedule) -> NewTask:
-    """A task for now, beside those of its times. It is refused where it may not overlap with another one."""
+    """Return a task that runs a schedule immediately, in addition to its regular occurrences.
+
+    If the overlap policy is "skip", creating the task fails while another task of the schedule is unfinished.
+    """
     task = _task(schedule.namespace, schedule.name, schedule.plan, None)
     if task.unique_key:
         task.on_existing = "refuse"
@@ -577,7 +596,7 @@ def task_of(schedule: Schedule) -> NewTask:
 
 
 def _task(namespace: str, name: str, plan: pb.Schedule, at_us: int | None) -> NewTask:
-    """The task of an occurrence; None: for now."""
+    """Return the task for the occurrence at ``at_us``, or for immediate delivery if it is None."""
     if at_us is not None and plan.jitter_ms:
         at_us += random.randrange(plan.jitter_ms * 1_000)  # noqa: S311 - spreads load
     own = f"schedule {name}"
@@ -594,7 +613,11 @@ def _task(namespace: str, name: str, plan: pb.Schedule, at_us: int | None) -> Ne
 
 
 def next_times(schedule: Schedule, count: int) -> list[int]:
-    """The next times of a schedule, at most so many; one where this machine does not know its time zone."""
+    """Return up to ``count`` upcoming occurrences of a schedule.
+
+    If the plan is invalid on this peer, for example because its time zone is unknown, return only the stored
+    next time.
+    """
     if schedule.next_us is None:
         return []
     times = [schedule.next_us]
@@ -608,7 +631,7 @@ def next_times(schedule: Schedule, count: int) -> list[int]:
 
 
 def shown_times(schedule: Schedule, count: int) -> list[str]:
-    """The same as RFC 3339, in the zone of the schedule."""
+    """Return up to ``count`` upcoming occurrences as RFC 3339 strings in the schedule's time zone."""
     try:
         zone = _zone(schedule.plan.time_zone)
     except InvalidTask:

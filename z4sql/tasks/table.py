@@ -1,8 +1,8 @@
-"""Reads and changes tasks while entries are applied, with what is not written to the store yet.
+"""Reads and changes tasks while log entries are applied, including changes not yet written.
 
-A changed task is put into the batch with all keys that hang on it: its places in the due and finish indexes,
-its payload, the key that leads from its id to where it lies, its namespace's counters. What a batch holds
-cannot be read back, so changed records also stay in memory until it is written.
+A changed task is put into the batch together with all dependent keys: its due and finish index entries, its
+payload, the mapping from its ID to its current key, and its namespace's counters. A batch cannot be read, so
+changed records also stay in memory until it is written.
 """
 
 from __future__ import annotations
@@ -53,10 +53,10 @@ MAX_MEASURED_TASKS: Final = 2_000
 
 
 class CounterTable:
-    """How many tasks each namespace has in each state. Names are as they stand in keys: with their length.
+    """The number of tasks in each state of each namespace. Names are length-prefixed.
 
-    Written in the batch that changes the tasks, so it is exact whenever they are; kept in memory too, so that
-    creating a task costs an addition.
+    The counters are written in the same batch as the tasks, so they are always exact. They are also held in
+    memory, so that counting a new task costs only an addition.
     """
 
     def __init__(self) -> None:
@@ -64,31 +64,32 @@ class CounterTable:
         self._changed: set[bytes] = set()
 
     def open(self, store: Store) -> None:
-        """Start from what ``store`` holds."""
+        """Load the counters from ``store``."""
         self._counts = {key[1:]: list(_VALUE.unpack(value)) for key, value in store.scan(COUNTER, _END)}
         self._changed.clear()
 
     def created(self, name: bytes, count: int) -> None:
-        """``count`` new tasks; they are scheduled."""
+        """Add ``count`` new tasks to the scheduled count of a namespace."""
         self._of(name)[State.SCHEDULED] += count
 
     def moved(self, name: bytes, before: int, after: int, count: int = 1) -> None:
-        """So many tasks went from one state to another."""
+        """Record that ``count`` tasks changed from the state ``before`` to the state ``after``."""
         counts = self._of(name)
         counts[before] -= count
         counts[after] += count
 
     def forgotten(self, name: bytes, state: int) -> None:
+        """Record that one task in this state was deleted."""
         self._of(name)[state] -= 1
 
     def forget(self, batch: Batch, name: bytes) -> None:
-        """A namespace without tasks is there no more."""
+        """Delete the counters of a namespace, which must have no tasks."""
         require(not any(self._counts.pop(name, ())), "a namespace that is deleted has no tasks")
         self._changed.discard(name)
         batch.delete(COUNTER + name)
 
     def write(self, batch: Batch) -> None:
-        """Put what changed since the last time; `written` when the batch is."""
+        """Put the changed counters into ``batch``. Call `written` after the batch is written."""
         for name in self._changed:
             batch.put(COUNTER + name, _VALUE.pack(*self._counts[name]))
 
@@ -100,7 +101,7 @@ class CounterTable:
         return 0 if counts is None else counts[State.LEASED]
 
     def counts(self, name: bytes) -> Mapping[State, int]:
-        """The number of tasks in every state; zeros for a namespace that has none."""
+        """Return the number of tasks in each state. All counts are 0 for an unknown namespace."""
         counts = self._counts.get(name)
         return decoded_counts(None if counts is None else _VALUE.pack(*counts))
 
@@ -117,7 +118,7 @@ class CounterTable:
 
 
 def decoded_counts(value: bytes | None) -> Mapping[State, int]:
-    """What a counter's value says; None is one that was never written."""
+    """Decode a stored counter value into task counts by state. None decodes to all zeros."""
     return dict(zip(_STATES, _VALUE.unpack(value) if value else [0] * len(_STATES), strict=True))
 
 
@@ -127,12 +128,16 @@ _INDEXES_BY_CLOCK: Final = (AT_TIME, *_INDEXES[1:])
 
 
 def index_of(state: int, flags: int) -> bytes:
-    """The index in which a task stands."""
+    """Return the kind byte of the index that holds a task with this state and these flags."""
     return (_INDEXES_BY_CLOCK if flags & FLAG_BY_CLOCK else _INDEXES)[state]
 
 
 class TaskTable:
-    """``indexed`` is off for a copy that only answers queries: it has neither due nor finish index."""
+    """The tasks of a state machine, including changes that are not written yet.
+
+    ``indexed`` is False for a copy that only serves queries, which has neither a due index nor a finish
+    index.
+    """
 
     def __init__(
         self,
@@ -157,10 +162,10 @@ class TaskTable:
         self._moved: dict[bytes, bytes | None] = {}
         self._payloads: dict[bytes, bytes] = {}
         self.unwritten_bytes = 0
-        """About how much of changed tasks is held in memory."""
+        """The approximate size of the changed tasks held in memory, in bytes."""
 
     def begin(self, batch: Batch) -> None:
-        """Put changes into ``batch`` from now on; the one before is written."""
+        """Direct further changes to ``batch``. The previous batch must already be written."""
         self._batch = batch
         self.archives.begin(batch)
         self.unique_keys.begin(batch, lambda id_place: self.find(self.located(id_place)))
@@ -171,22 +176,25 @@ class TaskTable:
 
     @property
     def changed(self) -> Mapping[bytes, bytes | None]:
-        """The records that the batch puts, by place, None where it deletes; but for those put otherwise."""
+        """The records changed in this batch, by task key. None marks a deleted task.
+
+        New tasks are included only if they were passed to `know`.
+        """
         return self._records
 
     def know(self, places: Sequence[bytes], records: Sequence[bytes]) -> None:
-        """Tasks that were put into the batch otherwise: created ones."""
+        """Make new tasks that are already in the batch visible to lookups."""
         self._records.update(zip(places, records, strict=True))
         self.unwritten_bytes += sum(map(len, records))
 
     def find(self, place: bytes) -> bytes | None:
-        """The record of the task that lies at a place."""
+        """Return the record stored under the task key ``place``, or None."""
         if place in self._records:
             return self._records[place]
         return self._store.get(TASK + place)
 
     def find_many(self, places: Sequence[bytes]) -> list[bytes | None]:
-        """As `find`, all as of now."""
+        """Return the current record for each task key, or None for a task that does not exist."""
         if not self._records:
             return self._store.get_many([TASK + place for place in places])
         records = self._records
@@ -195,12 +203,12 @@ class TaskTable:
         return [records[place] if place in records else stored[place] for place in places]
 
     def located(self, id_place: bytes) -> bytes:
-        """Where the task of an id lies, if it is there."""
+        """Return the current key of a task, given the key that its ID encodes. The task need not exist."""
         moved = self._moved[id_place] if id_place in self._moved else self._store.get(MOVED + id_place)
         return id_place if moved is None else id_place[:-SUFFIX_BYTES] + moved + id_place[-TIME_BYTES:]
 
     def walk(self, lo: bytes, hi: bytes, count: int) -> list[tuple[bytes, bytes]]:
-        """The first ``count`` tasks at places ``[lo, hi)`` and their records."""
+        """Return the keys and records of the first ``count`` tasks in the key range ``[lo, hi)``."""
         if lo >= hi:
             return []
         records = self._records
@@ -228,7 +236,10 @@ class TaskTable:
         quota.cursor = b""
 
     def put_new(self, places: Sequence[bytes], records: Sequence[bytes], orders: Sequence[Order]) -> None:
-        """Tasks that are created; they remain to be counted, and known to whoever looks them up."""
+        """Put new tasks and their index entries into the batch.
+
+        The caller must update the counters, and must call `know` if the tasks may be looked up.
+        """
         put = self._batch.put
         for place, data, order in zip(places, records, orders, strict=True):
             put(TASK + place, data)
@@ -237,7 +248,10 @@ class TaskTable:
         self.lanes.wait(places, records, orders)
 
     def put(self, place: bytes, record: Record, *, former: bytes = b"") -> None:
-        """A changed record, at the place where it was found, or moved from ``former``."""
+        """Store a changed record, and update its index entries, lane and counters.
+
+        ``former`` is the task's previous key if it was moved.
+        """
         data, batch = record.encode(), self._batch
         batch.put(TASK + place, data)
         self._records[place] = data
@@ -257,10 +271,16 @@ class TaskTable:
                 batch.put(index_key(index, place, at_us), b"" if index is FINISH else due_value(data))
 
     def put_handed(self, place: bytes, data: bytes, stood: bytes, index: bytes, time: bytes) -> None:
-        """A task that was leased or acknowledged, as `put` would; it remains to be counted: `count`.
+        """Store a task that was just leased or acknowledged. This is a faster form of `put`.
 
-        ``stood`` is its former key in an index, empty when it had none of its own; it stands in ``index`` at
-        ``time``, as keys have it, now.
+        The caller must update the counters with `count`.
+
+        Args:
+            place: The task key.
+            data: The new record.
+            stood: The task's previous index key, or empty if its lane managed that entry.
+            index: The kind byte of the index for the new entry.
+            time: The encoded time of the new entry.
         """
         batch = self._batch
         batch.put(TASK + place, data)
@@ -273,14 +293,14 @@ class TaskTable:
             batch.put(index + part + time + tail, data[DUE_VALUE] if index is DUE else b"")
 
     def count(self, places: Sequence[bytes], before: State, after: State) -> None:
-        """The tasks at these places went from one state to another."""
+        """Update the counters for tasks that changed from the state ``before`` to the state ``after``."""
         for part, count in Counter([place[:-SUFFIX_BYTES] for place in places]).items():
             self._counters.moved(part, before, after, count)
 
     def move(self, place: bytes, record: Record, deliver_at_us: int) -> bytes:
-        """A changed record, from the place where it was found to that of another time; its new place.
+        """Store a changed record under the key for a new delivery time, and return that key.
 
-        The payload stays where it is, under the place of the id.
+        A separately stored payload remains under the key that the task's ID encodes.
         """
         origin = id_place_of(place, record)
         target = place[:-SUFFIX_BYTES] + time_bytes(deliver_at_us) + place[-TIME_BYTES:]
@@ -308,7 +328,10 @@ class TaskTable:
     def replace(
         self, place: bytes, former: Record, record: Record, deliver_at_us: int, payload: bytes | None
     ) -> None:
-        """Another task goes on under the id of one that waits. ``payload``: when it lies apart."""
+        """Replace the scheduled task ``former`` with ``record``, under the same ID.
+
+        ``payload`` is the new payload if it is stored separately from the record, otherwise None.
+        """
         origin = id_place_of(place, former)
         self.remove(place, former)
         target = origin[:-SUFFIX_BYTES] + time_bytes(deliver_at_us) + origin[-TIME_BYTES:]
@@ -325,7 +348,7 @@ class TaskTable:
         self.quotas.count(target, 1, record.size_bytes)
 
     def put_payload(self, place: bytes, record: Record, payload: bytes) -> None:
-        """Another payload, in the record or apart; `put` the record afterwards."""
+        """Replace a task's payload, inline or under its separate key. Call `put` for the record afterward."""
         was_apart = record.apart
         record.set_payload(payload)
         if record.apart:
@@ -350,9 +373,10 @@ class TaskTable:
         self.archives.keep(place, record, payload)
 
     def remove(self, place: bytes, record: Record, *, is_retired: bool = False) -> None:
-        """Forget a task, as it was found, and all that hangs on it.
+        """Delete a task together with its payload, index entries and other dependent keys.
 
-        ``is_retired``: it had its time, and so has its unique key.
+        ``is_retired`` means that its retention period has ended. A done or dead task then holds its unique
+        key for the rest of the requested period.
         """
         delete = self._batch.delete
         delete(TASK + place)
@@ -377,23 +401,23 @@ class TaskTable:
 
 
 def first_standing(place: bytes, record: bytes) -> bytes:
-    """The key in the index under which a new task stands."""
+    """Return the due index key of a newly created task."""
     header = read_header(record)
     return index_key(index_of(header.state, header.flags), place, header.next_attempt_at_us)
 
 
 def id_place_of(place: bytes, record: Record) -> bytes:
-    """The place that the id of a task carries; its payload, when apart, lies there."""
+    """Return the task key that the task's ID encodes. A large payload is stored under this key."""
     if record.origin_us == NONE:
         return place
     return place[:-SUFFIX_BYTES] + time_bytes(record.origin_us) + place[-TIME_BYTES:]
 
 
 def _stands_itself(record: Record, state: int) -> bool:
-    """Whether a task has a key of its own in an index in that state: where others wait, lanes know."""
+    """Return True if this table indexes the task in ``state``, or False if `LaneTable` does."""
     return state != State.SCHEDULED or not record.order
 
 
 def _standing(place: bytes, record: Record) -> bytes:
-    """The key in an index under which the task was found."""
+    """Return the index key that the task had when its record was decoded."""
     return index_key(index_of(record.was_state, record.was_flags), place, record.was_at_us)

@@ -1,11 +1,11 @@
-"""Unique keys: of the tasks under one key of a namespace, one is to be done at a time.
+"""Unique keys, each of which only one task of a namespace can hold at a time.
 
-A task holds its key until it is finished, and until the period is over that it asked for: the later of both.
-One that was canceled, expired or removed holds nothing, for what it was to do was not done. Who holds a key
-is looked up when somebody wants it, so that a task costs nothing more when it ends.
+A task holds its key until it has finished and the requested period has ended. A canceled, expired or removed
+task releases its key immediately, because its work was not done. The holder's state is checked only when
+another task requests the key, so finishing a task has no extra cost.
 
-Keys lie beside request ids (`z4sql.tasks.requests`). When the task is forgotten before its period is over,
-its key stays, and is forgotten as request ids are.
+Keys are stored with the request IDs (`z4sql.tasks.requests`). If retention deletes a task before its period
+ends, the key remains and later expires like a request ID.
 """
 
 from __future__ import annotations
@@ -21,24 +21,27 @@ from z4sql.tasks.record import STATE_AT, State
 from z4sql.tasks.requests import WINDOW_US, RequestTable
 
 _VALUE: Final = struct.Struct(f"<q{SUFFIX_BYTES}s")
-"""The stamp whose window ends with the period; the place in the task's id, without its namespace."""
+"""The stored value of a unique key: the end of its period minus `WINDOW_US`, and the holder's ID."""
 _UNFINISHED: Final = frozenset({State.SCHEDULED.value, State.LEASED.value})
 _HELD_FOR_PERIOD: Final = frozenset({State.DONE.value, State.DEAD.value})
 
 
 class OnExisting(IntEnum):
-    """What a new task does when another one has its unique key. Written to the log: numbers are for ever."""
+    """The action to take if another task holds a new task's unique key.
+
+    The numbers are stored in the log and must never change.
+    """
 
     SKIP = 0
-    """None is made; the answer is the id of the one that is there."""
+    """Create no task, and return the ID of the existing one."""
     REPLACE = 1
-    """One that waits becomes the new one, under its id. Beside one that runs, a second task takes the key."""
+    """Replace a scheduled holder under its ID. Otherwise, create a second task that takes over the key."""
     REFUSE = 2
-    """None is made; the error tells the id of the one that is there."""
+    """Create no task, and return an error with the ID of the existing one."""
 
 
 class KeyHolder(NamedTuple):
-    """The task that has a key. ``record`` None: it is forgotten, and its period lasts."""
+    """The task that holds a unique key. ``record`` is None if it was deleted before its period ended."""
 
     id_place: bytes
     record: bytes | None
@@ -49,11 +52,15 @@ class KeyHolder(NamedTuple):
 
     @property
     def waits(self) -> bool:
+        """True if the holder is in the scheduled state."""
         return self.record is not None and self.record[STATE_AT] == State.SCHEDULED
 
 
 class UniqueKeys:
-    """Namespaces are given as they stand in keys, times are counts in microseconds."""
+    """The unique keys of a task state machine.
+
+    Namespaces are length-prefixed, and times are monotonic cluster time in microseconds.
+    """
 
     def __init__(self, kept: RequestTable) -> None:
         self._kept = kept
@@ -61,11 +68,13 @@ class UniqueKeys:
         self._find: Callable[[bytes], bytes | None]
 
     def begin(self, batch: Batch, find: Callable[[bytes], bytes | None]) -> None:
-        """Put changes into ``batch`` from now on. ``find``: the record of a task by the place of its id."""
+        """Direct further changes to ``batch``. ``find`` returns a record, given the key that its ID
+        encodes.
+        """
         self._batch, self._find = batch, find
 
     def holder(self, part: bytes, name: bytes, now_us: int) -> KeyHolder | None:
-        """Who has a key; None when it is free."""
+        """Return the task that holds the unique key ``name``, or None if the key is free."""
         value = self._kept.read(UNIQUE + part + name)
         if value is None:
             return None
@@ -78,17 +87,23 @@ class UniqueKeys:
         return holder if stamp_us + WINDOW_US > now_us else None
 
     def take(self, part: bytes, name: bytes, suffix: bytes, until_us: int) -> None:
-        """A task has the key from now on; ``until_us`` 0: without a period."""
+        """Assign a unique key to the task whose 16-byte ID is ``suffix``.
+
+        ``until_us`` is the end of the requested period, or 0 if there is none.
+        """
         self._kept.put(self._batch, UNIQUE + part + name, _VALUE.pack(until_us - WINDOW_US, suffix))
 
     def take_again(self, part: bytes, name: bytes, suffix: bytes) -> None:
-        """A finished task begins anew. A period that lasts goes on."""
+        """Reassign a unique key to a redriven task. The key's current period does not change."""
         value = self._kept.read(UNIQUE + part + name)
         stamp_us = -WINDOW_US if value is None else _VALUE.unpack(value)[0]
         self.take(part, name, suffix, stamp_us + WINDOW_US)
 
     def forgotten(self, id_place: bytes, name: bytes, now_us: int, *, keeps_period: bool) -> None:
-        """A task is gone, and its key with it, if it has it; ``keeps_period``: not before that is over."""
+        """Release the unique key of a deleted task, if that task still holds it.
+
+        If ``keeps_period`` is set, the key is released only when its period ends.
+        """
         part, suffix = id_place[:-SUFFIX_BYTES], id_place[-SUFFIX_BYTES:]
         key = UNIQUE + part + name
         value = self._kept.read(key)

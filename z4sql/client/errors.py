@@ -55,19 +55,13 @@ class Z4Error(_Portable):
 class InvalidTask(Z4Error):
     """An argument is invalid, so a retry would fail too. The message names the field."""
 
-    pass  # noqa: PIE790
-
 
 class NotFound(Z4Error):
     """The requested task, namespace, schedule or other resource does not exist."""
 
-    pass  # noqa: PIE790
-
 
 class Conflict(Z4Error):
     """The request conflicts with an earlier one, typically by reusing its ID for different content."""
-
-    pass  # noqa: PIE790
 
 
 class UniqueKeyHeld(Conflict):
@@ -85,31 +79,21 @@ class UniqueKeyHeld(Conflict):
 class AccessDenied(Z4Error):
     """The caller's token lacks the role that the call requires, or does not cover the namespace."""
 
-    pass  # noqa: PIE790
-
 
 class UnknownToken(AccessDenied):
     """Authentication failed because the token is missing or unknown to the cluster."""
-
-    pass  # noqa: PIE790
 
 
 class PreconditionFailed(Z4Error):
     """Nothing was changed because the current state, etag or version does not allow the change."""
 
-    pass  # noqa: PIE790
-
 
 class Unavailable(Z4Error):
     """The cluster did not process the call within the timeout. Nothing was done, so a retry is safe."""
 
-    pass  # noqa: PIE790
-
 
 class Overloaded(Z4Error):
     """The cluster or the client's queue is at capacity. Nothing was done, so retry after a delay."""
-
-    pass  # noqa: PIE790
 
 
 class QuotaExceeded(Z4Error):
@@ -118,8 +102,6 @@ class QuotaExceeded(Z4Error):
 
 class Unfinished(Z4Error):
     """The task that `AsyncClient.wait` was waiting for did not finish within the timeout."""
-
-    pass  # noqa: PIE790
 
 
 class NotDone(Z4Error):
@@ -152,8 +134,6 @@ class Closed(Z4Error):
 
 class OutcomeUnknown(Z4Error):
     """A write may or may not have been applied. Check its effect, or retry with the same request ID."""
-
-    pass  # noqa: PIE790
 
 
 class HandlerVerdict(_Portable):

@@ -1,4 +1,4 @@
-"""Plain gRPC streams for tests: what is sent and received is said message by message, with bounded waits."""
+"""gRPC stream helpers that let tests send and receive individual messages, with bounded waits."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from z4sql.proto import z4_pb2 as pb
 
 
 class Stream:
-    """A bidirectional call: `send` bytes, `received` holds (monotonic seconds, bytes) as they came."""
+    """A bidirectional gRPC call. `received` holds (monotonic seconds, message) pairs in arrival order."""
 
     def __init__(
         self, channel: grpc.Channel, method: str, *, metadata: tuple[tuple[str, str], ...] = ()
@@ -35,7 +35,7 @@ class Stream:
         self._outgoing.put(None)
 
     def cancel(self) -> None:
-        """Break off, as a client that goes away."""
+        """Cancel the call, as a client that disconnects does."""
         self._call.cancel()
         self._outgoing.put(None)
         self._thread.join(60)
@@ -64,7 +64,7 @@ class Stream:
 
 
 class TaskStream(Stream):
-    """A stream of bare tasks."""
+    """A stream whose messages are tasks without lease tokens."""
 
     def tasks(self) -> list[pb.Task]:
         return [pb.Task.FromString(message) for _, message in list(self.received)]
@@ -75,7 +75,11 @@ class TaskStream(Stream):
 
 
 class ConsumeCall(Stream):
-    """Queue.Consume. ``deliveries`` in order, with the wall clock of their arrival; ``outcomes`` by token."""
+    """A Queue.Consume call.
+
+    ``deliveries`` holds the deliveries in order, ``arrivals_s`` their wall-clock arrival times, and
+    ``outcomes`` the settlement results by lease token.
+    """
 
     def __init__(
         self,
@@ -111,7 +115,7 @@ class ConsumeCall(Stream):
         self.received.append((at_s, message))
 
     def wait(self, count: int, timeout_s: float = 30.0) -> list[pb.Delivery]:
-        """The first ``count`` deliveries."""
+        """Wait for the first ``count`` deliveries and return them."""
         wait_for(
             lambda: len(self.deliveries) >= count,
             timeout_s,
@@ -140,7 +144,7 @@ class ConsumeCall(Stream):
 
 
 class StuckConsumer:
-    """Asks for tasks and reads nothing: flow control stops what it is sent long before its credit is used."""
+    """A consumer that requests tasks but never reads, so flow control stalls it with credit remaining."""
 
     def __init__(self, channel: grpc.Channel, namespace: str, *, credit: int, lease_ms: int) -> None:
         self._leaving = threading.Event()
@@ -150,7 +154,7 @@ class StuckConsumer:
 
     def _requests(self) -> Iterator[bytes]:
         yield self._opening
-        # Whoever says no more is taken to have left.
+        # Keep the request stream open, because the server treats a half-close as a disconnect.
         self._leaving.wait()
 
     def cancel(self) -> None:

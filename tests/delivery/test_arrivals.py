@@ -1,4 +1,4 @@
-"""A queue is told of all that comes to stand in the due index, by a cursor in front of it."""
+"""Tests that every insertion into the due index is reported, with a cursor that precedes it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ENTRIES = 80
 
 
 def due_keys(machine: TaskMachine) -> set[bytes]:
-    """Of both indexes, as if they were one; the clock was never set."""
+    """Return the keys of both due indexes as one set. This is valid because the clock never steps."""
     return {
         DUE + key[1:] for kind in (AT_TIME, DUE) for key in machine.store.keys(kind, bytes([kind[0] + 1]))
     }
@@ -26,7 +26,7 @@ def due_keys(machine: TaskMachine) -> set[bytes]:
 
 @pytest.mark.parametrize("seed", range(12))
 def test_what_comes_to_stand_in_the_due_index_is_behind_the_cursor_told(tmp_path: Path, seed: int) -> None:
-    """Replay one: pytest tests/delivery/test_arrivals.py -k 'told[SEED]'"""
+    """To replay one seed, run: pytest tests/delivery/test_arrivals.py -k 'cursor[SEED]'"""
     witness, machine = opened(tmp_path / "witness"), opened(tmp_path / "machine")
     history = History(seed, witness)
     history.grow(ENTRIES)
@@ -41,7 +41,7 @@ def test_what_comes_to_stand_in_the_due_index_is_behind_the_cursor_told(tmp_path
             task = reader.task_at(split_index_key(key)[0])
             assert task is not None
             if task.state is State.LEASED:
-                continue  # whoever leases knows when that ends
+                continue  # The queue that grants a lease already knows when it expires.
             part = key[1 : -SUFFIX_BYTES - TIME_BYTES]
             assert found.found[part].cursor + b"\0" <= key[1:], (seed, entry.index, task)
             time = key[-SUFFIX_BYTES - TIME_BYTES : -SUFFIX_BYTES]

@@ -1,10 +1,11 @@
-"""Tasks come when they should, whatever the clocks of the peers do.
+"""Tests that tasks are delivered on time, however the clocks of the peers misbehave.
 
-The machine, its indexes, the count and the comparison of clocks are the real ones. Raft is taken for granted:
-there is one state, and a leader where a majority is up. True time is known here, and to no peer: a peer has a
-wall clock, which is wrong by `Peer.error_us`, and one that counts, and stands still while the machine sleeps.
+The state machine, its indexes, cluster time and the clock comparison are the real code. Raft is not
+simulated: there is one state, and there is a leader whenever a majority is up. Only the test knows the true
+time. Each peer has a wall clock that is off by `Peer.error_us`, and a monotonic clock that may stop while its
+machine is suspended.
 
-Replay one history: ``Z4_CLOCK_SEED=SEED pytest tests/delivery/test_clock_histories.py -m "not long"``
+To replay one history, run ``Z4_CLOCK_SEED=SEED pytest tests/delivery/test_clock_histories.py -m "not long"``.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ MS, SECOND = 1_000, 1_000_000
 HOUR, DAY = 3_600 * SECOND, 86_400 * SECOND
 START_US = 1_700_000_000 * SECOND
 COMPARED_US, POLL_US = 10 * SECOND, 900 * MS
-"""How long a leader may not know that another's clock was set; how often it looks whether to ask."""
+"""How long a leader may take to notice another peer's clock step, and its polling interval."""
 ERRORS_US = (
     -2 * HOUR,
     2 * HOUR,
@@ -52,12 +53,15 @@ ERRORS_US = (
     -700 * MS,
 )
 SLACK_US, SLACK_OF_STEP_US = 40 * MS, 50 * MS
-"""A change of leader or of a clock may cost as much as is no step."""
+"""The base tolerance, and the extra tolerance for each change of leader or clock.
+
+Each change may add an error that is too small to be treated as a clock step.
+"""
 HISTORIES = 120
 HISTORIES_LONG = int(os.environ.get("Z4_CLOCK_HISTORIES", "20000"))
 FAR_US = 9_000 * 365 * DAY
 SEED_OF_SLEEPERS = 1945
-"""Two of three sleep; one of them leads then, and the other one is alone soon after."""
+"""A seed that suspends two of three peers. One then leads, and the other is alone soon afterward."""
 
 
 class Peer:
@@ -66,11 +70,11 @@ class Peer:
         self.is_up = False
         self.error_us = 0
         self.stood_us = 0
-        """For how long its machine slept, and counted nothing."""
+        """The total time that the monotonic clock was stopped while the machine was suspended."""
         self.uncounted_us = 0
-        """Of that, what it slept since it last heard the time."""
+        """The part of `stood_us` that has accrued since the peer last received the cluster time."""
         self.has_heard = False
-        """Since its start it led, or was there when somebody did."""
+        """Whether the peer has been the leader, or in contact with one, since it started."""
         self.clocks = HostClocks(lambda: world.now_us - self.stood_us, lambda: world.now_us + self.error_us)
         self.time = ClusterTime(self.clocks)
 
@@ -81,7 +85,7 @@ class Peer:
 
 @dataclass(slots=True)
 class Band:
-    """Until ``until_us``, the middle one of all clocks was wrong by ``low_us`` to ``high_us``."""
+    """The bounds on the error of the median clock, ``low_us`` to ``high_us``, until ``until_us``."""
 
     until_us: int
     low_us: int
@@ -90,7 +94,10 @@ class Band:
 
 @dataclass(slots=True)
 class Wanted:
-    """A task as it should come: at ``right_us`` of the true time, or when the middle clock shows that."""
+    """The expected delivery time of a task.
+
+    ``right_us`` is a reading of the median wall clock if ``at_time`` is set, and the true time otherwise.
+    """
 
     at_time: bool
     right_us: int
@@ -101,7 +108,7 @@ class Wanted:
 
 
 class History:
-    """One history, as its seed tells."""
+    """A random history of clock changes and outages, determined by its seed."""
 
     def __init__(self, directory: Path, seed: int) -> None:
         self.random = random.Random(seed)
@@ -112,15 +119,15 @@ class History:
         self.leader: Peer | None = None
         self.leads_since_us = 0
         self.changes = 0
-        """How often somebody came, went, or had its clock set."""
+        """The number of times that a peer started, stopped or had its clock set."""
         self.believed_ahead_us = self.believed_behind_us = 0
-        """What clocks got wrong across stops of all peers, when there was nothing else to go by."""
+        """The error accumulated in full-cluster outages, when wall clocks were the only time source."""
         self.shown_error_us = 0
         self.wanted: dict[str, Wanted] = {}
         self.bands: list[Band] = []
         self.always_few_wrong = len(self.peers) > 2
         self.is_compared = self.is_settled = False
-        """Since the last change clocks were compared; and that was taken into account."""
+        """Whether the clocks were compared since the last change, and whether the result took effect."""
         self.broken: list[str] = []
 
     # -- the cluster
@@ -148,13 +155,13 @@ class History:
         state = SimpleNamespace(machine=machine)
         self.watch = ClockWatch(host, state, self.leadership, self.builder, lambda: None)  # type: ignore[arg-type]
         self.watch.look()
-        # Who is alone does not ask.
+        # A single peer has no other clocks to query.
         self.is_compared = len(self.peers) == 1 and self.leadership.leads
 
     async def ask_clocks(
         self, _timeout_s: float, *, telling: bool, urgent: bool = False
     ) -> dict[str, ClockAnswer]:
-        """As `raftcore.host.host.Host.ask_clocks`; questions and answers take their time."""
+        """Simulate `raftcore.host.host.Host.ask_clocks`, with a network delay in each direction."""
         assert self.leader is not None
         self.is_compared = True
         mine, answers = self.leader.time, {}
@@ -174,7 +181,7 @@ class History:
         return result
 
     async def changed(self, down: list[Peer] | None = None) -> None:
-        """Clocks, or who is up, are not what they were: somebody else leads if need be."""
+        """Handle a change to the clocks or to the set of live peers, and elect a new leader if needed."""
         for peer in down or ():
             peer.is_up = False
         up, count = [peer for peer in self.peers if peer.is_up], len(self.peers)
@@ -189,23 +196,23 @@ class History:
             self.leader = None
             return
         errors = sorted(peer.error_us for peer in up)
-        # Whatever those show that are silent, the middle one of all is between these.
+        # The median of all clocks is within these bounds, whatever the unreachable clocks read.
         self.bands.append(Band(FAR_US * 2, errors[(count - 1) // 2 - count + len(up)], errors[count // 2]))
         if self.leader not in up:
             self.elect(self.random.choice(up))
             await self.compare()
         elif self.leader is not None:
-            # It sees when its own clock is set.
+            # The leader detects a step of its own clock immediately.
             await self.watch.step()
 
     async def compare(self) -> None:
-        """Let the leader compare clocks, and reckon what it could not know."""
+        """Let the leader compare clocks, and account for the error that it cannot detect."""
         up = [peer for peer in self.peers if peer.is_up]
         await self.watch.step()
         assert self.leadership.leads, "the leader knows the time"
         if not self.is_compared:
             return
-        # What all slept through that are here, nobody counted.
+        # If all live peers were suspended, no monotonic clock measured that time.
         uncounted_us = min([peer.uncounted_us for peer in up if peer.has_heard], default=0)
         self.believed_behind_us += uncounted_us
         self.always_few_wrong &= not uncounted_us
@@ -220,13 +227,13 @@ class History:
         self.is_settled = True
 
     def clock_us(self) -> int:
-        """What the cluster's clock shows."""
+        """Return the cluster's wall-clock time."""
         return self.builder.stamp_us() + self.machine.clock.offset_us
 
     # -- tasks
 
     async def create(self, *, at_time: bool, ahead_us: int, error_us: int = 0) -> None:
-        """After a delay, or at a time that somebody reads off a clock which is wrong by ``error_us``."""
+        """Create a task that is due after a delay, or at a time from a clock that is off by ``error_us``."""
         if self.leader is None:
             return
         right_us = self.now_us + ahead_us + error_us
@@ -241,7 +248,7 @@ class History:
         )
 
     async def deliver(self) -> int | None:
-        """Lease what is due; in how long the next one will be."""
+        """Lease the due tasks, and return the microseconds until the next one is due, or None."""
         reader, now_us = DueReader(self.machine.store), self.builder.stamp_us()
         due = reader.due(b"n", after=None, until_us=now_us, limit=100)
         if due:
@@ -256,7 +263,7 @@ class History:
         return None if next_us is None else max(next_us - now_us, 1)
 
     def judge(self, task_id: str, wanted: Wanted, *, delivered: bool) -> None:
-        """Whether a task came, or may go on waiting, as was promised."""
+        """Record a violation if the task was delivered too early or is overdue."""
         if wanted.at_time:
             bands = [band for band in self.bands if band.until_us >= self.now_us - COMPARED_US - SECOND]
             early_us = wanted.right_us - self.now_us - max(band.high_us for band in bands)
@@ -277,7 +284,7 @@ class History:
     # -- time
 
     async def run(self, duration_us: int) -> None:
-        """Time passes; what comes to be due is delivered."""
+        """Advance the time and deliver tasks as they become due."""
         end_us = self.now_us + duration_us
         while self.now_us < end_us:
             left_us = end_us - self.now_us
@@ -327,7 +334,7 @@ class History:
                 await self.sleep([peer for peer in some if peer.is_up])
 
     async def sleep(self, asleep: list[Peer]) -> None:
-        """Machines sleep: their counting clocks stand still, or not; so may their wall clocks."""
+        """Suspend peers for a random time. Their monotonic clocks may stop, and their wall clocks too."""
         duration_us, stand_still = self.random.randrange(10 * HOUR), self.random.random() < 0.5
         await self.changed(down=asleep)
         await self.run(duration_us)
@@ -355,7 +362,7 @@ class History:
         for _ in range(self.random.randint(5, 40)):
             await self.run(int(10 ** self.random.uniform(1, 8)) * MS)
             await self.event()
-        # At last every clock is right: nothing may be left of what was.
+        # Finally, correct every clock. No earlier error may persist.
         for peer in self.peers:
             peer.error_us = 0
         await self.start_all(wrong=0)
@@ -412,7 +419,7 @@ async def come_late(directory: Path) -> None:
 
 
 def test_the_clocks_of_voters_that_come_count_at_once(tmp_path: Path) -> None:
-    """Three peers that start with one list are a cluster of one for a moment."""
+    """Three peers that start with the same join list briefly form a cluster of one."""
     asyncio.run(come_late(tmp_path))
 
 

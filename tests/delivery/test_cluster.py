@@ -1,4 +1,4 @@
-"""Delivery in a cluster of three real peers: through followers, and across changes of leadership."""
+"""Tests for delivery in a cluster of three real peers, through followers and across leader changes."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def call(peer: PeerProcess, method: str, request: object) -> bytes:
 
 
 def again(action: Callable[[], T], timeout_s: float = 60.0) -> T:
-    """Repeat what is refused as UNAVAILABLE."""
+    """Call ``action`` and retry it on UNAVAILABLE until the timeout expires."""
     deadline = time.monotonic() + timeout_s
     while True:
         try:
@@ -59,7 +59,7 @@ def again(action: Callable[[], T], timeout_s: float = 60.0) -> T:
 
 
 def leader(cluster: LocalCluster, among: list[PeerProcess] | None = None) -> PeerProcess:
-    """The peer that leads, by its own word."""
+    """Wait for a peer that reports itself as the leader, and return it."""
 
     def found() -> PeerProcess | None:
         for peer in among or cluster.peers:
@@ -195,7 +195,11 @@ def test_f35_a_leader_that_slept_through_an_election_gives_nothing_and_takes_not
 
 
 def started(channel: grpc.Channel, namespace: str, *, credit: int = 10, lease_ms: int = 0) -> ConsumeCall:
-    """A consumer that the leader answered. :raises grpc.RpcError:"""
+    """Start a consumer and wait until the leader confirms it.
+
+    Raises:
+        grpc.RpcError: If the stream fails.
+    """
     consumer = ConsumeCall(channel, namespace, credit=credit, lease_ms=lease_ms)
     wait_for(lambda: consumer.started or consumer.error, 15, "an answer")
     if consumer.error is not None:
@@ -209,7 +213,7 @@ def started(channel: grpc.Channel, namespace: str, *, credit: int = 10, lease_ms
 def test_a_lease_outlives_the_leader_that_gave_it(
     cluster: LocalCluster, namespace: str, cleanly: bool
 ) -> None:
-    """Nobody else gets the task before the lease ends; its holder settles it with the new leader."""
+    """No other consumer gets the task before the lease expires, and the new leader accepts its ack."""
     first = leader(cluster)
     others = [peer for peer in cluster.peers if peer is not first]
     kept, lost = create(first, namespace, payload=b"kept"), create(first, namespace, payload=b"lost")
@@ -247,7 +251,7 @@ def test_a_lease_outlives_the_leader_that_gave_it(
 def test_what_a_leader_had_not_sent_is_not_withheld_by_its_clean_stop(
     cluster: LocalCluster, namespace: str
 ) -> None:
-    """Its consumer reads nothing and holds much: the next leader gives it to others without a wait."""
+    """A stalled consumer holds many leases. The next leader delivers the unsent tasks without delay."""
     number, payload = 60, b"x" * 200_000
     for _ in range(number):
         made = create(cluster.peers[0], namespace, payload=payload)
@@ -265,10 +269,10 @@ def test_what_a_leader_had_not_sent_is_not_withheld_by_its_clean_stop(
             wait_for(lambda: len(leased(first)) == number, 30, "all are leased")
             assert first.stop() == 0
             second = leader(cluster, others)
-            state_of(second, made)  # It has applied what its predecessor gave back.
+            state_of(second, made)  # Wait until the new leader has applied the releases.
             kept = leased(second)
             stuck.cancel()
-        # What was on its way to the consumer stays its own: no more than flow control lets out.
+        # Tasks already in flight stay leased to the consumer. Flow control limits their number.
         assert len(kept) < number
         with grpc.insecure_channel(second.service_address) as channel:
             consumer = again(lambda: started(channel, namespace, credit=number))
@@ -283,12 +287,12 @@ def test_what_a_leader_had_not_sent_is_not_withheld_by_its_clean_stop(
 
 
 def consume(channel: grpc.Channel, namespace: str) -> ConsumeCall:
-    """What a leader that is killed had leased but not yet sent comes again when its lease ends: soon."""
+    """Start a consumer with short leases, so that tasks lost with a killed leader are redelivered soon."""
     return ConsumeCall(channel, namespace, credit=100, lease_ms=2_000, auto_ack=True)
 
 
 def test_f35_streams_move_when_leadership_does(cluster: LocalCluster, namespace: str) -> None:
-    """A consumer that reconnects gets every task of a writer that retries, whatever leads meanwhile."""
+    """A consumer that reconnects receives every task from a producer that retries, despite a failover."""
     made: set[str] = set()
     got: set[str] = set()
     peer = followers(cluster)[0]

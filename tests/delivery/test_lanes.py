@@ -1,4 +1,4 @@
-"""Priorities, groups and limits through the dispatcher, under a virtual clock."""
+"""Tests for priorities, groups and limits in the dispatcher, under a virtual clock."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from z4sql.tasks.record import Record
 
 
 class Hands:
-    """Takes what comes; each task is done after ``work_s``, unless its first attempt is to fail."""
+    """A consumer that acks each task after ``work_s`` seconds, or nacks it if ``fails`` returns True."""
 
     def __init__(
         self,
@@ -92,7 +92,7 @@ def test_a_group_goes_one_by_one_in_its_order_also_through_retries(tmp_path: Pat
         for lane in (b"\2\1\0a", b"\2\1\0b"):
             order = [number(record) for record in came if record.lane == lane]
             assert order == [*range(6), *range(5, 20)]
-        # Those without a group do not wait for them.
+        # Tasks without a group do not wait for the groups.
         assert {number(record) for record in came[:22] if not record.lane} == {*range(20)}
 
     run(play())
@@ -135,7 +135,7 @@ def test_starts_a_second_are_bounded_and_used(tmp_path: Path) -> None:
 
 
 def test_a_slow_log_takes_nothing_from_the_rate_of_a_namespace(tmp_path: Path) -> None:
-    """Each lease is longer on its way than the time from start to start."""
+    """Committing a lease takes longer than the interval between two starts."""
 
     async def play() -> None:
         world = World(tmp_path / "state", 9)
@@ -168,7 +168,7 @@ def test_priorities_go_first_and_starve_nobody(tmp_path: Path) -> None:
 def test_of_ten_starts_of_a_key_that_is_full_one_goes_to_a_lower_priority(
     tmp_path: Path, limit: dict[str, int]
 ) -> None:
-    """Consumers would take more than the keys let start, so that each priority is looked at each time."""
+    """The consumer has more credit than the keys allow, so every priority is checked in each round."""
 
     async def play() -> None:
         world = World(tmp_path / "state", 10)

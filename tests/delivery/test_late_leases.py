@@ -1,4 +1,4 @@
-"""Leases that are over before anybody could have had them, and those of an earlier leader, given back."""
+"""Tests for leases that expire before delivery, and for settling leases from an earlier leader."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LONG_MS = 3_600_000
 
 
 class Hand:
-    """A consumer that does nothing by itself."""
+    """A consumer that the test operates manually."""
 
     def __init__(
         self, world: World, *, credit: int = 1, lease_ms: int = LEASE_MS, namespace: str = "n"
@@ -47,7 +47,7 @@ class Hand:
         self.lost.append(lease.token)
 
     async def next(self, timeout_s: float = 2.0) -> Delivery:
-        """The next delivery."""
+        """Wait for the next delivery and return it."""
         async with asyncio.timeout(timeout_s):
             while True:
                 self._ready.clear()
@@ -100,7 +100,7 @@ async def until(condition: Callable[[], bool], timeout_s: float = 5.0) -> None:
 
 
 def test_a_lease_applied_after_its_own_end_is_not_delivered_and_is_no_attempt(tmp_path: Path) -> None:
-    """The log was slow: what it gave was over. The only attempt that the task has is still to come."""
+    """The log is so slow that the lease expires before it commits. The task keeps its only attempt."""
 
     async def scene(world: World) -> None:
         task_id = await one_task(world, attempts_max=1)
@@ -116,7 +116,7 @@ def test_a_lease_applied_after_its_own_end_is_not_delivered_and_is_no_attempt(tm
         assert attempt(delivery) == now.attempts == 1
         assert kinds(now) == [EventKind.CREATED, EventKind.LEASED, EventKind.RELEASED, EventKind.LEASED]
         assert now.lease_until_us is not None and now.lease_until_us > world.clock_us()
-        # What nobody has had cannot be settled; what was delivered can.
+        # Only the lease that was delivered can be settled.
         assert await hand.settle(late.lease_token, SettleKind.ACK) is SettleOutcome.STALE
         assert await hand.settle(delivery.token, SettleKind.ACK) is SettleOutcome.DONE
         assert stored(world, task_id).state is State.DONE
@@ -156,7 +156,7 @@ def test_credit_comes_back_for_leases_that_were_over_when_they_were_applied(tmp_
 
 
 def test_a_lease_that_ends_before_its_consumer_takes_it_is_no_attempt(tmp_path: Path) -> None:
-    """The consumer does not read: another gets the task when the lease is over, as its first attempt."""
+    """The consumer does not read. After the lease expires, another one gets the task as attempt 1."""
 
     async def scene(world: World) -> None:
         task_id = await one_task(world, attempts_max=1)
@@ -174,7 +174,7 @@ def test_a_lease_that_ends_before_its_consumer_takes_it_is_no_attempt(tmp_path: 
 
 @pytest.mark.parametrize("reads", [False, True])
 def test_who_lets_a_lease_end_without_a_word_stands_behind_all_others(tmp_path: Path, reads: bool) -> None:
-    """It has nothing to do, and so would be the first to get the task again, until no attempt is left."""
+    """The consumer looks idle, so it would otherwise get the task again until no attempts remain."""
 
     async def scene(world: World) -> None:
         await one_task(world)
@@ -187,7 +187,7 @@ def test_who_lets_a_lease_end_without_a_word_stands_behind_all_others(tmp_path: 
                 await stuck.next()
             await busy.next()
         assert len(stuck.lost) == reads
-        # Alone it would get them all the same; and one word is enough.
+        # It still gets tasks if it is the only consumer, and one settlement marks it responsive again.
         busy.consumer.leave()
         back = await stuck.next()
         assert await stuck.settle(back.token, SettleKind.ACK) is SettleOutcome.DONE
@@ -198,7 +198,7 @@ def test_who_lets_a_lease_end_without_a_word_stands_behind_all_others(tmp_path: 
 
 @pytest.mark.parametrize("late", [False, True], ids=["in_time", "applied_after_its_end"])
 def test_what_was_sent_and_not_answered_counts(tmp_path: Path, late: bool) -> None:
-    """Only what nobody was sent is no attempt, whether or not the end of the lease is told late."""
+    """Every delivery that was sent counts as an attempt, even if the lease's expiry is applied late."""
 
     async def scene(world: World) -> None:
         task_id = await one_task(world, attempts_max=2)
@@ -220,7 +220,7 @@ def test_what_was_sent_and_not_answered_counts(tmp_path: Path, late: bool) -> No
 def test_a_recalled_lease_is_given_back_and_goes_out_at_once(
     tmp_path: Path, deliver_at_us: int | None
 ) -> None:
-    """Its consumer was sent it by an earlier leader, and gives it back to the next one."""
+    """The consumer received the lease from an earlier leader and releases it to the new one."""
 
     async def scene(world: World) -> None:
         task_id = await one_task(world, deliver_at_us=deliver_at_us)
@@ -229,7 +229,7 @@ def test_a_recalled_lease_is_given_back_and_goes_out_at_once(
         await until(lambda: not world.waiting)
         world.depose()
         hand = Hand(world, lease_ms=LONG_MS)
-        # Everything that is due was looked at: the cursor stands behind it.
+        # Wait until the queue has scanned all due tasks, so that its cursor is past this one.
         await asyncio.sleep(1)
         assert not hand.consumer.has_ready
         assert await hand.settle(former.token, SettleKind.RELEASE) is SettleOutcome.DONE
@@ -256,7 +256,7 @@ def test_a_recalled_lease_is_refused_or_extended_as_any_other(tmp_path: Path, ki
         if kind is SettleKind.DEAD:
             assert stored(world, task_id).state is State.DEAD
             return
-        # Refused once, or left alone after an extension by its first length.
+        # The task returns after the nack, or after an extension by the original lease duration expires.
         extended = kind is SettleKind.EXTEND
         begun_us = world.clock_us()
         assert attempt(await hand.next()) == 2
@@ -330,7 +330,7 @@ def test_a_leader_that_goes_gives_back_also_what_is_still_being_leased(tmp_path:
         await world.dispatcher.hand_back()
         leased = {task_id for task_id in made if stored(world, task_id).lease_token}
         assert leased == kept
-        # Nothing is leased any more, whoever asks.
+        # No more tasks are leased, even if a consumer adds credit.
         other.consumer.add_credit(100)
         await asyncio.sleep(1)
         assert other.consumer.take(100, 1 << 20) == hand.consumer.take(100, 1 << 20) == []
@@ -346,7 +346,7 @@ def test_a_leader_that_goes_gives_back_also_what_is_still_being_leased(tmp_path:
 
 @pytest.mark.parametrize("by_us", [-3_000_000, 3_000_000])
 def test_what_is_given_back_while_the_clock_is_set_is_found_again(tmp_path: Path, by_us: int) -> None:
-    """The command says where the task stood before, and was made behind the step: it had to wait."""
+    """The command was delayed and built after the clock step, so it carries the task's old due time."""
 
     async def scene(world: World) -> None:
         await one_task(world, deliver_at_us=world.clock_us() - 3_600_000_000)
@@ -363,7 +363,7 @@ def test_what_is_given_back_while_the_clock_is_set_is_found_again(tmp_path: Path
 
 
 def test_the_state_lets_go_of_a_lease_whose_end_came_before_its_entry(tmp_path: Path) -> None:
-    """On the replicated state alone: stamps later in the log than the lease's end settle what it was."""
+    """This uses only the replicated state. Commands timestamped after the expiry can settle the lease."""
 
     async def scene(world: World) -> None:
         task_id = await one_task(world)
@@ -377,7 +377,7 @@ def test_the_state_lets_go_of_a_lease_whose_end_came_before_its_entry(tmp_path: 
         assert token and stored(world, task_id).lease_until_us == until_us < world.clock_us()
         (ended,) = DueReader(world.machine.store).due(b"n", after=None, until_us=world.stamp_us(), limit=1)
         assert (ended.lease_token, ended.next_attempt_at_us) == (token, until_us)
-        # It stands where it ended, and is nobody's to lease until the log says that it ended.
+        # The task is indexed at the expiry time, but cannot be leased until a command ends the lease.
         again = await world.carry_out(world.commands.lease("other", world.stamp_us() + 10**9, [ended, due]))
         assert isinstance(again, bytes) and lease_outcome(again) == [0, 0]
         settled = await world.carry_out(

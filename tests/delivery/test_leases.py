@@ -1,4 +1,4 @@
-"""Queue.Consume on a real peer: leases, their settlements, and who gets what when."""
+"""Tests for leases, settlements and the distribution of tasks through the Queue service of a real peer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Delivery under load on real peers: floods, slow consumers, and what the metrics say of it."""
+"""Tests for delivery under load on real peers: bursts, slow consumers and the resulting metrics."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def create_many(channel: grpc.Channel, items: list[pb.CreateTaskRequest]) -> Non
 
 
 def metrics(peer: PeerProcess) -> dict[str, float]:
-    """Samples by name and labels, as Prometheus reads them."""
+    """Return the peer's Prometheus samples, keyed by metric name and labels."""
     address = f"http://127.0.0.1:{peer.ports.metrics}/metrics"
     with urllib.request.urlopen(address, timeout=60) as answer:
         lines = answer.read().decode().splitlines()
@@ -51,18 +51,18 @@ def elections(cluster: LocalCluster) -> int:
 
 
 class Heartbeats:
-    """How regularly the followers heard their leader from now on, by their own account."""
+    """Measures gaps in the leader's heartbeats, using the metrics that the followers report."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
         self._missed_before = self._missed()
 
     def missed(self) -> float:
-        """How often a follower heard nothing for two heartbeats since then."""
+        """Return how often a follower has missed two heartbeats since this object was created."""
         return self._missed() - self._missed_before
 
     def longest_silence_s(self) -> float:
-        """Of the last minute, on any peer; waits until all have read their watches again."""
+        """Wait for fresh metrics, and return the longest heartbeat gap on any peer in the last minute."""
         return max(self._fresh(peer)["z4_raft_leader_silence_seconds_max"] for peer in self._cluster.peers)
 
     def _missed(self) -> float:
@@ -78,7 +78,7 @@ class Heartbeats:
 def test_tasks_that_are_due_at_once_are_delivered_without_an_election(
     cluster: LocalCluster, number: int
 ) -> None:
-    """Nor is the leader silent for long: what its followers missed, if anything, is far from an election."""
+    """Any gap in the leader's heartbeats must also stay below the election timeout."""
     namespace = f"flood-{number}"
     before = elections(cluster)
     heartbeats, idle = Heartbeats(cluster), IdleProcess()
@@ -98,10 +98,10 @@ def test_tasks_that_are_due_at_once_are_delivered_without_an_election(
         for consumer in consumers:
             consumer.cancel()
     silence_s, missed = heartbeats.longest_silence_s(), heartbeats.missed()
-    # A heartbeat passes three processes' hands; one that the machine keeps waiting is late by as much.
+    # A heartbeat passes through three processes, and the OS may delay each of them.
     late_s = 3 * idle.latest_s()
     told = f"{missed} silences, the longest {silence_s} s; late by the machine's own fault: {late_s} s"
-    # The longest of a minute, in which the cluster may have begun: no election came near.
+    # The metric is a one-minute maximum, so it may include the cluster's startup.
     assert 0 < silence_s < max(ELECTION_TIMEOUT_S + late_s, 1.01 * former_silence_s), told
     assert elections(cluster) == before or late_s > ELECTION_TIMEOUT_S, told
 
@@ -141,7 +141,7 @@ def test_a_consumer_that_does_not_read_holds_up_nobody(cluster: LocalCluster) ->
             other.wait(1, timeout_s=5)
             assert time.monotonic() - fresh < 5
             other.cancel()
-            # What the stuck one was given comes back when its leases end.
+            # The stalled consumer's tasks are redelivered when its leases expire.
             consumer.wait(number, timeout_s=25)
             assert len({one.task.id for one in consumer.deliveries}) == number
         stuck.cancel()
@@ -186,19 +186,19 @@ def test_f59_metrics_have_the_names_of_every_generation_and_count_what_happened(
     wait_for(lambda: metrics(peer).get(done) == 10, 30, "the leader counts ten that are done")
     assert f'z4_oldest_due_age_seconds{{task_namespace="{namespace}"}}' in metrics(peer)
     took = "z4_ack_latency_seconds_count"
-    # Earlier ones may be told only now.
+    # The count may include earlier acks that are only reported now.
     wait_for(lambda: metrics(peer)[took] - before[took] >= 10, 30, "ten acknowledgements are timed")
     handled = 'grpc_server_handling_seconds_count{method="/z4.Collection/CreateTask"}'
     assert after[handled] - before.get(handled, 0) == 10
     assert after["z4_raft_leader_changes_total"] >= 1
     assert min(after[name] for name in after if name.startswith("z4_disk_free_bytes")) > 0
     assert after["z4_state_background_errors"] == 0
-    # Nobody needed one here.
+    # No Raft snapshot was needed in this test.
     assert after["z4_raft_snapshot_seconds_count"] >= 0
     assert after["z4_state_bytes"] > 0 and after["last_db_gc"] == after["z4_last_db_gc"] >= 0
     for name in ("received_log_count", "applied_log_count", "last_fsm_snapshot"):
         assert after[name] == after["z4_" + name] > 0
-    # The copy that SQL reads was made of one.
+    # The SQL process's copy was created from a snapshot.
     assert 0 <= time.time() - after["last_fsm_snapshot"] < 3600
 
 

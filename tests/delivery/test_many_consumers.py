@@ -1,4 +1,4 @@
-"""Hundreds of consumers at once: nobody starves, the leader stays the leader, memory is bounded."""
+"""Tests that hundreds of concurrent consumers cause no starvation, elections or unbounded memory use."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def resident_mib(process: int | None) -> float:
 
 
 class Crowd:
-    """Consumers, each of one of ``namespaces``; what came to whom, and how long after it was created."""
+    """One consumer for each item of ``namespaces``. Records the tasks of each and their lateness."""
 
     def __init__(self, addresses: list[str], namespaces: list[str]) -> None:
         self.came: list[Counter[str]] = [Counter() for _ in namespaces]
@@ -74,7 +74,7 @@ class Crowd:
                 await delivery.ack()
 
     async def had(self, count: int, timeout_s: float) -> None:
-        """Wait until ``count`` tasks came."""
+        """Wait until ``count`` tasks have been delivered."""
         await until(lambda: len(self.lateness_s) >= count, timeout_s, f"{count} tasks")
 
     @property
@@ -103,7 +103,7 @@ async def share(cluster: LocalCluster, number: int) -> None:
         await until(lambda: metrics(leader)["z4_consumers"] == number, 60, f"{number} consumers")
         created: list[str] = []
         while len(created) < 5 * number:
-            # Fewer than there are consumers: each time it must be the turn of others.
+            # Create fewer tasks than there are consumers, so that each round must reach different ones.
             created += await asyncio.gather(*(client.create(namespace) for _ in range(number // 4)))
             await crowd.had(len(created), 60)
     assert crowd.ids == Counter(created), "each came once"

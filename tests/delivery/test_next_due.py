@@ -1,4 +1,4 @@
-"""The next task of a namespace is never overlooked, and what is gone is stepped over once."""
+"""Tests that `NextDue` never misses the next task and scans deleted index entries only once."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ HOUR_US = 3_600_000_000
 
 
 class Index:
-    """The due index of one namespace: a task for every time, at most. Some wait for a clock that was set."""
+    """The due index of one namespace, with at most one task per timestamp.
+
+    Some of the tasks are due at a wall-clock time, which is shifted by ``offset_us``.
+    """
 
     def __init__(self, path: Path, offset_us: int) -> None:
         self.store = Store.open(path, wal=False)
@@ -51,7 +54,7 @@ class Index:
 @pytest.mark.parametrize("seed", sampled(range(30), 10))
 @pytest.mark.long_after(3)
 def test_it_is_never_later_than_the_first_task(tmp_path: Path, seed: int) -> None:
-    """Replay one: pytest tests/delivery/test_next_due.py -k 'first_task[SEED]'"""
+    """To replay one seed, run: pytest tests/delivery/test_next_due.py -k 'first_task[SEED]'"""
     generator = random.Random(seed)
     index = Index(tmp_path / "store", generator.choice([0, -HOUR_US, HOUR_US]))
     span_us = generator.choice([50, 5_000, 300_000_000])
@@ -75,7 +78,7 @@ def test_it_is_never_later_than_the_first_task(tmp_path: Path, seed: int) -> Non
 
 
 class Counting(DueReader):
-    """Remembers where walks began."""
+    """A `DueReader` that records the cursor at which each scan starts."""
 
     def __init__(self, store: Store) -> None:
         super().__init__(store)

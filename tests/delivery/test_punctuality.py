@@ -1,4 +1,4 @@
-"""Tasks come when they are due: never sooner, and later only by a lease's way through the log."""
+"""Tests that tasks are never delivered early, and are delayed only by batching and the lease's commit."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TASKS = 300
 
 
 def test_a_task_is_late_by_no_more_than_one_gathering_and_the_log(tmp_path: Path) -> None:
-    """Under a virtual clock: how busy the machine is does not count."""
+    """The clock is virtual, so the load on the machine does not affect the result."""
 
     async def play() -> None:
         world = World(tmp_path / "state", 1)

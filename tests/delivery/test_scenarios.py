@@ -1,4 +1,4 @@
-"""Scenarios of delivery on one peer that restarts: edge times, old backlogs, done just before the end."""
+"""Delivery scenarios on one peer: extreme timestamps, old backlogs and acks just before a restart."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ EDGES = [
     datetime(2262, 4, 12, tzinfo=UTC),
     datetime(9999, 12, 31, 23, 59, 59, 999_999, tzinfo=UTC),
 ]
-"""Among them both sides of what fits into 64 bits of nanoseconds."""
+"""Extreme timestamps, including those on both sides of the limit of 64-bit nanoseconds."""
 
 
 @pytest.fixture(scope="module")
@@ -123,7 +123,7 @@ def test_f16_what_was_acknowledged_just_before_a_clean_stop_stays_done(
         wait_for(lambda: healthy(channel), 20, "a leader after the restart")
         assert done() == 15
         with ConsumeCall(channel, namespace, credit=20) as consumer:
-            # The leases of the others last: they belong to their consumer, wherever it is now.
+            # The other tasks stay leased to their consumer, even though it is disconnected.
             time.sleep(0.5)
             assert not {one.task.id for one in consumer.deliveries} & {one.task.id for one in acked}
 

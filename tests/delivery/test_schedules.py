@@ -1,4 +1,4 @@
-"""Schedules through changes of the leader, clocks that are set, and outages."""
+"""Tests for schedules across leader changes, clock steps and outages."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def set_schedule(world: World, name: str, plan: pb.Schedule) -> None:
 
 
 def made(world: World, name: str) -> list[Task]:
-    """The tasks of a schedule, by their time."""
+    """Return the tasks that the named schedule created, in order of delivery time."""
     tasks = TaskReader(world.machine.store).page("n", 0, 1 << 62, limit=100_000).tasks
     return [task for task in tasks if task.metadata["schedule"] == name]
 
@@ -81,7 +81,7 @@ def test_a_clock_that_jumps_ahead_is_an_outage_and_one_that_is_set_back_repeats_
         for catch_up in names:
             plan = pb.Schedule(cron="*/5 * * * *", overlap="all", catch_up=catch_up)
             await set_schedule(world, catch_up, plan)
-        # To the third of five minutes.
+        # Move the clock to minute three of a five-minute interval.
         await world.set_clock(8 * MINUTE_US - world.clock_us() % (5 * MINUTE_US))
         await asyncio.sleep(1)
         before = {name: len(made(world, name)) for name in names}
@@ -102,7 +102,7 @@ def test_a_clock_that_jumps_ahead_is_an_outage_and_one_that_is_set_back_repeats_
 
 
 def test_schedules_go_on_when_a_clock_that_was_years_ahead_is_set_right(tmp_path: Path) -> None:
-    """Some were made before it went wrong, some meanwhile; nobody takes their tasks."""
+    """Some schedules are created before the clock jumps and some after. Their tasks have no consumer."""
 
     async def history() -> None:
         world, year_us = World(tmp_path / "state", 1), 366 * 86_400_000_000
@@ -149,7 +149,7 @@ def test_a_disk_without_room_is_an_outage_and_who_is_skipped_is_not_counted(tmp_
 
 
 def test_a_schedule_that_cannot_be_read_holds_up_no_other(tmp_path: Path) -> None:
-    """Of another leader, who knew more time zones."""
+    """The schedule was stored by an earlier leader with a time zone that this leader does not know."""
 
     async def history() -> None:
         world = World(tmp_path / "state", 4)
@@ -184,7 +184,7 @@ def test_a_thousand_schedules_due_at_once_are_made_in_time(tmp_path: Path) -> No
 
 
 class SlowWorld(World):
-    """Here time passes while code runs: a quarter of a millisecond between two looks at the clock."""
+    """A simulation in which running code takes time: each clock read advances the time by 0.25 ms."""
 
     spent_us = 0
 
@@ -194,7 +194,7 @@ class SlowWorld(World):
 
 
 class Calls:
-    """The Schedules service of a peer that leads a world; the context of a call, too."""
+    """Calls the Schedules service of a simulated leader, and acts as its forwarding and call context."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -202,7 +202,7 @@ class Calls:
         self.service = Schedules(build_context(forwarding=self, builder=world.builder, state=state))
 
     async def unary(self, *_: object) -> None:
-        """It leads: nothing is passed on."""
+        """Forward nothing, because this peer is the leader."""
 
     async def carry_out(self, make: Callable[[], bytes], _timeout_s: float) -> bytes:
         result = await self._world.carry_out(make())

@@ -1,6 +1,6 @@
-"""The streams of bare tasks, as clients of the first generations know them, on a real peer.
+"""Tests for the legacy streams of tasks without lease tokens, on a real peer.
 
-Names of tests carry the number of the scenario that the first generation's feature tests told.
+The numbers in the test names refer to the scenarios of the original implementation's feature tests.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def state_of(channel: grpc.Channel, task: pb.Task) -> str:
 
 
 def subscribe(channel: grpc.Channel, namespace: str) -> TaskStream:
-    """As the first generation did: one message by hand, field 2 is the namespace."""
+    """Subscribe as an original client does, with one hand-encoded message whose field 2 is the namespace."""
     stream = TaskStream(channel, GET_STREAM)
     name = namespace.encode()
     stream.send(b"\x0a\x03req" + bytes([2 << 3 | 2, len(name)]) + name)
@@ -53,7 +53,7 @@ def subscribe(channel: grpc.Channel, namespace: str) -> TaskStream:
 
 
 def first_generation(task: pb.Task) -> bytes:
-    """The bytes of a task's fields that the first generation knows: 1 to 5."""
+    """Serialize only fields 1 to 5 of a task, which are the ones that the original API defines."""
     known = pb.Task()
     for field, value in task.ListFields():
         if field.number <= 5:
@@ -159,7 +159,7 @@ def test_acknowledged_streams_are_done_with_a_task_when_told_so(
         other = create(channel, namespace)
         stream.wait(2)
         assert state_of(channel, made) == "leased"
-        # f17: what makes no sense is passed over, the stream lives.
+        # f17: invalid acks are ignored, and the stream stays open.
         ack("no such id")
         ack(made.id, queue="elsewhere")
         ack(made.id)

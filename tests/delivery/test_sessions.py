@@ -1,5 +1,6 @@
-"""Leases when streams break and leaders crash, under a virtual clock: who holds a task keeps it, and what was
-lost on its way comes again at once.
+"""Tests for leases across broken streams and leader crashes, under a virtual clock.
+
+A consumer keeps the tasks that it received, and tasks that were lost in flight are redelivered immediately.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ LEASE_MS = 300_000
 
 
 class Client:
-    """A consumer on one stream after another; what is sent to it it has, until it says otherwise."""
+    """A consumer that reconnects with new streams and reports the leases that it has received."""
 
     def __init__(
         self,
@@ -40,7 +41,7 @@ class Client:
         self._says_begun = says_begun
         self.stream = 0
         self.tokens: dict[str, int] = {}
-        """Of the tasks that it has."""
+        """The lease tokens of the tasks that it holds, by task ID."""
         self.received: list[str] = []
         self.closed: list[Closing] = []
         self.consumer: Consumer
@@ -66,7 +67,7 @@ class Client:
 
 
 async def given(world: World, client: Client, *, count: int, received: int) -> list[str]:
-    """``count`` tasks are leased to ``client``, which has received the first ``received``."""
+    """Lease ``count`` new tasks to ``client``, let it read ``received`` of them, and return all IDs."""
     ids = await world.create([NewTask("n") for _ in range(count)])
     await client.connect(count)
     await asyncio.sleep(0.5)
@@ -80,6 +81,7 @@ def attempts(world: World, task_ids: Iterable[str]) -> set[int | None]:
 
 
 async def what_was_on_its_way_comes_at_once_and_the_rest_stays(world: World) -> None:
+    """Check that after a failover, tasks lost in flight are redelivered and received ones stay leased."""
     mine, other = Client(world, b"m" * 16), Client(world, b"o" * 16)
     ids = await given(world, mine, count=40, received=25)
     world.depose()
@@ -88,7 +90,7 @@ async def what_was_on_its_way_comes_at_once_and_the_rest_stays(world: World) -> 
     await asyncio.sleep(0.5)
     other.take(100)
     assert sorted(mine.received + other.received) == sorted(ids)
-    # They are the new leader's as if it had given them: a consumer that leaves gives them back.
+    # The new leader has adopted the leases, so it releases them when the consumer leaves.
     mine.consumer.leave()
     await asyncio.sleep(0.5)
     other.take(100)
@@ -96,6 +98,7 @@ async def what_was_on_its_way_comes_at_once_and_the_rest_stays(world: World) -> 
 
 
 async def what_a_leader_leaves_behind_waits_for_its_consumer_for_a_while(world: World) -> None:
+    """Check that a new leader reserves leases for their consumer for `RETURN_TO_LEADER_S` seconds."""
     gone, other = Client(world, b"g" * 16), Client(world, b"o" * 16)
     await given(world, gone, count=20, received=10)
     world.depose()
@@ -109,6 +112,7 @@ async def what_a_leader_leaves_behind_waits_for_its_consumer_for_a_while(world: 
 
 
 async def a_consumer_whose_stream_broke_has_a_while_to_come_back(world: World) -> None:
+    """Check that a consumer keeps its leases if it reconnects within `RETURN_S` seconds."""
     mine, other = Client(world, b"m" * 16), Client(world, b"o" * 16)
     await given(world, mine, count=20, received=10)
     await other.connect(100)
@@ -125,6 +129,7 @@ async def a_consumer_whose_stream_broke_has_a_while_to_come_back(world: World) -
 
 
 async def a_newer_stream_takes_over_and_an_older_one_is_refused(world: World) -> None:
+    """Check that a newer stream takes over its session and that an older stream is rejected."""
     mine, other = Client(world, b"m" * 16), Client(world, b"o" * 16)
     await given(world, mine, count=20, received=10)
     former = mine.consumer
@@ -132,7 +137,7 @@ async def a_newer_stream_takes_over_and_an_older_one_is_refused(world: World) ->
     assert former.closed and mine.closed == [Closing.TAKEN_OVER]
     for deposed in (False, True):
         if deposed:
-            # The log knows the number of the stream that it leased to.
+            # The log records the number of the stream that received the lease.
             await world.create([NewTask("n")])
             mine.consumer.add_credit(1)
             await asyncio.sleep(0.5)
@@ -148,6 +153,7 @@ async def a_newer_stream_takes_over_and_an_older_one_is_refused(world: World) ->
 
 
 async def what_a_plain_call_leased_lasts_and_what_was_lost_comes_with_the_next(world: World) -> None:
+    """Check that leases from unary calls persist, and that the next call recovers lost deliveries."""
     mine, other = Client(world, b"m" * 16, by_calls=True), Client(world, b"o" * 16)
     await given(world, mine, count=20, received=20)
     mine.consumer.leave()
@@ -171,6 +177,7 @@ async def what_a_plain_call_leased_lasts_and_what_was_lost_comes_with_the_next(w
 
 
 async def without_a_session_a_plain_call_has_its_leases_too(world: World) -> None:
+    """Check that leases from a unary call without a session last until they expire."""
     mine, other = Client(world, by_calls=True), Client(world)
     await given(world, mine, count=20, received=10)
     mine.consumer.leave()
@@ -184,6 +191,7 @@ async def without_a_session_a_plain_call_has_its_leases_too(world: World) -> Non
 
 
 async def without_a_session_leases_last_as_they_did(world: World) -> None:
+    """Check that leases without a session last until they expire, even after a failover."""
     old, other = Client(world), Client(world)
     await given(world, old, count=20, received=10)
     world.depose()
@@ -198,7 +206,10 @@ async def without_a_session_leases_last_as_they_did(world: World) -> None:
 
 
 async def what_was_begun_lasts_while_its_consumer_is_connected(world: World) -> None:
-    """It says nothing more; what it has not begun may never have reached it, and was no attempt then."""
+    """Check that started tasks stay leased while their consumer is connected but sends nothing.
+
+    Tasks that it has not started may never have reached it, so they do not use an attempt.
+    """
     mine, other = Client(world, b"m" * 16, says_begun=True), Client(world, b"o" * 16)
     await given(world, mine, count=20, received=20)
     begun, left = set(mine.received[:5]), set(mine.received[5:])
@@ -211,7 +222,7 @@ async def what_was_begun_lasts_while_its_consumer_is_connected(world: World) -> 
     await asyncio.sleep(SILENT_S_MAX - LEASE_MS / 1000 - 10)
     other.take(100)
     assert set(other.received) == left
-    # Now it hangs.
+    # From here on, the consumer is considered hung.
     await asyncio.sleep(LEASE_MS / 1000 + 10)
     other.take(100)
     assert set(other.received) == left | begun
@@ -219,7 +230,7 @@ async def what_was_begun_lasts_while_its_consumer_is_connected(world: World) -> 
 
 
 async def what_was_begun_lasts_while_its_consumer_is_held_up_again_and_again(world: World) -> None:
-    """It gets a word out now and then, and no extension."""
+    """Check that started tasks stay leased if the consumer sends occasional messages but no extensions."""
     mine, other = Client(world, b"m" * 16, says_begun=True), Client(world, b"o" * 16)
     await given(world, mine, count=4, received=4)
     *tokens, last = mine.tokens.values()
@@ -235,6 +246,7 @@ async def what_was_begun_lasts_while_its_consumer_is_held_up_again_and_again(wor
 
 
 async def who_leaves_unread_what_it_was_sent_gets_no_more_while_others_want_it(world: World) -> None:
+    """Check that a consumer with unread deliveries gets no more tasks while others have credit."""
     mine, other = Client(world, b"m" * 16, says_begun=True), Client(world, b"o" * 16)
     await given(world, mine, count=5, received=5)
     mine.consumer.add_credit(20)
@@ -252,6 +264,7 @@ async def who_leaves_unread_what_it_was_sent_gets_no_more_while_others_want_it(w
 
 
 async def what_was_not_begun_is_no_attempt_when_its_consumer_leaves(world: World) -> None:
+    """Check that unstarted tasks do not use an attempt when their consumer leaves cleanly."""
     mine, other = Client(world, b"m" * 16, says_begun=True), Client(world, b"o" * 16)
     await given(world, mine, count=20, received=20)
     begun, left = mine.received[:5], mine.received[5:]
@@ -265,6 +278,7 @@ async def what_was_not_begun_is_no_attempt_when_its_consumer_leaves(world: World
 
 
 async def what_was_begun_comes_back_when_the_stream_breaks(world: World) -> None:
+    """Check that both started and unstarted tasks are redelivered after the stream breaks."""
     mine, other = Client(world, b"m" * 16, says_begun=True), Client(world, b"o" * 16)
     await given(world, mine, count=20, received=20)
     mine.consumer.begin([mine.tokens[task_id] for task_id in mine.received[:5]])
@@ -273,7 +287,7 @@ async def what_was_begun_comes_back_when_the_stream_breaks(world: World) -> None
     await asyncio.sleep(RETURN_S + 0.5)
     other.take(100)
     assert sorted(other.received) == sorted(mine.received)
-    # Also of what was not begun: it may have been what ended its consumer.
+    # Unstarted tasks also use an attempt, because one of them may have crashed the consumer.
     assert attempts(world, mine.received) == {2}
 
 

@@ -1,4 +1,4 @@
-"""What was said of leases is not lost when the log takes no command for a moment."""
+"""Tests that settlements are not lost when the log temporarily rejects commands."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.fast
 @pytest.mark.parametrize("at_once", [True, False])
 @pytest.mark.parametrize("refusal", [Busy(), TransferInProgress(), NotLeader()])
 def test_a_refused_command_is_proposed_again(refusal: NotAccepted, at_once: bool) -> None:
-    """Leadership may come back, after a transfer that failed; when it goes, the batcher is stopped."""
+    """Leadership can return after a failed transfer. If it is really lost, the batcher is stopped."""
 
     async def settle() -> None:
         loop = asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""Work that many want to do at once is spread over turns of the loop, and nobody is forgotten."""
+"""Tests that concurrent work is spread over event loop iterations and that no waiter is lost."""
 
 from __future__ import annotations
 
@@ -52,5 +52,5 @@ async def test_no_turn_of_the_loop_holds_more_than_a_slice_of_work(seed: int) ->
         await asyncio.gather(*workers, return_exceptions=True)
     over = True
     assert done >= WORKERS - len(canceled), f"somebody was forgotten, seed {seed}"
-    # A slice, and the piece of work that overran it; the next turn may begin within our own.
+    # Allow one slice plus the item that overran it, twice: a new slice can start in the same iteration.
     assert max(by_turn.values()) <= 2 * (round(SLICE_S / WORK_S) + 1), by_turn

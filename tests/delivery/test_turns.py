@@ -1,4 +1,4 @@
-"""A consumer of several namespaces is served from all of them by turns."""
+"""Tests that a consumer of several namespaces is served from them in round-robin order."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ BACKLOG = 150
 
 
 class Steady:
-    """Takes what comes, acknowledges it in order, and asks for as many again."""
+    """A consumer that acks its tasks in order and adds one credit for each."""
 
     def __init__(self, world: World, namespaces: list[str], credit: int) -> None:
         self.came: list[str] = []
@@ -38,7 +38,7 @@ class Steady:
         self._consumer.add_credit(count)
 
     async def had(self, count: int) -> list[str]:
-        """The namespaces of what came, once so much did."""
+        """Wait for at least ``count`` deliveries and return their namespaces."""
         while len(self.came) < count:
             await self._wake.wait()
             self._wake.clear()
@@ -65,7 +65,7 @@ def test_no_namespace_waits_for_the_backlog_of_another(tmp_path: Path, credit: i
 
 
 async def leased_by_call(world: World, namespace: str) -> str:
-    """The namespace of the task that a plain call gets; empty when there is none."""
+    """Lease one task as a unary call does. Return its namespace, or an empty string if there is none."""
     ready = asyncio.Event()
     consumer = world.dispatcher.register(
         [namespace],
@@ -109,7 +109,7 @@ def test_plain_calls_by_a_pattern_do_not_look_through_all_namespaces_each_time(
         world = World(tmp_path / "state", 5)
         await world.create([NewTask("mail.a") for _ in range(20)])
         assert [await leased_by_call(world, "mail.*") for _ in range(10)] == ["mail.a"] * 10
-        # It comes while nobody is there.
+        # This namespace is created while no consumer is connected.
         await world.create([NewTask("mail.b")])
         assert "mail.b" in [await leased_by_call(world, "mail.*") for _ in range(2)]
         assert looks == 1
@@ -164,7 +164,7 @@ def test_who_had_nothing_to_give_does_not_make_up_for_all_of_it(tmp_path: Path) 
 def test_a_pattern_of_many_namespaces_holds_nobody_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What each of them holds is read in its turn: the leader's heartbeats must not wait for all of them."""
+    """Namespaces must not all be read at registration, which would delay the leader's heartbeats."""
     turn, looked = 0, Counter[int]()
     has_levels = DueReader.has_levels
 

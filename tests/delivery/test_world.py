@@ -1,4 +1,4 @@
-"""Whatever goes wrong on the way: no task is early, lost, done twice or with two consumers at once."""
+"""Tests that under random faults, no task is early, lost, completed twice or held by two consumers."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from z4sql.tasks.record import FINISHED, State
 
 NAMESPACES = ["h", "h#x", "other"]
 LANES = "other"
-"""Where tasks have priorities, groups and limit keys."""
+"""The namespace whose tasks have priorities, groups and limit keys."""
 SEEDS = [*range(10), 127]
-"""127: a task is given back while the clock is set."""
+"""The default seeds. In seed 127, a task is released during a clock step."""
 SEEDS_LONG = int(os.environ.get("Z4_DELIVERY_SEEDS", "200"))
 
 
@@ -83,7 +83,7 @@ async def take_random_step(
         case 8 if workers:
             await workers.pop(random.randrange(len(workers))).leave()
         case 9:
-            # A lease that the old leader gave lasts; what was on its way to a consumer is lost with it.
+            # The old leader's leases remain valid, but its deliveries in flight are lost.
             if random.random() < 0.3:
                 await world.dispatcher.hand_back()
             world.depose()
@@ -98,7 +98,7 @@ async def take_random_step(
         case 12:
             await world.set_clock(random.choice([-2_000_000, 3_000_000]))
         case 13:
-            # Now and then it is so slow that leases are over before they are given.
+            # Sometimes the log is so slow that leases expire before they commit.
             world.log_delay_s = (0.0, random.choice([0.02, 0.02, 2 * LEASE_MS / 1000]))
         case 14 if workers:
             random.choice(workers).lose_connection()
@@ -126,9 +126,10 @@ def new_task(world: World, namespace: str) -> NewTask:
 
 
 async def settle_down(world: World, made: dict[str, str]) -> None:
-    """Within the time of a few leases, delays and overlong clocks every task is over.
+    """Wait until every task has finished, and check the final states.
 
-    One that its consumer has forgotten is kept for it for longer.
+    The wait allows for several leases, delays and clock steps. It also covers `SILENT_S_MAX`, because a task
+    that its consumer never settles stays leased for longer.
     """
     reader = TaskReader(world.machine.store)
     for _ in range(40 + int(SILENT_S_MAX * 1000 / LEASE_MS)):
@@ -145,7 +146,7 @@ async def settle_down(world: World, made: dict[str, str]) -> None:
         task = reader.get(namespace, task_id)
         assert task is not None
         assert task.state in (State.DONE, State.EXPIRED), task
-        # An acknowledgement whose answer was lost may or may not have counted.
+        # An ack whose response was lost may or may not have been applied.
         assert task.state is State.EXPIRED or task_id in world.asked, task
         assert world.acked[task_id] <= (task.state is State.DONE), task
 
@@ -156,10 +157,10 @@ async def settle_down(world: World, made: dict[str, str]) -> None:
 )
 @pytest.mark.long_after(4)
 def test_every_task_is_delivered_in_time_and_settled_once(tmp_path: Path, seed: int) -> None:
-    """Replay one: pytest tests/delivery/test_world.py -k 'settled_once[SEED]'"""
+    """To replay one seed, run: pytest tests/delivery/test_world.py -k 'settled_once[SEED]'"""
     with capture_logs() as events:
         run(chaos(tmp_path / "state", seed))
-    # Delivery makes up for defects of its own, but says so.
+    # Delivery recovers from its own bugs but logs them as errors, so check the log too.
     assert not [event for event in events if event["log_level"] in ("error", "critical")]
 
 

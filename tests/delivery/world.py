@@ -1,5 +1,8 @@
-"""Delivery under a virtual clock: the real machine and dispatcher, a log that is slow, refuses and changes
-leaders, and consumers that misbehave. Minutes pass in milliseconds, and a seed tells all.
+"""A deterministic simulation of delivery under a virtual clock.
+
+The state machine and the dispatcher are the real code. The simulated log is slow, rejects commands and
+changes leaders, and the consumers misbehave. Minutes pass in milliseconds, and the seed determines the whole
+run.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ MAX_COMMAND_BYTES = ReplicaLimits().command_bytes_max
 
 
 class _Selector(selectors.SelectSelector):
-    """Instead of waiting, the time passes."""
+    """A selector that advances virtual time instead of blocking."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -49,7 +52,7 @@ class _Selector(selectors.SelectSelector):
         ready = super().select(0)
         if not ready:
             assert timeout is not None, "everybody waits, and nothing will happen"
-            # At least a microsecond, so that rounding never makes the time stand still.
+            # Advance by at least a microsecond, so that rounding cannot stop time.
             self.now_s += max(timeout, 1e-6) if timeout > 0 else 1e-7
         return ready
 
@@ -75,7 +78,7 @@ def run(world: Coroutine[object, object, None]) -> None:
 
 
 class Observed:
-    """Counts, and what must never be."""
+    """A delivery observer that collects metrics and asserts their invariants."""
 
     def __init__(self) -> None:
         self.settlements: Counter[tuple[str, int]] = Counter()
@@ -117,11 +120,11 @@ class Listener:
 
 
 class World:
-    """One replicated state, seen by whichever dispatcher leads."""
+    """One replicated state and its simulated log, with the dispatcher of the current leader."""
 
     def __init__(self, path: Path, seed: int) -> None:
         self.random = random.Random(seed)
-        # Delivery's own chance: how long a retry waits.
+        # Delivery uses the global generator for retry jitter.
         random.seed(seed)
         self.loop = asyncio.get_running_loop()
         self.machine = TaskMachine(path)
@@ -130,19 +133,19 @@ class World:
         self.observed = Observed()
         self.busy_share = 0.0
         self.log_delay_s = (0.0, 0.02)
-        """How long a command is on its way through the log, at least and at most."""
+        """The minimum and maximum time to commit a command, in seconds."""
         self.latest_us = 0
-        """The latest time that the clock showed when a command was applied, one that set it or another."""
+        """The highest wall-clock time at which any command, including a clock step, was applied."""
         self.failures: list[str] = []
         self.holders: dict[str, tuple[object, int]] = {}
-        """Who was last sent a task, and until when it is its."""
+        """The last recipient of each task and the expiry time of its lease."""
         self.acked: Counter[str] = Counter()
         self.asked: set[str] = set()
-        """Tasks that some consumer acknowledged, whatever came of it."""
+        """The tasks for which a consumer sent an ack, regardless of the outcome."""
         self.hurried: set[str] = set()
-        """Tasks that somebody asked to run now."""
+        """The tasks that were run early or redriven on request."""
         self.sent: Counter[str] = Counter()
-        """How often each task was sent to some consumer."""
+        """The number of times that each task was sent to a consumer."""
         self.deposed = False
         self._pending: deque[tuple[bytes, Callable[[bytes | RaftError], None]]] = deque()
         self._scheduled = False
@@ -184,7 +187,7 @@ class World:
         return self.machine.clock
 
     def clock_us(self) -> int:
-        """What the cluster's clock shows."""
+        """Return the cluster's wall-clock time."""
         return self.count_us() + self.clock().offset_us
 
     async def set_clock(self, by_us: int) -> None:
@@ -192,7 +195,7 @@ class World:
 
     @property
     def waiting(self) -> int:
-        """Commands on their way through the log."""
+        """The number of commands that are proposed but not yet applied."""
         return len(self._pending)
 
     def propose(self, command: bytes, done: Callable[[bytes | RaftError], None]) -> None:
@@ -226,7 +229,7 @@ class World:
         self.dispatcher.applied([entry])
 
     def depose(self) -> None:
-        """Leadership moves: what is on its way is applied all the same, or never was in the log."""
+        """Change the leader. Pending commands are either all applied or all dropped, at random."""
         self._leader.leads = False
         self.deposed = True
         self.dispatcher.role_changed()
@@ -238,7 +241,7 @@ class World:
         self._elect()
 
     async def carry_out(self, command: bytes) -> bytes | RaftError:
-        """Propose until accepted; the result."""
+        """Propose a command, retry while the log is busy, and return the result."""
         applied: asyncio.Future[bytes | RaftError] = self.loop.create_future()
         while True:
             try:
@@ -264,7 +267,7 @@ class World:
 
 
 class Worker:
-    """Consumes as the world's seed says; connects again when leadership moves."""
+    """A consumer with seeded random behavior that reconnects when the leader changes."""
 
     by_calls = False
 
@@ -284,11 +287,11 @@ class Worker:
         self._session = world.random.randbytes(16) if world.random.random() < 0.7 else b""
         self._streams = 0
         self._open: set[int] = set()
-        """Tokens of what it has."""
+        """The tokens of the leases that it holds."""
         self._running = asyncio.create_task(self._run())
 
     async def leave(self) -> None:
-        """Break off: what it holds must go back."""
+        """Disconnect permanently. The worker's tasks must then be redelivered."""
         self._running.cancel()
         for task_id, (holder, _) in list(self.world.holders.items()):
             if holder is self:
@@ -298,7 +301,7 @@ class Worker:
             consumer.leave(broken=self.world.random.random() < 0.5)
 
     def lose_connection(self) -> None:
-        """It connects again. The leader may or may not have noticed by then."""
+        """Drop the connection and reconnect. The leader may or may not notice the disconnect first."""
         consumer, self._consumer = self._consumer, None
         if consumer is not None:
             if not self._session:
@@ -348,7 +351,7 @@ class Worker:
             self._wake.clear()
             if self._gone:
                 self._gone = False
-                # Leases of the former leadership are settled with the new one, or run out.
+                # Leases from the previous leader are settled with the new one, or they expire.
                 await asyncio.sleep(0.01)
                 await self._connect()
             while self._consumer is not None and self._consumer.has_ready:
@@ -362,7 +365,7 @@ class Worker:
         header, steps = read_header(delivery.record), delivery.clock
         task = Task.from_record(delivery.place, delivery.record, delivery.payload, steps)
         assert task.id == delivery.task_id
-        # Both ends of the lease are shown by one clock: clients subtract them.
+        # The start and end of the lease must use the same clock offset, because clients subtract them.
         sent = replace(task, last_attempt_at_us=header.last_attempt_at_us + steps.offset_us)
         assert pb.Task.FromString(task_bytes(delivery)) == task_message(sent, with_events=False)
         now_us = world.stamp_us()
@@ -382,7 +385,7 @@ class Worker:
             world.failures.append(f"{task.id} came again after it was done")
         world.sent[task.id] += 1
         if task.id not in world.hurried and not world.deposed and task.attempts != world.sent[task.id]:
-            # An earlier leader may have sent what this one cannot know of; a redrive begins from 0.
+            # The counts may differ only after a failover, which hides sends, or a redrive, which resets them.
             world.failures.append(f"{task.id} came {world.sent[task.id]} times, at attempt {task.attempts}")
         world.holders[task.id] = (self, header.lease_until_us)
         self._open.add(delivery.token)
@@ -400,7 +403,7 @@ class Worker:
             self._settle(delivery, SettleKind.EXTEND, None)
 
     def _settling(self) -> Consumer | None:
-        """Who says how a task went."""
+        """Return the consumer through which settlements are sent."""
         return self._consumer
 
     def _settle(self, delivery: Delivery, kind: SettleKind, delay_ms: int | None) -> None:
@@ -423,7 +426,7 @@ class Worker:
 
         if kind is SettleKind.ACK:
             world.asked.add(task_id)
-        # From here on the task may go elsewhere at any time.
+        # From this point, the task may be delivered to another consumer at any time.
         if kind is not SettleKind.EXTEND:
             world.holders.pop(task_id, None)
             self._open.discard(delivery.token)
@@ -434,12 +437,12 @@ class Worker:
 
 
 class Caller(Worker):
-    """The same by plain calls, one after the other; with a session, some of their answers are lost."""
+    """A worker that uses consecutive unary calls. If it has a session, some responses are lost."""
 
     by_calls = True
 
     def lose_connection(self) -> None:
-        """It has none."""
+        """Do nothing, because this worker has no persistent connection."""
 
     async def _run(self) -> None:
         while True:

@@ -418,7 +418,7 @@ async def come_late(directory: Path) -> None:
         history.machine.close()
 
 
-def test_the_clocks_of_voters_that_come_count_at_once(tmp_path: Path) -> None:
+def test_clocks_of_new_voters_take_effect_immediately(tmp_path: Path) -> None:
     """Three peers that start with the same join list briefly form a cluster of one."""
     asyncio.run(come_late(tmp_path))
 

@@ -87,7 +87,7 @@ def state_of(peer: PeerProcess, task: pb.Task) -> pb.Task:
     return pb.Task.FromString(again(lambda: call(peer, "Collection/GetTask", request)))
 
 
-def test_a_follower_passes_a_consumer_through_to_the_leader(cluster: LocalCluster, namespace: str) -> None:
+def test_follower_forwards_consumer_stream_to_leader(cluster: LocalCluster, namespace: str) -> None:
     first = leader(cluster)
     for peer in cluster.peers:
         with (
@@ -103,7 +103,7 @@ def test_a_follower_passes_a_consumer_through_to_the_leader(cluster: LocalCluste
         assert state_of(peer, made).state == "done"
 
 
-def test_plain_calls_lease_and_settle_through_any_peer(cluster: LocalCluster, namespace: str) -> None:
+def test_unary_lease_and_settle_work_through_any_peer(cluster: LocalCluster, namespace: str) -> None:
     for peer in cluster.peers:
         made = create(peer, namespace, tts_ms=300)
         wanted = pb.LeaseRequest(namespaces=[namespace], wait_ms=8_000)
@@ -115,7 +115,9 @@ def test_plain_calls_lease_and_settle_through_any_peer(cluster: LocalCluster, na
         assert settled.status == 0 and state_of(peer, made).state == "done"
 
 
-def test_a_consumer_that_leaves_a_follower_gives_back_at_once(cluster: LocalCluster, namespace: str) -> None:
+def test_leases_are_released_immediately_when_consumer_leaves_follower(
+    cluster: LocalCluster, namespace: str
+) -> None:
     peer = followers(cluster)[0]
     made = create(peer, namespace)
     with grpc.insecure_channel(peer.service_address) as channel:
@@ -125,7 +127,7 @@ def test_a_consumer_that_leaves_a_follower_gives_back_at_once(cluster: LocalClus
     wait_for(lambda: state_of(peer, made).state == "scheduled", 20, "given back")
 
 
-def test_f26_the_streams_of_bare_tasks_work_on_followers(cluster: LocalCluster, namespace: str) -> None:
+def test_f26_legacy_streams_work_on_followers(cluster: LocalCluster, namespace: str) -> None:
     peer = followers(cluster)[0]
     with (
         grpc.insecure_channel(peer.service_address) as channel,
@@ -137,9 +139,7 @@ def test_f26_the_streams_of_bare_tasks_work_on_followers(cluster: LocalCluster, 
         wait_for(lambda: state_of(peer, made).state == "done", 20, "done")
 
 
-def test_what_is_wrong_is_told_through_a_follower_with_its_details(
-    cluster: LocalCluster, namespace: str
-) -> None:
+def test_forwarded_error_preserves_its_details(cluster: LocalCluster, namespace: str) -> None:
     peer = followers(cluster)[0]
     made = create(peer, namespace, tts_seconds=100)
     change = pb.ChangeTaskRequest(namespace=namespace, task_id=made.id)
@@ -163,7 +163,7 @@ def test_changes_and_settings_go_through_followers(cluster: LocalCluster, namesp
     assert pb.Namespace.FromString(call(peer, "Admin/UpdateNamespace", update)).attempts_max == 7
 
 
-def test_f35_a_leader_that_slept_through_an_election_gives_nothing_and_takes_nothing(
+def test_f35_deposed_leader_neither_delivers_nor_accepts_acks_after_pause(
     cluster: LocalCluster, namespace: str
 ) -> None:
     first = leader(cluster)
@@ -210,9 +210,7 @@ def started(channel: grpc.Channel, namespace: str, *, credit: int = 10, lease_ms
 @pytest.mark.parametrize(
     "cleanly", [pytest.param(True, marks=pytest.mark.long, id="stopped"), pytest.param(False, id="killed")]
 )
-def test_a_lease_outlives_the_leader_that_gave_it(
-    cluster: LocalCluster, namespace: str, cleanly: bool
-) -> None:
+def test_lease_survives_leader_change(cluster: LocalCluster, namespace: str, cleanly: bool) -> None:
     """No other consumer gets the task before the lease expires, and the new leader accepts its ack."""
     first = leader(cluster)
     others = [peer for peer in cluster.peers if peer is not first]
@@ -248,9 +246,7 @@ def test_a_lease_outlives_the_leader_that_gave_it(
         cluster.wait_healthy(first)
 
 
-def test_what_a_leader_had_not_sent_is_not_withheld_by_its_clean_stop(
-    cluster: LocalCluster, namespace: str
-) -> None:
+def test_clean_leader_stop_releases_unsent_leases(cluster: LocalCluster, namespace: str) -> None:
     """A stalled consumer holds many leases. The next leader delivers the unsent tasks without delay."""
     number, payload = 60, b"x" * 200_000
     for _ in range(number):
@@ -291,7 +287,9 @@ def consume(channel: grpc.Channel, namespace: str) -> ConsumeCall:
     return ConsumeCall(channel, namespace, credit=100, lease_ms=2_000, auto_ack=True)
 
 
-def test_f35_streams_move_when_leadership_does(cluster: LocalCluster, namespace: str) -> None:
+def test_f35_reconnecting_consumer_receives_all_tasks_across_failover(
+    cluster: LocalCluster, namespace: str
+) -> None:
     """A consumer that reconnects receives every task from a producer that retries, despite a failover."""
     made: set[str] = set()
     got: set[str] = set()
@@ -323,9 +321,7 @@ def test_f35_streams_move_when_leadership_does(cluster: LocalCluster, namespace:
     cluster.wait_healthy(victim)
 
 
-def test_f16_what_was_acknowledged_stays_done_across_crashes_of_all(
-    cluster: LocalCluster, namespace: str
-) -> None:
+def test_f16_acked_tasks_stay_done_after_all_peers_crash(cluster: LocalCluster, namespace: str) -> None:
     peer = cluster.peers[0]
     with grpc.insecure_channel(peer.service_address) as channel:
         items = [pb.CreateTaskRequest(namespace=namespace) for _ in range(40)]

@@ -81,7 +81,7 @@ def numbered(count: int, **fields: object) -> list[NewTask]:
     return [NewTask("n", {"n": str(at)}, **fields) for at in range(count)]  # type: ignore[arg-type]
 
 
-def test_a_group_goes_one_by_one_in_its_order_also_through_retries(tmp_path: Path) -> None:
+def test_group_runs_serially_in_order_despite_retries(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 1)
         await world.create(numbered(20, group="a") + numbered(20, group="b"))
@@ -119,7 +119,7 @@ def test_limits_hold_for_keys_and_for_the_namespace(tmp_path: Path) -> None:
     run(play())
 
 
-def test_starts_a_second_are_bounded_and_used(tmp_path: Path) -> None:
+def test_rate_limits_are_enforced_and_fully_used(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 3)
         await world.configure("n", SettingsChange(key_starts_per_second=10, starts_per_second=100))
@@ -134,7 +134,7 @@ def test_starts_a_second_are_bounded_and_used(tmp_path: Path) -> None:
     run(play())
 
 
-def test_a_slow_log_takes_nothing_from_the_rate_of_a_namespace(tmp_path: Path) -> None:
+def test_slow_log_does_not_reduce_namespace_rate(tmp_path: Path) -> None:
     """Committing a lease takes longer than the interval between two starts."""
 
     async def play() -> None:
@@ -150,7 +150,7 @@ def test_a_slow_log_takes_nothing_from_the_rate_of_a_namespace(tmp_path: Path) -
     run(play())
 
 
-def test_priorities_go_first_and_starve_nobody(tmp_path: Path) -> None:
+def test_higher_priority_runs_first_without_starving_lower_ones(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 4)
         await world.create(numbered(200, priority=0) + numbered(200, priority=3) + numbered(400, priority=9))
@@ -165,7 +165,7 @@ def test_priorities_go_first_and_starve_nobody(tmp_path: Path) -> None:
     "limit", [{"key_running_max": 1}, {"key_running_max": 2}, {"key_starts_per_second": 10}], ids=str
 )
 @pytest.mark.long_after(1)
-def test_of_ten_starts_of_a_key_that_is_full_one_goes_to_a_lower_priority(
+def test_lower_priority_gets_one_in_ten_starts_of_saturated_key(
     tmp_path: Path, limit: dict[str, int]
 ) -> None:
     """The consumer has more credit than the keys allow, so every priority is checked in each round."""
@@ -182,7 +182,7 @@ def test_of_ten_starts_of_a_key_that_is_full_one_goes_to_a_lower_priority(
     run(play())
 
 
-def test_a_blocked_key_holds_up_nobody_and_goes_on_when_its_limit_is_raised(tmp_path: Path) -> None:
+def test_blocked_key_delays_no_other_and_resumes_when_limit_is_raised(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 5)
         await world.carry_out(world.builder.set_limit("n", "blocked", running_max=0))
@@ -204,7 +204,7 @@ def test_a_blocked_key_holds_up_nobody_and_goes_on_when_its_limit_is_raised(tmp_
     run(play())
 
 
-def test_a_limit_that_was_raised_while_nobody_consumed_holds_at_once(tmp_path: Path) -> None:
+def test_limit_raised_without_consumers_takes_effect_immediately(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 8)
         await world.configure("n", SettingsChange(key_running_max=0))
@@ -217,7 +217,7 @@ def test_a_limit_that_was_raised_while_nobody_consumed_holds_at_once(tmp_path: P
     run(play())
 
 
-def test_what_expires_behind_a_blocked_key_is_expired(tmp_path: Path) -> None:
+def test_tasks_of_blocked_key_still_expire(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 6)
         await world.configure("n", SettingsChange(key_running_max=0))

@@ -99,7 +99,7 @@ async def until(condition: Callable[[], bool], timeout_s: float = 5.0) -> None:
             await asyncio.sleep(0.005)
 
 
-def test_a_lease_applied_after_its_own_end_is_not_delivered_and_is_no_attempt(tmp_path: Path) -> None:
+def test_lease_applied_after_its_expiry_is_not_delivered_and_uses_no_attempt(tmp_path: Path) -> None:
     """The log is so slow that the lease expires before it commits. The task keeps its only attempt."""
 
     async def scene(world: World) -> None:
@@ -125,7 +125,7 @@ def test_a_lease_applied_after_its_own_end_is_not_delivered_and_is_no_attempt(tm
     play(tmp_path, scene)
 
 
-def test_however_slow_the_log_a_task_does_not_die_of_attempts_that_nobody_made(tmp_path: Path) -> None:
+def test_slow_log_does_not_exhaust_attempts(tmp_path: Path) -> None:
     async def scene(world: World) -> None:
         task_id = await one_task(world, attempts_max=3)
         world.log_delay_s = SLOW
@@ -139,7 +139,7 @@ def test_however_slow_the_log_a_task_does_not_die_of_attempts_that_nobody_made(t
     play(tmp_path, scene)
 
 
-def test_credit_comes_back_for_leases_that_were_over_when_they_were_applied(tmp_path: Path) -> None:
+def test_credit_is_refunded_when_lease_expires_before_it_is_applied(tmp_path: Path) -> None:
     async def scene(world: World) -> None:
         await one_task(world)
         world.log_delay_s = SLOW
@@ -155,7 +155,7 @@ def test_credit_comes_back_for_leases_that_were_over_when_they_were_applied(tmp_
     play(tmp_path, scene)
 
 
-def test_a_lease_that_ends_before_its_consumer_takes_it_is_no_attempt(tmp_path: Path) -> None:
+def test_lease_uses_no_attempt_when_it_expires_before_consumer_reads_it(tmp_path: Path) -> None:
     """The consumer does not read. After the lease expires, another one gets the task as attempt 1."""
 
     async def scene(world: World) -> None:
@@ -173,7 +173,7 @@ def test_a_lease_that_ends_before_its_consumer_takes_it_is_no_attempt(tmp_path: 
 
 
 @pytest.mark.parametrize("reads", [False, True])
-def test_who_lets_a_lease_end_without_a_word_stands_behind_all_others(tmp_path: Path, reads: bool) -> None:
+def test_consumer_is_deprioritized_when_it_lets_lease_expire(tmp_path: Path, reads: bool) -> None:
     """The consumer looks idle, so it would otherwise get the task again until no attempts remain."""
 
     async def scene(world: World) -> None:
@@ -197,7 +197,7 @@ def test_who_lets_a_lease_end_without_a_word_stands_behind_all_others(tmp_path: 
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["in_time", "applied_after_its_end"])
-def test_what_was_sent_and_not_answered_counts(tmp_path: Path, late: bool) -> None:
+def test_sent_but_unsettled_delivery_uses_an_attempt(tmp_path: Path, late: bool) -> None:
     """Every delivery that was sent counts as an attempt, even if the lease's expiry is applied late."""
 
     async def scene(world: World) -> None:
@@ -217,7 +217,7 @@ def test_what_was_sent_and_not_answered_counts(tmp_path: Path, late: bool) -> No
 
 
 @pytest.mark.parametrize("deliver_at_us", [None, 0], ids=["now", "1970"])
-def test_a_recalled_lease_is_given_back_and_goes_out_at_once(
+def test_task_is_redelivered_immediately_when_released_to_new_leader(
     tmp_path: Path, deliver_at_us: int | None
 ) -> None:
     """The consumer received the lease from an earlier leader and releases it to the new one."""
@@ -245,7 +245,7 @@ def test_a_recalled_lease_is_given_back_and_goes_out_at_once(
 
 
 @pytest.mark.parametrize("kind", [SettleKind.NACK, SettleKind.DEAD, SettleKind.EXTEND])
-def test_a_recalled_lease_is_refused_or_extended_as_any_other(tmp_path: Path, kind: SettleKind) -> None:
+def test_lease_from_earlier_leader_can_be_nacked_or_extended(tmp_path: Path, kind: SettleKind) -> None:
     async def scene(world: World) -> None:
         task_id = await one_task(world)
         former = await Hand(world).next()
@@ -268,7 +268,7 @@ def test_a_recalled_lease_is_refused_or_extended_as_any_other(tmp_path: Path, ki
 
 
 @pytest.mark.parametrize("deposed", [False, True], ids=["same_leader", "next_leader"])
-def test_an_acknowledgement_can_be_repeated_and_nothing_else(tmp_path: Path, deposed: bool) -> None:
+def test_only_ack_can_be_repeated_after_task_is_done(tmp_path: Path, deposed: bool) -> None:
     async def scene(world: World) -> None:
         task_id = await one_task(world)
         hand = Hand(world)
@@ -290,7 +290,7 @@ def test_an_acknowledgement_can_be_repeated_and_nothing_else(tmp_path: Path, dep
     play(tmp_path, scene)
 
 
-def test_what_was_leased_and_is_done_before_it_is_sent_is_not_sent(tmp_path: Path) -> None:
+def test_leased_task_is_not_sent_when_already_done(tmp_path: Path) -> None:
     async def scene(world: World) -> None:
         task_id = await one_task(world)
         hand = Hand(world, lease_ms=LONG_MS)
@@ -303,7 +303,7 @@ def test_what_was_leased_and_is_done_before_it_is_sent_is_not_sent(tmp_path: Pat
     play(tmp_path, scene)
 
 
-def test_a_recalled_lease_that_ended_is_given_back_by_nobody(tmp_path: Path) -> None:
+def test_expired_lease_from_earlier_leader_cannot_be_released(tmp_path: Path) -> None:
     async def scene(world: World) -> None:
         await one_task(world)
         former = await Hand(world).next()
@@ -319,7 +319,7 @@ def test_a_recalled_lease_that_ended_is_given_back_by_nobody(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("sent", [0, 3])
-def test_a_leader_that_goes_gives_back_also_what_is_still_being_leased(tmp_path: Path, sent: int) -> None:
+def test_departing_leader_releases_unsent_and_in_flight_leases(tmp_path: Path, sent: int) -> None:
     async def scene(world: World) -> None:
         made = await world.create([NewTask("n") for _ in range(20)])
         hand = Hand(world, credit=10, lease_ms=LONG_MS)
@@ -345,7 +345,7 @@ def test_a_leader_that_goes_gives_back_also_what_is_still_being_leased(tmp_path:
 
 
 @pytest.mark.parametrize("by_us", [-3_000_000, 3_000_000])
-def test_what_is_given_back_while_the_clock_is_set_is_found_again(tmp_path: Path, by_us: int) -> None:
+def test_task_released_during_clock_step_is_redelivered(tmp_path: Path, by_us: int) -> None:
     """The command was delayed and built after the clock step, so it carries the task's old due time."""
 
     async def scene(world: World) -> None:
@@ -362,7 +362,7 @@ def test_what_is_given_back_while_the_clock_is_set_is_found_again(tmp_path: Path
     play(tmp_path, scene)
 
 
-def test_the_state_lets_go_of_a_lease_whose_end_came_before_its_entry(tmp_path: Path) -> None:
+def test_state_machine_releases_lease_that_expired_before_commit(tmp_path: Path) -> None:
     """This uses only the replicated state. Commands timestamped after the expiry can settle the lease."""
 
     async def scene(world: World) -> None:

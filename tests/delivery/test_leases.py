@@ -70,7 +70,7 @@ def test_a_task_is_leased_delivered_and_done_when_acknowledged(channel: grpc.Cha
         assert len(consumer.deliveries) == 1
 
 
-def test_credit_bounds_what_is_delivered(channel: grpc.Channel, namespace: str) -> None:
+def test_credit_limits_number_of_deliveries(channel: grpc.Channel, namespace: str) -> None:
     create_many(channel, namespace, 50)
     with ConsumeCall(channel, namespace, credit=7) as consumer:
         consumer.wait(7)
@@ -82,7 +82,7 @@ def test_credit_bounds_what_is_delivered(channel: grpc.Channel, namespace: str) 
         assert len(consumer.deliveries) == 10
 
 
-def test_a_refused_task_comes_again_after_its_delay(channel: grpc.Channel, namespace: str) -> None:
+def test_nacked_task_is_redelivered_after_its_delay(channel: grpc.Channel, namespace: str) -> None:
     create_many(channel, namespace, 2)
     with ConsumeCall(channel, namespace, credit=10) as consumer:
         first, other = consumer.wait(2)
@@ -99,7 +99,7 @@ def test_a_refused_task_comes_again_after_its_delay(channel: grpc.Channel, names
         assert consumer.ack(again.lease_token)[0].status == 0
 
 
-def test_a_task_that_is_put_off_uses_no_attempt(channel: grpc.Channel, namespace: str) -> None:
+def test_snooze_uses_no_attempt(channel: grpc.Channel, namespace: str) -> None:
     configure(channel, namespace, attempts_max=1, backoff_min_ms=10, backoff_max_ms=10)
     made = create(channel, namespace)
     with ConsumeCall(channel, namespace, credit=10) as consumer:
@@ -119,7 +119,7 @@ def test_a_task_that_is_put_off_uses_no_attempt(channel: grpc.Channel, namespace
         assert get(channel, namespace, made.id).state == "dead"
 
 
-def test_a_done_task_keeps_a_small_result(channel: grpc.Channel, namespace: str) -> None:
+def test_done_task_stores_result_up_to_size_limit(channel: grpc.Channel, namespace: str) -> None:
     made = create(channel, namespace)
     with ConsumeCall(channel, namespace, credit=1) as consumer:
         token = consumer.wait(1)[0].lease_token
@@ -152,14 +152,14 @@ def test_backoff_grows_and_a_task_dies_after_its_last_attempt(channel: grpc.Chan
         assert (again.task.id, again.task.attempts) == (made.id, 1)
 
 
-def test_a_consumer_can_say_that_a_task_is_dead(channel: grpc.Channel, namespace: str) -> None:
+def test_consumer_can_mark_task_dead(channel: grpc.Channel, namespace: str) -> None:
     made = create(channel, namespace)
     with ConsumeCall(channel, namespace, credit=1) as consumer:
         consumer.nack(consumer.wait(1)[0].lease_token, error="poison", dead=True)
         assert get(channel, namespace, made.id).state == "dead"
 
 
-def test_f13_an_unanswered_lease_ends_and_the_task_comes_again(channel: grpc.Channel, namespace: str) -> None:
+def test_f13_task_is_redelivered_when_lease_expires(channel: grpc.Channel, namespace: str) -> None:
     create(channel, namespace)
     with ConsumeCall(channel, namespace, credit=10, lease_ms=500) as consumer:
         tasks = [delivery.task for delivery in consumer.wait(4)]
@@ -170,7 +170,7 @@ def test_f13_an_unanswered_lease_ends_and_the_task_comes_again(channel: grpc.Cha
             assert task.last_retry.ToNanoseconds() >= former.lease_until.ToNanoseconds()
 
 
-def test_an_extended_lease_is_not_taken_away(channel: grpc.Channel, namespace: str) -> None:
+def test_extended_lease_outlasts_original_deadline(channel: grpc.Channel, namespace: str) -> None:
     made = create(channel, namespace)
     with (
         ConsumeCall(channel, namespace, credit=1, lease_ms=3_000) as worker,
@@ -188,7 +188,7 @@ def test_an_extended_lease_is_not_taken_away(channel: grpc.Channel, namespace: s
         assert get(channel, namespace, made.id).attempts == 1
 
 
-def test_f15_what_a_leaving_consumer_held_goes_to_the_next_at_once(
+def test_f15_tasks_are_redelivered_immediately_when_consumer_disconnects(
     channel: grpc.Channel, namespace: str
 ) -> None:
     ids = create_many(channel, namespace, 1000)
@@ -219,7 +219,7 @@ def test_competing_consumers_share_and_nothing_is_delivered_twice(
         one.cancel()
 
 
-def test_f17_a_token_of_another_namespace_or_of_nothing_settles_nothing(
+def test_f17_ack_is_rejected_when_token_is_unknown_or_from_another_namespace(
     channel: grpc.Channel, namespace: str
 ) -> None:
     made = create(channel, namespace)
@@ -234,7 +234,7 @@ def test_f17_a_token_of_another_namespace_or_of_nothing_settles_nothing(
         assert consumer.ack(token)[0].status == 0
 
 
-def test_draining_stops_deliveries_but_takes_answers(channel: grpc.Channel, namespace: str) -> None:
+def test_drain_stops_deliveries_but_accepts_settlements(channel: grpc.Channel, namespace: str) -> None:
     with ConsumeCall(channel, namespace, credit=10) as consumer:
         create(channel, namespace)
         token = consumer.wait(1)[0].lease_token
@@ -248,7 +248,7 @@ def test_draining_stops_deliveries_but_takes_answers(channel: grpc.Channel, name
         assert consumer.ended.wait(60) and consumer.error is None
 
 
-def test_pause_and_resume(channel: grpc.Channel, namespace: str) -> None:
+def test_pause_stops_delivery_until_resumed_or_expired(channel: grpc.Channel, namespace: str) -> None:
     assert configure(channel, namespace, paused=True).paused
     create(channel, namespace)
     with ConsumeCall(channel, namespace, credit=10) as consumer:
@@ -265,7 +265,7 @@ def test_pause_and_resume(channel: grpc.Channel, namespace: str) -> None:
         assert consumer.arrivals_s[1] >= until_s
 
 
-def test_a_pause_after_a_pause_that_is_over_holds(channel: grpc.Channel, namespace: str) -> None:
+def test_pause_takes_effect_after_earlier_timed_pause_expired(channel: grpc.Channel, namespace: str) -> None:
     until = pb.UpdateNamespaceRequest(namespace=namespace)
     until.paused_until.FromNanoseconds(int((time.time() + 0.3) * 1e9))
     call(channel, "Admin/UpdateNamespace", until)
@@ -281,7 +281,7 @@ def test_a_pause_after_a_pause_that_is_over_holds(channel: grpc.Channel, namespa
         consumer.wait(2)
 
 
-def test_f07_tasks_for_now_are_all_delivered_in_order(channel: grpc.Channel, namespace: str) -> None:
+def test_f07_immediate_tasks_are_all_delivered_in_order(channel: grpc.Channel, namespace: str) -> None:
     with ConsumeCall(channel, namespace, credit=1000) as consumer:
         ids = []
         for _ in range(200):
@@ -304,7 +304,7 @@ def test_f08_no_task_is_early(channel: grpc.Channel, namespace: str) -> None:
             assert arrival_s >= delivery.task.deliver_at.ToNanoseconds() / 1e9
 
 
-def test_f05_f09_overdue_tasks_come_at_once_however_old(channel: grpc.Channel, namespace: str) -> None:
+def test_f05_f09_overdue_tasks_are_delivered_regardless_of_age(channel: grpc.Channel, namespace: str) -> None:
     with ConsumeCall(channel, namespace, credit=100) as consumer:
         first = create(channel, namespace).id
         consumer.wait(1)
@@ -340,9 +340,7 @@ def test_expired_tasks_are_not_delivered(channel: grpc.Channel, namespace: str) 
         assert not consumer.deliveries
 
 
-def test_finished_tasks_are_forgotten_when_their_retention_is_over(
-    channel: grpc.Channel, namespace: str
-) -> None:
+def test_finished_tasks_are_deleted_after_retention_period(channel: grpc.Channel, namespace: str) -> None:
     configure(channel, namespace, retention_seconds=0)
     ids = create_many(channel, namespace, 50)
     with ConsumeCall(channel, namespace, credit=100, auto_ack=True) as consumer:
@@ -378,7 +376,7 @@ def settle(channel: grpc.Channel, *namespaces: str, **fields: object) -> dict[in
     return {settled.lease_token: settled for settled in answer.settled}
 
 
-def test_a_worker_may_lease_and_settle_by_plain_calls(channel: grpc.Channel, namespace: str) -> None:
+def test_worker_can_lease_and_settle_with_unary_calls(channel: grpc.Channel, namespace: str) -> None:
     ids = create_many(channel, namespace, 5)
     done, refused = lease(channel, namespace, tasks_max=2, consumer="plain", lease_ms=60_000)
     (kept,) = lease(channel, namespace, lease_ms=10_000)
@@ -409,7 +407,9 @@ def test_a_worker_may_lease_and_settle_by_plain_calls(channel: grpc.Channel, nam
     )
 
 
-def test_who_is_at_work_between_two_calls_is_a_consumer(channel: grpc.Channel, namespace: str) -> None:
+def test_unary_caller_is_listed_as_consumer_while_it_holds_leases(
+    channel: grpc.Channel, namespace: str
+) -> None:
     def consumers() -> list[tuple[str, int, int]]:
         request = pb.GetRowsRequest(table="consumers", namespace=namespace)
         rows = json.loads(pb.GetRowsResponse.FromString(call(channel, "Admin/GetRows", request)).rows)
@@ -430,7 +430,7 @@ def test_who_is_at_work_between_two_calls_is_a_consumer(channel: grpc.Channel, n
         assert consumers() == []
 
 
-def test_a_call_for_tasks_waits_for_the_first_to_be_due(channel: grpc.Channel, namespace: str) -> None:
+def test_lease_call_waits_for_first_due_task(channel: grpc.Channel, namespace: str) -> None:
     made = create(channel, namespace, tts_ms=2_000)
     assert lease(channel, namespace) == []
     begun_s = time.monotonic()
@@ -438,7 +438,7 @@ def test_a_call_for_tasks_waits_for_the_first_to_be_due(channel: grpc.Channel, n
     assert delivery.task.id == made.id and time.monotonic() - begun_s < 50
 
 
-def test_calls_for_several_namespaces_take_from_all_of_them(channel: grpc.Channel, namespace: str) -> None:
+def test_lease_calls_draw_from_all_requested_namespaces(channel: grpc.Channel, namespace: str) -> None:
     names = [f"{namespace} {part}" for part in "ab"]
     for name in names:
         create_many(channel, name, 20)
@@ -450,7 +450,9 @@ def test_calls_for_several_namespaces_take_from_all_of_them(channel: grpc.Channe
     assert settle(channel, f"{namespace} *", acks=[pb.Ack(lease_token=token)])[token].status == 0
 
 
-def test_a_lost_answer_comes_again_with_the_next_call(channel: grpc.Channel, namespace: str) -> None:
+def test_delivery_in_lost_response_is_returned_by_next_lease_call(
+    channel: grpc.Channel, namespace: str
+) -> None:
     create_many(channel, namespace, 2)
     session = b"s" * 16
     (held,) = lease(channel, namespace, session=session, session_call=1)
@@ -484,7 +486,7 @@ def test_a_lost_answer_comes_again_with_the_next_call(channel: grpc.Channel, nam
         ("Settle", pb.SettleRequest(namespaces=["a"], acks=[pb.Ack(lease_token=1)] * 10_001), "acks"),
     ],
 )
-def test_what_is_wrong_with_a_plain_call_is_named(
+def test_invalid_lease_or_settle_request_reports_its_field(
     channel: grpc.Channel, method: str, request_message: pb.LeaseRequest | pb.SettleRequest, named: str
 ) -> None:
     with pytest.raises(grpc.RpcError) as refused:
@@ -503,7 +505,7 @@ def test_what_is_wrong_with_a_plain_call_is_named(
         (pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=["a"], consumer="x" * 256)), "start.consumer"),
     ],
 )
-def test_what_is_wrong_with_a_start_is_named(
+def test_invalid_consume_start_reports_its_field(
     channel: grpc.Channel, request_message: pb.ConsumeRequest, named: str
 ) -> None:
     consume = channel.stream_stream("/z4.Queue/Consume")

@@ -75,9 +75,7 @@ class Heartbeats:
 
 
 @pytest.mark.parametrize("number", [10_000, pytest.param(100_000, marks=pytest.mark.long)])
-def test_tasks_that_are_due_at_once_are_delivered_without_an_election(
-    cluster: LocalCluster, number: int
-) -> None:
+def test_burst_of_due_tasks_is_delivered_without_an_election(cluster: LocalCluster, number: int) -> None:
     """Any gap in the leader's heartbeats must also stay below the election timeout."""
     namespace = f"flood-{number}"
     before = elections(cluster)
@@ -123,7 +121,7 @@ def test_equal_batches_through_a_follower_are_each_created(cluster: LocalCluster
 
 
 @pytest.mark.long
-def test_a_consumer_that_does_not_read_holds_up_nobody(cluster: LocalCluster) -> None:
+def test_stalled_consumer_does_not_block_others(cluster: LocalCluster) -> None:
     namespace, number = "slow", 200
     with (
         grpc.insecure_channel(cluster.peers[0].service_address) as stuck_channel,
@@ -147,7 +145,7 @@ def test_a_consumer_that_does_not_read_holds_up_nobody(cluster: LocalCluster) ->
         stuck.cancel()
 
 
-def test_f59_metrics_have_the_names_of_every_generation_and_count_what_happened(
+def test_f59_metrics_count_events_under_current_and_legacy_names(
     cluster: LocalCluster,
 ) -> None:
     peer = wait_for(
@@ -202,7 +200,7 @@ def test_f59_metrics_have_the_names_of_every_generation_and_count_what_happened(
     assert 0 <= time.time() - after["last_fsm_snapshot"] < 3600
 
 
-def test_metrics_tell_what_sql_clients_ask(cluster: LocalCluster) -> None:
+def test_metrics_count_sql_connections_statements_and_rows(cluster: LocalCluster) -> None:
     peer = cluster.peers[1]
     before = metrics(peer)
     cluster.wait_sql(peer)

@@ -90,7 +90,9 @@ async def until(found: Callable[[], bool], timeout_s: float, what: str) -> None:
 
 
 @pytest.mark.parametrize("number", [60, pytest.param(500, marks=pytest.mark.long)])
-def test_consumers_of_one_namespace_share_and_nobody_starves(cluster: LocalCluster, number: int) -> None:
+def test_consumers_of_one_namespace_share_tasks_without_starvation(
+    cluster: LocalCluster, number: int
+) -> None:
     asyncio.run(share(cluster, number))
 
 
@@ -115,7 +117,7 @@ async def share(cluster: LocalCluster, number: int) -> None:
 
 
 @pytest.mark.parametrize("number", [60, pytest.param(500, marks=pytest.mark.long)])
-def test_consumers_of_many_namespaces_are_served_side_by_side(cluster: LocalCluster, number: int) -> None:
+def test_consumers_of_many_namespaces_are_served_concurrently(cluster: LocalCluster, number: int) -> None:
     asyncio.run(side_by_side(cluster, number))
 
 

@@ -53,7 +53,7 @@ class Index:
 
 @pytest.mark.parametrize("seed", sampled(range(30), 10))
 @pytest.mark.long_after(3)
-def test_it_is_never_later_than_the_first_task(tmp_path: Path, seed: int) -> None:
+def test_next_due_time_is_never_later_than_first_task(tmp_path: Path, seed: int) -> None:
     """To replay one seed, run: pytest tests/delivery/test_next_due.py -k 'first_task[SEED]'"""
     generator = random.Random(seed)
     index = Index(tmp_path / "store", generator.choice([0, -HOUR_US, HOUR_US]))
@@ -90,7 +90,7 @@ class Counting(DueReader):
         return super().next_due_us(namespace, after)
 
 
-def test_leases_that_were_acknowledged_are_stepped_over_once(tmp_path: Path) -> None:
+def test_deleted_entries_of_acked_leases_are_scanned_once(tmp_path: Path) -> None:
     index = Index(tmp_path / "store", 0)
     reader = Counting(index.store)
     next_due = NextDue(reader, NAME)

@@ -17,7 +17,7 @@ LOG_S = 0.003
 TASKS = 300
 
 
-def test_a_task_is_late_by_no_more_than_one_gathering_and_the_log(tmp_path: Path) -> None:
+def test_lateness_is_bounded_by_batching_interval_and_commit_time(tmp_path: Path) -> None:
     """The clock is virtual, so the load on the machine does not affect the result."""
 
     async def play() -> None:

@@ -88,7 +88,7 @@ def test_f11_edge_times_are_the_same_in_the_api_and_in_sql(peer: PeerProcess, na
         ]
 
 
-def test_f14_a_backlog_older_than_the_deadline_comes_once(peer: PeerProcess, namespace: str) -> None:
+def test_f14_backlog_older_than_ack_deadline_is_delivered_once(peer: PeerProcess, namespace: str) -> None:
     with grpc.insecure_channel(peer.service_address) as channel:
         settings = pb.UpdateNamespaceRequest(namespace=namespace, ack_deadline_seconds=2)
         call(channel, "Admin/UpdateNamespace", settings)
@@ -101,9 +101,7 @@ def test_f14_a_backlog_older_than_the_deadline_comes_once(peer: PeerProcess, nam
             assert {one.task.attempts for one in consumer.deliveries} == {1}
 
 
-def test_f16_what_was_acknowledged_just_before_a_clean_stop_stays_done(
-    peer: PeerProcess, namespace: str
-) -> None:
+def test_f16_task_acked_just_before_clean_stop_stays_done(peer: PeerProcess, namespace: str) -> None:
     with grpc.insecure_channel(peer.service_address) as channel:
         create_many(channel, [pb.CreateTaskRequest(namespace=namespace) for _ in range(20)])
         consumer = ConsumeCall(channel, namespace, credit=20, lease_ms=60_000)

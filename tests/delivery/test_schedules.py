@@ -43,7 +43,7 @@ def made(world: World, name: str) -> list[Task]:
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.long_after(1)
-def test_each_occurrence_has_one_task_through_changes_of_the_leader(tmp_path: Path, seed: int) -> None:
+def test_each_occurrence_creates_one_task_across_leader_changes(tmp_path: Path, seed: int) -> None:
     async def history() -> None:
         world = World(tmp_path / "state", seed)
         world.busy_share = 0.1
@@ -73,7 +73,7 @@ def test_each_occurrence_has_one_task_through_changes_of_the_leader(tmp_path: Pa
     run(history())
 
 
-def test_a_clock_that_jumps_ahead_is_an_outage_and_one_that_is_set_back_repeats_nothing(
+def test_forward_clock_step_is_an_outage_and_backward_step_repeats_nothing(
     tmp_path: Path,
 ) -> None:
     async def history() -> None:
@@ -101,7 +101,7 @@ def test_a_clock_that_jumps_ahead_is_an_outage_and_one_that_is_set_back_repeats_
     run(history())
 
 
-def test_schedules_go_on_when_a_clock_that_was_years_ahead_is_set_right(tmp_path: Path) -> None:
+def test_schedules_resume_when_clock_that_was_years_ahead_is_corrected(tmp_path: Path) -> None:
     """Some schedules are created before the clock jumps and some after. Their tasks have no consumer."""
 
     async def history() -> None:
@@ -130,7 +130,7 @@ def test_schedules_go_on_when_a_clock_that_was_years_ahead_is_set_right(tmp_path
     run(history())
 
 
-def test_a_disk_without_room_is_an_outage_and_who_is_skipped_is_not_counted(tmp_path: Path) -> None:
+def test_full_disk_is_an_outage_and_skipped_occurrences_are_not_counted(tmp_path: Path) -> None:
     async def history() -> None:
         world = World(tmp_path / "state", 3)
         for overlap in ("skip", "all"):
@@ -148,7 +148,7 @@ def test_a_disk_without_room_is_an_outage_and_who_is_skipped_is_not_counted(tmp_
     run(history())
 
 
-def test_a_schedule_that_cannot_be_read_holds_up_no_other(tmp_path: Path) -> None:
+def test_unreadable_schedule_does_not_block_others(tmp_path: Path) -> None:
     """The schedule was stored by an earlier leader with a time zone that this leader does not know."""
 
     async def history() -> None:
@@ -169,7 +169,7 @@ def test_a_schedule_that_cannot_be_read_holds_up_no_other(tmp_path: Path) -> Non
     run(history())
 
 
-def test_a_thousand_schedules_due_at_once_are_made_in_time(tmp_path: Path) -> None:
+def test_thousand_simultaneous_schedules_create_tasks_on_time(tmp_path: Path) -> None:
     async def history() -> None:
         world = World(tmp_path / "state", 2)
         for number in range(1_000):
@@ -227,7 +227,7 @@ class Calls:
         await self.service.change(request.SerializeToString(), cast("Context", self))
 
 
-def test_a_schedule_that_is_said_again_at_its_time_misses_none(tmp_path: Path) -> None:
+def test_schedule_misses_no_occurrence_when_set_again_at_its_due_time(tmp_path: Path) -> None:
     async def history() -> None:
         world = SlowWorld(tmp_path / "state", 1)
         calls = Calls(world)
@@ -244,7 +244,7 @@ def test_a_schedule_that_is_said_again_at_its_time_misses_none(tmp_path: Path) -
     run(history())
 
 
-def test_a_pause_lasts_while_programs_say_their_schedule(tmp_path: Path) -> None:
+def test_pause_survives_concurrent_schedule_updates(tmp_path: Path) -> None:
     async def history() -> None:
         world = World(tmp_path / "state", 1)
         calls = Calls(world)

@@ -70,13 +70,13 @@ def pull(channel: grpc.Channel, namespace: str) -> TaskStream:
     return TaskStream(channel, PULL, metadata=(("queue", namespace),))
 
 
-def test_f01_nothing_comes_of_an_empty_namespace(channel: grpc.Channel, namespace: str) -> None:
+def test_f01_empty_namespace_delivers_nothing(channel: grpc.Channel, namespace: str) -> None:
     with subscribe(channel, namespace) as stream:
         assert not stream.ended.wait(1)
         assert not stream.tasks()
 
 
-def test_f02_f03_f06_a_task_comes_in_time_once_and_only_to_its_namespace(
+def test_f02_f03_f06_task_is_delivered_on_time_once_and_only_to_its_namespace(
     channel: grpc.Channel, namespace: str
 ) -> None:
     with (
@@ -95,14 +95,14 @@ def test_f02_f03_f06_a_task_comes_in_time_once_and_only_to_its_namespace(
         assert not longer.tasks() and not shorter.tasks()
 
 
-def test_f04_nothing_comes_before_its_time(channel: grpc.Channel, namespace: str) -> None:
+def test_f04_task_is_not_delivered_before_its_time(channel: grpc.Channel, namespace: str) -> None:
     with subscribe(channel, namespace) as stream:
         create(channel, namespace, tts_seconds=5)
         time.sleep(2)
         assert not stream.tasks()
 
 
-def test_f05_a_late_subscriber_gets_what_is_overdue(channel: grpc.Channel, namespace: str) -> None:
+def test_f05_late_subscriber_receives_overdue_tasks(channel: grpc.Channel, namespace: str) -> None:
     made = create(channel, namespace)
     time.sleep(1)
     with subscribe(channel, namespace) as stream:
@@ -139,7 +139,7 @@ def test_a_server_stream_client_half_closes_and_still_gets_tasks(
 
 
 @pytest.mark.parametrize("form", ["pull", "get_task_stream"])
-def test_acknowledged_streams_are_done_with_a_task_when_told_so(
+def test_acked_stream_completes_task_only_on_valid_ack(
     channel: grpc.Channel, namespace: str, form: str
 ) -> None:
     if form == "pull":
@@ -187,7 +187,7 @@ def test_f15_pulled_but_unacknowledged_tasks_reach_the_next_consumer(
         assert not {delivery.task.id for delivery in second.deliveries} & set(taken)
 
 
-def test_pull_names_exactly_one_queue(channel: grpc.Channel) -> None:
+def test_pull_requires_exactly_one_queue(channel: grpc.Channel) -> None:
     for metadata, message in (
         ((), "missing metadata"),
         ((("queue", "a"), ("queue", "b")), "expected one queue in metadata"),
@@ -245,7 +245,7 @@ def test_push_stream_takes_its_queue_from_the_metadata(channel: grpc.Channel, na
     assert {one.task.namespace for one in tasks} == {namespace}
 
 
-def test_errors_of_a_push_stream_name_fields_as_its_items_do(channel: grpc.Channel, namespace: str) -> None:
+def test_push_stream_errors_use_legacy_field_names(channel: grpc.Channel, namespace: str) -> None:
     too_early = pb.PushTaskRequest(queue=namespace)
     too_early.schedule_time.seconds = -(10**11)
     requests = [pb.PushTaskRequest(), too_early, pb.PushTaskRequest(queue=namespace, tts_seconds=-1)]

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.fast
 
 @pytest.mark.parametrize("at_once", [True, False])
 @pytest.mark.parametrize("refusal", [Busy(), TransferInProgress(), NotLeader()])
-def test_a_refused_command_is_proposed_again(refusal: NotAccepted, at_once: bool) -> None:
+def test_rejected_settlement_command_is_retried(refusal: NotAccepted, at_once: bool) -> None:
     """Leadership can return after a failed transfer. If it is really lost, the batcher is stopped."""
 
     async def settle() -> None:

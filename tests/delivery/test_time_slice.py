@@ -18,7 +18,7 @@ WORKERS = 120
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_no_turn_of_the_loop_holds_more_than_a_slice_of_work(seed: int) -> None:
+async def test_work_per_loop_iteration_is_bounded_by_time_slice(seed: int) -> None:
     loop = asyncio.get_running_loop()
     chance = random.Random(seed)
     time_slice = TimeSlice(SLICE_S)

@@ -82,7 +82,7 @@ async def leased_by_call(world: World, namespace: str) -> str:
     return taken[0].namespace if taken else ""
 
 
-def test_plain_calls_take_from_each_namespace_by_turns(tmp_path: Path) -> None:
+def test_unary_calls_lease_from_namespaces_round_robin(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 3)
         for name in ("mail.a", "mail.b", "mail.c"):
@@ -93,7 +93,7 @@ def test_plain_calls_take_from_each_namespace_by_turns(tmp_path: Path) -> None:
     run(play())
 
 
-def test_plain_calls_by_a_pattern_do_not_look_through_all_namespaces_each_time(
+def test_unary_calls_with_pattern_do_not_rescan_namespaces(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looks = 0
@@ -120,7 +120,7 @@ def test_plain_calls_by_a_pattern_do_not_look_through_all_namespaces_each_time(
     run(play())
 
 
-def test_a_pattern_means_the_namespaces_that_are_there_and_those_that_come(tmp_path: Path) -> None:
+def test_pattern_matches_existing_and_future_namespaces(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 2)
         await world.create([NewTask("mail.a") for _ in range(9)] + [NewTask("mailbox"), NewTask("other")])
@@ -135,7 +135,7 @@ def test_a_pattern_means_the_namespaces_that_are_there_and_those_that_come(tmp_p
     run(play())
 
 
-def test_who_wants_nothing_at_first_gets_what_came_meanwhile(tmp_path: Path) -> None:
+def test_consumer_without_initial_credit_receives_tasks_of_new_namespaces(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 3)
         await world.create([NewTask("mail.a")])
@@ -147,7 +147,7 @@ def test_who_wants_nothing_at_first_gets_what_came_meanwhile(tmp_path: Path) -> 
     run(play())
 
 
-def test_who_had_nothing_to_give_does_not_make_up_for_all_of_it(tmp_path: Path) -> None:
+def test_idle_namespace_does_not_accumulate_share(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 1)
         await world.create([NewTask("a") for _ in range(2 * BACKLOG)])
@@ -161,7 +161,7 @@ def test_who_had_nothing_to_give_does_not_make_up_for_all_of_it(tmp_path: Path) 
     run(play())
 
 
-def test_a_pattern_of_many_namespaces_holds_nobody_up(
+def test_registering_pattern_defers_reading_its_namespaces(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Namespaces must not all be read at registration, which would delay the leader's heartbeats."""

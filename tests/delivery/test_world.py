@@ -165,5 +165,5 @@ def test_every_task_is_delivered_in_time_and_settled_once(tmp_path: Path, seed: 
 
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.long) for n in range(2, 100))])
-def test_so_is_every_task_of_workers_that_make_plain_calls(tmp_path: Path, seed: int) -> None:
+def test_every_task_is_settled_once_when_workers_use_unary_calls(tmp_path: Path, seed: int) -> None:
     run(chaos(tmp_path / "state", seed, Caller))

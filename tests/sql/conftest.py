@@ -1,4 +1,4 @@
-"""What tests of SQL share: a service without tasks, and every query's answer here and in MySQL."""
+"""Shared fixtures for the SQL tests: an empty query service, and z4 and MySQL for comparisons."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from z4sql.sql.executor.executor import QueryService
 
 @pytest.fixture
 def service(tmp_path: Path) -> Iterator[QueryService]:
-    """What answers queries, over a store without tasks."""
+    """Provide a query service over an empty store."""
     machine = open_machine(tmp_path / "state")
     made, _ = service_over(machine)
     yield made
@@ -27,7 +27,7 @@ def service(tmp_path: Path) -> Iterator[QueryService]:
 
 @pytest.fixture(scope="session")
 def reference_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReferenceServer]:
-    """MySQL itself."""
+    """Provide a real MySQL server, or skip the test if none is installed."""
     program = server_program()
     if program is None:
         pytest.skip("there is no MySQL to compare with: tests/sql/reference/fetch_mysql .mysql")
@@ -41,7 +41,7 @@ def reference_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Refer
 
 @pytest.fixture(scope="module")
 def ours(request: pytest.FixtureRequest) -> Iterator[Ours]:
-    """Our answers over the ``ROWS`` of the test's module."""
+    """Provide z4's lowering and engine over the ``ROWS`` of the test module."""
     made = Ours(request.module.ROWS)
     yield made
     made.close()
@@ -49,7 +49,7 @@ def ours(request: pytest.FixtureRequest) -> Iterator[Ours]:
 
 @pytest.fixture(scope="module")
 def theirs(request: pytest.FixtureRequest, reference_server: ReferenceServer) -> Iterator[Theirs]:
-    """MySQL's answers over the ``ROWS`` of the test's module."""
+    """Provide a MySQL connection with a table that holds the ``ROWS`` of the test module."""
     made = Theirs(reference_server, request.module.ROWS)
     yield made
     made.close()

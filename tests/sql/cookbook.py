@@ -1,4 +1,4 @@
-"""The store that the cookbook's recipes are run against, and the way in which their answers are printed."""
+"""The sample data for the cookbook's recipes, and the formatting of their results."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ class Recipe:
 
 
 def recipes() -> list[Recipe]:
-    """Every recipe of the page, with the answer that it shows."""
+    """Return every recipe in the cookbook, with its documented result."""
     return [
         Recipe(found["title"], found["sql"], found["answer"]) for found in _RECIPE.finditer(PAGE.read_text())
     ]
 
 
 class Kitchen:
-    """A small shop: mails, bills and reports, some delivered, some late, some dead."""
+    """A sample store of email, billing and report tasks, some of them done, late or dead."""
 
     def __init__(self, directory: Path) -> None:
         self.machine = TaskMachine(directory)
@@ -99,7 +99,7 @@ class Kitchen:
         self.machine.close()
 
     async def answer(self, sql: str) -> str:
-        """The answer of one statement as the `mysql` client prints it in batch mode with `--table`."""
+        """Run one statement and format the result as `mysql --table` does in batch mode."""
         session = self._front.open_session(1, "root", "localhost", "z4", {})
         result = await self._front.execute(session, sql.strip().rstrip(";"))
         assert isinstance(result, ResultSet)

@@ -1,12 +1,13 @@
-"""MySQL's own answers against ours: ``python -m tests.sql.corpus FILE``.
+"""Compares z4's results with recorded MySQL results: ``python -m tests.sql.corpus FILE``.
 
-FILE is JSON lines. The first is the meta line: generator of the rows (a Python file beside FILE), schema,
-bindings, clock. Each other line is a query with what MySQL answered: the number of rows and a digest of the
-text protocol's bytes, or an errno.
+FILE is in JSON Lines format. The first line holds the metadata: the row generator (a Python file next to
+FILE), the schema, the bindings and the current time. Every other line holds a query and MySQL's result, which
+is either an errno or the row count with a digest of the text protocol bytes.
 
-The rows become stored tasks, and a MySQL client asks the SQL server over them, each query twice: what is kept
-of the first answer must not change the second. Ends with one line ``right=N wrong=N error=N``: wrong means
-that a query ran but its answer differs, error that it was refused although MySQL answers it.
+The rows are stored as tasks and queried through the SQL server with a MySQL client. Each query runs twice, to
+check that caching does not change the result. The last output line is ``right=N wrong=N error=N``. A query is
+wrong if it ran but returned a different result, and an error if z4 rejected it although MySQL did not fail
+with that code.
 """
 
 from __future__ import annotations
@@ -63,18 +64,18 @@ TASKS: Final = TableDefinition(
     ),
     bounded=True,
 )
-"""The recorded table."""
+"""The definition of the table that the MySQL results were recorded on."""
 STORED_AS: Final = {"id": "request_id", "last_retry": "last_attempt_at"}
-"""Where a stored task has those of its columns that tasks do not have, or not with any text."""
+"""The task columns that store recorded columns which tasks lack, or which cannot hold arbitrary text."""
 
 Row = Mapping[str, Any]
 Answer = tuple[list[str], list[tuple[bytes | None, ...]]]
-"""Names of columns, and rows as the text protocol has them."""
+"""Column names, and rows in text protocol encoding."""
 
 
 @dataclass(slots=True)
 class Verdict:
-    """``outcome`` is right, wrong or error."""
+    """The result of comparing one query. ``outcome`` is "right", "wrong" or "error"."""
 
     id: str
     sql: str
@@ -84,7 +85,7 @@ class Verdict:
 
 
 class Corpus:
-    """A file of queries and its rows."""
+    """A corpus file's queries and the generated rows that they run on."""
 
     def __init__(self, path: Path) -> None:
         lines = path.read_text().splitlines()
@@ -94,13 +95,13 @@ class Corpus:
         self._rows = generated_rows(path.parent / generator["file"], generator["n"], generator["seed"])
 
     def run(self) -> list[Verdict]:
-        """Ask everything of a server that ends with the call."""
+        """Run every query against a temporary server and return the verdicts."""
         now_us = int(datetime.fromisoformat(self._meta["now"]).replace(tzinfo=UTC).timestamp()) * 1_000_000
         with tempfile.TemporaryDirectory() as directory, recorded_tasks(Path(directory), self._rows) as store:
             return asyncio.run(_serve(store, now_us, self._ask))
 
     def _ask(self, port: int) -> list[Verdict]:
-        # What a driver would make of a value is nobody's matter here: cells stay texts or bytes.
+        # Disable the driver's value conversion, so that cells remain strings or bytes.
         client = pymysql.connect(
             host="127.0.0.1", port=port, user="root", database="z4", conv=dict[Any, Any](encoders)
         )
@@ -158,12 +159,12 @@ def _digest(rows: Sequence[tuple[bytes | None, ...]], *, ordered: bool) -> str:
 
 
 class _RecordedCatalog(Z4Catalog):
-    """MySQL's own databases, and of `z4` the recorded table."""
+    """A catalog with the system databases, in which `z4` contains only the recorded table."""
 
     def table(self, database: str, name: str) -> TableDefinition | None:
         if database.lower() != TASKS.database:
             return super().table(database, name)
-        # The recorded server ran on a file system with case: so did its table names.
+        # The recorded server ran on a case-sensitive file system, so its table names were case-sensitive.
         return TASKS if name == TASKS.name else None
 
     def tables(self, database: str) -> list[TableDefinition]:
@@ -171,7 +172,7 @@ class _RecordedCatalog(Z4Catalog):
 
 
 class _Copy:
-    """A store that never changes."""
+    """A stand-in for the SQL process's copy of the tasks, over a store that never changes."""
 
     def __init__(self, store: Store) -> None:
         self._view = CopyView(store, SegmentCache())
@@ -191,7 +192,7 @@ class _Copy:
 
 
 async def _serve(store: Store, now_us: int, ask: Callable[[int], list[Verdict]]) -> list[Verdict]:
-    """What ``ask`` returns, in a thread, while a server on this port answers over ``store``."""
+    """Start a SQL server over ``store``, call ``ask`` with its port in a thread and return the result."""
     engine, catalog, connections = Engine(), _RecordedCatalog(), ConnectionRegistry()
     queries = QueryService(_Copy(store), engine, catalog)
     front = Front(queries, catalog, connections, lambda: now_us)
@@ -206,9 +207,9 @@ async def _serve(store: Store, now_us: int, ask: Callable[[int], list[Verdict]])
 
 @contextmanager
 def recorded_tasks(directory: Path, rows: Iterable[Row]) -> Iterator[Store]:
-    """A store with the rows as tasks, and scans that read the recorded columns of them.
+    """Yield a store that holds ``rows`` as tasks, and patch scans to read the recorded columns.
 
-    Tasks of one instant lie in the order of their ids, as everywhere.
+    As in a real store, tasks with the same delivery time are ordered by ID.
     """
     found: dict[tuple[str, str], list[tuple[bytes, bytes]]] = defaultdict(list)
     batch, counters = Batch(), CounterTable()
@@ -232,15 +233,15 @@ def recorded_tasks(directory: Path, rows: Iterable[Row]) -> Iterator[Store]:
         held.enter_context(patch.object(TaskSource, "_find", find))
         held.enter_context(patch.object(Rows, "column", _recorded(Rows.column)))
         held.enter_context(patch.object(FewRows, "values", _recorded(FewRows.values)))
-        # What was made of the types of either table is none of the other's: columns of a wrong type are read
-        # beyond their ends.
+        # Cached struct types must not be shared between the recorded table and the real one. Reading a column
+        # with the wrong type reads past the end of its buffer.
         record_columns.struct_of.cache_clear()
         held.callback(record_columns.struct_of.cache_clear)
         yield store
 
 
 def _recorded(read: Callable[..., Any]) -> Callable[..., Any]:
-    """A reader of columns that knows those of the recorded table."""
+    """Wrap a column reader so that it accepts the column names of the recorded table."""
 
     def column(rows: Rows | FewRows, name: str, *payloads: Sequence[bytes]) -> Any:
         return read(rows, STORED_AS.get(name, name), *payloads)
@@ -267,7 +268,7 @@ def _record(row: Row) -> bytes:
 
 
 def generated_rows(generator: Path, count: int, seed: int) -> list[dict[str, Any]]:
-    """The rows that a Python file makes: its ``gen(count, seed)``."""
+    """Import the Python file ``generator`` and return the rows from its ``gen(count, seed)``."""
     spec = importlib.util.spec_from_file_location("corpus_rows", generator)
     if spec is None or spec.loader is None:
         raise FileNotFoundError(generator)

@@ -1,4 +1,4 @@
-"""A peer reduced to what its SQL process needs: a task machine, its log in memory, and the feed."""
+"""A minimal peer for the SQL process: a task state machine, an in-memory log and the change feed."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class FeedingPeer:
         return self.machine.applied_index
 
     def add(self, tasks: Sequence[NewTask]) -> list[str]:
-        """Apply one entry and tell the feed; the tasks' ids."""
+        """Create ``tasks`` in one log entry, notify the change feed and return the task IDs."""
         command = CommandBuilder(lambda: CREATED_US, lambda: 0, lambda: NEWEST).create_tasks(tasks)
         assert command.data is not None and not command.invalid
         index = Index(self.machine.applied_index + 1)
@@ -61,7 +61,7 @@ class FeedingPeer:
 
 @asynccontextmanager
 async def sql_process(folder: Path, *flags: str) -> AsyncIterator[tuple[FeedingPeer, SqlSupervisor]]:
-    """A peer and its SQL process, which serves clients."""
+    """Run a minimal peer and its SQL process, and yield both once the process accepts clients."""
     machine = open_machine(folder / "state")
     peer = FeedingPeer(machine)
     peer.feed = ChangeFeed(peer, folder / "feed", folder / "sql")

@@ -1,4 +1,4 @@
-"""A front end whose runner only records the queries over tasks that reach it; it answers all others."""
+"""A test driver for `Front` that records queries on z4's tables and executes all other queries."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def _batches() -> AsyncIterator[pa.RecordBatch]:
 
 
 class NoCopy:
-    """No store is to be had, as while a peer starts."""
+    """A copy of the tasks that is always unavailable, as it is while a peer starts."""
 
     @contextmanager
     def acquire(self) -> Iterator[CopyView]:
@@ -124,7 +124,7 @@ class RecordingRunner:
 
 
 class FixedConnections(ConnectionRegistry):
-    """Connection 1 of root, 2 of ann."""
+    """A registry with two fixed connections: 1 belongs to root and 2 to ann."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -161,7 +161,7 @@ class FrontDriver:
         return await rows_of(result)
 
     async def prepared_text(self, sql: str, *parameters: Parameter) -> str:
-        """The text that reaches the runner."""
+        """Prepare and execute ``sql``, and return the statement text that the runner receives."""
         statement = await self.front.prepare(self.session, sql)
         await self.front.execute_prepared(self.session, statement, parameters)
         return self.runner.texts[-1]
@@ -172,7 +172,7 @@ class FrontDriver:
         return caught.value
 
     async def outcome(self, sql: str) -> str:
-        """``ok``, ``rows``, ``runner`` or ``error <code>``."""
+        """Run ``sql`` and return ``ok``, ``rows``, ``error <code>``, or ``runner`` if it was recorded."""
         ran = len(self.runner.texts)
         try:
             result = await self.run(sql)

@@ -1,4 +1,4 @@
-"""Tables, contexts and ranges for the tests of the planner."""
+"""Table definitions and helpers for the planner tests."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ NAMESPACES = TableDefinition(
 
 
 class Tables:
-    """A catalog of two tables."""
+    """A catalog with only the tables `tasks` and `namespaces`."""
 
     def databases(self) -> list[str]:
         return ["z4"]
@@ -61,7 +61,7 @@ class Tables:
 
 
 def us(text: str) -> int:
-    """An instant written in UTC."""
+    """Convert an ISO timestamp in UTC to microseconds since the epoch."""
     moment = datetime.fromisoformat(text).replace(tzinfo=UTC)
     return int(moment.timestamp()) * 1_000_000 + moment.microsecond
 
@@ -84,7 +84,7 @@ def _engine() -> Engine:
 
 
 def only(sql: str, **settings: object) -> TablePlan:
-    """The plan of a query's one reference to tasks."""
+    """Return the plan for the only reference to `tasks` in ``sql``."""
     made, _ = planned(sql, **settings)  # type: ignore[arg-type]  # the settings of `planned`
     (table,) = made.references.values()
     return table
@@ -95,7 +95,7 @@ def ranges(sql: str, **settings: object) -> list[tuple[str, int, int]]:
 
 
 def every_range(sql: str) -> dict[str, list[tuple[str, int, int]]]:
-    """Ranges by the alias under which the table is read."""
+    """Return the planned ranges of ``sql`` by table alias."""
     made, _ = planned(sql)
     return {
         table.alias: [(one.namespace, one.from_us, one.to_us) for one in table.ranges]

@@ -1,4 +1,4 @@
-"""A query service over a store in this process: no copy, no wire."""
+"""Helpers for running a query service directly on a local store, without a change feed or sockets."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from z4sql.tasks.machine import TaskMachine
 
 @dataclass
 class DirectCopy:
-    """Reads the machine's own store; counts who holds it."""
+    """A stand-in for the SQL copy that reads the machine's own store and counts active readers."""
 
     machine: TaskMachine
     readers: int = 0
@@ -36,7 +36,7 @@ class DirectCopy:
             observer = self.machine.observer
             segments = observer if isinstance(observer, SegmentCache) else SegmentCache()
             if segments is not observer:
-                # Nobody tells it of changes: it keeps nothing.
+                # This cache is not notified of changes, so it must not cache anything.
                 segments.retire()
             yield CopyView(self.machine.store, segments)
         finally:
@@ -55,7 +55,7 @@ class DirectCopy:
 
 @cache
 def _engine() -> Engine:
-    """One for all tests of a process: it takes longer to make than most of them do."""
+    """Return an engine shared by all tests in the process. Creating one takes longer than most tests."""
     return Engine()
 
 
@@ -69,7 +69,7 @@ def service_over(
 async def answer(
     service: QueryService, sql: str, context: StatementContext | None = None
 ) -> list[tuple[object, ...]]:
-    """All rows of a query."""
+    """Run ``sql`` and return all of its rows."""
     query = parse(sql)
     result = await service.run(query, sql, context or StatementContext(NOW_US))
     batches: list[pa.RecordBatch] = [batch async for batch in result.batches]

@@ -1,6 +1,7 @@
-"""Every recipe of docs/cookbook.md is run, and its printed answer is what it gives.
+"""Runs every recipe in docs/cookbook.md and compares the result with the documented one.
 
-``Z4_REWRITE_COOKBOOK=1 pytest tests/sql/test_cookbook.py`` writes the answers anew: read the difference.
+``Z4_REWRITE_COOKBOOK=1 pytest tests/sql/test_cookbook.py`` regenerates the documented results. Review the
+diff afterward.
 """
 
 from __future__ import annotations

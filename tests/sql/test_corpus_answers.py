@@ -1,4 +1,4 @@
-"""Queries that MySQL itself answered, asked by a client of the server: the answers agree byte for byte."""
+"""Tests that a client receives, byte for byte, the results that were recorded from MySQL."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from tests.sql.corpus import Corpus
 
 CORPUS = Path(__file__).resolve().parents[1] / "corpus"
 REFUSED = frozenset({"q211"})
-"""It reads all tasks there are, as long as the planner cannot tell that no id begins like this."""
+"""Queries that z4 may reject. q211 would read all tasks, because the planner cannot yet prove that no ID
+has its prefix.
+"""
 
 
 @pytest.mark.parametrize("name", ["mysql_queries.jsonl", "mysql_idioms.jsonl"])

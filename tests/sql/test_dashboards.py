@@ -1,4 +1,4 @@
-"""The Grafana dashboards ask only what z4 answers: every query is run, every metric exists."""
+"""Tests that every query in the Grafana dashboards runs and that every metric they use exists."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.fast
 
 DIRECTORY = Path(__file__).parents[2] / "docs" / "grafana"
 _MACROS = (
-    # As Grafana's MySQL data source writes them.
+    # These expansions match those of Grafana's MySQL data source.
     (r"\$__timeFilter\((\w+)\)", r"\1 BETWEEN FROM_UNIXTIME(1649894400) AND FROM_UNIXTIME(1649980800)"),
     (r"\$__timeGroup\((\w+), '5m'\)", r"UNIX_TIMESTAMP(\1) DIV 300 * 300"),
     (r"\$namespace", "welcome_emails"),
@@ -53,7 +53,7 @@ async def test_every_query_of_the_tasks_dashboard_is_answered(tmp_path: Path) ->
 
 def test_every_metric_of_the_cluster_dashboard_is_told() -> None:
     if not any(metric.name == "z4_is_leader" for metric in REGISTRY.collect()):
-        Metrics()  # Once a process: another test may have been first.
+        Metrics()  # Metrics can be registered only once per process, and another test may have done so.
     known = {sample for metric in REGISTRY.collect() for sample in (metric.name, f"{metric.name}_total")}
     expressions = list(_texts("cluster-prometheus.json", "expr"))
     asked = {name.removesuffix("_bucket") for text in expressions for name in re.findall(r"z4_\w+", text)}

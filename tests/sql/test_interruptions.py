@@ -1,4 +1,4 @@
-"""The SQL process under way: what ends a query ends it soon, and no statement makes others wait."""
+"""Tests on a real SQL process that queries stop promptly and that no statement blocks other clients."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TASKS = 1_000
 WITHIN_S = 0.5
 ATTEMPTS = 5
 BUSY_S = 20.0
-"""What a busy machine may add."""
+"""The extra time allowed for a busy machine, in seconds."""
 
 _BOTH = " AND ".join(f"{one}.namespace = 'many' AND {one}.deliver_at > '2022-01-01'" for one in "ab")
 MILLION = f"SELECT a.id, b.id, a.metadata, b.deliver_at FROM tasks a, tasks b WHERE {_BOTH}"
@@ -37,7 +37,7 @@ SLOW = {
         "a.id, b.id, a.metadata, b.deliver_at", "COUNT(DISTINCT CONCAT(a.id, b.id))"
     ),
 }
-"""Statements that take long before they give a row."""
+"""Statements that take a long time to produce their first row."""
 
 Connection: TypeAlias = "pymysql.Connection[pymysql.cursors.SSCursor]"
 
@@ -77,7 +77,7 @@ def connected(port: int) -> Iterator[Connection]:
 
 
 def one(connection: Connection, sql: str) -> object:
-    """The first cell of the answer."""
+    """Run ``sql`` and return the first cell of the result, or None if there are no rows."""
     with connection.cursor() as cursor:
         cursor.execute(sql)
         rows = list(cursor.fetchall())
@@ -92,7 +92,7 @@ def still_runs(watcher: Connection, connection_id: object) -> bool:
 
 
 def until_gone(watcher: Connection, connection_id: object) -> float:
-    """How long it takes until the query of that connection is over."""
+    """Wait until the query on connection ``connection_id`` stops, and return the seconds elapsed."""
     left_s = time.monotonic()
     while still_runs(watcher, connection_id):
         assert time.monotonic() - left_s < WITHIN_S + BUSY_S
@@ -101,7 +101,7 @@ def until_gone(watcher: Connection, connection_id: object) -> float:
 
 
 def ends_soon(attempt: Callable[[], float]) -> None:
-    """The best of a few attempts is within the promise, but for what the machine keeps everybody waiting."""
+    """Assert that one of `ATTEMPTS` attempts finishes within `WITHIN_S`, allowing for machine load."""
     tries = []
     for _ in range(ATTEMPTS):
         idle = IdleProcess()
@@ -115,7 +115,7 @@ def ends_soon(attempt: Callable[[], float]) -> None:
 
 @dataclass
 class Sent:
-    """A statement on its way in a thread; ``code`` of the error that ended it."""
+    """A statement that is running in a thread. ``code`` is the error code that it failed with, or 0."""
 
     connection: Connection
     connection_id: object
@@ -126,7 +126,7 @@ class Sent:
 
 @contextmanager
 def sent(port: int, sql: str) -> Iterator[Sent]:
-    """``sql`` under way: the server has begun with it."""
+    """Send ``sql`` from a thread, and yield once the server has started to run it."""
     with connected(port) as connection, connected(port) as watcher:
         running = Sent(connection, one(connection, "SELECT CONNECTION_ID()"), threading.Event())
 
@@ -136,7 +136,7 @@ def sent(port: int, sql: str) -> Iterator[Sent]:
             except pymysql.err.MySQLError as error:
                 running.code = error.args[0]
             except (OSError, AttributeError):
-                # The driver trips over a socket that was taken from it.
+                # The driver fails in these ways when its socket is shut down during a call.
                 running.code = 2013
             running.ended_s = time.monotonic()
             running.ended.set()
@@ -153,7 +153,7 @@ def sent(port: int, sql: str) -> Iterator[Sent]:
 
 
 def rest_of(cursor: pymysql.cursors.SSCursor) -> int:
-    """Rows until the end, or until the error that ends them, which is raised."""
+    """Read the remaining rows and return their count. An error in the stream is raised."""
     rows = 0
     while cursor.fetchone() is not None:
         rows += 1
@@ -221,7 +221,7 @@ def test_a_client_that_leaves_amid_a_million_rows_ends_its_query(port: int) -> N
                 cursor.execute(MILLION)
                 assert cursor.fetchone() is not None
                 assert still_runs(watcher, connection_id)
-                # The driver has no public way to leave without reading on.
+                # The driver has no public way to disconnect without reading the remaining rows.
                 connection._force_close()  # type: ignore[attr-defined]
                 cursor._result.unbuffered_active = False  # type: ignore[attr-defined]
             return until_gone(watcher, connection_id)
@@ -230,7 +230,7 @@ def test_a_client_that_leaves_amid_a_million_rows_ends_its_query(port: int) -> N
 
 
 def test_queries_of_clients_that_left_take_no_turns(port: int) -> None:
-    """More of them than the server runs at once."""
+    """Abandons more queries than the server runs concurrently."""
     for _ in range(12):
         with connected(port) as connection:
             cursor = connection.cursor()

@@ -1,4 +1,4 @@
-"""Endless queries, queries that ask for too much memory, floods of packets, at every peer: no election."""
+"""Tests that endless queries, memory-hungry queries and packet floods on all peers cause no election."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def _load(port: int, stopping: threading.Event, outcomes: list[str], query_s: in
 
 
 def _flood(port: int, stopping: threading.Event, sent: list[int]) -> None:
-    """Packets of strangers: noise, headers that promise more, logins followed by pings that nobody reads."""
+    """Flood ``port`` with random bytes, truncated packets, and pings whose responses are never read."""
     noise = random.Random(port)
     login = struct.pack("<IIB23x", 0x80208, 1 << 24, 45) + b"root\0\0"
     greeted = struct.pack("<I", len(login) | 1 << 24) + login
@@ -99,7 +99,7 @@ def _flood(port: int, stopping: threading.Event, sent: list[int]) -> None:
             with socket.create_connection(("127.0.0.1", port), timeout=2) as connection:
                 connection.sendall(noise.choice(bodies))
         except OSError:
-            pass  # the server ends it in the midst of what we send
+            pass  # The server may close the connection while the data is being sent.
         sent.append(port)
 
 

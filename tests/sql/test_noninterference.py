@@ -1,7 +1,7 @@
-"""What a user may not see changes nothing of what they are told: rows, errors, warnings, plans.
+"""Tests that data hidden from a user does not affect that user's rows, errors, warnings or plans.
 
-Two servers differ in all that is hidden from the user: names and tasks of other namespaces, what the peer
-tells of them, and the connections of other users. Every statement gets the same answer from both.
+Two servers differ in everything that is hidden from the user: the names and tasks of other namespaces, the
+peer's tables about them, and other users' connections. Every statement must return the same result on both.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ OF_TOOLS = sorted(
 )
 MINE = "namespace = 'mail_a' AND deliver_at >= '2023-01-01'"
 OTHERS = ("secret", "mail", "MAIL_A", "decoy", "mail%", "nosuch", "ſecret")
-"""Names outside of the grant: of the one server, of the other, of both and of neither."""
+"""Namespaces outside ann's grant. They exist on the first server, the second, both or neither."""
 
 
 class HiddenConnections(ConnectionRegistry):
-    """Connection 1 is ann's, the others are not; what those do is told by ``hidden``."""
+    """A registry in which ann owns connection 1. The details of connection 2 depend on ``hidden``."""
 
     def __init__(self, hidden: str) -> None:
         super().__init__()
@@ -74,7 +74,7 @@ class HiddenConnections(ConnectionRegistry):
 
 
 class Server:
-    """One of the two; ``hidden`` is what ann must not learn."""
+    """One of the two servers. ``hidden`` is the value that ann must not be able to learn."""
 
     def __init__(self, folder: Path, hidden: str) -> None:
         self.hidden = hidden
@@ -97,7 +97,7 @@ class Server:
         self.session = self._front.open_session(1, "ann", "localhost", "z4", {})
 
     async def told(self, sql: str, user: str = "ann") -> object:
-        """All that comes back of a statement, and of the warnings behind it."""
+        """Run ``sql`` and then SHOW WARNINGS, and return the columns and rows or the error of each."""
         session = self.session if user == "ann" else self._front.open_session(9, user, "localhost", "z4", {})
         answers: list[object] = []
         for statement in (sql, "SHOW WARNINGS"):
@@ -237,7 +237,7 @@ async def test_the_two_servers_do_differ_and_ann_sees_her_own(servers: tuple[Ser
 
 
 async def test_what_others_asked_before_is_not_given_to_ann(servers: tuple[Server, Server]) -> None:
-    """Plans, parsed texts, shapes and segments are shared by all who ask; rights are looked at each time."""
+    """All users share the caches of plans, statements and segments. Every query checks permissions."""
     one, _ = servers
     for name in ("secret", "mail"):
         bound = f"namespace = '{name}' AND deliver_at >= '2023-01-01'"

@@ -1,4 +1,4 @@
-"""The SQL process beside a peer: real clients, a copy that follows, restarts, and an end with its peer."""
+"""Tests of the SQL process with a peer and real clients: replication, restarts and shutdown."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ QUESTION = (
 
 
 async def ask(port: int, *statements: str) -> list[tuple[object, ...]]:
-    """The rows of the last statement, through PyMySQL."""
+    """Run ``statements`` with PyMySQL and return the rows of the last one."""
 
     def run() -> list[tuple[object, ...]]:
         connection = pymysql.connect(
@@ -111,7 +111,7 @@ async def test_a_killed_process_comes_back_and_the_peer_lives(
     async with sql_process(tmp_path) as (peer, supervisor):
         fill(peer)
         assert len(await ask(supervisor.port, "SET z4_consistency = 'linearizable'", QUESTION)) == 1
-        # The first copy may have begun with an empty state, of which a kill leaves nothing to go on with.
+        # The first copy may have started from an empty state, and then a kill leaves nothing to reuse.
         for restarts in (1, 2):
             former = supervisor.process_id
             assert former is not None

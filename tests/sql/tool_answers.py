@@ -1,7 +1,7 @@
-"""The recorded answers of `tests/corpus/tools`: ``python -m tests.sql.tool_answers`` writes them anew.
+"""The recorded results in `tests/corpus/tools`. ``python -m tests.sql.tool_answers`` regenerates them.
 
-Look at the difference before you keep it: tools rely on every line. What depends on the clock, or
-on former statements, has its number of rows instead of the rows, and so have long listings.
+Review the diff before committing it, because tools rely on every line. Only the row count is recorded for
+long results and for results that depend on the time or on earlier statements.
 """
 
 from __future__ import annotations
@@ -38,9 +38,14 @@ Rows = list[list[str | int | None]]
 
 @dataclass
 class Statement:
-    """``outcome``: ``rows``, ``ok`` or an error code; ``before``: statements of the same session.
+    """A statement and its result.
 
-    ``columns`` and ``rows`` as a client shows them; ``count``: of rows that are not recorded.
+    Attributes:
+        outcome: ``rows``, ``ok`` or an error code.
+        before: Statements to run first in the same session.
+        columns: The column names, as a client displays them.
+        rows: The rows, as a client displays them.
+        count: The number of rows, if the rows themselves are not recorded.
     """
 
     sql: str
@@ -63,7 +68,7 @@ def statements(tool: str) -> list[Statement]:
 
 @contextmanager
 def filled_machine(directory: Path) -> Iterator[TaskMachine]:
-    """Two namespaces with a task each hour of three days."""
+    """Yield a state machine with two namespaces, each with one task per hour for three days."""
     machine = open_machine(directory / "state")
     for namespace in ("welcome_emails", "other"):
         add_tasks(
@@ -93,7 +98,7 @@ async def session_for(front: Front, statement: Statement) -> Session:
 
 
 async def drained(result: Result) -> tuple[tuple[ResultColumn, ...], Rows] | None:
-    """The columns and rows of a result; None when it has none."""
+    """Read all of ``result`` and return its columns and rows, or None if it is not a result set."""
     if isinstance(result, Ok):
         return None
     rows = [
@@ -105,7 +110,7 @@ async def drained(result: Result) -> tuple[tuple[ResultColumn, ...], Rows] | Non
 
 
 async def answered(front: Front, statement: Statement) -> Statement:
-    """The statement with the answer that it gets."""
+    """Run ``statement`` in a new session and return a copy with the actual result."""
     told = Statement(statement.sql, "ok", statement.before)
     try:
         found = await drained(await front.execute(await session_for(front, statement), statement.sql))
@@ -118,7 +123,7 @@ async def answered(front: Front, statement: Statement) -> Statement:
 
 
 def shortened(now: Statement, later: Statement) -> Statement:
-    """What to record of the answers at two times."""
+    """Return the result to record, with only a row count if the rows are long or vary over time."""
     if now.rows is None:
         return now
     is_timed = "EXPLAIN ANALYZE" in now.sql
@@ -130,7 +135,7 @@ def shortened(now: Statement, later: Statement) -> Statement:
 async def _write() -> None:
     with tempfile.TemporaryDirectory() as directory, filled_machine(Path(directory)) as machine:
         async with front_over(machine) as front, front_over(machine, NOW_US + _LATER_US) as later:
-            # What counts statements is no answer to record either.
+            # Run one extra statement, so that results with statement counters differ and are not recorded.
             await answered(later, Statement("SELECT 1", "rows"))
             for tool in TOOLS:
                 told = [

@@ -1,4 +1,4 @@
-"""SQL over what lives beside the tasks: their events, counts of namespaces, and what the peer tells."""
+"""Tests for queries on task events, namespace counts and the tables that the peer provides."""
 
 from __future__ import annotations
 

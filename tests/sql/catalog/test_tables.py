@@ -1,4 +1,4 @@
-"""The catalog: which tables exist, and what system tables tell of them."""
+"""Tests for the table catalog and the system tables that describe it."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ def test_keywords_are_those_of_mysql() -> None:
 
 
 def test_lengths_of_columns_are_told_as_mysql_does() -> None:
-    """Length in characters and bytes, digits, scale, digits of a fraction; as MySQL 9.7 tells them."""
+    """Character length, byte length, precision, scale and fractional digits match MySQL 9.7."""
     told = {
         (row["TABLE_NAME"], row["COLUMN_NAME"]): (
             *(row["CHARACTER_MAXIMUM_LENGTH"], row["CHARACTER_OCTET_LENGTH"]),

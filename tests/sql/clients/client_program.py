@@ -1,4 +1,4 @@
-"""A client's program that runs once: where it connects, and what it says."""
+"""Helpers for running a command-line MySQL client once and capturing its output."""
 
 from __future__ import annotations
 
@@ -11,13 +11,16 @@ _TIMEOUT_S = 60
 
 
 def address(peer: MatrixPeer) -> list[str]:
-    """The options of MySQL's and MariaDB's command-line clients, and the password."""
+    """Return the connection and login options for the MySQL and MariaDB command-line clients."""
     where = ["--no-defaults", "--protocol=tcp", "-h127.0.0.1", f"-P{peer.sql_port}"]
     return [*where, f"-u{peer.user}", f"-p{peer.password}"]
 
 
 def said_by(command: Sequence[str], *, text: str = "", code: int = 0) -> str:
-    """All that a program says of ``text``; it has to end with ``code``."""
+    """Run ``command`` with ``text`` as input and return its combined stdout and stderr.
+
+    Asserts that the exit code is ``code``.
+    """
     done = subprocess.run(
         command,
         input=text,

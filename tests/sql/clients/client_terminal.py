@@ -1,4 +1,4 @@
-"""A terminal in which a client runs, as people use it."""
+"""A pseudo-terminal for testing interactive clients."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _TIMEOUT_S = 30
 
 
 class Terminal:
-    """``with``: the program runs; it is killed at the end, should it still."""
+    """A context manager that runs a program in a pseudo-terminal and kills it on exit."""
 
     def __init__(self, command: Sequence[str]) -> None:
         self._command = command
@@ -40,7 +40,7 @@ class Terminal:
         os.close(self._terminal)
 
     def say(self, keys: str, *answer: str) -> None:
-        """Type ``keys`` and read until all of ``answer`` has come, in any order."""
+        """Type ``keys``, then read until every string in ``answer`` has appeared, in any order."""
         os.write(self._terminal, keys.encode())
         self.wait_for(*answer)
 
@@ -52,5 +52,5 @@ class Terminal:
             said += os.read(self._terminal, 65_536).decode(errors="replace").replace("\r\n", "\n")
 
     def wait_for_end(self) -> int:
-        """The program's exit code."""
+        """Wait for the program to exit and return its exit code."""
         return self._process.wait(_TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""One peer with TLS and a user with a password, filled with what every client of the matrix asks for."""
+"""A peer for the client compatibility matrix, with TLS, a password user and sample tasks."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _BATCH = 5_000
 
 @dataclass(frozen=True)
 class MatrixPeer:
-    """Where the peer listens, and the files a client needs."""
+    """The SQL port, CA file and credentials that a client needs to connect to the peer."""
 
     sql_port: int
     ca_file: str
@@ -50,7 +50,7 @@ def _tasks() -> Iterator[NewTask]:
 
 @contextmanager
 def matrix_peer(directory: Path) -> Iterator[MatrixPeer]:
-    """TLS is offered, and plain text taken: a client shows both."""
+    """Run a peer with the sample tasks. It accepts both TLS and plaintext, so both can be tested."""
     certificates, access, token = directory / "certificates", directory / "access.toml", new_token()
     make_set(certificates, ["peer1"], ["localhost", "127.0.0.1"])
     access.write_text(f"""
@@ -85,7 +85,7 @@ passwords = ["{password_text(password_hashes(PASSWORD))}"]
 
 
 def _wait_for_copy(served: MatrixPeer) -> None:
-    """Further statements need not wait: the copy has what was acknowledged."""
+    """Wait until the SQL process has all acknowledged tasks, so later statements need not wait."""
     with (
         pymysql.connect(
             host="127.0.0.1",
@@ -103,7 +103,10 @@ def _wait_for_copy(served: MatrixPeer) -> None:
 
 
 def main() -> None:
-    """``python -m tests.sql.clients.matrix_peer DIRECTORY`` keeps one running, to try a client against."""
+    """Run a peer for manual client testing until stdin is closed.
+
+    Usage: ``python -m tests.sql.clients.matrix_peer DIRECTORY``
+    """
     with matrix_peer(Path(sys.argv[1])) as served:
         print(asdict(served), flush=True)
         sys.stdin.read()

@@ -1,4 +1,4 @@
-"""Stock MySQL clients against a real peer: browse, query, prepared statements, refusals."""
+"""Tests of stock MySQL clients against a real peer: browsing, queries, prepared statements, errors."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
                 for minute, user in enumerate(USERS)
             )
         with connect(cluster.peers[0].ports.sql) as connection, connection.cursor() as cursor:
-            # Further statements need not wait: the copy has what was acknowledged above.
+            # Wait until the SQL process has the tasks created above, so that later statements need not wait.
             cursor.execute("SET SESSION z4_consistency = 'linearizable'")
             cursor.execute(ANSWERED)
         yield cluster.peers[0].ports.sql

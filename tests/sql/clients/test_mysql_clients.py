@@ -1,7 +1,8 @@
-"""MySQL's own command-line clients; Debian carries MariaDB's, which `test_tools` runs.
+"""Tests of MySQL's own command-line clients. Debian ships MariaDB's, which `test_tools` covers.
 
-``Z4_MYSQL_CLIENTS`` is a command that runs one of them where the path has none, such as ``chroot DIRECTORY``
-or ``docker run --rm -i --network host mysql:9``; the name of the program and its arguments are put behind it.
+If the clients are not on the PATH, set ``Z4_MYSQL_CLIENTS`` to a command prefix that runs them, such as
+``chroot DIRECTORY`` or ``docker run --rm -i --network host mysql:9``. The program name and its arguments are
+appended to the prefix.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MatrixPeer]:
 
 @cache
 def _client(name: str) -> list[str] | None:
-    """The command that runs MySQL's client of that name; None where only another's is there."""
+    """Return the command that runs MySQL's client ``name``, or None if it is missing or MariaDB's."""
     before = shlex.split(os.environ.get("Z4_MYSQL_CLIENTS", ""))
     if not before and shutil.which(name) is None:
         return None
@@ -95,7 +96,7 @@ def test_it_answers_in_each_of_its_formats(peer: MatrixPeer) -> None:
 
 
 def test_it_converses(peer: MatrixPeer) -> None:
-    """Status, completion of tables and columns, another database, a new connection."""
+    """Covers status, table and column completion, switching databases and reconnecting."""
     with Terminal(_command("mysql", peer, "z4")) as terminal:
         terminal.wait_for("mysql> ")
         terminal.say("\\s\n", "Server version:\t\t9.7.4-z4", "Current database:\tz4", "Cipher in use is")

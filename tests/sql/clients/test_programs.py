@@ -1,7 +1,7 @@
-"""One short program per driver does what people do with a database; each says what it saw, line by line.
+"""Runs one short program per MySQL driver and checks the results that it prints.
 
-A line is a name, a tab, a value; the statements are in ``programs/statements.txt``. ``install``
-brings the drivers; one that is missing is skipped by name.
+Each output line consists of a name, a tab and a value. The statements are in ``programs/statements.txt``. The
+``install`` script installs the drivers. A missing driver is skipped, and the skip reason names it.
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ def _odbc() -> str | None:
 
 
 def _program(name: str, *asked: str) -> Callable[[], str | None]:
-    """``asked``: a command that succeeds where the library is there."""
+    """Return a check that runs ``name`` with the arguments ``asked`` to detect its MySQL library.
+
+    The check returns None if the command succeeds, and a skip reason otherwise.
+    """
 
     def missing() -> str | None:
         if shutil.which(name) is None:
@@ -54,7 +57,7 @@ def _program(name: str, *asked: str) -> Callable[[], str | None]:
 
 
 def _python(module: str) -> Callable[[], str | None]:
-    """It may be there and lack a library of its own."""
+    """Return a check that imports ``module``, which may be installed but lack a shared library."""
     return _program(sys.executable, "-c", f"import {module}")
 
 
@@ -66,7 +69,11 @@ def _file(program: str, file: Path) -> Callable[[], str | None]:
 
 @dataclass(frozen=True)
 class Driver:
-    """``modes``: tls and sha2 log in with caching_sha2_password, native with mysql_native_password."""
+    """A driver's test program and a check for whether the driver is installed.
+
+    Of the ``modes``, tls and sha2 log in with caching_sha2_password, and native logs in with
+    mysql_native_password.
+    """
 
     command: tuple[str, ...]
     missing: Callable[[], str | None]
@@ -109,7 +116,7 @@ DRIVERS = {
     "Ruby mysql2": Driver(
         ("ruby", "matrix.rb"), _program("ruby", "-e", "require 'mysql2'"), ("tls", "sha2", "native")
     ),
-    # Debian builds DBD::mysql with a library whose TLS it does not know how to ask for.
+    # Debian builds DBD::mysql against a client library for which it cannot enable TLS.
     "Perl DBD::mysql": Driver(
         ("perl", "matrix.pl", "mysql"), _program("perl", "-MDBD::mysql", "-e", "1"), ("sha2",)
     ),
@@ -127,7 +134,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MatrixPeer]:
 
 
 def _kill_when_asleep(peer: MatrixPeer, connection_id: str) -> None:
-    """End the statement, not the connection, once it runs."""
+    """Wait until the connection is running SLEEP, then kill the statement but not the connection."""
     deadline = time.monotonic() + 60
     with (
         pymysql.connect(
@@ -144,7 +151,7 @@ def _kill_when_asleep(peer: MatrixPeer, connection_id: str) -> None:
 
 
 def run_program(peer: MatrixPeer, driver: Driver, mode: str, problems: Path) -> Said:
-    """What the program said. It is killed where it takes too long."""
+    """Run the driver's program and return the printed values by name. Kill it on a timeout."""
     said: Said = defaultdict(list)
     command = [*driver.command, str(peer.sql_port), peer.user, peer.password, mode, peer.ca_file]
     killers = []
@@ -208,7 +215,7 @@ def test_a_driver_browses_queries_and_survives_errors(
 
 
 def _check_metadata(said: Said) -> None:
-    """`DatabaseMetaData` as DBeaver reads it; numbers of types are those of `java.sql.Types`."""
+    """Check `DatabaseMetaData` as DBeaver reads it. The type numbers are from `java.sql.Types`."""
     assert set(said["primary_key"]) == {"namespace", "id"}
     assert {"PRIMARY", "deliver"} <= set(said["indexes"])
     assert {"VARCHAR", "TIMESTAMP", "LONGBLOB", "BIGINT"} <= set(said["types"])

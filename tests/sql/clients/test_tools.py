@@ -1,4 +1,4 @@
-"""What people run beside programs: the command line, mysqldump, SQLAlchemy, pandas, PostgreSQL."""
+"""Tests of common database tools: the command-line client, mysqldump, SQLAlchemy, pandas, PostgreSQL."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MatrixPeer]:
 
 
 def _tool(*names: str) -> str:
-    """The first of the programs that is installed."""
+    """Return the path of the first installed program in ``names``, or skip the test."""
     for name in names:
         if found := shutil.which(name):
             return found
@@ -102,7 +102,7 @@ def test_the_command_line_changes_database_and_reconnects(peer: MatrixPeer) -> N
 
 
 def test_the_command_line_completes_tables_and_columns(peer: MatrixPeer) -> None:
-    """Without -A it asks for all tables and their columns, one COM_FIELD_LIST each."""
+    """Without -A, the client lists all tables and sends one COM_FIELD_LIST for each."""
     with Terminal([_tool("mariadb", "mysql"), *_address(peer), "z4"]) as terminal:
         terminal.wait_for("[z4]> ")
         terminal.say("SELECT deliver_a\t", "deliver_at")
@@ -271,10 +271,10 @@ SELECT encode(payload, 'hex'), metadata->>'user_id' FROM z4.tasks
 
 
 def test_postgresql_reads_tasks_as_foreign_tables(peer: MatrixPeer) -> None:
-    """By mysql_fdw, in a server of its own that listens on a socket only."""
+    """Uses mysql_fdw in a temporary PostgreSQL server that listens only on a Unix socket."""
     if not (POSTGRES / "lib" / "mysql_fdw.so").exists():
         pytest.skip("PostgreSQL has no mysql_fdw: run tests/sql/clients/install")
-    # PostgreSQL does not run as root, and its socket's path has room for some hundred characters only.
+    # PostgreSQL does not run as root, and a socket path is limited to about 100 characters.
     account = {"user": "postgres", "group": "postgres"} if os.geteuid() == 0 else {}
     with tempfile.TemporaryDirectory(prefix="z4pg-") as folder:
         if account:

@@ -1,4 +1,4 @@
-"""PyMySQL, both kinds of mysql-connector and the mariadb command line against the wire server."""
+"""Tests of the wire server with PyMySQL, mysql-connector (pure and C) and the mariadb client."""
 
 from __future__ import annotations
 
@@ -96,9 +96,9 @@ def test_connector_reads_every_kind_as_text_and_prepared(served: tuple[int, Fixe
         if isinstance(got[8], bytes | bytearray):
             got[8] = got[8].decode()
         if options and pure:
-            got.pop()  # its binary reader applies the sign of a TIME to the days alone
+            got.pop()  # Its binary decoder applies the sign of a TIME only to the days.
         elif options:
-            got[3] %= 2**64  # its binary reader takes unsigned numbers for signed ones
+            got[3] %= 2**64  # Its binary decoder reads unsigned numbers as signed.
         assert tuple(got) == FIRST_ROW[: len(got)]
         assert rows[2] == (None,) * 13
         cursor.close()
@@ -117,12 +117,12 @@ def test_connector_binds_what_it_was_given(served: tuple[int, FixedFront], pure:
         Decimal("1.10"),
         datetime(2026, 1, 2, 3, 4, 5, 600),
         date(2026, 1, 2),
-        # The C extension sends other fields of its own for a timedelta.
+        # The C extension encodes a timedelta with nonstandard fields.
         timedelta(hours=26, microseconds=5) if pure else None,
         b"\x00\xff'",
         None,
     )
-    for _ in range(3):  # the second execution may leave the types out
+    for _ in range(3):  # Later executions may omit the parameter types.
         cursor.execute("echo " + ", ".join("?" * len(given)), given)
         cursor.fetchall()
     for bound in front.bound:
@@ -270,7 +270,7 @@ def test_kill_from_another_connection_ends_a_query(served: tuple[int, FixedFront
     assert front.cancelled.is_set()
     if "query" in kill:
         victim.cursor().execute("select 1")
-        killer.cursor().execute(kill.format(victim_id))  # idle: nothing happens
+        killer.cursor().execute(kill.format(victim_id))  # The connection is idle, so this has no effect.
         victim.cursor().execute("select 1")
     with pytest.raises(pymysql.err.MySQLError) as unknown:
         killer.kill(99_999)

@@ -1,4 +1,4 @@
-"""What the engine's failures become, before the first batch and behind it."""
+"""Tests for how engine failures map to SQL errors, before and after the first batch."""
 
 from __future__ import annotations
 
@@ -73,14 +73,14 @@ def test_sorting_by_a_column_that_is_always_null_changes_nothing() -> None:
 
 
 class _OtherNumbers(TaskSource):
-    """Its batches have other types than its schema."""
+    """A source whose batches do not match the types in its schema."""
 
     def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
         return iter([pa.record_batch({"lateness_ms": pa.array([0.5], pa.float64())})])
 
 
 def test_memory_is_never_read_as_another_type_than_it_holds(tmp_path: Path) -> None:
-    """The engine would give wrong rows or, with text, end the process."""
+    """Without the check, the engine would return wrong rows, or crash the process on a text column."""
     engine, store = Engine(), Store.open(tmp_path / "store", wal=False)
     relation = ScannedRelation(_OtherNumbers(store), ScanRequest((), ("lateness_ms",)), [])
     with pytest.raises(SqlError):

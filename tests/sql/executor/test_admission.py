@@ -1,4 +1,4 @@
-"""Admission of queries: so many at once, none of them lost, and no user takes them all."""
+"""Tests for query admission: the concurrency limit, slot leaks and fairness between users."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Few rows are given without a thread; many begin on the event loop and go on in one, each row once."""
+"""Tests for queries that start on the event loop and move to a thread only if they return many rows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Plans are kept for statements that depend on nothing but their key; nobody sees more by them."""
+"""Tests for the plan cache: plans depend only on their cache key and never bypass permissions."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ async def test_a_kept_plan_follows_zone_clock_and_limit(machine: TaskMachine) ->
 
 
 async def test_an_order_by_id_follows_the_data(machine: TaskMachine) -> None:
-    """Whether the scan gives that order depends on moved tasks: both plans live side by side."""
+    """Whether a scan returns ID order depends on rescheduled tasks, so both plans are cached."""
     from tests.tasks.task_log import TaskLog
     from z4sql.tasks.commands import CommandBuilder, LifeCommands
     from z4sql.tasks.lifecycle import ChangeKind, TaskChange
@@ -179,7 +179,7 @@ def test_a_needle_is_a_test_of_one_member(
 
 
 def test_dashboards_lower_to_what_is_cheap() -> None:
-    """The lowering and its simplification know the same forms: otherwise refreshes are slow, not wrong."""
+    """Lowering and simplification must use the same forms, or dashboards get slow (but stay correct)."""
     context = StatementContext(NOW_US)
     for minute, unit in (("00", QUARTER_HOUR), ("%i", MINUTE)):
         hour = f"SELECT DATE_FORMAT(deliver_at, '%Y-%m-%d %H:{minute}') h, COUNT(*) FROM tasks WHERE {RANGE}"

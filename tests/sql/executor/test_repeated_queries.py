@@ -1,4 +1,4 @@
-"""A query whose shape came before, with other values, gives what it gives when it is planned anew."""
+"""Tests that a cached query shape with new values returns the same result as a newly planned query."""
 
 from __future__ import annotations
 
@@ -147,7 +147,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
 
 @st.composite
 def _statements(draw: st.DrawFn) -> list[str]:
-    """Statements of two forms, with settings between."""
+    """Generate statements from up to two templates, interleaved with SET statements."""
     forms = draw(st.lists(st.sampled_from(FORMS), min_size=1, max_size=2))
     found = []
     for _ in range(draw(st.integers(3, 12))):
@@ -168,7 +168,7 @@ async def _outcome(front: Front, session: object, text: str) -> object:
         if not isinstance(result, ResultSet):
             return None
         rows = [row for batch in [one async for one in result.batches] for row in batch.to_pylist()]
-        # Names of columns are not those of the result.
+        # The column names in the batches differ from the result's, so compare only the values.
         return result.columns, [tuple(row.values()) for row in rows], result.warnings.count
     except SqlError as error:
         return error.code, str(error)

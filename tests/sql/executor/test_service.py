@@ -1,4 +1,4 @@
-"""Queries over a store: answered right, refused with reason, ended on time, one state each."""
+"""Tests for the query service: results, rejections, limits, timeouts and snapshot consistency."""
 
 from __future__ import annotations
 

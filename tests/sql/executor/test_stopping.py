@@ -1,4 +1,4 @@
-"""Whoever is killed or out of time is let go at once, whatever stage their statement is in."""
+"""Tests that a killed or timed-out statement returns immediately, in every stage of execution."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ T = TypeVar("T")
 LONG = "SELECT 1 AS n WHERE 'x' <> '" + "y" * 5_000 + "'"
 BOTH = " AND ".join(f"{one}.namespace = 'n' AND {one}.deliver_at >= '2022-04-16'" for one in "ab")
 WITHIN_S = 10
-"""A stage is held up for thrice as long."""
+"""The time in which a statement must return, in seconds. A stage is blocked three times as long."""
 
 
 class Stage:
-    """Holds up a stage of every statement until it is let go."""
+    """Blocks one stage of every statement until ``let_go`` is set."""
 
     def __init__(self) -> None:
         self.reached = threading.Event()
@@ -140,7 +140,7 @@ async def test_a_constant_that_takes_too_long_ends_with_its_query(
 async def test_functions_of_functions_do_not_multiply(
     served: tuple[QueryService, DirectCopy], nested: str
 ) -> None:
-    """Were an argument copied for each use, again at every level, the engine would never answer."""
+    """If each use of an argument copied it, at every nesting level, the engine would never finish."""
     expression = "name"
     for _ in range(30):
         expression = nested.format(expression)
@@ -148,7 +148,7 @@ async def test_functions_of_functions_do_not_multiply(
 
 
 async def test_queries_that_get_no_thread_keep_no_turn(served: tuple[QueryService, DirectCopy]) -> None:
-    """A process at the limit of its memory cannot start threads; what waits for one holds nothing."""
+    """A process at its memory limit cannot start threads. Such a query must not hold any resources."""
     service, copy = served
     service.close()
     for _ in range(QuerySettings().running_max + 1):
@@ -161,7 +161,7 @@ async def test_queries_that_get_no_thread_keep_no_turn(served: tuple[QueryServic
 
 @pytest.mark.long
 def test_the_engine_gives_memory_back_that_a_query_took() -> None:
-    """What it kept, more than a gigabyte, would count against the process's limits for ever."""
+    """Otherwise, over a gigabyte of retained memory would permanently count against the process limit."""
     program = """
 import re
 from pathlib import Path

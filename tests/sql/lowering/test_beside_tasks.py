@@ -1,4 +1,4 @@
-"""One reference to `tasks` beside other tables, or inside: such queries are more than a scan."""
+"""Tests for queries that reference `tasks` once, in a join or a subquery, and need more than a scan."""
 
 from __future__ import annotations
 

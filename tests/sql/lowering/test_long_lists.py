@@ -1,4 +1,4 @@
-"""Long lists, and conversions inside conversions: answered, or refused by an error that names the limit."""
+"""Tests that long lists and nested conversions either succeed or fail with the name of the limit."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ async def test_a_longer_list_is_refused_by_its_limit(front: Front) -> None:
 
 
 async def test_conversions_between_zones_may_be_nested(front: Front) -> None:
-    """Each link of the chain moves the clock from one zone to the next."""
+    """Each CONVERT_TZ in the chain converts from one time zone to the next."""
     sql, expected = "deliver_at", datetime(2022, 4, 16, 0, 0)
     for link in range(CHAIN):
         here, there = (ZONES[(link + step) % len(ZONES)] for step in (0, 1))

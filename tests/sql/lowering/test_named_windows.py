@@ -1,4 +1,4 @@
-"""Windows by name: spelled out where they are used. MySQL manual: Named Windows."""
+"""Tests for named windows, which are expanded where they are used. MySQL manual: Named Windows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An argument is worked out once, however deep functions are nested: what the engine reads grows steadily."""
+"""Tests that each argument is evaluated once, so the lowered SQL grows linearly with nesting depth."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_what_the_engine_reads_of_nested_functions_grows_steadily(column: str) -
         try:
             lengths = [length(nested, column, depth) for depth in (3, 5, 7, 9)]
         except SqlError:
-            continue  # It does not take what it gives, or such a column.
+            continue  # The function does not accept its own result or this column.
         looked_at += 1
         if lengths[3] - lengths[2] > 1.5 * (lengths[2] - lengths[1]) + 100:
             multiplied[nested] = lengths

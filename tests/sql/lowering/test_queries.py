@@ -1,7 +1,7 @@
-"""Queries of every kind that people write, answered as MySQL answers them.
+"""Compares the results of a wide range of typical queries with MySQL's.
 
-`tests/corpus/queries.jsonl` has the query and MySQL's rows, or its error; ``differs`` marks what we answer
-otherwise still, ``only_here`` tells why MySQL is not asked.
+`tests/corpus/queries.jsonl` has each query with MySQL's rows or error. ``differs`` marks queries whose result
+still differs in z4. ``only_here`` gives the reason why a query is not run on MySQL.
 """
 
 from __future__ import annotations

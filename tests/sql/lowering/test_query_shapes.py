@@ -1,7 +1,7 @@
-"""The shape of queries: clauses, joins, sets, recursion and names, answered as MySQL answers them.
+"""Compares clauses, joins, set operations, recursion and name resolution with MySQL.
 
-``tests/corpus/query_shapes.jsonl`` has what MySQL 9.7 said over tables without rows: the names of columns
-and the rows, or the code and message of the error. ``session_shapes.jsonl`` is one session, in its order.
+``tests/corpus/query_shapes.jsonl`` has the results of MySQL 9.7 on empty tables: the column names and rows,
+or the error code and message. ``session_shapes.jsonl`` has the statements of one session, in order.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ CORPUS = Path(__file__).resolve().parents[2] / "corpus"
 
 
 def told(port: int, statements: list[str]) -> list[dict[str, Any]]:
-    """What a server says to each of the statements, as the corpus has it."""
+    """Run ``statements`` on the server at ``port`` and return the results in the corpus format."""
     answers: list[dict[str, Any]] = []
     with (
         pymysql.connect(
@@ -52,7 +52,7 @@ def _text(cell: str | bytes | None) -> str | None:
 
 
 async def told_by_ours(directory: Path, statements: list[str]) -> list[dict[str, Any]]:
-    """As `told`, by a server of ours without tasks."""
+    """Run ``statements`` on a temporary z4 server without tasks, and return the results like `told`."""
     machine = open_machine(directory)
     service, _ = service_over(machine)
     connections = ConnectionRegistry()
@@ -77,7 +77,7 @@ async def test_statements_get_the_recorded_answers(tmp_path: Path, file: str) ->
 
 
 def _sorted(answer: dict[str, Any]) -> dict[str, Any]:
-    """Rows come in any order where the query asks for none."""
+    """Return the result with its rows sorted, unless the query specifies an order."""
     if "rows" not in answer or "ORDER BY" in answer["sql"] or "ROLLUP" in answer["sql"]:
         return answer
     return answer | {"rows": sorted(answer["rows"], key=repr)}

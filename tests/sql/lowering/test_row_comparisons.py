@@ -1,4 +1,4 @@
-"""Rows compare from left to right, NULLs included, and bound a scan: pages of tasks by (deliver_at, id)."""
+"""Tests for row comparisons: left-to-right order, NULLs, scan bounds and keyset pagination."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NAME = "namespace = 'mail'"
 @pytest.fixture
 def tasks(tmp_path: Path) -> Iterator[QueryService]:
     machine = open_machine(tmp_path / "state")
-    # Three at each of four instants: a page ends among tasks of one instant.
+    # Create three tasks at each of four timestamps, so that a page ends between tasks with equal times.
     add_tasks(machine, [NewTask("mail", deliver_at_us=FIRST_US + at // 3 * 1_000_000) for at in range(12)])
     service, _ = service_over(machine)
     yield service

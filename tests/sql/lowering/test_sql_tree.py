@@ -1,4 +1,4 @@
-"""The engine's SQL as nodes: what they print, and when two are the same."""
+"""Tests for the nodes of the engine's SQL: rendering and equality."""
 
 from __future__ import annotations
 

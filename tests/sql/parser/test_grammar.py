@@ -1,4 +1,4 @@
-"""What MySQL reads, what it stops at, and what the tree of its queries is."""
+"""Tests for the grammar: accepted syntax, error positions and the resulting syntax tree."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ MYSQL = [
     "SELECT {fn NOW()}, {d '2020-01-01'}, 1 IS NOT TRUE, 1 IS UNKNOWN 'x', NULL 'y'",
     "SELECT * FROM namespaces UNION ALL (SELECT * FROM namespaces) EXCEPT SELECT * FROM namespaces",
 ]
-"""What looks like it and is MySQL's."""
+"""Valid MySQL statements that resemble syntax from other dialects."""
 
 
 def test_syntax_errors_stand_where_mysql_finds_them() -> None:
-    """`syntax_errors.jsonl`: foreign and broken statements, with what 9.7 said they stop at."""
+    """`syntax_errors.jsonl` has malformed and non-MySQL statements with MySQL 9.7's error positions."""
     lines = (Path(__file__).parent / "syntax_errors.jsonl").read_text().splitlines()
     wrong = []
     for sql, near in map(json.loads, lines):
@@ -68,7 +68,7 @@ def test_what_looks_foreign_and_is_not_is_read(sql: str) -> None:
     assert parse(sql)
 
 
-# Each beside what it means, in parentheses.
+# Each expression is paired with its fully parenthesized equivalent.
 MEANT = [
     ("1 + 2 * 3 - 4 / 5 DIV 6", "(1 + (2 * 3)) - ((4 / 5) DIV 6)"),
     ("NOT a = b AND c OR d XOR e", "((NOT (a = b)) AND c) OR (d XOR e)"),
@@ -126,7 +126,7 @@ def test_modes_decide_what_pipes_and_double_quotes_are() -> None:
     ],
 )
 def test_columns_are_called_as_they_were_typed(written: str, header: str) -> None:
-    """As MySQL 9.7 called them."""
+    """The expected names were recorded from MySQL 9.7."""
     query = parse(f"SELECT 0, {written} FROM namespaces n")
     assert isinstance(query, exp.Select)
     assert column_header(query, 1) == header

@@ -1,4 +1,4 @@
-"""Constants that name their character set are the same text without it, in every part of a statement."""
+"""Tests that a literal with a character set introducer equals the plain literal in every context."""
 
 from __future__ import annotations
 

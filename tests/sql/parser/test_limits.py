@@ -1,4 +1,4 @@
-"""How much a statement may hold, and that no text does any harm."""
+"""Tests for statement size limits and for robustness against malformed input."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ async def test_too_deep_nesting_is_an_error(sql: str) -> None:
 
 @pytest.mark.parametrize("opening", ["DATE(", "CHAR(", "(BINARY ", "(SELECT 1 LIMIT ", "t JOIN (", "x IN ("])
 def test_nothing_is_read_twice(opening: str) -> None:
-    """Of alternatives that are tried one after the other, nesting would make powers of two."""
+    """A parser that backtracked over alternatives would take exponential time on nested input."""
     started = time.process_time()
     for sql in (
         f"SELECT {opening * 60}",
@@ -163,7 +163,7 @@ async def test_too_long_a_statement_is_refused() -> None:
 
 
 async def test_any_text_gives_an_answer_or_an_sql_error() -> None:
-    """Random damage to known statements; nothing but `SqlError` may come out."""
+    """Randomly mutates known statements. No exception other than `SqlError` may be raised."""
     chance = random.Random(7)
     pieces = [
         "'",

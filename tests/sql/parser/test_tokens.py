@@ -1,4 +1,4 @@
-"""How the text of a statement is split: comments, quotes, modes, and what texts of one shape share."""
+"""Tests for the tokenizer: comments, quotes, SQL modes and pathological input."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.fast
 
 
 def words(text: str, *modes: str) -> str:
-    """All tokens, by what they mean, with blanks between them."""
+    """Return the decoded text of every token, separated by spaces."""
     return " ".join(token.text for token in read_statement(text, frozenset(modes)).tokens)
 
 
@@ -83,7 +83,7 @@ HOSTILE = [
 
 @pytest.mark.parametrize("read", [read_statement])
 def test_no_text_takes_longer_than_in_proportion(read: Callable[[str], object]) -> None:
-    """A regular expression that tries again what it read took two minutes for some of these."""
+    """A backtracking regular expression once took two minutes on some of these inputs."""
     started = time.process_time()
     for text in HOSTILE:
         with suppress(SqlError):

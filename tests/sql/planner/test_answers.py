@@ -1,7 +1,7 @@
-"""Whatever the planner spares the scan, the answer is that of a full scan.
+"""Tests that a planned query returns the same result as a full scan.
 
-Each query runs twice over one store: as planned, and with every range, needle, id, order and shortcut taken
-away, so that the engine sees all rows and decides alone.
+Each query runs twice on the same store. The first run uses the plan. The second has no ranges, prefilters, ID
+lookups, ordering or shortcuts, so the engine receives and filters all rows.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ EVERYTHING = tuple(TimeRange(name, INSTANT_MIN, INSTANT_MAX) for name in NAMES)
 
 
 class Unplanned(Planner):
-    """Spares nothing."""
+    """A planner that disables every optimization and scans all rows."""
 
     def plan(self) -> Plan:
         wide = {
@@ -68,7 +68,7 @@ class World:
             ]
             self.ids += add_tasks(self.machine, tasks)
         self.runner = asyncio.Runner()
-        # Plans are kept: those of one service are never met by the other.
+        # Plans are cached, so each planner needs a separate service.
         self.service: QueryService = self.runner.run(self._service())
         self.unplanned: QueryService = self.runner.run(self._service())
 
@@ -128,7 +128,7 @@ def atoms(alias: str) -> st.SearchStrategy[str]:
 
 @cache
 def oddly_bounding(alias: str) -> st.SearchStrategy[str]:
-    """Bounds in forms that people rarely write."""
+    """Return a strategy for bounds written in unusual forms."""
     forms = st.sampled_from(
         [
             "'{name}' = {x}.namespace",
@@ -184,7 +184,7 @@ def predicates(alias: str) -> st.SearchStrategy[str]:
 
 @cache
 def bounded(alias: str) -> st.SearchStrategy[str]:
-    """A predicate that the planner most likely accepts."""
+    """Return a strategy for predicates that the planner is likely to accept."""
     return st.builds(
         lambda name, operator, at, rest: (
             f"{alias}.namespace = '{name}' AND {alias}.deliver_at {operator} {at} AND {rest}"
@@ -205,7 +205,7 @@ def queries(draw: st.DrawFn) -> str:
         order = order.replace(",", " DESC,") + " DESC"
     limit = draw(st.sampled_from(["LIMIT 3", "LIMIT 2 OFFSET 1", ""]))
     join = draw(st.sampled_from(["JOIN", "LEFT JOIN", "RIGHT JOIN"]))
-    # The name that only the table itself knows.
+    # Only the table itself has the alias `queue`. Derived tables do not.
     renamed = x.replace("queue", "namespace")
     pairs = f"SELECT x.id, y.id FROM tasks x {join} tasks y"
     shapes = [
@@ -301,7 +301,10 @@ def event_predicates(alias: str, id_column: str) -> st.SearchStrategy[str]:
 
 @st.composite
 def event_queries(draw: st.DrawFn) -> str:
-    """Of events, alone and joined with tasks, most of them bounded by ids and some with ids in OR and NOT."""
+    """Generate a query on events, alone or joined with tasks.
+
+    Most queries are bounded by IDs, and some use IDs inside OR and NOT.
+    """
 
     def predicate(alias: str, id_column: str) -> str:
         name = draw(st.sampled_from(["= 'a'", "= 'b'", "IN ('a', 'ab')"]))

@@ -1,7 +1,8 @@
-"""However a bound is written, the planned answer is that of a full scan: functions of constants, either side,
-numbers, variables, prepared parameters, in every session's time zone. What is no instant is error 1525.
+"""Tests that the planned result equals a full scan for every way of writing a bound.
 
-The tasks lie around the hour that the clocks of Berlin show twice.
+This covers functions of constants, both operand orders, numbers, variables and prepared parameters, in
+several session time zones. An invalid timestamp is error 1525. The tasks are scheduled around the hour that
+repeats in Berlin when daylight saving time ends.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
 
 @cache
 def clocks() -> st.SearchStrategy[datetime]:
-    """What a clock shows: near the tasks of every zone, often exactly at one."""
+    """Return a strategy for local times near the tasks in every zone, often exactly at a task's time."""
     return st.builds(
         lambda minutes, micros: (
             datetime.fromisoformat(NIGHT) + timedelta(minutes=30 * minutes, microseconds=micros)
@@ -59,7 +60,7 @@ def clocks() -> st.SearchStrategy[datetime]:
 
 @cache
 def constants() -> st.SearchStrategy[str]:
-    """An instant, in one of the many ways to write it."""
+    """Return a strategy for timestamp constants in many different notations."""
     forms = (
         "'{0}'",
         "TIMESTAMP '{0}'",
@@ -166,7 +167,7 @@ def questions(draw: st.DrawFn) -> tuple[str, StatementContext]:
 def outcome(
     world: World, sql: str, context: StatementContext, *, planned: bool
 ) -> list[tuple[object, ...]] | int:
-    """Sorted rows, or an error code."""
+    """Run ``sql`` and return its rows in a deterministic order, or the error code."""
     try:
         rows = world.rows(sql, planned=planned, context=context)
     except Unbounded:

@@ -1,4 +1,4 @@
-"""What the planner folds is what the engine computes: else a range would miss rows that the engine wants."""
+"""Tests that the planner folds constants to the engine's values. Otherwise a range would miss rows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""EXPLAIN says in words what is read: from when to when, or which ids."""
+"""Tests that EXPLAIN describes the time ranges and IDs that a query reads."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Functions of constants bound a scan as their values do, and what is not certain bounds nothing."""
+"""Tests that a function of constants bounds a scan like its value, unless the value is uncertain."""
 
 from __future__ import annotations
 

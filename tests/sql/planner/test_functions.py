@@ -1,7 +1,7 @@
-"""Whatever function of deliver_at a condition compares, no time at which it holds lies outside of its range.
+"""Tests that the range for a condition on a function of deliver_at contains every matching time.
 
-The judge is the engine, asked of a thousand instants at once: around the ends of days, months, years and
-summer times, and over all the time in which tasks can lie.
+The engine serves as the oracle and evaluates about a thousand timestamps per query. They are taken from
+around day, month, year and daylight saving boundaries, and from the entire range of valid task times.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def _instant(*parts: int) -> int:
 
 @cache
 def instants() -> list[int]:
-    """Microseconds of 1970 to 9999, in order."""
+    """Return the sorted sample timestamps from 1970 to 9999, in microseconds."""
     near = [_instant(year, month, 1) for year in (2021, 2022, 2023, 2024) for month in range(1, 13)]
     near += [_instant(2024, 2, 29), _instant(1970, 1, 1), _instant(3001, 1, 19), _instant(9999, 12, 31)]
     for zone in SESSION_ZONES[2:]:
@@ -68,7 +68,10 @@ def _engine() -> Engine:
 
 
 def asked(select: str, at: list[int], zone: tzinfo) -> list[object]:
-    """The first column of a query over tasks at these instants, whose ``id`` is their position."""
+    """Run ``select`` over tasks with the delivery times ``at``, and return the first column.
+
+    Each task's ``id`` is its index in ``at``.
+    """
     lowered = lower(bind(parse(select), Tables(), "z4"), StatementContext(NOW_US, zone))
     table = pa.table(
         {
@@ -98,7 +101,7 @@ MOMENTS = st.sampled_from(
 
 @st.composite
 def conditions(draw: st.DrawFn, zone: tzinfo) -> str:
-    """A comparison that is TRUE at some of the times, or just not."""
+    """Generate a comparison whose boundary is at one of the sample timestamps."""
     kind = draw(st.sampled_from([times, numbers, texts]))
     function = draw(kind("deliver_at", MOMENTS))
     some = [draw(st.sampled_from(instants())) for _ in range(2)]

@@ -1,4 +1,4 @@
-"""The ends of the calendar are as good as any other day: bounds on the last one lose no row."""
+"""Tests that bounds on the last day of the calendar behave like any others and lose no rows."""
 
 from __future__ import annotations
 

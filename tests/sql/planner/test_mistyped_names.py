@@ -1,4 +1,4 @@
-"""A mistyped name is an unknown column, not a missing bound: 1054 goes before 1104."""
+"""Tests that a mistyped name is reported as unknown (1054) before any missing bound (1104)."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def machine(tmp_path: Path) -> Iterator[TaskMachine]:
 )
 async def test_what_is_mistyped_is_named(machine: TaskMachine, sql: str, code: int, message: str) -> None:
     service, _ = service_over(machine)
-    # Long statements are planned elsewhere.
+    # Long statements are planned on a different code path.
     for text in (sql, sql.replace("SELECT ", "SELECT '" + "x" * 3000 + "', ") if "*" not in sql else sql):
         with pytest.raises(SqlError) as caught:
             await answer(service, text)
@@ -76,7 +76,7 @@ async def test_what_is_mistyped_is_named(machine: TaskMachine, sql: str, code: i
     [
         "SELECT * FROM tasks WHERE deliver_at > NOW()",
         "SELECT * FROM tasks t WHERE t.namespace = 'a'",
-        # What is not built here is told only of queries that could be run at all.
+        # An unsupported feature is reported only if the query is bounded.
         "SELECT JSON_EXTRACT(metadata, state) FROM tasks WHERE namespace = 'a'",
     ],
 )

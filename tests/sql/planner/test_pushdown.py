@@ -1,4 +1,4 @@
-"""What the scan is spared: rows without the bytes sought, the sort, everything but the keys."""
+"""Tests for scan pushdowns: metadata prefilters (needles), key order and key-only aggregates."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Predicates become exact ranges of keys."""
+"""Tests that the planner converts predicates to exact key ranges."""
 
 from __future__ import annotations
 
@@ -221,7 +221,7 @@ def test_equal_columns_share_their_bounds() -> None:
 
 
 MINUTES = 300_000_000
-"""Ranges that are searched for are exact to five minutes."""
+"""The precision of ranges that the planner finds by search: five minutes, in microseconds."""
 
 
 @pytest.mark.parametrize(
@@ -412,6 +412,6 @@ def test_a_long_list_of_numbers_bounds_by_its_ends() -> None:
     ["2022-04-16", "^2022-04-16|17", "^(2022-04-16)", "^2*", "^2?022", "^2022-04-16*", "(?i)^2022", "^"],
 )
 def test_a_pattern_that_names_no_beginning_is_no_bound(pattern: str) -> None:
-    """Where digits may be missing or others may come, no more is known than what is left before them."""
+    """If digits are optional or have alternatives, only the prefix before them is known."""
     with pytest.raises(Unbounded):
         ranges(f"{SELECT} deliver_at REGEXP '{pattern}'")

@@ -1,4 +1,4 @@
-"""A refused query is told what is missing, where, and how it would be accepted."""
+"""Tests that the error for an unbounded query names the missing bound and suggests a corrected query."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""No row that a predicate is TRUE of lies outside the ranges that the planner derives from it.
+"""Tests that the planner's ranges contain every row for which the predicate is TRUE.
 
-The judge is a small three-valued evaluator of its own, over rows in memory, that shares nothing with the
-planner: a full scan filtered by it must equal a scan of the ranges filtered by it.
+The oracle is a small three-valued evaluator over in-memory rows that shares no code with the planner. It must
+select the same rows from a full scan as from a scan of the ranges.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ MINUTES = (-1500, -61, -60, -1, 0, 1, 59, 60, 61, 119, 120, 121, 150, 180, 1440,
 
 @dataclass(frozen=True)
 class Row:
-    """A task, or, all None, the missing side of an outer join."""
+    """A task. All fields are None for the missing side of an outer join."""
 
     namespace: str | None
     at_us: int | None
@@ -49,7 +49,7 @@ ROWS = [
 
 @dataclass(frozen=True)
 class Predicate:
-    """SQL of a predicate over alias ``t``, and what it is worth for a row in a zone."""
+    """A predicate's SQL over the alias ``t``, and a function that evaluates it for a row and time zone."""
 
     sql: str
     value: Callable[[Row, ZoneInfo], Truth]
@@ -93,7 +93,7 @@ FLIPPED = {"=": "=", "<>": "<>", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
 
 @st.composite
 def moments(draw: st.DrawFn) -> tuple[str, datetime | None]:
-    """A constant in one of its spellings."""
+    """Generate a timestamp constant as a pair of SQL text and value."""
     minute = draw(st.sampled_from(MINUTES))
     tick = draw(st.sampled_from((0, 0, 1)))
     moment = BASE + timedelta(minutes=minute, microseconds=tick)
@@ -214,7 +214,7 @@ def combined(children: st.SearchStrategy[Predicate]) -> st.SearchStrategy[Predic
         )
 
     def chosen(one: Predicate, other: Predicate, third: Predicate, how: int) -> Predicate:
-        """IF(), CASE and IFNULL() of conditions, as such or compared with what they choose from."""
+        """Combine conditions with IF(), CASE or COALESCE(), optionally comparing the result."""
         values = (one, other, third)
 
         def branch(row: Row, zone: ZoneInfo) -> Truth:
@@ -286,7 +286,7 @@ def test_a_scan_of_the_ranges_finds_what_a_full_scan_finds(
 def test_joins_over_the_ranges_give_the_same_rows(
     on: Predicate, where: Predicate, join: str, outside: bool
 ) -> None:
-    """``t`` is joined with a table that needs no bounds; the predicates speak of ``t``."""
+    """``t`` is joined with a table that needs no bounds. The predicates refer only to ``t``."""
     order = f"namespaces s {join} tasks t" if outside else f"tasks t {join} namespaces s"
     plans = plan_of(f"SELECT * FROM {order} ON {_qualified(on.sql)} WHERE {_qualified(where.sql)}", ZONES[0])
     if plans is None:
@@ -303,7 +303,10 @@ def _qualified(sql: str) -> str:
 def _joined(
     rows: list[Row], on: Predicate, where: Predicate, join: str, s_first: bool
 ) -> set[tuple[int | None, Row]]:
-    """(s, t) of the join of two other rows with ``rows``; the missing side is None, or `NULLS`."""
+    """Join a two-row table ``s`` with ``rows`` and return the (s, t) pairs.
+
+    A missing ``s`` is None, and a missing ``t`` is `NULLS`.
+    """
     zone = ZONES[0]
     matching = [row for row in rows if on.value(row, zone) is True]
     pairs: set[tuple[int | None, Row]] = {(s, row) for s in (1, 2) for row in matching}

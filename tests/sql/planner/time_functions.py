@@ -1,4 +1,4 @@
-"""Generates functions of a time that keep its order, as far as the planner admits them."""
+"""Hypothesis strategies for the monotonic functions of a timestamp that the planner supports."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ UNITS = ("MICROSECOND", "SECOND", "MINUTE", "HOUR", "DAY", "WEEK", "MONTH", "QUA
 
 
 def written(forms: tuple[str, ...], **parts: st.SearchStrategy[object]) -> st.SearchStrategy[str]:
-    """One of ``forms`` with its parts filled in."""
+    """Return a strategy that picks one of the templates ``forms`` and fills it from ``parts``."""
 
     @cache
     def filled(form: str) -> st.SearchStrategy[str]:
@@ -35,7 +35,10 @@ def written(forms: tuple[str, ...], **parts: st.SearchStrategy[object]) -> st.Se
 
 @cache
 def times(column: str, moments: st.SearchStrategy[str]) -> st.SearchStrategy[str]:
-    """Dates and datetimes that follow the one in ``column``; ``moments``: constants, as texts."""
+    """Return a strategy for date and datetime expressions that are monotonic in ``column``.
+
+    ``moments`` generates the timestamp constants, as strings.
+    """
     zones, units, few = st.sampled_from(ZONES), st.sampled_from(UNITS), st.integers(-40, 40)
 
     def further(t: st.SearchStrategy[str]) -> st.SearchStrategy[str]:
@@ -68,7 +71,7 @@ def times(column: str, moments: st.SearchStrategy[str]) -> st.SearchStrategy[str
 
 @cache
 def numbers(column: str, moments: st.SearchStrategy[str]) -> st.SearchStrategy[str]:
-    """Numbers that rise or fall with the time."""
+    """Return a strategy for numeric expressions that increase or decrease with ``column``."""
     units = st.sampled_from(UNITS)
     first = written(
         (
@@ -100,7 +103,7 @@ def numbers(column: str, moments: st.SearchStrategy[str]) -> st.SearchStrategy[s
 
 @cache
 def texts(column: str, moments: st.SearchStrategy[str]) -> st.SearchStrategy[str]:
-    """Texts that sort as the time does."""
+    """Return a strategy for string expressions that sort in the same order as ``column``."""
     return written(
         (
             *(

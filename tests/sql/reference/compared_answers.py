@@ -1,4 +1,4 @@
-"""One query asked twice: of our lowering and engine, and of MySQL over the same rows."""
+"""Helpers for running the same query over the same rows in z4's engine and in MySQL."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SQL_MODE = (
     "ONLY_FULL_GROUP_BY,STRICT_TRANS_TABLES,NO_ZERO_IN_DATE,NO_ZERO_DATE,ERROR_FOR_DIVISION_BY_ZERO,"
     "NO_ENGINE_SUBSTITUTION"
 )
-"""MySQL's default."""
+"""MySQL's default SQL mode."""
 TABLE = """\
 CREATE TABLE tasks (
     namespace varchar(255) not null, id varchar(255) not null,
@@ -42,11 +42,11 @@ SESSION = (f"SET sql_mode = '{SQL_MODE}'", "SET collation_connection = utf8mb4_0
 
 Row = tuple[bytes | None, ...]
 Answer = list[Row] | str
-"""Rows of the text protocol's cells, or ``error``."""
+"""Rows in text protocol encoding, or a string that starts with ``error``."""
 
 
 class CorpusCatalog:
-    """One table, as MySQL has it here: its times are read without regard to a zone."""
+    """A catalog with one table that matches the MySQL one: its times are DATETIMEs without a zone."""
 
     def databases(self) -> list[str]:
         return ["z4"]
@@ -64,7 +64,7 @@ class CorpusCatalog:
 
 
 def corpus_rows(rows: Sequence[dict[str, Any]]) -> pa.Table:
-    """Generated rows as the engine reads them, columns as in `TASKS`."""
+    """Convert generated rows to an Arrow table with the columns of `TASKS`."""
     columns = {column.name: [row[column.name] for row in rows] for column in TASKS.columns}
     columns["metadata"] = [metadata_json(metadata).decode() for metadata in columns["metadata"]]
     kinds = {Kind.TIMESTAMP: pa.timestamp("us"), Kind.BINARY: pa.binary()}
@@ -77,7 +77,7 @@ def corpus_rows(rows: Sequence[dict[str, Any]]) -> pa.Table:
 
 
 def printed_rows(engine: Engine, table: pa.Table, lowered: Lowered) -> list[Row]:
-    """Run a lowered query over ``table``, which holds every source's columns; its rows as text."""
+    """Run a lowered query with ``table`` as every source, and return the rows as text."""
     sources = {name: table.select(use.columns or ("namespace",)) for name, use in lowered.sources.items()}
     running = engine.run(lowered.sql, sources)
     rows: list[Row] = []
@@ -94,7 +94,7 @@ def printed_rows(engine: Engine, table: pa.Table, lowered: Lowered) -> list[Row]
 
 
 class Ours:
-    """Lowering and engine over rows of the corpus."""
+    """Runs queries over corpus rows with z4's lowering and engine."""
 
     def __init__(self, rows: Sequence[dict[str, Any]], zone: tzinfo = UTC) -> None:
         self._table: pa.Table = corpus_rows(list(rows))
@@ -110,7 +110,7 @@ class Ours:
         return tuple(column.type.kind for column in self.headers)
 
     def answer(self, sql: str) -> Answer:
-        """The answer; ``error``, ``headers`` and ``warnings`` tell more of the last one."""
+        """Run ``sql`` and return its rows or "error". Sets ``error``, ``headers`` and ``warnings``."""
         self.error, self.headers, self.warnings = None, (), Warnings()
         try:
             with collecting(self.warnings):
@@ -129,7 +129,7 @@ class Ours:
 
 
 class Theirs:
-    """MySQL with the same rows."""
+    """Runs queries in MySQL over a table that is filled with corpus rows."""
 
     def __init__(self, server: ReferenceServer, rows: Sequence[dict[str, Any]]) -> None:
         self._connection = server.connect()
@@ -177,7 +177,7 @@ class Theirs:
             ]
 
     def headers(self, sql: str) -> list[tuple[str, int, bool]]:
-        """Of each column its name, its type, and whether it may be NULL."""
+        """Run ``sql`` and return the name, type and nullability of each column."""
         with self._connection.cursor() as cursor:
             cursor.execute(sql)
             return [
@@ -185,7 +185,7 @@ class Theirs:
             ]
 
     def warnings(self) -> list[tuple[int, str]]:
-        """Of the last query: codes and messages."""
+        """Return the codes and messages of the last query's warnings."""
         with self._connection.cursor() as cursor:
             cursor.execute("SHOW WARNINGS")
             return [(int(code), message) for _, code, message in cursor.fetchall()]
@@ -195,12 +195,12 @@ class Theirs:
 
 
 def rows_of_corpus(count: int) -> list[dict[str, Any]]:
-    """About ``count`` rows that are awkward on purpose, always the same."""
+    """Return about ``count`` deterministic rows that contain many edge cases."""
     return generated_rows(CORPUS, count, 4242)
 
 
 def same(one: bytes | None, other: bytes | None, kind: Kind) -> bool:
-    """Whether two cells agree: doubles by value, to the digits that a double has."""
+    """Return True if two cells match. Decimals compare by value, and doubles to 12 digits."""
     if one == other:
         return True
     if one is None or other is None or kind not in (Kind.DOUBLE, Kind.DECIMAL):

@@ -1,16 +1,16 @@
-"""Generated SELECTs over the tasks of the corpus, in MySQL's words.
+"""Hypothesis strategies for MySQL SELECT statements over the corpus tasks.
 
-Not generated, because it is known to be answered otherwise:
+The following are not generated, because z4's results are known to differ from MySQL's:
 
-- the order of punctuation and symbols (here by code point, there by the weights of Unicode);
-- regular expressions that match nothing at a place (the engine skips the first), and classes of letters that
-  are not ASCII (``[[:alpha:]]`` is of ASCII here);
-- MIN and MAX of texts that functions build (MySQL 9.7 shows parts of them);
-- doubles of functions like SQRT inside of texts (the last digit is the library's);
-- decimals that pass through a derived table (MySQL merges it, or rounds);
-- quotients of exact numbers inside of other arithmetic (MySQL rounds them to the digits shown);
-- INSTR and LOCATE of letters with accents, and LPAD with nothing;
-- IF of a constant condition (the other branch no longer counts for the type).
+- the order of punctuation and symbols (z4 uses code points, and MySQL uses Unicode weights);
+- regular expressions with an empty match (the engine skips the first one), and character classes with
+  non-ASCII letters (``[[:alpha:]]`` is ASCII-only in z4);
+- MIN and MAX of strings built by functions (MySQL 9.7 returns partial values);
+- doubles from functions like SQRT inside strings (the last digit depends on the math library);
+- decimals that pass through a derived table (MySQL either merges the table or rounds);
+- quotients of exact numbers inside other arithmetic (MySQL rounds them to the displayed digits);
+- INSTR and LOCATE with accented letters, and LPAD with an empty pad string;
+- IF with a constant condition (the other branch no longer affects the type).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Sql = st.SearchStrategy[str]
 
 
 def call(template: str, *arguments: Sql) -> Sql:
-    """``template`` with every argument in its place."""
+    """Return a strategy that fills ``template`` with one value from each argument."""
     return st.tuples(*arguments).map(lambda values: template.format(*values))
 
 
@@ -56,7 +56,7 @@ _PLAIN = st.sampled_from(["CHAR_LENGTH(id)", "LENGTH(payload)", "2.50", "1e3", "
 ROW_CONDITIONS: Sql = st.sampled_from(
     ["CHAR_LENGTH(id) > 22", "LENGTH(payload) % 2", "namespace = 'billing'", "last_retry IS NULL", "id < '8'"]
 )
-"""That no row decides for all the others."""
+"""Conditions whose value varies by row, so that they cannot be folded to a constant."""
 
 
 def wider_numbers(numbers: Sql, texts: Sql, conditions: Sql) -> Sql:
@@ -141,7 +141,10 @@ def wider_conditions(numbers: Sql, texts: Sql) -> Sql:
 
 
 def doubles(numbers: Sql) -> Sql:
-    """Of which the last digits are the library's: not to be printed by other functions."""
+    """Return a strategy for numbers whose last digits depend on the math library.
+
+    Do not pass them to functions that convert them to text.
+    """
     return st.one_of(
         call(
             "{}({})",
@@ -250,7 +253,7 @@ def any_moment() -> Sql:
 
 
 def _simple_texts() -> Sql:
-    # A function of nothing but NULL gives bytes, which do not go with texts.
+    # A function of only NULLs returns a binary string, which cannot be mixed with text.
     members = map(member, _MEMBERS)
     return st.one_of(st.sampled_from(["namespace", "id", *members, "NULLIF(id, id)"]), quoted(_TEXTS))
 
@@ -383,7 +386,7 @@ def _deeper_conditions(numbers: Sql, texts: Sql, conditions: Sql) -> Sql:
 
 
 class Words(NamedTuple):
-    """Expressions of each kind."""
+    """Strategies for numeric, string and Boolean expressions."""
 
     numbers: Sql
     texts: Sql
@@ -392,7 +395,7 @@ class Words(NamedTuple):
 
 @lru_cache
 def words(depth: int) -> Words:
-    """Nested no deeper than ``depth``."""
+    """Return strategies for expressions that are nested at most ``depth`` levels deep."""
     numbers, texts = _simple_numbers(), _simple_texts()
     conditions = _deeper_conditions(numbers, texts, st.sampled_from(["TRUE", "FALSE", "NULL"]))
     for _ in range(depth):
@@ -404,7 +407,7 @@ def words(depth: int) -> Words:
 
 
 def bounds(alias: str = "") -> Sql:
-    """What the planner wants to see: a namespace and a range."""
+    """Return a strategy for the namespace and time range predicate that the planner requires."""
     prefix = f"{alias}." if alias else ""
     return st.builds(
         lambda name, first, last: (

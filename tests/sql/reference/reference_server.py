@@ -1,6 +1,7 @@
-"""A MySQL server of our own, to compare answers with: private folder, socket only.
+"""A temporary MySQL server for comparing results. It uses a private directory and only a Unix socket.
 
-`fetch_mysql` unpacks one, and `make test` runs that; ``Z4_REFERENCE_SERVER`` names the program of another.
+`fetch_mysql` unpacks a server, and `make test` runs that script. To use another server, set
+``Z4_REFERENCE_SERVER`` to the path of its executable.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _START_TIMEOUT_S = 60.0
 
 
 def server_program() -> str | None:
-    """The path of the server, None where there is none."""
+    """Return the path of the MySQL server executable, or None if there is none."""
     unpacked = UNPACKED / "mysqld"
     return os.environ.get("Z4_REFERENCE_SERVER") or (str(unpacked) if unpacked.exists() else None)
 
@@ -33,7 +34,7 @@ def _options(program: str, data: Path) -> list[str]:
 
 
 def initialized_data(program: str, shared: Path) -> Path:
-    """The data of a server without tables: made once for all processes that name the same folder."""
+    """Return an empty MySQL data directory, initialized once for all processes that use ``shared``."""
     data, made = shared / "mysql-data", shared / "mysql-data.made"
     with (shared / "mysql-data.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -46,12 +47,12 @@ def initialized_data(program: str, shared: Path) -> Path:
 
 
 class ReferenceServer:
-    """Started by the constructor; ``close`` ends it and removes its folder."""
+    """A MySQL server that starts on construction. ``close`` stops it and removes its directory."""
 
     def __init__(self, program: str, data: Path) -> None:
-        """``data``: of `initialized_data`, which is copied."""
+        """Start ``program`` on a copy of ``data``, a directory from `initialized_data`."""
         self.program = program
-        # The path of a socket has room for some hundred characters only.
+        # A socket path is limited to about 100 characters.
         self._folder = Path(tempfile.mkdtemp(prefix="z4ref-"))
         self._socket = self._folder / "s"
         shutil.copytree(data, self._folder / "data")
@@ -77,7 +78,7 @@ class ReferenceServer:
             raise
 
     def connect(self) -> pymysql.connections.Connection[pymysql.cursors.Cursor]:
-        """A connection whose cells come as the text protocol has them: it decodes no value."""
+        """Return a connection that leaves cell values in their text protocol encoding."""
         return pymysql.connect(
             unix_socket=str(self._socket),
             user="root",

@@ -1,4 +1,4 @@
-"""A function takes as many arguments here as in MySQL, and no other number."""
+"""Tests that each function accepts exactly the same numbers of arguments as in MySQL."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from z4sql.sql.values.signatures import SIGNATURES
 ROWS = rows_of_corpus(5)
 COUNTED = (1582, 1064, 1305)
 NOT_ASKED = frozenset({"BENCHMARK", "GROUP_CONCAT", "INSERT", "LAST_VALUE", "LIST_ADD", "LIST_DROP", "SLEEP"})
-"""They have a syntax or a schema of their own, or only do things."""
+"""Functions to skip, because they have a special syntax or schema, or only have side effects."""
 DIFFERENT = frozenset({"MD5(1)", "SHA(1)", "SHA1(1)"})
-"""In a component of MySQL since 9.6."""
+"""Calls that are expected to differ, because MySQL 9.6 moved these functions to a component."""
 
 
 @pytest.mark.parametrize(

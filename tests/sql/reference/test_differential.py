@@ -1,4 +1,4 @@
-"""Generated queries get MySQL's answers. Replay one query with ``Z4_SQL="SELECT ..."``."""
+"""Compares generated queries with MySQL. Replay one query with ``Z4_SQL="SELECT ..."``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CHECKS = [HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.filter_t
 
 
 def difference(ours: Ours, theirs: Theirs, sql: str) -> str | None:
-    """How the answers differ; None when they agree, or when both refuse."""
+    """Describe how the results of ``sql`` differ, or return None if they match or both are errors."""
     found, expected = ours.answer(sql), theirs.answer(sql)
     if isinstance(found, str) or isinstance(expected, str):
         if isinstance(found, str) and isinstance(expected, str):

@@ -1,4 +1,4 @@
-"""Headers tell clients what those of MySQL do: which type values have, and whether they may be NULL."""
+"""Tests that result columns report the same types and nullability as in MySQL."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ QUERIES = [case["sql"] for case in map(json.loads, LINES) if "error" not in case
 ROWS = rows_of_corpus(5)
 WHOLE = (ColumnType.LONGLONG, ColumnType.LONG, ColumnType.TINY, ColumnType.YEAR)
 TEXTS = (ColumnType.VAR_STRING, ColumnType.STRING, ColumnType.BLOB, 249, 250, 251)
-"""Types that clients make one type of: they differ by how long values can be. Numbers: blobs by length."""
+"""Types that differ only in maximum length, so clients treat them alike. 249 to 251 are BLOB sizes."""
 DIFFERENT = (
     "- -5",
     "1 + NULL",
@@ -26,11 +26,14 @@ DIFFERENT = (
     "DATE_SUB('",
     "TIMESTAMPADD(",
 )
-"""Beginnings of headers. Moved constants are dates here, and texts in MySQL."""
+"""Prefixes of column names whose types differ.
+
+Date arithmetic on constants returns dates in z4 and strings in MySQL.
+"""
 
 
 def read_as(type_: int) -> int:
-    """One type for all that a client reads alike."""
+    """Return one representative for all wire types that a client decodes in the same way."""
     return next((int(alike[0]) for alike in (WHOLE, TEXTS) if type_ in alike), type_)
 
 

@@ -1,6 +1,6 @@
-"""Logic and exact arithmetic get the answers of plain Python: three-valued logic, comparisons, decimals.
+"""Compares three-valued logic, comparisons and decimal arithmetic with plain Python.
 
-Needs no server; the differential test asks a real one.
+These tests need no MySQL server. The differential test compares with a real one.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from tests.sql.reference.compared_answers import Ours, rows_of_corpus
 
 Written = tuple[str, Decimal | None]
-"""SQL, and its value."""
+"""A SQL expression and its expected value."""
 ROWS = rows_of_corpus(200)[:2]
 COMPARISONS = ("=", "<>", "<", "<=", ">", ">=")
 

@@ -1,5 +1,6 @@
-"""What tools send, answered here and by MySQL: the same names and errors, as many rows,
-and the same rows where they do not depend on the server.
+"""Compares z4 with MySQL on the statements that common tools send.
+
+Column names, errors and row counts must match. The rows must match unless they are specific to the server.
 """
 
 from __future__ import annotations
@@ -27,20 +28,23 @@ FILLED = {
     "namespaces": "SELECT * FROM namespaces",
 }
 NOT_COMPARED = re.compile(
-    # What only a server with a binary log or replicas has, older syntax, and ours.
+    # Statements that need a binary log or replicas, use older syntax, or are specific to z4.
     r"(?i)\s*(flush|explain|help|prepare|set statement|show (binary|slave|master|replica))\b"
     r"|.*\b(mysql\.proc|show grants|get_lock|explain (extended|partitions)|tx_isolation|tx_read_only|"
     r"max_statement_time|have_partitioning|savepoint|session_track_system_variables|select \$\$)|.*\{fn ",
     re.DOTALL,
 )
-"""Beside that, MySQL 9.7 has no time zones unless somebody loads them (1298)."""
+"""Statements that are not compared.
+
+Error 1298 is also skipped, because MySQL 9.7 has no time zones until they are loaded.
+"""
 OF_THE_SERVER = re.compile(
     r"(?i).*(@@|version|user|connection_id|row_count|now\(|timestamp|convert_tz|data_length|innodb_|"
     r"\b(processlist|variables|status like|status;?$|engines|plugins|privileges|collations?|charset|"
     r"character[_ ]sets?|keywords|columns$|performance_schema|open tables|time_zone_name|explain|mysql)\b)",
     re.DOTALL,
 )
-"""Statements whose rows are those of one server; so are the columns below."""
+"""Statements whose rows are specific to the server. The same applies to the columns below."""
 COLUMNS_OF_THE_SERVER = frozenset(
     {
         *("rows", "table_rows", "avg_row_length", "data_length", "index_length", "size", "n", "cardinality"),
@@ -48,13 +52,13 @@ COLUMNS_OF_THE_SERVER = frozenset(
     }
 )
 _SAMPLE = frozenset({"command_line", "dbeaver", "dump", "grafana", "python"})
-"""Those whose statements `make test` compares; `make test-long` takes all."""
+"""The tools that `make test` compares. `make test-long` compares all of them."""
 OURS = re.compile(r"(?i)\b(from|table|oj)\s+(`?z4`?\.)?`?(tasks|namespaces)\b")
 
 
 @dataclass
 class Answer:
-    """``outcome``: ``rows``, ``ok`` or an error code."""
+    """A statement's result in MySQL. ``outcome`` is ``rows``, ``ok`` or an error code."""
 
     outcome: str | int
     names: list[str] = field(default_factory=list)
@@ -62,7 +66,7 @@ class Answer:
 
 
 class Reference:
-    """A server with our tables, the rows of two of them, and a session for each statement."""
+    """A MySQL server with z4's tables, two of them filled. Each statement runs in a new session."""
 
     def __init__(self, server: ReferenceServer) -> None:
         self._server = server
@@ -78,7 +82,8 @@ class Reference:
         self.run("DROP DATABASE IF EXISTS z4")
         listed = await drained(await front.execute(session, "SHOW FULL TABLES"))
         assert listed is not None
-        for table, _ in sorted(listed[1], key=itemgetter(1)):  # Views come last: they read a table.
+        # Create views last, because they depend on a table.
+        for table, _ in sorted(listed[1], key=itemgetter(1)):
             shown = await drained(await front.execute(session, f"SHOW CREATE TABLE z4.{table}"))
             assert shown is not None
             definition = str(shown[1][0][1])
@@ -107,7 +112,7 @@ class Reference:
 
 
 def _text(cell: object) -> str | None:
-    """As both sides are compared."""
+    """Convert a cell to the string form in which both sides are compared."""
     if cell is None:
         return None
     return cell.decode(errors="replace") if isinstance(cell, bytes) else str(cell)
@@ -141,7 +146,7 @@ def difference(statement: Statement, theirs: Answer) -> str | None:
     if shown != len(theirs.rows):
         return f"{shown} rows instead of {len(theirs.rows)}"
     if statement.rows is None or OURS.search(statement.sql):
-        return None  # rows of our tables: tests/sql/reference/test_differential.py
+        return None  # tests/sql/reference/test_differential.py compares the rows of z4's tables.
     compared = [at for at, name in enumerate(theirs.names) if name.lower() not in COLUMNS_OF_THE_SERVER]
     own, others = (
         sorted(([_text(row[at]) for at in compared] for row in rows), key=str)

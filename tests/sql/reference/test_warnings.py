@@ -1,4 +1,4 @@
-"""Wrong values warn as MySQL warns."""
+"""Tests that invalid values produce the same warnings as in MySQL."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def ours(ours: Ours) -> Ours:
 
 
 def difference(ours: Ours, theirs: Theirs, sql: str) -> str | None:
-    """How the warnings differ; None when they agree or the answers already do not."""
+    """Describe how the warnings of ``sql`` differ, or return None if they match or either side fails."""
     found = ours.answer(sql)
     expected = theirs.answer(sql)
     if found == "error" or isinstance(expected, str):
@@ -69,7 +69,7 @@ def difference(ours: Ours, theirs: Theirs, sql: str) -> str | None:
         sorted(one for one in theirs.warnings() if one[0] not in DEPRECATED),
     )
     if " OVER " in sql:
-        # Both work the keys of a window out several times, and warn each time; MySQL for each comparison.
+        # Both evaluate window keys repeatedly and warn each time. MySQL does so for every comparison.
         told, wanted = sorted(set(told)), sorted(set(wanted))
     return None if told == wanted else f"{sql}: {told[:3]} instead of {wanted[:3]}"
 

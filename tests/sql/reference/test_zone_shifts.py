@@ -1,7 +1,7 @@
-"""What a clock shows means the same instant everywhere: in the planner, in the engine, and in a real server.
+"""Tests that the planner, the engine and MySQL convert local times to the same timestamps.
 
-MySQL's rule: of an hour that a clock shows twice the first one counts, and a reading that never is counts as
-the moment at which the clock was put forward.
+In MySQL, an ambiguous local time means its first occurrence. A nonexistent local time means the moment at
+which the clocks were set forward.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def local_us(utc_us: int, zone: ZoneInfo) -> int:
 
 
 def meant_us(naive_us: int, zone: ZoneInfo) -> int:
-    """The instant, found by search among all that lie near."""
+    """Return the UTC timestamp for a local time, using a binary search if that time does not exist."""
     near = datetime.fromisoformat(naive_text(naive_us, 0)).replace(tzinfo=zone)
     offset = near.utcoffset()
     assert offset is not None
@@ -54,7 +54,7 @@ def meant_us(naive_us: int, zone: ZoneInfo) -> int:
 
 
 def readings(name: str) -> list[int]:
-    """What clocks show within two hours of transitions from 1990 on, and of a winter's day."""
+    """Return local times within two hours of sampled transitions since 1990, and of one ordinary day."""
     starts = [start for start, _ in transitions(ZoneInfo(name)) if start > 20 * 365 * 86_400 * SECOND_US]
     near = [*starts[::13], *starts[-2:], 1_650_000_000 * SECOND_US]
     shown = {local_us(at, ZoneInfo(name)) + step * SECOND_US for at in near for step in STEPS_S}
@@ -125,7 +125,7 @@ def test_the_seconds_of_a_column_are_those_of_its_instant(name: str, tmp_path: P
 
 @pytest.fixture(scope="module")
 def cursor(reference_server: ReferenceServer) -> Iterator[Cursor]:
-    """Of a server that knows the zones."""
+    """Provide a cursor on a MySQL server that has the time zones loaded."""
     with reference_server.connect() as connection, connection.cursor() as opened:
         opened.execute("USE mysql")
         for name in ZONES:
@@ -146,7 +146,7 @@ def test_a_real_server_reads_a_clock_so(cursor: Cursor) -> None:
 
 
 BERLIN_BACK_US = 1_761_440_400 * SECOND_US
-"""2025-10-26 03:00 in Berlin, where it becomes 02:00."""
+"""The end of daylight saving time in Berlin on 2025-10-26, when 03:00 becomes 02:00."""
 GROUPS = (
     "SELECT deliver_at, COUNT(*), UNIX_TIMESTAMP(deliver_at) FROM tasks GROUP BY deliver_at",
     "SELECT deliver_at AS t, id, MAX(deliver_at) FROM tasks GROUP BY t, 2",
@@ -165,7 +165,7 @@ BY_THE_CLOCK = frozenset(GROUPS[at] for at in (0, 2, 4, 8, 9, 10))
 
 
 class InstantCatalog(CorpusCatalog):
-    """Moments are instants, as in the catalog of the server."""
+    """A catalog whose time columns are TIMESTAMPs, as in the real catalog."""
 
     def table(self, database: str, name: str) -> TableDefinition | None:
         return TASKS if name == TASKS.name else None
@@ -173,7 +173,7 @@ class InstantCatalog(CorpusCatalog):
 
 @pytest.fixture(scope="module")
 def around_back(cursor: Cursor) -> Iterator[Ours]:
-    """Tasks of the hours in which Berlin's clocks are put back, here and in the server."""
+    """Load tasks from around the end of daylight saving time in Berlin into z4 and MySQL."""
     rows = rows_of_corpus(24)
     cursor.execute("DROP DATABASE IF EXISTS instants")
     cursor.execute("CREATE DATABASE instants CHARACTER SET utf8mb4 COLLATE utf8mb4_bin")
@@ -198,7 +198,7 @@ def around_back(cursor: Cursor) -> Iterator[Ours]:
 def test_instants_are_grouped_as_a_real_server_groups_them(
     cursor: Cursor, around_back: Ours, sql: str
 ) -> None:
-    """By the column, not by what a clock shows: that is the same at two instants when it is put back."""
+    """Rows are grouped by timestamp and not by local time, which repeats when clocks are set back."""
     if sql in BY_THE_CLOCK:
         pytest.skip("MySQL takes two tasks that are an hour apart for tasks of one time")
     cursor.execute(sql)
@@ -211,7 +211,7 @@ def test_instants_are_grouped_as_a_real_server_groups_them(
 
 
 def statements_of_zone(program: str, name: str) -> list[str]:
-    """What makes a zone known to the server whose program that is."""
+    """Return the statements that load time zone ``name`` into the MySQL server ``program``."""
     tool = shutil.which("mysql_tzinfo_to_sql", path=f"{Path(program).parent}:{os.environ['PATH']}")
     if tool is None:
         pytest.skip("mysql_tzinfo_to_sql is neither beside the server nor on the path")

@@ -1,4 +1,4 @@
-"""Segments that are read ahead: what is read, when, within which memory; and that it gives way."""
+"""Tests for building cache segments in the background: selection, timing, memory and yielding."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def engine() -> Iterator[Engine]:
 
 
 def filled(directory: Path, cache: SegmentCache, rows: int = ROWS, namespace: str = "shop") -> TaskMachine:
-    """A store with tasks one minute apart."""
+    """Create a store with ``rows`` tasks that are one minute apart."""
     made = TaskMachine(directory, with_due_index=False, observer=cache)
     made.open()
     add(made, range(rows), namespace)
@@ -58,7 +58,7 @@ def add(machine: TaskMachine, numbers: range, namespace: str = "shop") -> None:
 
 
 def filled_from(number: int) -> bytes:
-    """Where the place of a task begins."""
+    """Return the time prefix of the key of task ``number``."""
     return time_bytes(10**15 + number * HOUR_US // 60)
 
 
@@ -67,7 +67,7 @@ def builder_over(machine: TaskMachine, engine: Engine, settings: BuilderSettings
 
 
 def built(builder: SegmentBuilder) -> int:
-    """Visits until nothing is left to be read."""
+    """Run the builder until there is nothing left to read, and return the number of visits."""
     for visits in range(1_000):
         if not builder.visit():
             return visits
@@ -75,7 +75,7 @@ def built(builder: SegmentBuilder) -> int:
 
 
 def read(machine: TaskMachine, engine: Engine, *columns: str) -> tuple[pa.Table, int]:
-    """The rows, and how many of them came from memory."""
+    """Scan ``columns`` and return the rows and the number of rows that came from the cache."""
     cache = machine.observer
     assert isinstance(cache, SegmentCache)
     before = cache.rows_found
@@ -122,7 +122,7 @@ def test_only_buckets_that_change_are_left_out(tmp_path: Path, engine: Engine) -
     add(machine, range(1_500, 1_501))
     built(builder_over(machine, engine, BuilderSettings(settled_s=1_000)))
     _, from_memory = read(machine, engine, "state")
-    # A bucket has 2**32 us, and its neighbours are read.
+    # A bucket spans 2**32 microseconds. The neighboring buckets are cached.
     assert ROWS - 80 < from_memory < ROWS
     machine.close()
 
@@ -245,7 +245,7 @@ def test_a_needle_is_found_in_whole_records_only(records: list[bytes], needle: b
 
 
 def test_segments_read_by_many_threads_at_once_are_whole(tmp_path: Path, engine: Engine) -> None:
-    """Queries, changes and reading ahead at the same time: each answer has every task once."""
+    """With concurrent queries, writes and prefetching, every result contains each task once."""
     cache = SegmentCache(SegmentSettings(rows_max=256, small_rows=16, kept_rows_min=16))
     machine = filled(tmp_path, cache)
     builder = builder_over(machine, engine, BuilderSettings(settled_s=0, quiet_s=0, patience_s=0.01))

@@ -1,4 +1,4 @@
-"""Whoever reads one member of the metadata leaves the others too, where their values repeat themselves."""
+"""Tests that reading one metadata member also caches the other low-cardinality members."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def machine(tmp_path: Path, cache: SegmentCache) -> Iterator[TaskMachine]:
 
 
 def read(machine: TaskMachine, cache: SegmentCache, *columns: str) -> tuple[pa.Table, int]:
-    """The rows, and how many of them came from memory."""
+    """Scan ``columns`` and return the rows and the number of rows that came from the cache."""
     engine = Engine()
     before = cache.rows_found
     try:

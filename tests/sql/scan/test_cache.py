@@ -1,8 +1,9 @@
-"""Scans through segments give what scans of the store give, whatever changes between and during them.
+"""Tests that cached scans match store scans, even if tasks change between and during the scans.
 
-Some segments are read ahead, with changes and queries between its slices.
+Some segments are prefetched in slices, with writes and queries between the slices.
 
-A seed is a history. One that fails: ``pytest "tests/sql/scan/test_cache.py::NAME[SEED]"``.
+Each seed generates one history. To rerun a failing one, use ``pytest
+"tests/sql/scan/test_cache.py::NAME[SEED]"``.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ def engine() -> Iterator[Engine]:
 
 @dataclass
 class Pending:
-    """A scan under way, and the rows of the store when it was opened."""
+    """A scan in progress, with the rows that the store held when it started."""
 
     request: ScanRequest
     needles: list[tuple[str, str]]
@@ -84,12 +85,12 @@ def observed(directory: Path, cache: SegmentCache) -> TaskMachine:
 
 
 def random_request(choose: random.Random, now_us: int) -> tuple[ScanRequest, list[tuple[str, str]]]:
-    """A request, and the members that its needles ask for."""
+    """Return a random scan request and the (key, value) pairs that its needles filter on."""
     bounds = (INSTANT_MIN, START_US, now_us - 3 * SECOND_US, now_us, now_us + 3 * SECOND_US, INSTANT_MAX)
     ranges = []
     for namespace in sorted(choose.sample(NAMESPACES, choose.choice((1, 1, 2)))):
         lo, hi = sorted(choose.sample(bounds, 2))
-        # Segments serve some ranges of a scan; others are read as if nothing was cached.
+        # Segments serve only some ranges of a scan. The others are read from the store.
         count = choose.choice((1, 1, 1, 1, 20))
         edges = [lo + (hi - lo) * at // count for at in range(count + 1)]
         ranges += [TimeRange(namespace, *pair) for pair in pairwise(edges)]
@@ -117,7 +118,7 @@ def rows_of(batches: Iterator[pa.RecordBatch]) -> Iterator[list[Row]]:
 
 
 def wanted(rows: list[Row], needles: list[tuple[str, str]]) -> list[Row]:
-    """The rows of which the needles' conditions are true."""
+    """Return the rows whose metadata matches every (key, value) pair in ``needles``."""
 
     def holds(row: Row) -> bool:
         document = json.loads(str(row["metadata"])) if "metadata" in row else None
@@ -132,7 +133,7 @@ def wanted(rows: list[Row], needles: list[tuple[str, str]]) -> list[Row]:
 def begin(
     plain: TaskSource, cached: CachedSource, request: ScanRequest, needles: list[tuple[str, str]]
 ) -> Pending:
-    """Both scans as of one moment."""
+    """Start a cached scan, and compute its expected rows from a plain scan of the same state."""
     named = [name for name in request.columns if not is_member(name)]
     columns = tuple(dict.fromkeys((*named, "metadata")))
     batches = cached.scan(request)
@@ -288,7 +289,7 @@ def test_a_clock_is_set_for_kept_columns_and_for_the_store_at_once(tmp_path: Pat
     seen: list[list[Row]] = []
 
     class ReadAtOnce(SegmentCache):
-        """Somebody waits to read while the machine writes."""
+        """A cache that simulates a reader waiting on a write: it scans as soon as each write ends."""
 
         @contextmanager
         def changing(self, places: Collection[bytes]) -> Iterator[None]:

@@ -1,4 +1,4 @@
-"""The copy and its feed when something is wrong: slow, dead, stalled, broken or rude sides lose nothing."""
+"""Tests that the SQL copy and its change feed lose nothing when a side is slow, dead or faulty."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ WAIT_S = 60.0
 
 
 class LoggedPeer(FeedingPeer):
-    """Counts what is read from its log, a few entries at a time."""
+    """A peer that returns at most ten log entries per read and counts the reads."""
 
     log_reads = 0
 
@@ -84,7 +84,7 @@ async def say(path: Path, *data: bytes) -> tuple[asyncio.StreamReader, asyncio.S
 
 async def test_a_copy_that_does_not_keep_up_is_fed_from_the_log(peer: LoggedPeer, copy: FollowerCopy) -> None:
     for number in range(200):
-        # The loop does not turn meanwhile: nothing is sent, and the buffer fills.
+        # This loop never yields to the event loop, so nothing is sent and the buffer fills up.
         peer.add([NewTask("n", {"n": str(number)}, bytes(4000))])
     assert peer.log_reads <= 1
     await copy.wait_for(peer.applied(), WAIT_S)
@@ -141,7 +141,7 @@ async def test_a_store_that_failed_is_left_for_a_new_checkpoint(
 async def test_queries_in_threads_hold_what_they_read(
     peer: LoggedPeer, copy: FollowerCopy, tmp_path: Path
 ) -> None:
-    """Copies are replaced again and again while threads read them."""
+    """The copy is replaced repeatedly while threads read from it."""
     stop, problems, reads = threading.Event(), [], [0]
 
     def query() -> None:
@@ -224,7 +224,7 @@ class TestAbandonedCheckpoints:
 
 
 class TestRudeCopies:
-    """Whatever is sent to the feed, it goes on serving the others."""
+    """The feed continues to serve other clients after it receives malformed input."""
 
     @pytest.mark.parametrize(
         "data",
@@ -282,7 +282,7 @@ async def test_a_read_in_flight_ends_when_the_peer_goes_away(peer: LoggedPeer, c
 
 
 def test_a_copy_that_died_does_not_take_its_peer_along(tmp_path: Path) -> None:
-    """uvloop, on which peers run, raises where something is written to a connection that has ended."""
+    """Peers run on uvloop, which raises an exception on a write to a closed connection."""
 
     async def history() -> None:
         peer = LoggedPeer(opened(tmp_path / "state"))

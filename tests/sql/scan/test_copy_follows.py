@@ -1,4 +1,4 @@
-"""The SQL process's copy over a real socket: checkpoint, tail, catch up, reconnect, start anew."""
+"""Tests of the SQL process's copy over a real socket: checkpoints, catch-up, reconnects and resets."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ WAIT_S = 60.0
 
 
 class Peer:
-    """A machine and its log, as the feed's source."""
+    """A task state machine and its log, used as the source of the change feed."""
 
     def __init__(self, directory: Path) -> None:
         self.machine = TaskMachine(directory / "state")
@@ -281,7 +281,7 @@ async def test_segments_are_dropped_by_what_is_applied_and_by_a_new_copy(tmp_pat
 
 
 class TestTheNextProcess:
-    """Another copy goes on with what the former one left, or begins anew; it shows what the peer has."""
+    """A new SQL process reuses the previous copy or starts from scratch. Either way, it matches the peer."""
 
     @asynccontextmanager
     async def copy(self, tmp_path: Path) -> AsyncIterator[FollowerCopy]:
@@ -296,7 +296,7 @@ class TestTheNextProcess:
 
     @asynccontextmanager
     async def left(self, tmp_path: Path) -> AsyncIterator[tuple[Peer, Path]]:
-        """A peer that went on since its copy ended, and where that lies."""
+        """Yield a peer that applied more entries after its copy stopped, and the path of that copy."""
         peer = Peer(tmp_path)
         peer.feed = ChangeFeed(peer, tmp_path / "feed", tmp_path / "sql")
         peer.write("many", 2_000)
@@ -318,7 +318,7 @@ class TestTheNextProcess:
         raise AssertionError("no member of metadata is asked for")
 
     def found(self, view: CopyView) -> int:
-        """How many of its tasks a query finds in memory."""
+        """Scan the tasks in `many` and return how many came from the column cache."""
         before = view.segments.rows_found
         source = CachedSource(view.store, None, view.segments, self)
         request = ScanRequest((TimeRange("many", INSTANT_MIN, INSTANT_MAX),), ("state", "attempts"))
@@ -358,7 +358,7 @@ class TestTheNextProcess:
                 case "copy damaged":
                     for file in path.glob("*.sst"):
                         size_bytes = file.stat().st_size
-                        # The peer has some of them too: hard links.
+                        # The peer shares some of these files through hard links, so replace them.
                         file.unlink()
                         file.write_bytes(bytes(size_bytes))
                 case "no note":
@@ -393,7 +393,7 @@ class TestTheNextProcess:
     async def test_begins_anew_where_a_query_found_damage(self, tmp_path: Path) -> None:
         async with self.left(tmp_path) as (_, path):
             for file in path.glob("*.sst"):
-                # The peer has some of them too: hard links.
+                # The peer shares some of these files through hard links, so replace them with copies.
                 data = file.read_bytes()
                 file.unlink()
                 file.write_bytes(data)

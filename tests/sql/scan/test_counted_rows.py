@@ -1,4 +1,4 @@
-"""Queries that count rows which are alike give what they give over the rows themselves."""
+"""Tests that aggregates over pre-counted groups of identical rows match those over individual rows."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from z4sql.tasks.model import NewTask
 
 HOUR_US = 3_600_000_000
 STARTS_US = (NOW_US, 30 * 24 * HOUR_US)
-"""The second is of a time when clocks were not whole quarters of an hour apart."""
+"""The start times of the tasks. At the second, some UTC offsets were not multiples of 15 minutes."""
 
 ZONES = (
     UTC,
@@ -30,7 +30,7 @@ ZONES = (
     timezone(timedelta(minutes=17)),
     *map(ZoneInfo, ("Europe/Berlin", "Africa/Monrovia", "America/St_Johns")),
 )
-"""Clocks of the last two were, or changed, at no whole quarter of an hour."""
+"""Session time zones. The last two had an offset or a transition that was not on a quarter hour."""
 QUERIES = (
     "SELECT metadata->>'$.k' k, COUNT(*), COUNT(metadata->>'$.n') FROM tasks WHERE {range} GROUP BY k",
     "SELECT DISTINCT metadata->>'$.k' FROM tasks WHERE {range}",

@@ -1,4 +1,4 @@
-"""Rows that are read one by one give the columns that rows in bulk give."""
+"""Tests that decoding records one at a time produces the same columns as decoding them in bulk."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ EXTRAS: list[dict[int, bytes]] = [
 
 @st.composite
 def _task(draw: st.DrawFn) -> tuple[bytes, bytes, bytes | None]:
-    """(key, record, the payload if it lies apart)"""
+    """Generate a (key, record, payload) tuple. The payload is None unless it is stored separately."""
     at, origin = draw(INSTANT), draw(st.none() | INSTANT)
     metadata = draw(TEXT.filter(bool))
     texts = [metadata, draw(TEXT), draw(TEXT), draw(TEXT)]
@@ -57,7 +57,7 @@ def _task(draw: st.DrawFn) -> tuple[bytes, bytes, bytes | None]:
         next_attempt_at_us=draw(INSTANT_OR_NONE),
         lease_until_us=draw(INSTANT_OR_NONE),
         finished_at_us=draw(INSTANT_OR_NONE),
-        # Lateness is a difference of two of them.
+        # Lateness is the difference between this time and the due time, so keep them close.
         last_attempt_at_us=draw(
             st.one_of(st.just(NONE), st.integers(at, at + 10**9), st.integers(at - 10**9, at))
         ),

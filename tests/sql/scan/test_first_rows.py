@@ -1,4 +1,4 @@
-"""ORDER BY a column LIMIT n: the rows that are left out are none of those that come first."""
+"""Tests that the optimization for ORDER BY with LIMIT never skips a row that belongs in the result."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def test_the_first_rows_are_the_first_of_all(
         descending, count, skipped = choose.random() < 0.5, choose.choice((1, 5, 40)), choose.choice((0, 3))
         direction = "DESC" if descending else "ASC"
         limit = f"LIMIT {count} OFFSET {skipped}"
-        # Stable: what is alike stays in the order of time.
+        # The sort is stable, so equal values stay in time order.
         expected = sorted(rows, key=lambda row: row[1])
         expected.sort(key=lambda row: rank(row[0]), reverse=descending)
         wanted = expected[skipped : skipped + count]
@@ -101,7 +101,7 @@ async def test_whole_rows_are_found_by_the_column_in_memory(world: tuple[TaskMac
 async def test_the_first_by_time_are_those_of_all_namespaces(
     world: tuple[TaskMachine, QueryService], tmp_path: Path, seed: int
 ) -> None:
-    """Also where many are due at once, some of which were due at another time before."""
+    """Includes many tasks with the same due time, and tasks that were rescheduled."""
     machine, service = world
     choose = random.Random(seed)
     witness = opened(tmp_path / "witness")

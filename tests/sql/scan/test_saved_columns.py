@@ -1,6 +1,7 @@
-"""Columns outlive a process: however it ended, the next one shows what the store holds, and reads less of it.
+"""Tests that cached columns survive a restart or crash, stay correct and reduce reads from the store.
 
-A seed is a history. One that fails: ``pytest "tests/sql/scan/test_saved_columns.py::NAME[SEED]"``.
+Each seed generates one history. To rerun a failing one, use ``pytest
+"tests/sql/scan/test_saved_columns.py::NAME[SEED]"``.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def engine() -> Iterator[Engine]:
 
 
 def begun(directory: Path, settings: SegmentSettings = SMALL) -> tuple[TaskMachine, SegmentCache]:
-    """What a process does with the store that it finds."""
+    """Open the store in ``directory`` and restore its saved columns, as a starting process does."""
     cache = SegmentCache(settings)
     machine = observed(directory, cache)
     cache.restore(machine.store)
@@ -50,14 +51,14 @@ def begun(directory: Path, settings: SegmentSettings = SMALL) -> tuple[TaskMachi
 
 
 def left_by_a_kill(machine: TaskMachine, directory: Path) -> None:
-    """The store's files as they are, without what is in memory only."""
+    """Copy the store's files to ``directory`` without unflushed data, as after a crash."""
     for _ in range(10):
         try:
             shutil.copytree(machine.store.path, directory)
             Store.open(directory, wal=False).close()
             return
         except (OSError, StorageError):
-            # A merge of files went on meanwhile.
+            # A compaction changed the files during the copy.
             shutil.rmtree(directory)
     raise AssertionError("the store never rests")
 
@@ -82,7 +83,7 @@ def check_lives(directory: Path, engine: Engine, seed: int, steps: int) -> None:
     lives, restored, spared = 1, 0, 0
     for _ in range(steps):
         history.grow(choose.choice((0, 0, 1, 3)))
-        # A store that was killed is behind; it may be read while it catches up.
+        # After a crash, the store is behind the log. It may be read while it catches up.
         behind = history.log.entries[machine.applied_index :]
         machine.apply(behind[: choose.choice((1, 2, len(behind)))])
         if choose.random() < 0.05:
@@ -123,7 +124,7 @@ def filled(directory: Path, rows: int) -> tuple[TaskMachine, SegmentCache]:
 
 
 def scanned(machine: TaskMachine, cache: SegmentCache, engine: Engine) -> int:
-    """How many rows a query over all of them finds in memory."""
+    """Scan all tasks and return how many rows came from the cache."""
     before = cache.rows_found
     source = CachedSource(machine.store, None, cache, engine)
     assert sum(batch.num_rows for batch in source.scan(WHOLE)) > 0

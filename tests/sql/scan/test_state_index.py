@@ -1,4 +1,4 @@
-"""What the views find their rows by: tasks that are leased, failed or over, however many there were."""
+"""Tests for the bounded index of leased, failing and finished tasks that the views use."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MAIL = namespace_part(b"mail")
 
 
 def record(state: State, at_us: int) -> bytes:
-    """A task that was tried once, and is in this state since."""
+    """Return the record of a task with one attempt that entered ``state`` at ``at_us``."""
     made = Record(
         new_record(created_at_us=START_US, due_us=START_US, metadata_text=b"{}", payload=b"", request_id=b"")
     )
@@ -28,7 +28,7 @@ def record(state: State, at_us: int) -> bytes:
 
 
 def found(index: StateIndex, view: str, *spaces: bytes) -> list[int]:
-    """The sequences of a view's tasks, the nearest first."""
+    """Return the sequence numbers of a view's tasks, starting with the nearest in time."""
     places, done = index.nearest(VIEWS[view], START_US + 1_000, NEVER_SET, spaces or (MAIL,))
     return [int.from_bytes(one[-8:], "big") for one in (*places, *done)]
 

@@ -1,4 +1,4 @@
-"""Queries that only tell states apart are answered by what the store counts, exactly, and no others are."""
+"""Tests that the store's state counters serve only queries that depend on state alone, and exactly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stored tasks come out as Arrow columns: all of them, only what was asked for, within limits."""
+"""Tests for scanning stored tasks into Arrow columns: values, ranges, filters and limits."""
 
 from __future__ import annotations
 
@@ -163,7 +163,7 @@ def test_the_short_parts_of_a_record_are_told_apart(machine: TaskMachine) -> Non
         assert row["lease_owner"] == ("o" * number or None)
         assert row["last_error"] == ("e" * number * 5 or None)
         assert (row["request_id"], row["payload"]) == ("q" * 12, b"p" * (number * 7))
-        # What a done task was acknowledged under is no present lease.
+        # A done task retains the token that acked it, but that is not a current lease.
         token = number if state is State.LEASED else None
         assert (row["lease_token"], row["expire_at"]) == (token, instant(5))
         assert row["events"] == b"v" * (number * 3)

@@ -1,4 +1,4 @@
-"""The views over tasks of all namespaces: each gives what its own query would, which `tasks` refuses."""
+"""Tests that each view over all namespaces matches its defining query, which is unbounded on `tasks`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ NAMING = {
         "'a', 'aa', ", ""
     ),
 }
-"""What may follow a view's name, and what bounds the same rows of `tasks`."""
+"""Clauses to append to a view's name, mapped to the bounds that select the same rows of `tasks`."""
 
 
 @pytest.mark.parametrize("seed", sampled(range(1, 9), 2))
@@ -54,7 +54,7 @@ async def test_a_view_is_its_query_over_all_namespaces(
     witness = opened(tmp_path / "witness")
     history = History(seed, witness)
     history.grow(150)
-    # A process begins with what another one left, and reads it while tasks change.
+    # A new process starts with an existing store and indexes it while tasks change.
     former = opened(tmp_path / "copy", with_due_index=False)
     former.apply(history.log.entries)
     former.close()
@@ -66,7 +66,7 @@ async def test_a_view_is_its_query_over_all_namespaces(
         history.grow(10)
         machine.apply(history.log.entries[machine.applied_index :])
         segments.states.read(machine.store)
-        # What it finds out is used by the next one.
+        # Each query caches information that the next one uses.
         await answer(service, "SELECT * FROM due_next", StatementContext(witness.clock_us))
     context = StatementContext(witness.clock_us)
     shown = 0
@@ -114,7 +114,7 @@ async def test_a_view_opens_before_all_tasks_are_known(
 
 @pytest.fixture
 def looked(monkeypatch: pytest.MonkeyPatch) -> list[object]:
-    """Steps that cursors made in a store."""
+    """Record every cursor movement in any store."""
     steps: list[object] = []
     moved = StoreCursor._moved
 
@@ -163,7 +163,7 @@ async def test_namespaces_with_nothing_near_are_passed_over_until_something_come
     assert len(looked) < 30
     add_tasks(machine, [NewTask("n150", {}, b"", NOW_US + 2)])
     assert await due_next(3) == ["n001", "n002", "n150"]
-    # Time goes on, and with it what is near.
+    # The nearest tasks change as time advances.
     assert await due_next(100 * minute_us) == ["n099", "n100", "n101"]
     service.close()
     machine.close()
@@ -186,7 +186,7 @@ async def test_tasks_that_come_again_do_not_hide_those_that_are_due_before_them(
         return sorted(str(name) for (name,) in found)
 
     assert await due_next() == ["failing"] * 3
-    # All that was near fails, and comes again after what had been too far.
+    # All the nearest tasks fail, and are retried later than the task that was too far away.
     log.now_us += 10
     life = LifeCommands(log.builder)
     places = [namespace_part(b"failing") + place(*parse_id(one)) for one in soon.ids]
@@ -231,7 +231,9 @@ BROWSING = (
     "SELECT COUNT(*) FROM `z4`.`{0}`",
     "SELECT * FROM `{0}` ORDER BY `deliver_at` DESC LIMIT 25 OFFSET 0",
 )
-"""What DBeaver, Workbench, HeidiSQL, DataGrip, phpMyAdmin, Adminer and Metabase send at a double click."""
+"""The queries that DBeaver, Workbench, HeidiSQL, DataGrip, phpMyAdmin, Adminer and Metabase send when a
+user double-clicks a table.
+"""
 
 
 @pytest.mark.parametrize("sql", BROWSING)

@@ -1,4 +1,4 @@
-"""Answers that depend on the session: modes, counted rows, character sets, the server's own facts."""
+"""Tests for results that depend on the session: SQL modes, FOUND_ROWS, character sets and variables."""
 
 from __future__ import annotations
 
@@ -147,7 +147,7 @@ async def test_a_very_long_statement_does_not_stall_the_others(front: Front, ses
     running = asyncio.create_task(
         ask(front, session, f"SELECT id FROM tasks WHERE {BOUND} AND id IN ({ids})")
     )
-    # Of the process's own time: on a busy machine nothing runs for seconds, and nobody is to blame.
+    # Measure CPU time, because a busy machine can deschedule the process for seconds.
     longest_s, before_s = 0.0, time.process_time()
     while not running.done():
         await asyncio.sleep(0)

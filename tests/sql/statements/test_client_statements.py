@@ -1,4 +1,4 @@
-"""What tools and drivers send of their own accord, and what kind of answer they get."""
+"""Tests for the statements that tools and drivers send automatically, and the kind of each response."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.sql.front_driver import FrontDriver
 pytestmark = pytest.mark.fast
 
 STATEMENTS = [
-    # mysql and mariadb command lines, and their dump
+    # The mysql and mariadb command-line clients and their dump tools
     ("select @@version_comment limit 1", "rows"),
     ("select DATABASE(), USER() limit 1", "rows"),
     ("select @@character_set_client, @@character_set_connection, @@character_set_server limit 1", "rows"),

@@ -1,4 +1,4 @@
-"""SHOW GRANTS: one's own for everybody, those of others for administrators."""
+"""Tests for SHOW GRANTS: users can see their own grants, and administrators can see anyone's."""
 
 from __future__ import annotations
 

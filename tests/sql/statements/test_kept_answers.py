@@ -1,6 +1,7 @@
-"""An answer that is kept is what the store holds, whatever happened to its tasks since, and whoever asks.
+"""Tests that the result cache never returns a stale result or one that the user may not see.
 
-A seed is a history. One that fails: ``pytest "tests/sql/statements/test_kept_answers.py::NAME[SEED]"``.
+Each seed generates one history. To rerun a failing one, use ``pytest
+"tests/sql/statements/test_kept_answers.py::NAME[SEED]"``.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ FIXED_US = START_US
 
 
 class CountingService(QueryService):
-    """``stood``: how many answers were given again; ``ran``: how many queries were not."""
+    """A query service that counts result cache hits in ``stood`` and executed queries in ``ran``."""
 
     stood = 0
     ran = 0
@@ -73,7 +74,7 @@ class CountingService(QueryService):
 
 @dataclass
 class Asked:
-    """A front end over a machine, and a session of root."""
+    """A front end over a task state machine, with an open session for root."""
 
     front: Front
     service: CountingService
@@ -133,7 +134,7 @@ async def test_a_kept_answer_is_what_the_store_holds(tmp_path: Path, engine: Eng
     texts = []
     for form in FORMS:
         for namespace in NAMESPACES[:2]:
-            # Most of a history is near its present; hours away, the buckets of time are others.
+            # Most tasks in a history are near its current time. Ranges hours away use other time buckets.
             lo = START_US + choose.choice((-86_400, -5, 0, 60)) * SECOND_US
             hi = lo + choose.choice((10, 600, 7 * 86_400)) * SECOND_US
             texts.append(form.format(n=namespace, lo=naive_text(lo, 6), hi=naive_text(hi, 6)))
@@ -293,7 +294,7 @@ async def test_answers_of_a_store_end_with_it(machine: TaskMachine, engine: Engi
 
 @asynccontextmanager
 async def served(front: Front) -> AsyncIterator[int]:
-    """The port of a server on the running loop."""
+    """Run a wire server for ``front`` on the current event loop and yield its port."""
     server = WireServer(front, None, connections=ConnectionRegistry())
     try:
         yield await server.start("127.0.0.1", 0)
@@ -302,7 +303,7 @@ async def served(front: Front) -> AsyncIterator[int]:
 
 
 async def _reply(client: Raw, command: bytes) -> list[tuple[int, bytes]]:
-    """All packets that answer a query or an execution: to the second EOF, or to the OK in their place."""
+    """Send a query or execute command and return all response packets, through the final EOF or OK."""
     client.send(command)
     packets = [await client.packet()]
     ends = 0

@@ -1,4 +1,4 @@
-"""What clients of SQL ask is counted once each, by how it ended; whatever goes through is left as it is."""
+"""Tests that the meter counts each statement once, by outcome, and passes results through unchanged."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.fast
 
 
 class Answers:
-    """Does as the text says."""
+    """A fake executor whose result is selected by the last word of the statement."""
 
     async def execute(self, sql: str) -> Result:
         match sql.rsplit(maxsplit=1)[-1]:

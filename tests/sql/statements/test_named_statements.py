@@ -1,4 +1,4 @@
-"""PREPARE, EXECUTE and DEALLOCATE PREPARE, as MySQL answers them."""
+"""Tests that PREPARE, EXECUTE and DEALLOCATE PREPARE behave as in MySQL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The front end behind the wire server: a real driver sees what was answered, with the right types."""
+"""Tests of the front end through the wire server, checking the values and types that drivers see."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from z4sql.sql.wire.server import WireServer
 
 
 async def served(use: Callable[[int], Any]) -> Any:
-    """What ``use`` of the port gives, called in a thread while the server runs."""
+    """Run a server, call ``use`` with its port in a thread, and return the result."""
     connections = ConnectionRegistry()
     front = Front(RecordingRunner(), Z4Catalog(), connections, lambda: NOW_US)
     server = WireServer(front, None, connections=connections)
@@ -91,7 +91,7 @@ _NO_FULL_GROUPS = (
 @pytest.mark.parametrize("first", [(_SQLX,), _DIESEL], ids=["sqlx", "Diesel"])
 @pytest.mark.parametrize("prepared", [False, True], ids=["text", "prepared"])
 async def test_clients_from_rust_connect_and_concatenate(first: tuple[str, ...], prepared: bool) -> None:
-    """What sqlx and Diesel send before their users do anything, the one as text, the other prepared."""
+    """Runs the setup statements that sqlx (as text) and Diesel (prepared) send on connecting."""
 
     def use(port: int) -> Any:
         with (

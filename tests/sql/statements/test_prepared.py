@@ -1,4 +1,4 @@
-"""Values of prepared statements: literals that read back as what they were."""
+"""Tests that prepared statement parameters become literals that parse back to the same value."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ async def test_counts_and_columns() -> None:
 
 @pytest.mark.parametrize("value", [5, 5.0, "5", Decimal("5"), Decimal("5.00"), True])
 async def test_a_limit_takes_every_kind_of_whole_number(value: Parameter) -> None:
-    """Node's mysql2 knows doubles only, PHP's emulation sends text."""
+    """Node's mysql2 sends all numbers as doubles, and PHP's emulated prepares send strings."""
     driver = FrontDriver()
     await driver.prepared_text("SELECT id FROM tasks LIMIT ? OFFSET 2", value)
     limit = driver.runner.queries[-1].args["limit"].expression

@@ -1,4 +1,4 @@
-"""The read-only wall: no write gets through, however it is dressed."""
+"""Tests that the server is read-only and rejects writes however they are disguised."""
 
 from __future__ import annotations
 

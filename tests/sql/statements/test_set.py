@@ -1,4 +1,4 @@
-"""SET: what is obeyed, what is refused, and that a refused SET changes nothing."""
+"""Tests for SET: accepted and rejected settings, and that a failed SET changes nothing."""
 
 from __future__ import annotations
 
@@ -181,7 +181,7 @@ async def test_a_setting_that_answers_would_not_follow_is_refused(setting: str) 
     ],
 )
 async def test_words_are_kept_as_mysql_spells_them(setting: str, shown: str) -> None:
-    """As MySQL 9.7 shows them."""
+    """The expected values were recorded from MySQL 9.7."""
     driver = FrontDriver()
     await driver.run(f"SET {setting}")
     assert await driver.rows(f"SELECT @@{setting.partition(' ')[0]}") == [(shown,)]
@@ -209,7 +209,7 @@ _COLUMN = "FROM (SELECT 'x' AS c, 3 AS n) t"
 async def test_modes_decide_what_a_text_means(
     mode: str, sql: str, plain: tuple[object, ...], changed: tuple[object, ...]
 ) -> None:
-    """As MySQL 9.7 answers; what is kept of a text in one mode does not answer it in another."""
+    """Results match MySQL 9.7, and a statement cached in one mode is not reused in another."""
     driver = FrontDriver()
 
     async def answer() -> tuple[object, ...]:
@@ -337,7 +337,7 @@ async def test_set_statement_holds_for_one_statement() -> None:
     await driver.run("SET STATEMENT time_zone = '+03:00', max_statement_time = 2 FOR SELECT id FROM tasks")
     context = driver.runner.contexts[-1]
     assert context.time_zone.utcoffset(None) == timedelta(hours=3)
-    assert 0 < context.limits.execution_time_ms <= 2000  # less what reading took
+    assert 0 < context.limits.execution_time_ms <= 2000  # The time spent parsing is deducted.
     await driver.run("SELECT id FROM tasks")
     context = driver.runner.contexts[-1]
     assert context.time_zone.utcoffset(None) == timedelta(hours=1)

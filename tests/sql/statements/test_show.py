@@ -1,4 +1,4 @@
-"""SHOW, DESCRIBE and EXPLAIN: what they list, and how it is filtered."""
+"""Tests for the output and filters of SHOW, DESCRIBE and EXPLAIN."""
 
 from __future__ import annotations
 
@@ -219,7 +219,7 @@ _DENIED = "Access denied; you need (at least one of) the {} privilege(s) for thi
     ],
 )
 async def test_what_mysql_refuses_to_show_is_refused_alike(sql: str, code: int, message: str) -> None:
-    """As MySQL 9.7 answers a user who may only SELECT."""
+    """The expected errors are what MySQL 9.7 returns to a user with only the SELECT privilege."""
     error = await FrontDriver("ann").error(sql)
     assert (error.code, error.message) == (code, message)
 

@@ -1,4 +1,4 @@
-"""SLEEP and DO: real waiting, ended by limits and by cancelling."""
+"""Tests for SLEEP and DO: real delays, timeouts and cancellation."""
 
 from __future__ import annotations
 

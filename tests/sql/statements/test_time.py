@@ -1,4 +1,4 @@
-"""The time of a statement begins when it comes: reading and parsing a long text are part of it."""
+"""Tests that a statement's timeout starts on arrival, so it includes tokenizing and parsing."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What clients and tools send of their own accord, answered over a store with the real engine behind.
+"""Tests the statements that clients and tools send automatically, with a real store and engine.
 
-`tests/corpus/tools` has a file for each tool; `tests.sql.tool_answers` tells what is in it.
+`tests/corpus/tools` has one file per tool. `tests.sql.tool_answers` describes the format.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ async def front(machine: TaskMachine) -> AsyncIterator[Front]:
 
 
 async def difference(front: Front, statement: Statement) -> str | None:
-    """What came instead of the expected answer."""
+    """Run ``statement`` and describe how its result differs from the recorded one, or return None."""
     told = await answered(front, statement)
     if told.rows is not None and statement.count is not None:
         told.count, told.rows = len(told.rows), None

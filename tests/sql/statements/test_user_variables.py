@@ -1,4 +1,4 @@
-"""Variables that a select list sets: ``@name := expression``, and running numbers."""
+"""Tests for assignments in a select list (``@name := expression``), including running counters."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ BOUND = "namespace = 'mails' AND deliver_at >= '2022-04-16' AND deliver_at < '20
 
 
 class Client:
-    """One session of a front end over six tasks, an hour apart, of which the last weighs nothing."""
+    """A session on a front end with six hourly tasks. The last task has no `weight` in its metadata."""
 
     def __init__(self, front: Front) -> None:
         self._front = front

@@ -1,4 +1,4 @@
-"""Warnings as a driver sees them: counted behind the rows, listed by SHOW WARNINGS, then gone."""
+"""Tests for warnings as a driver sees them: the count after the rows, SHOW WARNINGS and clearing."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Cursor = pymysql.cursors.Cursor
 
 @asynccontextmanager
 async def served(directory: Path) -> AsyncIterator[int]:
-    """The port of a server without tasks."""
+    """Run a server without tasks and yield its port."""
     machine = TaskMachine(directory)
     machine.open()
     service, _ = service_over(machine)
@@ -49,7 +49,7 @@ Seen = Callable[[Callable[[Cursor], Any]], Awaitable[Any]]
 
 @pytest.fixture
 def seen(tmp_path: Path) -> Seen:
-    """What a use of a cursor gives, in a thread while the server runs."""
+    """Provide a function that runs a server and calls a callback with a cursor, in a thread."""
 
     async def in_thread(use: Callable[[Cursor], Any]) -> Any:
         def connected(port: int) -> Any:
@@ -66,7 +66,7 @@ def seen(tmp_path: Path) -> Seen:
 
 
 def asked(cursor: Cursor, sql: str) -> tuple[int, list[tuple[Any, ...]]]:
-    """Warnings that were counted behind the rows, and what SHOW WARNINGS lists."""
+    """Run ``sql`` and return the warning count sent with its result and the rows of SHOW WARNINGS."""
     cursor.execute(sql)
     cursor.fetchall()
     counted = cursor.warning_count

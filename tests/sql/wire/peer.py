@@ -1,6 +1,6 @@
-"""A front end with fixed answers, so that the wire server can be driven by real clients without an engine.
+"""A fake front end with fixed results, for testing the wire server with real clients but no engine.
 
-It is the other side of the interface being proved, not a database.
+It implements only the interface that the wire server calls, and it stores no data.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from z4sql.sql.wire.stream import WireSettings
 
 
 def server_tls(folder: Path) -> ssl.SSLContext:
-    """A server's context with a fresh self-signed certificate."""
+    """Return a server TLS context with a new self-signed certificate."""
     key, certificate = folder / "key.pem", folder / "cert.pem"
     subprocess.run(
         ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", "/CN=localhost",
@@ -78,7 +78,7 @@ EVERY_KIND: tuple[tuple[str, SqlType, pa.Array], ...] = (
 
 
 def reader(name: str, *passwords: str, connections_max: int = 0) -> User:
-    """A user of that name who may read, and log in with each of the passwords."""
+    """Return a user with the read role that can log in with any of ``passwords``."""
     hashes = tuple(map(password_hashes, passwords))
     return User(name, frozenset({UserRole.READ}), passwords=hashes, connections_max=connections_max)
 
@@ -97,7 +97,7 @@ class FixedSession:
 
 @dataclass
 class FixedFront:
-    """Statements: see `execute`. Counters tell what was cancelled, produced and closed."""
+    """A front end for the fake statements in `execute`. Records cancellations, batches and open results."""
 
     connections: ConnectionRegistry = field(default_factory=ConnectionRegistry)
     executed: list[str] = field(default_factory=list)
@@ -282,7 +282,7 @@ async def serving(
     users: Users | None = None,
     settings: WireSettings | None = None,
 ) -> AsyncIterator[tuple[int, FixedFront]]:
-    """(port, front) of a server on the running loop."""
+    """Run a wire server on the current event loop and yield (port, front)."""
     front = front or FixedFront()
     settings = settings or WireSettings(failed_login_pause_s=0.0)
     server = WireServer(front, users, settings, front.connections)
@@ -300,7 +300,7 @@ def serving_in_thread(
     settings: WireSettings | None = None,
     new_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop,
 ) -> Iterator[tuple[int, FixedFront]]:
-    """The same on a loop in a thread of its own, for clients that block."""
+    """Run `serving` on an event loop in a separate thread, for blocking clients."""
     ready: list[tuple[int, FixedFront]] = []
     loop = new_loop()
     stopping = asyncio.Event()

@@ -1,4 +1,4 @@
-"""A MySQL client of a few lines that can also misbehave."""
+"""A minimal MySQL client that can also send invalid packets."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Raw:
                 return
 
     async def packet(self) -> tuple[int, bytes]:
-        """(sequence, payload)"""
+        """Read one packet and return (sequence number, payload)."""
         async with asyncio.timeout(30):
             header = await self.reader.readexactly(4)
             return header[3], await self.reader.readexactly(int.from_bytes(header[:3], "little"))
@@ -65,7 +65,7 @@ class Raw:
         return Greeting(low | high << 16, nonce, plugin, struct.unpack_from("<I", rest)[0])
 
     async def closed(self) -> bool:
-        """Whether the server closes within a bound; reads all that still comes."""
+        """Discard incoming data and return True if the server closes the connection within 20 seconds."""
         try:
             async with asyncio.timeout(20):
                 while await self.reader.read(1 << 16):
@@ -88,7 +88,7 @@ class Raw:
         return await self.ask(head + sql.encode())
 
     async def rows(self) -> list[bytes]:
-        """Row payloads up to the end packet, which comes last."""
+        """Read and return the row payloads, followed by the terminating EOF, OK or error packet."""
         rows = []
         while True:
             payload = await self.payload()

@@ -1,4 +1,4 @@
-"""What strangers and bad clients try on the SQL port, where no other test of the wire has it."""
+"""Tests for attacks on the SQL port that the other wire tests do not cover."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def alive(port: int) -> None:
 
 
 async def test_nothing_but_a_login_is_taken_before_the_login() -> None:
-    """A query in the place of the login, and one pipelined behind a login that is refused."""
+    """Sends a query instead of the login, and a query pipelined after a rejected login."""
     async with serving() as (port, front):
         async with raw(port) as client:
             await client.greeting()
@@ -47,7 +47,7 @@ async def test_nothing_but_a_login_is_taken_before_the_login() -> None:
 
 
 async def test_pieces_of_a_statement_are_refused_once_they_are_too_many() -> None:
-    """Not only the first header counts: 16 MiB pieces that say "more follows" add up."""
+    """The limit applies to the sum of all 16 MiB continuation packets, not only to the first header."""
     async with serving(FixedFront(max_allowed_packet=20 << 20)) as (port, front):
         async with raw(port) as client:
             await client.log_in()
@@ -62,7 +62,7 @@ async def test_pieces_of_a_statement_are_refused_once_they_are_too_many() -> Non
 
 
 async def test_three_hundred_half_open_strangers_leave_room_for_a_client_that_logs_in() -> None:
-    """Each has sent nothing, half a header or half a login; none holds a session."""
+    """Each has sent nothing, a partial header or a partial login. None of them has a session."""
     async with serving() as (port, front):
         strangers: list[Raw] = []
         try:
@@ -134,7 +134,7 @@ async def _placeholders_s(count: int) -> float:
 
 
 async def test_placeholders_are_counted_in_linear_time_and_not_in_comments() -> None:
-    """Eight times as many may take eight times as long, with room for a busy machine; not 64 times."""
+    """Eight times the input may take eight times as long, plus a margin for load, but not 64 times."""
     driver = FrontDriver()
     for sql in (
         "select ? -- it's\n, ?",
@@ -194,7 +194,7 @@ async def test_long_texts_are_read_in_linear_time(service: QueryService, sql: st
 
 
 async def test_functions_of_a_query_that_has_to_end_are_not_begun_any_more(tmp_path: Path) -> None:
-    """They are called while the engine binds, when it does not look whether it was interrupted."""
+    """The engine calls these functions while it binds, when it does not check for interruption."""
     machine = open_machine(tmp_path / "state")
     service, copy = service_over(machine)
     sql = "SELECT " + ", ".join(f"CRC32(SOUNDEX(REPEAT('abcdefg{at}', 60)))" for at in range(3_500))

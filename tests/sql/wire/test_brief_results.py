@@ -1,6 +1,7 @@
-"""Few rows that are written without Arrow are byte for byte those of the usual way.
+"""Tests that the fast path for small results, which bypasses Arrow, writes the same bytes as usual.
 
-A seed is a history. One that fails: ``pytest "tests/sql/wire/test_brief_results.py::NAME[SEED]"``.
+Each seed generates one history. To rerun a failing one, use ``pytest
+"tests/sql/wire/test_brief_results.py::NAME[SEED]"``.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ MANNERS = (
 
 
 class Written:
-    """In the place of a `PacketStream`: what a reply is made of."""
+    """A fake `PacketStream` that collects the bytes of a response."""
 
     def __init__(self) -> None:
         self.data = b""
@@ -69,7 +70,7 @@ class Written:
 
 
 class Asked:
-    """A client of a front end of its own, over a machine."""
+    """A client session with a dedicated front end over a task state machine."""
 
     def __init__(self, machine: TaskMachine, engine: Engine, capabilities: Capabilities, user: User) -> None:
         service = QueryService(DirectCopy(machine), engine, Z4Catalog())

@@ -1,4 +1,4 @@
-"""Commands of a logged-in client, packet by packet."""
+"""Packet-level tests for the commands of an authenticated client."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_the_executor_that_evaluates_generated_code_raises() -> None:
 
 
 async def prepare(client: Raw, sql: str) -> tuple[int, int, int]:
-    """(id, columns, parameters), the definitions read over."""
+    """Prepare ``sql``, skip the definitions, and return (statement ID, column count, parameter count)."""
     head = await client.ask(b"\x16" + sql.encode())
     _, statement, columns, parameters = struct.unpack_from("<BIHH", head)
     for count in (parameters, columns):
@@ -56,7 +56,7 @@ def execute(statement: int, body: bytes = b"", flags: int = 0) -> bytes:
 
 
 async def columns_of(client: Raw, first: bytes) -> None:
-    """Read the definitions of a result behind its column count."""
+    """Read the column definitions that follow the column count packet ``first``."""
     for _ in range(first[0]):
         assert (await client.payload()).startswith(b"\x03def")
     if not client.capabilities & DEPRECATE_EOF:
@@ -64,7 +64,7 @@ async def columns_of(client: Raw, first: bytes) -> None:
 
 
 def status_of(end: bytes) -> int:
-    """Status of an EOF packet or of an OK in its place."""
+    """Return the status flags of an EOF packet, or of the OK packet that replaces it."""
     return int.from_bytes(end[3:5], "little")
 
 
@@ -375,7 +375,7 @@ async def test_a_client_that_leaves_cancels_its_command(close: str) -> None:
     async with serving() as (port, front), raw(port) as client:
         await client.log_in()
         client.send(b"\x03sleep")
-        client.send(b"\x0e")  # bytes that wait to be read do not hide that it left
+        client.send(b"\x0e")  # Unread bytes must not hide the disconnect.
         await wait_until(front.started.is_set)
         if close == "abort":
             client.writer.transport.abort()
@@ -404,7 +404,7 @@ async def test_a_query_killed_between_rows_ends_with_an_error_in_step() -> None:
 
 
 async def packets_in_step(client: Raw) -> list[bytes]:
-    """Payloads up to an error, their sequence numbers checked."""
+    """Read payloads through the first error packet, and check their sequence numbers."""
     payloads = [b"\0"]
     while payloads[-1][0] != 0xFF:
         sequence, payload = await client.packet()

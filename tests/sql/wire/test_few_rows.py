@@ -1,4 +1,4 @@
-"""Few cells are printed one by one, many by the column: the client cannot tell."""
+"""Tests that rendering cells one at a time produces the same text as rendering a whole column."""
 
 from __future__ import annotations
 

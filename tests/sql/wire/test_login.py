@@ -1,4 +1,4 @@
-"""Logging in: who gets in, who does not, and that nothing a stranger sends hurts the server."""
+"""Tests for authentication, and for robustness against input from unauthenticated clients."""
 
 from __future__ import annotations
 
@@ -245,7 +245,7 @@ async def test_connections_above_the_cap_are_told_and_closed() -> None:
 
 
 async def test_strangers_keep_no_place_from_those_who_log_in() -> None:
-    """Of all who have not logged in, whoever came first has to go."""
+    """At the connection limit, the oldest unauthenticated connection is closed."""
     async with serving(settings=WireSettings(connections_max=3)) as (port, front):
         async with raw(port) as known:
             await known.log_in()
@@ -295,7 +295,7 @@ def tls(tmp_path_factory: pytest.TempPathFactory) -> ssl.SSLContext:
 
 
 class TlsClient:
-    """TLS over memory buffers, so that a test decides what stands in one segment."""
+    """A TLS client over memory buffers, so that a test controls which bytes share a TCP segment."""
 
     def __init__(self, client: Raw) -> None:
         self.client = client

@@ -1,4 +1,4 @@
-"""Row packets made column by column are, byte for byte, those made row by row."""
+"""Tests that row packets encoded by column are byte for byte the same as those encoded by row."""
 
 from __future__ import annotations
 

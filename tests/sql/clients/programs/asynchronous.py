@@ -1,4 +1,7 @@
-"""The matrix for aiomysql and asyncmy: python asynchronous.py DRIVER PORT USER PASSWORD MODE CA_FILE."""
+"""The compatibility test program for aiomysql and asyncmy.
+
+Usage: python asynchronous.py DRIVER PORT USER PASSWORD MODE CA_FILE
+"""
 
 import asyncio
 import importlib

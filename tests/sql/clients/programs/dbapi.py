@@ -1,4 +1,7 @@
-"""The matrix for Python's blocking drivers: python dbapi.py DRIVER PORT USER PASSWORD MODE CA_FILE."""
+"""The compatibility test program for Python's blocking drivers.
+
+Usage: python dbapi.py DRIVER PORT USER PASSWORD MODE CA_FILE
+"""
 
 import sys
 from pathlib import Path
@@ -9,7 +12,7 @@ STATEMENTS = dict(
 
 
 def connect(driver, port, user, password, mode, ca_file):
-    """(connection, sign of a parameter, class of its errors)"""
+    """Connect with ``driver`` and return (connection, parameter placeholder, base error class)."""
     common = {"host": "127.0.0.1", "port": int(port), "user": user, "password": password, "database": "z4"}
     if driver == "pymysql":
         import ssl
@@ -52,7 +55,7 @@ def tell(name, *values):
 
 
 def code_of(error):
-    """ODBC puts the number into the text: "... (1104)"."""
+    """Return the MySQL error code. ODBC only includes it in the message, as in "... (1104)"."""
     number, *rest = error.args
     if isinstance(number, int):
         return number

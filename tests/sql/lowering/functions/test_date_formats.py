@@ -1,4 +1,4 @@
-"""TIME_FORMAT reads its pattern as MySQL does."""
+"""Tests that TIME_FORMAT parses its pattern as MySQL does."""
 
 from __future__ import annotations
 

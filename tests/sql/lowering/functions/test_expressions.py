@@ -1,8 +1,8 @@
-"""What functions, operators and casts answer for arguments of every type, as a real server answered.
+"""Compares functions, operators and casts on arguments of every type with recorded server results.
 
-`tests/corpus/expressions.jsonl` has one object for each expression: its forms, and the server's texts, null,
-or an error code. Forms that MySQL and MariaDB answer differently are left out. `mysql_expressions.jsonl` has
-dates, times, intervals and JSON as MySQL alone answers them.
+`tests/corpus/expressions.jsonl` has one object per expression. It maps each form to the server's result: a
+string, null or an error code. Forms on which MySQL and MariaDB disagree are omitted.
+`mysql_expressions.jsonl` has the results for dates, times, intervals and JSON, from MySQL only.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ LINES = [
 
 
 def _differences(ours: Ours, forms: list[str], answers: dict[str, str | int | None]) -> list[str]:
-    """Asked together as long as that goes well: an error does not tell which form it is from."""
+    """Return the mismatches with ``answers``. Runs the forms together, and bisects to locate an error."""
     found = ours.answer("SELECT " + ", ".join(f"{form} AS c{at}" for at, form in enumerate(forms)))
     if isinstance(found, str):
         if len(forms) == 1:
@@ -48,7 +48,7 @@ def _differences(ours: Ours, forms: list[str], answers: dict[str, str | int | No
 @pytest.mark.parametrize("line", LINES, ids=lambda line: next(iter(json.loads(line)))[:40])
 def test_an_expression_gets_the_servers_answers(ours: Ours, line: str) -> None:
     answers = json.loads(line)
-    # An error would end all that is asked with it.
+    # One error would fail the whole query, so forms that fail are run separately.
     together = [
         form for form, answer in answers.items() if not isinstance(answer, int) and not _aggregates(form)
     ]
@@ -66,7 +66,7 @@ def _aggregates(form: str) -> bool:
     "nested", ["CONCAT_WS(ABS({}), 'a')", "LOCATE('a', {}, 2)", "INSTR({}, 'é')", "({} REGEXP '1')"]
 )
 def test_functions_of_functions_stay_short(ours: Ours, nested: str) -> None:
-    """Nobody can stop us while each level is worked out twice, nor the engine while it reads megabytes."""
+    """Neither evaluating each level twice nor parsing megabytes in the engine could be interrupted."""
     sql = "namespace"
     for _ in range(20):
         sql = nested.format(sql)

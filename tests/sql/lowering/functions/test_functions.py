@@ -1,8 +1,8 @@
-"""Functions with arguments of every number and kind, as MySQL 9.7 answered and warned.
+"""Compares function results and warnings with those recorded from MySQL 9.7, for varied arguments.
 
-`tests/corpus/functions.jsonl` has one object for each form: by what stands in its place, the answer (a text,
-null, or an error code) and, where they are the same here, the warnings. Left out is what 9.7 does otherwise
-than 8.4, and what is different here on purpose.
+`tests/corpus/functions.jsonl` has one object per form. It maps each argument to the result (a string, null or
+an error code) and, if z4 produces the same ones, to the warnings. Cases in which 9.7 differs from 8.4 are
+omitted, as are z4's intentional differences.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def ours(ours: Ours) -> Ours:
 
 
 def answered(ours: Ours, expression: str) -> str | int | None:
-    """The text of the only cell, or an error's code."""
+    """Evaluate ``expression`` and return its value as text, or the error code."""
     sql = f"SELECT {expression} AS a"
     try:
         found = ours.answer(sql)
@@ -46,7 +46,7 @@ def answered(ours: Ours, expression: str) -> str | int | None:
 
 
 def agree(ours: Ours, found: str | int | None, expected: str | int | None) -> bool:
-    """Exactly, but for the last digits of doubles."""
+    """Return True if the results are equal, ignoring the last digits of doubles."""
     if not isinstance(found, str) or not isinstance(expected, str) or ours.types != (Kind.DOUBLE,):
         return found == expected
     return same(found.encode(), expected.encode(), Kind.DOUBLE)

@@ -1,7 +1,7 @@
-"""Bad JSON, bad paths and bad arguments are told of in MySQL's words.
+"""Tests that invalid JSON, paths and arguments produce MySQL's error messages.
 
-`tests/corpus/json_errors.jsonl` has expressions with MySQL's error codes and messages. Only what exactly is
-wrong with a text, and where, our reader tells in its own words.
+`tests/corpus/json_errors.jsonl` has expressions with MySQL's error codes and messages. Only the description
+and position of a parse error may differ, because they come from z4's parser.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def test_wrong_json_is_refused_in_mysqls_words(ours: Ours) -> None:
 
 @pytest.mark.parametrize("text", TEXTS)
 def test_every_part_of_a_text_but_the_whole_is_told_of(text: str) -> None:
-    """A text that is cut off anywhere is no JSON, and the position is inside of what is left."""
+    """Every truncated document is invalid, and the error position is within the remaining text."""
     read_json(text)
     for end in range(len(text.rstrip())):
         try:

@@ -1,4 +1,4 @@
-"""JSON values sort as MySQL sorts them: by kind first, then by value; equal values have equal keys."""
+"""Tests that JSON values sort as in MySQL, by type and then by value, and equal values share a key."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def rank(value: JsonValue) -> int:
 
 
 def less(one: JsonValue, other: JsonValue) -> bool | None:
-    """Whether ``one`` sorts before ``other``; None where MySQL does not say."""
+    """Return whether ``one`` sorts before ``other``, or None if MySQL leaves the order unspecified."""
     if rank(one) != rank(other):
         return rank(one) < rank(other)
     match one, other:
@@ -50,7 +50,7 @@ def less(one: JsonValue, other: JsonValue) -> bool | None:
 
 
 def tagged(value: JsonValue) -> object:
-    """The value with kinds told apart, so that true is not 1."""
+    """Return the value with each scalar tagged by its type, so that true does not equal 1."""
     match value:
         case list():
             return [tagged(each) for each in value]

@@ -1,4 +1,4 @@
-"""A JSON path begins with ``$``, and its names with ``.``: whatever else the parser would forgive is 3143."""
+"""Tests for JSON path syntax: a path starts with ``$`` and a member with ``.``, or it is error 3143."""
 
 from __future__ import annotations
 

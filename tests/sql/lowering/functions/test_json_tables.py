@@ -1,6 +1,6 @@
-"""JSON_TABLE gives the rows that MySQL gives, and refuses what it refuses.
+"""Tests that JSON_TABLE returns the same rows and errors as MySQL.
 
-`tests/corpus/json_tables.jsonl` has queries with MySQL's rows, or its error code.
+`tests/corpus/json_tables.jsonl` has the queries, each with MySQL's rows or error code.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Sizes and precisions that MySQL takes as constants only: anything else is an error of SQL."""
+"""Tests for sizes and precisions, which MySQL accepts only as constants within a valid range."""
 
 from __future__ import annotations
 

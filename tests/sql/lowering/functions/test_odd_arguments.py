@@ -1,4 +1,4 @@
-"""Arguments that nobody would write: MySQL's answer (of 9.7) or an error that says what is wrong."""
+"""Tests that unusual arguments produce MySQL 9.7's result or a descriptive error."""
 
 from __future__ import annotations
 

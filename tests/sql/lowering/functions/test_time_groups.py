@@ -1,4 +1,4 @@
-"""Groups of time as dashboards ask for them are whole numbers, whatever the digits of a second."""
+"""Tests that dashboard-style time buckets are integers, regardless of fractional seconds."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ROWS = rows_of_corpus(200)
 def test_a_moment_belongs_to_the_group_that_began_last(
     ours: Ours, form: str, digits: int | None, seconds: int
 ) -> None:
-    """``digits``: to which the quotient is rounded, so a day's last microsecond counts as the next day."""
+    """The quotient is rounded to ``digits``, so the last microsecond of a day counts as the next day."""
     grouped = form.format(seconds, seconds)
     answer = ours.answer(f"SELECT {grouped} AS time, COUNT(*) FROM tasks GROUP BY time ORDER BY time")
     expected: dict[int, int] = {}

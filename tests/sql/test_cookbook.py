@@ -16,7 +16,7 @@ from tests.sql.cookbook import PAGE, Kitchen, recipes
 pytestmark = pytest.mark.fast
 
 
-async def test_every_recipe_gives_the_answer_that_the_page_shows(tmp_path: Path) -> None:
+async def test_every_recipe_returns_its_documented_result(tmp_path: Path) -> None:
     found = recipes()
     assert len(found) >= 15
     assert len(found) == PAGE.read_text().count("```sql"), "each statement is followed by its answer"

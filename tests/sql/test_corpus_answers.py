@@ -16,7 +16,7 @@ has its prefix.
 
 
 @pytest.mark.parametrize("name", ["mysql_queries.jsonl", "mysql_idioms.jsonl"])
-def test_queries_get_the_recorded_answers(name: str) -> None:
+def test_queries_match_recorded_mysql_results(name: str) -> None:
     verdicts = Corpus(CORPUS / name).run()
     assert verdicts
     wrong = {one.id: f"{one.outcome}: {one.sql}: {one.got}" for one in verdicts if one.outcome != "right"}

@@ -38,7 +38,7 @@ def _texts(name: str, key: str) -> Iterator[str]:
     return walk(json.loads((DIRECTORY / name).read_text()))
 
 
-async def test_every_query_of_the_tasks_dashboard_is_answered(tmp_path: Path) -> None:
+async def test_every_query_of_the_tasks_dashboard_succeeds(tmp_path: Path) -> None:
     queries = [*_texts("tasks-mysql.json", "rawSql"), "SELECT name FROM namespaces ORDER BY name"]
     assert len(queries) >= 8
     kitchen = Kitchen(tmp_path / "state")
@@ -51,7 +51,7 @@ async def test_every_query_of_the_tasks_dashboard_is_answered(tmp_path: Path) ->
         kitchen.close()
 
 
-def test_every_metric_of_the_cluster_dashboard_is_told() -> None:
+def test_every_metric_of_the_cluster_dashboard_is_exported() -> None:
     if not any(metric.name == "z4_is_leader" for metric in REGISTRY.collect()):
         Metrics()  # Metrics can be registered only once per process, and another test may have done so.
     known = {sample for metric in REGISTRY.collect() for sample in (metric.name, f"{metric.name}_total")}

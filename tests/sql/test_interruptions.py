@@ -160,7 +160,7 @@ def rest_of(cursor: pymysql.cursors.SSCursor) -> int:
     return rows
 
 
-def test_a_query_killed_amid_a_million_rows_ends_with_an_error_and_its_connection_goes_on(port: int) -> None:
+def test_kill_query_interrupts_a_large_result_and_connection_stays_usable(port: int) -> None:
     def attempt() -> float:
         with connected(port) as connection, connected(port) as killer:
             connection_id = one(connection, "SELECT CONNECTION_ID()")
@@ -182,7 +182,7 @@ def test_a_query_killed_amid_a_million_rows_ends_with_an_error_and_its_connectio
 @pytest.mark.parametrize("stage", ["planning", "aggregating"])
 @pytest.mark.parametrize("kill", ["KILL QUERY", "KILL"])
 @pytest.mark.long
-def test_a_query_killed_before_its_first_row_ends_whatever_it_does(port: int, stage: str, kill: str) -> None:
+def test_kill_interrupts_a_query_before_its_first_row(port: int, stage: str, kill: str) -> None:
     def attempt() -> float:
         with sent(port, SLOW[stage]) as running, connected(port) as killer:
             one(killer, f"{kill} {running.connection_id}")
@@ -199,7 +199,7 @@ def test_a_query_killed_before_its_first_row_ends_whatever_it_does(port: int, st
 
 @pytest.mark.parametrize("stage", ["planning", "aggregating"])
 @pytest.mark.long
-def test_a_client_that_leaves_before_its_first_row_ends_its_query(port: int, stage: str) -> None:
+def test_disconnect_cancels_a_query_before_its_first_row(port: int, stage: str) -> None:
     with connected(port) as watcher:
 
         def attempt() -> float:
@@ -211,7 +211,7 @@ def test_a_client_that_leaves_before_its_first_row_ends_its_query(port: int, sta
         assert one(watcher, "SELECT 1") == 1
 
 
-def test_a_client_that_leaves_amid_a_million_rows_ends_its_query(port: int) -> None:
+def test_disconnect_cancels_a_query_during_a_large_result(port: int) -> None:
     with connected(port) as watcher:
 
         def attempt() -> float:
@@ -229,7 +229,7 @@ def test_a_client_that_leaves_amid_a_million_rows_ends_its_query(port: int) -> N
         ends_soon(attempt)
 
 
-def test_queries_of_clients_that_left_take_no_turns(port: int) -> None:
+def test_abandoned_queries_release_their_slots(port: int) -> None:
     """Abandons more queries than the server runs concurrently."""
     for _ in range(12):
         with connected(port) as connection:
@@ -245,7 +245,7 @@ def test_queries_of_clients_that_left_take_no_turns(port: int) -> None:
 
 @pytest.mark.parametrize("stage", ["planning", "aggregating"])
 @pytest.mark.long
-def test_a_query_out_of_time_ends_and_its_connection_goes_on(port: int, stage: str) -> None:
+def test_query_times_out_and_connection_stays_usable(port: int, stage: str) -> None:
     def attempt() -> float:
         with connected(port) as connection:
             one(connection, "SET max_execution_time = 100")

@@ -107,7 +107,7 @@ def _flood(port: int, stopping: threading.Event, sent: list[int]) -> None:
     ("load_s", "queries_at_once", "query_s"),
     [pytest.param(3.0, 1, 1, id="short"), pytest.param(10.0, 3, 3, id="long", marks=pytest.mark.long)],
 )
-def test_no_query_or_flood_brings_about_an_election(
+def test_heavy_queries_and_floods_cause_no_election(
     cluster: LocalCluster, load_s: float, queries_at_once: int, query_s: int
 ) -> None:
     before, idle = [_term(peer) for peer in cluster.peers], IdleProcess()

@@ -218,16 +218,16 @@ async def _told_alike(servers: tuple[Server, Server], statements: list[str]) -> 
     assert wrong == []
 
 
-async def test_what_is_hidden_changes_no_answer(servers: tuple[Server, Server]) -> None:
+async def test_hidden_data_does_not_affect_results(servers: tuple[Server, Server]) -> None:
     await _told_alike(servers, _statements())
 
 
 @pytest.mark.long
-async def test_what_is_hidden_changes_no_answer_to_a_tool(servers: tuple[Server, Server]) -> None:
+async def test_hidden_data_does_not_affect_tool_statements(servers: tuple[Server, Server]) -> None:
     await _told_alike(servers, OF_TOOLS)
 
 
-async def test_the_two_servers_do_differ_and_ann_sees_her_own(servers: tuple[Server, Server]) -> None:
+async def test_servers_differ_for_root_and_user_sees_granted_data(servers: tuple[Server, Server]) -> None:
     one, other = servers
     for sql in ("SELECT * FROM namespaces", "SELECT * FROM leases", "SHOW PROCESSLIST"):
         assert await one.told(sql, "root") != await other.told(sql, "root")
@@ -236,7 +236,7 @@ async def test_the_two_servers_do_differ_and_ann_sees_her_own(servers: tuple[Ser
     assert "20" in repr(count)
 
 
-async def test_what_others_asked_before_is_not_given_to_ann(servers: tuple[Server, Server]) -> None:
+async def test_caches_do_not_leak_results_between_users(servers: tuple[Server, Server]) -> None:
     """All users share the caches of plans, statements and segments. Every query checks permissions."""
     one, _ = servers
     for name in ("secret", "mail"):

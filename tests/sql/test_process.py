@@ -62,7 +62,7 @@ def fill(peer: FeedingPeer) -> str:
     return task_id
 
 
-async def test_the_three_questions_of_the_product(tmp_path: Path) -> None:
+async def test_bounded_query_succeeds_and_unbounded_queries_are_rejected(tmp_path: Path) -> None:
     async with sql_process(tmp_path) as (peer, supervisor):
         task_id = fill(peer)
         linearizable = "SET SESSION z4_consistency = 'linearizable'"
@@ -96,7 +96,7 @@ async def test_the_copy_follows_what_the_peer_applies(tmp_path: Path) -> None:
             assert found == [(expected,)]
 
 
-async def test_system_tables_are_answered_beside_the_store(tmp_path: Path) -> None:
+async def test_information_schema_lists_the_z4_tables(tmp_path: Path) -> None:
     async with sql_process(tmp_path) as (_, supervisor):
         found = await ask(
             supervisor.port,
@@ -105,7 +105,7 @@ async def test_system_tables_are_answered_beside_the_store(tmp_path: Path) -> No
         assert [name for (name,) in found] == sorted(table.name for table in TABLES)
 
 
-async def test_a_killed_process_comes_back_and_the_peer_lives(
+async def test_killed_process_is_restarted_without_affecting_the_peer(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     async with sql_process(tmp_path) as (peer, supervisor):
@@ -122,7 +122,7 @@ async def test_a_killed_process_comes_back_and_the_peer_lives(
         assert '"copy_taken_over"' in capfd.readouterr().err
 
 
-async def test_the_process_ends_with_the_peer_that_started_it(tmp_path: Path) -> None:
+async def test_process_exits_when_its_peer_closes_stdin(tmp_path: Path) -> None:
     async with sql_process(tmp_path) as (_, supervisor):
         process = supervisor._process
         assert process is not None and process.stdin is not None
@@ -130,7 +130,7 @@ async def test_the_process_ends_with_the_peer_that_started_it(tmp_path: Path) ->
         assert await asyncio.wait_for(process.wait(), 20) == 0
 
 
-async def test_the_process_ends_without_a_word_outside_its_log(
+async def test_process_writes_only_json_logs_on_shutdown(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     async with sql_process(tmp_path):
@@ -140,7 +140,7 @@ async def test_the_process_ends_without_a_word_outside_its_log(
     assert all(line.startswith("{") for line in said.splitlines()), said
 
 
-def test_a_peer_that_ends_while_its_sql_process_starts_leaves_no_error(tmp_path: Path) -> None:
+def test_process_exits_cleanly_when_its_peer_exits_during_startup(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     os.close(reading)
     words = [sys.executable, "-m", "z4sql.sql", "--feed", str(tmp_path / "feed"), "--port", "0"]

@@ -31,7 +31,7 @@ def machine(tmp_path: Path) -> Iterator[TaskMachine]:
     opened.close()
 
 
-async def test_every_task_has_at_least_the_event_of_its_creation(machine: TaskMachine) -> None:
+async def test_every_task_has_a_created_event(machine: TaskMachine) -> None:
     service, _ = service_over(machine)
     rows = await answer(service, f"SELECT task_id, kind, attempt FROM task_events WHERE {BOUNDS} ORDER BY 1")
     ids = await answer(service, f"SELECT id FROM tasks WHERE {BOUNDS} ORDER BY 1")
@@ -48,7 +48,7 @@ async def test_every_task_has_at_least_the_event_of_its_creation(machine: TaskMa
     service.close()
 
 
-async def test_events_are_refused_without_bounds_as_tasks_are(machine: TaskMachine) -> None:
+async def test_unbounded_event_query_is_rejected(machine: TaskMachine) -> None:
     service, _ = service_over(machine)
     with pytest.raises(Unbounded):
         await answer(service, "SELECT * FROM task_events WHERE task_id = 'x'")
@@ -90,9 +90,7 @@ async def test_events_are_refused_without_bounds_as_tasks_are(machine: TaskMachi
         ),
     ],
 )
-async def test_a_task_id_bounds_events_as_an_id_bounds_tasks(
-    machine: TaskMachine, sql: str, found: list[int]
-) -> None:
+async def test_task_id_bounds_an_event_query(machine: TaskMachine, sql: str, found: list[int]) -> None:
     service, _ = service_over(machine)
     rows = await answer(service, f"SELECT id FROM tasks WHERE {BOUNDS} ORDER BY 1")
     ids = [str(task_id) for (task_id,) in rows]
@@ -100,7 +98,7 @@ async def test_a_task_id_bounds_events_as_an_id_bounds_tasks(
     service.close()
 
 
-async def test_events_of_an_id_are_read_where_the_task_lies_and_nowhere_else(machine: TaskMachine) -> None:
+async def test_event_lookup_by_task_id_scans_one_row(machine: TaskMachine) -> None:
     service, _ = service_over(machine)
     ((task_id,),) = await answer(service, f"SELECT MIN(id) FROM tasks WHERE {BOUNDS}")
     sql = f"SELECT kind FROM task_events WHERE namespace = 'a' AND task_id = '{task_id}'"
@@ -110,7 +108,7 @@ async def test_events_of_an_id_are_read_where_the_task_lies_and_nowhere_else(mac
     service.close()
 
 
-async def test_namespaces_tell_how_many_tasks_they_have(machine: TaskMachine) -> None:
+async def test_namespaces_table_reports_task_counts(machine: TaskMachine) -> None:
     service, _ = service_over(machine)
     found = await answer(
         service, "SELECT name, tasks_scheduled, tasks_dead, paused_until FROM namespaces ORDER BY 1"
@@ -119,7 +117,7 @@ async def test_namespaces_tell_how_many_tasks_they_have(machine: TaskMachine) ->
     service.close()
 
 
-async def test_what_the_peer_tells_is_asked_for_when_a_query_names_it(machine: TaskMachine) -> None:
+async def test_peer_tables_are_fetched_for_each_query(machine: TaskMachine) -> None:
     service, copy = service_over(machine)
     copy.told["consumers"] = [{"name": "w1", "namespace": "a", "credit": 5, "leases": 2, "draining": False}]
     assert await answer(service, "SELECT name, leases, draining FROM consumers WHERE leases > 1") == [
@@ -131,7 +129,7 @@ async def test_what_the_peer_tells_is_asked_for_when_a_query_names_it(machine: T
     service.close()
 
 
-async def test_position_functions_tell_where_the_copy_stands(machine: TaskMachine) -> None:
+async def test_position_functions_return_applied_index_and_lag(machine: TaskMachine) -> None:
     service, _ = service_over(machine)
     context = StatementContext(NOW_US, position=FixedPosition(41, 250))
     assert await answer(service, "SELECT z4_applied_index(), z4_lag_ms()", context) == [(41, 250)]

@@ -50,14 +50,14 @@ def test_rows_have_the_defined_columns_and_types(table: TableDefinition) -> None
 
 
 @pytest.mark.parametrize("name", ["tasks", "task_events", "namespaces", "members"])
-def test_rows_of_z4_come_from_elsewhere(name: str) -> None:
+def test_z4_tables_have_no_static_rows(name: str) -> None:
     table = CATALOG.table("z4", name)
     assert table is not None
     with pytest.raises(KeyError):
         static_rows(table, View())
 
 
-def test_names_compare_without_case_and_have_aliases() -> None:
+def test_names_are_case_insensitive_and_have_aliases() -> None:
     tasks = CATALOG.table("Z4", "Task")
     assert tasks is not None and tasks.name == "tasks" and tasks.bounded
     queue = tasks.column("QUEUE")
@@ -89,7 +89,7 @@ def test_every_table_and_column_is_listed() -> None:
     assert (attempts["DATA_TYPE"], attempts["COLUMN_TYPE"]) == ("int", "int unsigned")
 
 
-def test_keys_are_told_alike_everywhere() -> None:
+def test_keys_are_consistent_across_system_tables() -> None:
     statistics = [
         (row["INDEX_NAME"], row["COLUMN_NAME"])
         for row in rows("information_schema", "statistics")
@@ -111,14 +111,14 @@ def test_keys_are_told_alike_everywhere() -> None:
     assert sorted(constraints) == sorted({(table, "PRIMARY") for table, _ in used})
 
 
-def test_keywords_are_those_of_mysql() -> None:
+def test_keywords_match_mysql() -> None:
     words = {row["WORD"]: row["RESERVED"] for row in rows("information_schema", "keywords")}
     assert [words[word] for word in ("SELECT", "INT4", "VARCHARACTER", "IO_AFTER_GTIDS")] == [1] * 4
     assert [words[word] for word in ("ACCOUNT", "SOURCE_HOST", "YEAR", "XID")] == [0] * 4
     assert "COUNT" not in words, "a function's name is no keyword"
 
 
-def test_lengths_of_columns_are_told_as_mysql_does() -> None:
+def test_column_lengths_match_mysql() -> None:
     """Character length, byte length, precision, scale and fractional digits match MySQL 9.7."""
     told = {
         (row["TABLE_NAME"], row["COLUMN_NAME"]): (
@@ -140,7 +140,7 @@ def test_lengths_of_columns_are_told_as_mysql_does() -> None:
     assert told["TABLES", "TABLE_TYPE"] == (11, 33, None, None, None)
 
 
-def test_the_server_shows_in_its_tables() -> None:
+def test_system_tables_show_processes_variables_and_privileges() -> None:
     assert rows("information_schema", "processlist")[0]["INFO"] == "SELECT 1"
     assert rows("sys", "processlist")[0]["conn_id"] == 3
     assert rows("performance_schema", "session_variables") == [

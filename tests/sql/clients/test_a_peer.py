@@ -74,9 +74,7 @@ def test_pymysql_browses_and_queries(port: int) -> None:
 
 
 @pytest.mark.parametrize("missing", REFUSED)
-def test_an_unbounded_query_is_refused_with_the_missing_column_and_a_corrected_query(
-    port: int, missing: str
-) -> None:
+def test_unbounded_query_error_names_missing_column_and_suggests_a_fix(port: int, missing: str) -> None:
     with connect(port) as connection, connection.cursor() as cursor:
         with pytest.raises(pymysql.err.MySQLError) as refused:
             cursor.execute(REFUSED[missing])
@@ -98,7 +96,7 @@ def test_an_unbounded_query_is_refused_with_the_missing_column_and_a_corrected_q
         "/*!50000 DELETE FROM tasks */",
     ],
 )
-def test_writes_are_refused(port: int, write: str) -> None:
+def test_writes_are_rejected(port: int, write: str) -> None:
     with connect(port) as connection, connection.cursor() as cursor:
         with pytest.raises(pymysql.err.MySQLError) as refused:
             cursor.execute(write)

@@ -63,19 +63,21 @@ def _run(name: str, peer: MatrixPeer, *arguments: str, text: str = "", code: int
     ],
     ids=["TLS 1.3", "TLS 1.2", "preferred", "plain with the public key"],
 )
-def test_it_logs_in_and_sees_how(peer: MatrixPeer, options: tuple[str, ...], version: str) -> None:
+def test_mysql_client_logs_in_and_reports_tls_version(
+    peer: MatrixPeer, options: tuple[str, ...], version: str
+) -> None:
     told = _run("mysql", peer, *options, "--batch", "-N", "-e", "SHOW STATUS LIKE 'Ssl_version'")
     assert told.splitlines()[-1] == f"Ssl_version\t{version}"
 
 
-def test_a_wrong_password_is_refused_under_its_name(peer: MatrixPeer) -> None:
+def test_wrong_password_and_unknown_database_are_rejected(peer: MatrixPeer) -> None:
     for options in (("--ssl-mode=REQUIRED",), ("--ssl-mode=DISABLED", "--get-server-public-key")):
         said = _run("mysql", peer, *options, "-pwrong", "-e", "SELECT 1", code=1)
         assert "ERROR 1045 (28000): Access denied for user 'reader'@'localhost' (using password: YES)" in said
     assert "ERROR 1049 (42000): Unknown database 'nosuch'" in _run("mysql", peer, "nosuch", code=1)
 
 
-def test_it_answers_in_each_of_its_formats(peer: MatrixPeer) -> None:
+def test_mysql_client_prints_results_in_every_format(peer: MatrixPeer) -> None:
     batch = _run("mysql", peer, "--batch", "z4", "-e", _QUERY)
     assert batch.splitlines()[-2:] == [
         "namespace\tmetadata\tlease_until",
@@ -95,7 +97,7 @@ def test_it_answers_in_each_of_its_formats(peer: MatrixPeer) -> None:
     assert _run("mysql", peer, "--quick", "--batch", "-N", "z4", "-e", many).count("\n") >= MANY
 
 
-def test_it_converses(peer: MatrixPeer) -> None:
+def test_mysql_client_works_interactively(peer: MatrixPeer) -> None:
     """Covers status, table and column completion, switching databases and reconnecting."""
     with Terminal(_command("mysql", peer, "z4")) as terminal:
         terminal.wait_for("mysql> ")
@@ -126,13 +128,15 @@ def test_it_converses(peer: MatrixPeer) -> None:
         (("--order-by-primary", f"--where={_RANGE}", "z4", "tasks"), "zoë ☃"),
     ],
 )
-def test_it_dumps(peer: MatrixPeer, options: tuple[str, ...], expected: str) -> None:
+def test_mysqldump_completes_with_common_options(
+    peer: MatrixPeer, options: tuple[str, ...], expected: str
+) -> None:
     dump = _run("mysqldump", peer, *options)
     assert expected in dump
     assert "-- Dump completed" in dump or dump.rstrip().endswith("</mysqldump>")
 
 
-def test_a_dump_of_tasks_without_a_range_is_refused_and_with_one_exact(peer: MatrixPeer) -> None:
+def test_mysqldump_of_tasks_requires_a_range_and_preserves_bytes(peer: MatrixPeer) -> None:
     refused = _run("mysqldump", peer, "z4", "tasks", code=2)
     assert "1104" in refused and "deliver_at" in refused
     dump = _run("mysqldump", peer, "--hex-blob", f"--where={_RANGE}", "z4", "tasks")
@@ -151,11 +155,11 @@ def test_a_dump_of_tasks_without_a_range_is_refused_and_with_one_exact(peer: Mat
     ],
     ids=lambda one: one[0] if isinstance(one, tuple) else "",
 )
-def test_mysqladmin_asks(peer: MatrixPeer, words: tuple[str, ...], expected: str) -> None:
+def test_mysqladmin_read_commands_succeed(peer: MatrixPeer, words: tuple[str, ...], expected: str) -> None:
     assert expected in _run("mysqladmin", peer, *words)
 
 
-def test_what_would_change_the_server_is_refused_with_its_reason(peer: MatrixPeer) -> None:
+def test_tools_that_modify_the_server_are_rejected_with_a_reason(peer: MatrixPeer) -> None:
     for name, words in {
         "mysqladmin": ("create", "nosuch"),
         "mysqlimport": ("--local", "z4", "/tasks.txt"),
@@ -167,7 +171,7 @@ def test_what_would_change_the_server_is_refused_with_its_reason(peer: MatrixPee
     assert "Access denied" in _run("mysqladmin", peer, "shutdown", code=1)
 
 
-def test_mysqlshow_lists_and_mysqlcheck_finds_all_well(peer: MatrixPeer) -> None:
+def test_mysqlshow_mysqlcheck_and_mysqlslap_succeed(peer: MatrixPeer) -> None:
     assert "| z4 " in _run("mysqlshow", peer)
     assert "namespaces" in _run("mysqlshow", peer, "z4")
     assert "timestamp(6)" in _run("mysqlshow", peer, "--keys", "z4", "tasks")

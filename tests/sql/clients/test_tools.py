@@ -58,7 +58,7 @@ def test_the_command_line_logs_in_with_either_plugin(peer: MatrixPeer, plugin: s
     assert "Server characterset:\tutf8mb4" in status and "9.7.4-z4" in status
 
 
-def test_the_command_line_answers_in_each_of_its_formats(peer: MatrixPeer) -> None:
+def test_command_line_prints_results_in_every_format(peer: MatrixPeer) -> None:
     program, address = _tool("mariadb", "mysql"), _address(peer)
     query = (
         "SELECT namespace, metadata, lease_until FROM tasks WHERE namespace = 'welcome_emails'"
@@ -138,11 +138,11 @@ def test_mysqldump_writes_a_range_of_tasks_byte_for_byte(peer: MatrixPeer) -> No
 @pytest.mark.parametrize(
     "words", [("status",), ("ping",), ("processlist",), ("extended-status",), ("variables",), ("version",)]
 )
-def test_mysqladmin_asks(peer: MatrixPeer, words: tuple[str, ...]) -> None:
+def test_mysqladmin_read_commands_succeed(peer: MatrixPeer, words: tuple[str, ...]) -> None:
     assert _run(_tool("mariadb-admin", "mysqladmin"), *_address(peer), *words)
 
 
-def test_mysqlshow_lists(peer: MatrixPeer) -> None:
+def test_mysqlshow_lists_databases_tables_columns_and_keys(peer: MatrixPeer) -> None:
     program = _tool("mariadb-show", "mysqlshow")
     assert "z4" in _run(program, *_address(peer))
     assert "namespaces" in _run(program, *_address(peer), "z4")

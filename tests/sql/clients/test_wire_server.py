@@ -75,7 +75,7 @@ def connector(port: int, pure: bool, **options: Any) -> Any:
 both_connectors = pytest.mark.parametrize("pure", [True, False], ids=["pure", "c"])
 
 
-def test_pymysql_reads_every_kind(served: tuple[int, FixedFront]) -> None:
+def test_pymysql_reads_every_column_type(served: tuple[int, FixedFront]) -> None:
     with py(served[0]) as connection, connection.cursor() as cursor:
         cursor.execute("every kind")
         rows = cursor.fetchall()
@@ -85,7 +85,9 @@ def test_pymysql_reads_every_kind(served: tuple[int, FixedFront]) -> None:
 
 
 @both_connectors
-def test_connector_reads_every_kind_as_text_and_prepared(served: tuple[int, FixedFront], pure: bool) -> None:
+def test_connector_reads_every_column_type_in_text_and_binary_protocols(
+    served: tuple[int, FixedFront], pure: bool
+) -> None:
     connection = connector(served[0], pure)
     for options in ({}, {"prepared": True}):
         cursor = connection.cursor(**options)
@@ -106,7 +108,7 @@ def test_connector_reads_every_kind_as_text_and_prepared(served: tuple[int, Fixe
 
 
 @both_connectors
-def test_connector_binds_what_it_was_given(served: tuple[int, FixedFront], pure: bool) -> None:
+def test_connector_parameters_reach_the_server_unchanged(served: tuple[int, FixedFront], pure: bool) -> None:
     port, front = served
     connection = connector(port, pure)
     cursor = connection.cursor(prepared=True)
@@ -162,7 +164,7 @@ def test_connector_logs_in_with_either_plugin(guarded: int, pure: bool, plugin: 
         assert refused.value.errno == 1045
 
 
-def test_pymysql_is_refused_in_the_same_words_for_every_reason(guarded: int) -> None:
+def test_wrong_password_and_unknown_user_get_the_same_error(guarded: int) -> None:
     py(guarded, user="ann", password="secret").close()
     for user, password in (("ann", "wrong"), ("nobody", "secret")):
         with pytest.raises(pymysql.err.OperationalError) as refused:
@@ -173,7 +175,7 @@ def test_pymysql_is_refused_in_the_same_words_for_every_reason(guarded: int) -> 
         )
 
 
-def test_a_user_has_no_more_connections_than_the_account_allows(guarded: int) -> None:
+def test_per_user_connection_limit_is_enforced(guarded: int) -> None:
     first = py(guarded, user="few", password="x")
     with pytest.raises(pymysql.err.OperationalError) as refused:
         py(guarded, user="few", password="x")
@@ -181,7 +183,7 @@ def test_a_user_has_no_more_connections_than_the_account_allows(guarded: int) ->
     first.close()
 
 
-def test_unknown_database_is_refused_at_login_and_later(served: tuple[int, FixedFront]) -> None:
+def test_unknown_database_is_rejected_at_login_and_on_switch(served: tuple[int, FixedFront]) -> None:
     with pytest.raises(pymysql.err.OperationalError) as refused:
         py(served[0], database="nosuch")
     assert refused.value.args[0] == 1049
@@ -198,7 +200,7 @@ def test_rows_stream_to_an_unbuffered_cursor_and_none_is_lost(served: tuple[int,
         assert sum(n for n, _ in cursor) == sum(range(100000))
 
 
-def test_a_slow_reader_holds_the_engine_back(served: tuple[int, FixedFront]) -> None:
+def test_slow_reader_applies_backpressure_to_the_engine(served: tuple[int, FixedFront]) -> None:
     port, front = served
     connection = py(port)
     connection._execute_command(3, "rows 3000000")  # type: ignore[attr-defined]
@@ -237,7 +239,7 @@ def test_an_error_after_rows_leaves_the_connection_usable(served: tuple[int, Fix
         assert failed.value.args[0] == 3024
 
 
-def test_a_bug_is_told_by_its_number_only(served: tuple[int, FixedFront], capsys: Any) -> None:
+def test_internal_error_reveals_only_a_request_number(served: tuple[int, FixedFront], capsys: Any) -> None:
     with py(served[0]) as connection, connection.cursor() as cursor:
         for sql in ("crash 'literal'", "lost peer"):
             with pytest.raises(pymysql.err.MySQLError) as failed:
@@ -249,7 +251,7 @@ def test_a_bug_is_told_by_its_number_only(served: tuple[int, FixedFront], capsys
 
 
 @pytest.mark.parametrize("kill", ["kill query {}", "kill {}"])
-def test_kill_from_another_connection_ends_a_query(served: tuple[int, FixedFront], kill: str) -> None:
+def test_kill_from_another_connection_interrupts_a_query(served: tuple[int, FixedFront], kill: str) -> None:
     port, front = served
     victim, killer = py(port), py(port)
     victim_id = victim.thread_id()
@@ -287,7 +289,7 @@ def test_only_the_owner_may_kill() -> None:
         ann.ping(reconnect=False)
 
 
-def test_a_client_that_leaves_cancels_its_query_within_half_a_second(served: tuple[int, FixedFront]) -> None:
+def test_client_disconnect_cancels_its_query_within_half_a_second(served: tuple[int, FixedFront]) -> None:
     port, front = served
     connection = py(port)
     connection._execute_command(3, "sleep")  # type: ignore[attr-defined]

@@ -40,7 +40,7 @@ def run(engine: Engine, sql: str, **sources: object) -> int:
         ),
     ],
 )
-def test_a_value_out_of_range_is_told_wherever_in_the_result_it_stands(sql: str, code: int) -> None:
+def test_invalid_value_is_reported_at_any_position_in_the_result(sql: str, code: int) -> None:
     engine = Engine()
     with pytest.raises(SqlError) as refused:
         run(engine, sql)
@@ -48,13 +48,13 @@ def test_a_value_out_of_range_is_told_wherever_in_the_result_it_stands(sql: str,
     assert run(engine, "select 1") == 1
 
 
-def test_an_expression_too_deep_for_the_engine_is_told_so() -> None:
+def test_too_deep_expression_returns_error_1436() -> None:
     with pytest.raises(SqlError) as refused:
         run(Engine(), "select " + " || ".join(["'a'"] * 2_000))
     assert refused.value.code == 1436
 
 
-def test_a_query_that_takes_too_much_memory_is_told_so_behind_the_first_batch_too() -> None:
+def test_memory_limit_is_reported_before_and_after_the_first_batch() -> None:
     engine = Engine(memory_limit_mb=60)
     for sql in (
         "select list(range) over (order by range) from range(100000)",
@@ -79,7 +79,7 @@ class _OtherNumbers(TaskSource):
         return iter([pa.record_batch({"lateness_ms": pa.array([0.5], pa.float64())})])
 
 
-def test_memory_is_never_read_as_another_type_than_it_holds(tmp_path: Path) -> None:
+def test_batch_with_mismatched_type_is_rejected(tmp_path: Path) -> None:
     """Without the check, the engine would return wrong rows, or crash the process on a text column."""
     engine, store = Engine(), Store.open(tmp_path / "store", wal=False)
     relation = ScannedRelation(_OtherNumbers(store), ScanRequest((), ("lateness_ms",)), [])

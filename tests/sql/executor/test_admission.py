@@ -12,7 +12,7 @@ from z4sql.sql.executor.admission import Admission
 pytestmark = pytest.mark.fast
 
 
-async def test_no_user_takes_all_turns_from_the_others() -> None:
+async def test_one_user_cannot_take_all_query_slots() -> None:
     turns = Admission(running_max=8, waiting_max=8)
     for _ in range(6):
         await turns.take("ann", 1)
@@ -26,7 +26,7 @@ async def test_no_user_takes_all_turns_from_the_others() -> None:
     await turns.take("bob", 0.01)
 
 
-async def test_no_user_takes_all_places_of_those_who_wait() -> None:
+async def test_one_user_cannot_fill_the_wait_queue() -> None:
     turns = Admission(running_max=1, waiting_max=4)
     await turns.take("ann", None)
     waiting = [asyncio.create_task(turns.take("ann", None)) for _ in range(3)]
@@ -44,7 +44,7 @@ async def test_no_user_takes_all_places_of_those_who_wait() -> None:
         await bob
 
 
-async def test_turns_that_were_waited_for_in_vain_are_not_lost() -> None:
+async def test_slots_are_not_leaked_when_waiters_time_out_or_are_canceled() -> None:
     turns = Admission(running_max=4, waiting_max=100)
     for user in ("ann", "bob"):
         for _ in range(2):

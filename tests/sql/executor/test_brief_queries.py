@@ -37,7 +37,7 @@ def query_threads() -> int:
     return sum(thread.name.startswith("query") for thread in threading.enumerate())
 
 
-async def test_ten_rows_take_no_thread(world: tuple[QueryService, DirectCopy, list[str]]) -> None:
+async def test_small_result_starts_no_thread(world: tuple[QueryService, DirectCopy, list[str]]) -> None:
     service, copy, ids = world
     before = query_threads()
     assert await answer(service, f"SELECT id FROM tasks WHERE {RANGE} LIMIT 10") == [
@@ -48,7 +48,7 @@ async def test_ten_rows_take_no_thread(world: tuple[QueryService, DirectCopy, li
 
 
 @pytest.mark.parametrize("window", [(0, 0), (0, 1), (120, 20), (0, 128), (0, 129), (600, 100), (0, 5_000)])
-async def test_every_row_comes_once_and_in_order(
+async def test_every_row_is_returned_once_and_in_order(
     world: tuple[QueryService, DirectCopy, list[str]], window: tuple[int, int]
 ) -> None:
     service, copy, ids = world
@@ -58,7 +58,7 @@ async def test_every_row_comes_once_and_in_order(
     assert copy.readers == 0
 
 
-async def test_an_error_in_the_first_rows_ends_the_query(
+async def test_error_in_the_first_rows_fails_the_query_and_releases_the_store(
     world: tuple[QueryService, DirectCopy, list[str]],
 ) -> None:
     service, copy, _ = world

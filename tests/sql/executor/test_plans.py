@@ -72,14 +72,14 @@ def lowered(sql: str, context: StatementContext) -> Node:
         (f"SELECT UNIX_TIMESTAMP(), id FROM tasks WHERE {RANGE}", False),
     ],
 )
-def test_what_a_plan_depends_on_is_seen(sql: str, kept: bool) -> None:
+def test_plan_is_cacheable_only_when_it_depends_on_nothing_but_its_key(sql: str, kept: bool) -> None:
     context = StatementContext(NOW_US, user_variables={"n": "a", "mine": 1}, variable=lambda name: "x")
     watched = TrackedContext(context)
     lowered(sql, watched.as_context)
     assert watched.keyed is kept, watched.fields
 
 
-async def test_a_kept_plan_does_not_let_anybody_in(machine: TaskMachine) -> None:
+async def test_cached_plan_does_not_bypass_permissions(machine: TaskMachine) -> None:
     service, _ = service_over(machine)
     only_b = StatementContext(NOW_US, user="eve", grant=Grant(("b",)))
     for select in ("SELECT id", "SELECT COUNT(*)", "SELECT state, COUNT(*)", "SELECT *"):
@@ -95,7 +95,7 @@ async def test_a_kept_plan_does_not_let_anybody_in(machine: TaskMachine) -> None
     service.close()
 
 
-async def test_a_kept_plan_follows_zone_clock_and_limit(machine: TaskMachine) -> None:
+async def test_cached_plan_respects_time_zone_and_current_time(machine: TaskMachine) -> None:
     service, _ = service_over(machine)
     hours = f"SELECT DATE_FORMAT(deliver_at, '%H:%i') FROM tasks WHERE {RANGE} ORDER BY deliver_at"
     past = "SELECT COUNT(*) FROM tasks WHERE namespace = 'a' AND deliver_at <= NOW(6)"
@@ -109,7 +109,7 @@ async def test_a_kept_plan_follows_zone_clock_and_limit(machine: TaskMachine) ->
     service.close()
 
 
-async def test_an_order_by_id_follows_the_data(machine: TaskMachine) -> None:
+async def test_order_by_id_stays_correct_when_a_task_is_rescheduled(machine: TaskMachine) -> None:
     """Whether a scan returns ID order depends on rescheduled tasks, so both plans are cached."""
     from tests.tasks.task_log import TaskLog
     from z4sql.tasks.commands import CommandBuilder, LifeCommands
@@ -134,7 +134,7 @@ async def test_an_order_by_id_follows_the_data(machine: TaskMachine) -> None:
     service.close()
 
 
-def test_members_become_columns() -> None:
+def test_metadata_members_become_columns() -> None:
     document = Column("t", "metadata")
     extracted = [
         call("json_extract_string", document, Constant("/a")),
@@ -169,7 +169,7 @@ def test_members_that_differ_in_case_alone_stay_in_the_document() -> None:
         ('"ké": "ü"'.encode(), "ü", ("ü",), ("u",)),
     ],
 )
-def test_a_needle_is_a_test_of_one_member(
+def test_needle_matches_the_value_of_one_metadata_member(
     needle: bytes, text: str, holds: tuple[str, ...], misses: tuple[str, ...]
 ) -> None:
     member = NeedleMember.of(needle)
@@ -178,7 +178,7 @@ def test_a_needle_is_a_test_of_one_member(
     assert not any(member.holds(value) for value in misses)
 
 
-def test_dashboards_lower_to_what_is_cheap() -> None:
+def test_dashboard_queries_are_lowered_to_optimized_forms() -> None:
     """Lowering and simplification must use the same forms, or dashboards get slow (but stay correct)."""
     context = StatementContext(NOW_US)
     for minute, unit in (("00", QUARTER_HOUR), ("%i", MINUTE)):

@@ -200,12 +200,12 @@ _TYPED = (
 @example([_TYPED.format(time) for time in ("2030-01-01 00:00:00", "2030-01-02 00:00:00", "2030-01-01", "x")])
 @examples(40)
 @given(statements=_statements())
-def test_with_other_values_as_if_it_was_the_first(world: World, statements: list[str]) -> None:
+def test_cached_statement_with_new_values_matches_a_fresh_plan(world: World, statements: list[str]) -> None:
     asyncio.run(_compare(world, statements))
 
 
 @pytest.mark.parametrize("form", [form for form in FORMS if "{x}" not in form and "JOIN" not in form])
-async def test_values_that_say_which_rows_are_read_need_no_new_plan(world: World, form: str) -> None:
+async def test_changing_range_values_reuses_the_plan(world: World, form: str) -> None:
     first = FIRST_US // 10**6
     texts = []
     for minute in range(10, 16):

@@ -75,7 +75,7 @@ ALL = "namespace = 'a' AND deliver_at >= '2022-04-16'"
 BOUND = "namespace = 'welcome_emails' AND deliver_at BETWEEN '2022-04-16' AND '2022-04-17'"
 
 
-async def test_the_question_of_the_product_is_answered(small: Setting) -> None:
+async def test_range_query_with_metadata_filter_returns_the_matching_task(small: Setting) -> None:
     found = await small.rows(
         f"SELECT id, deliver_at, metadata FROM tasks WHERE {BOUND} "
         "AND JSON_EXTRACT(metadata, '$.user_id') = 'newuser@example.com'"
@@ -83,7 +83,7 @@ async def test_the_question_of_the_product_is_answered(small: Setting) -> None:
     assert [row[1:] for row in found] == [(datetime(2022, 4, 16, 1), '{"user_id": "newuser@example.com"}')]
 
 
-async def test_a_query_without_bounds_is_refused_with_the_column_and_a_correction(small: Setting) -> None:
+async def test_unbounded_query_error_names_the_column_and_suggests_a_fix(small: Setting) -> None:
     with pytest.raises(Unbounded, match=r"must bound deliver_at.*Corrected: SELECT \* FROM tasks WHERE "):
         await small.rows("SELECT * FROM tasks WHERE namespace = 'welcome_emails'")
     with pytest.raises(Unbounded, match="must bound namespace: "):
@@ -120,7 +120,9 @@ async def test_a_query_without_bounds_is_refused_with_the_column_and_a_correctio
         ("SELECT 1 + 1", [(2,)]),
     ],
 )  # fmt: skip
-async def test_answers(small: Setting, sql: str, expected: list[tuple[object, ...]]) -> None:
+async def test_queries_return_expected_rows(
+    small: Setting, sql: str, expected: list[tuple[object, ...]]
+) -> None:
     assert await small.rows(sql) == expected
 
 
@@ -139,7 +141,7 @@ async def test_times_are_shown_and_compared_in_the_sessions_zone(small: Setting)
         assert await small.rows(sql, time_zone=zone) == [(datetime(2022, 4, 17),)], hours
 
 
-async def test_a_byte_needle_spares_no_row_that_compares_equal(small: Setting) -> None:
+async def test_metadata_prefilter_drops_no_matching_row(small: Setting) -> None:
     values = ["v", "v ", " v", "V", "vv", 'v"', "é", "e\u0301"]
     add_tasks(small.machine, [NewTask("pad", {"k": value}, deliver_at_us=DAY) for value in values])
     sql = "SELECT metadata->>'$.k' FROM tasks WHERE namespace = 'pad' AND deliver_at = '2022-04-16' AND "
@@ -154,7 +156,7 @@ async def test_a_byte_needle_spares_no_row_that_compares_equal(small: Setting) -
         assert await small.rows(sql + predicate) == [(value,) for value in expected], predicate
 
 
-async def test_sql_select_limit_holds_without_a_limit(small: Setting) -> None:
+async def test_sql_select_limit_applies_when_query_has_no_limit(small: Setting) -> None:
     limits = ResourceLimits(select_limit=3)
     assert len(await small.rows(f"SELECT id FROM tasks WHERE {BOUND}", limits=limits)) == 3
     assert len(await small.rows(f"SELECT id FROM tasks WHERE {BOUND} LIMIT 5", limits=limits)) == 5
@@ -166,7 +168,7 @@ async def test_a_linearizable_query_waits_for_the_peers_index(small: Setting) ->
     assert (small.copy.read_indexes, small.copy.waited_for) == (1, small.machine.applied_index)
 
 
-async def test_all_relations_of_a_query_see_one_state(small: Setting) -> None:
+async def test_all_tables_in_a_query_read_the_same_snapshot(small: Setting) -> None:
     result = await small.start(
         "SELECT COUNT(*) FROM tasks x JOIN tasks y USING (id) WHERE x.namespace = 'other' "
         "AND y.namespace = 'other' AND x.deliver_at < '2030-01-01' AND y.deliver_at < '2030-01-01'"
@@ -190,7 +192,7 @@ async def test_an_early_limit_reads_few_rows(large: Setting) -> None:
         await large.rows(sql.replace("LIMIT 5", "LIMIT 50000"), limits=ResourceLimits(scanned_rows_max=5_000))
 
 
-async def test_limits_of_rows_and_bytes_are_told_as_such(large: Setting) -> None:
+async def test_row_and_byte_limits_are_named_in_the_error(large: Setting) -> None:
     sql = f"SELECT payload FROM tasks WHERE {ALL}"
     for limits, words in (
         (ResourceLimits(scanned_rows_max=20_000), "examined more than 20000 rows"),
@@ -207,7 +209,7 @@ SLOW = (
 )
 
 
-async def test_a_slow_query_ends_at_its_deadline(large: Setting) -> None:
+async def test_slow_query_times_out(large: Setting) -> None:
     started = time.monotonic()
     with pytest.raises(TimedOut):
         await large.rows(SLOW, limits=ResourceLimits(execution_time_ms=400))
@@ -230,7 +232,7 @@ async def test_cancelling_the_task_that_waits_cancels_the_query(large: Setting) 
     assert large.copy.readers == 0
 
 
-async def test_a_reader_that_stops_holds_back_the_scan_and_lets_go_when_it_closes(large: Setting) -> None:
+async def test_stalled_reader_pauses_the_scan_and_releases_the_store_on_close(large: Setting) -> None:
     sql = f"SELECT payload FROM tasks WHERE {ALL}"
     result = await large.start(sql, limits=ResourceLimits(execution_time_ms=2_000))
     await asyncio.sleep(2.5)
@@ -243,7 +245,7 @@ async def test_a_reader_that_stops_holds_back_the_scan_and_lets_go_when_it_close
     assert large.copy.readers == 0
 
 
-async def test_queries_wait_for_their_turn_and_too_many_are_refused(large: Setting) -> None:
+async def test_queries_wait_for_a_slot_and_are_rejected_when_the_queue_is_full(large: Setting) -> None:
     sql = f"SELECT payload FROM tasks WHERE {ALL}"
     running = [await large.start(sql) for _ in range(2)]
     waiting = asyncio.create_task(large.start(sql))
@@ -258,7 +260,7 @@ async def test_queries_wait_for_their_turn_and_too_many_are_refused(large: Setti
     await result.batches.aclose()  # type: ignore[attr-defined]
 
 
-async def test_explain_analyze_tells_what_was_scanned_beside_what_was_returned(small: Setting) -> None:
+async def test_explain_analyze_reports_scanned_and_returned_rows(small: Setting) -> None:
     for column, value, returned in (("attempts", 3, 0), ("metadata->>'$.user_id'", "'u1@example.com'", 5)):
         sql = (
             "SELECT id, payload FROM tasks WHERE namespace = 'welcome_emails' AND deliver_at >= '2022-04-16' "

@@ -86,7 +86,7 @@ async def _usable_again(served: tuple[QueryService, DirectCopy], stage: Stage) -
             await asyncio.sleep(0.001)
 
 
-async def test_a_killed_statement_lets_its_client_go(
+async def test_killed_statement_returns_promptly(
     served: tuple[QueryService, DirectCopy], stage: Stage
 ) -> None:
     waiting = asyncio.create_task(answer(served[0], LONG))
@@ -99,7 +99,7 @@ async def test_a_killed_statement_lets_its_client_go(
     await _usable_again(served, stage)
 
 
-async def test_a_statement_out_of_time_lets_its_client_go(
+async def test_timed_out_statement_returns_promptly(
     served: tuple[QueryService, DirectCopy], stage: Stage
 ) -> None:
     context = StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=200))
@@ -111,7 +111,7 @@ async def test_a_statement_out_of_time_lets_its_client_go(
     await _usable_again(served, stage)
 
 
-async def test_a_constant_that_takes_too_long_ends_with_its_query(
+async def test_slow_constant_evaluation_stops_when_the_query_times_out(
     served: tuple[QueryService, DirectCopy], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ended = threading.Event()
@@ -137,7 +137,7 @@ async def test_a_constant_that_takes_too_long_ends_with_its_query(
         "UNHEX({})",
     ],
 )
-async def test_functions_of_functions_do_not_multiply(
+async def test_nested_functions_do_not_grow_exponentially(
     served: tuple[QueryService, DirectCopy], nested: str
 ) -> None:
     """If each use of an argument copied it, at every nesting level, the engine would never finish."""
@@ -147,7 +147,9 @@ async def test_functions_of_functions_do_not_multiply(
     assert await answer(served[0], f"SELECT {expression} FROM namespaces") == []
 
 
-async def test_queries_that_get_no_thread_keep_no_turn(served: tuple[QueryService, DirectCopy]) -> None:
+async def test_query_releases_its_slot_when_no_thread_can_start(
+    served: tuple[QueryService, DirectCopy],
+) -> None:
     """A process at its memory limit cannot start threads. Such a query must not hold any resources."""
     service, copy = served
     service.close()
@@ -160,7 +162,7 @@ async def test_queries_that_get_no_thread_keep_no_turn(served: tuple[QueryServic
 
 
 @pytest.mark.long
-def test_the_engine_gives_memory_back_that_a_query_took() -> None:
+def test_engine_releases_memory_after_a_query() -> None:
     """Otherwise, over a gigabyte of retained memory would permanently count against the process limit."""
     program = """
 import re

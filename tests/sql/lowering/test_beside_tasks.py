@@ -62,7 +62,7 @@ def tasks(tmp_path: Path) -> Iterator[QueryService]:
         ("SELECT count(*) FROM ((SELECT 1 AS n)) one JOIN (((SELECT 2 AS m))) two", [(1,)]),
     ],
 )
-async def test_what_stands_beside_or_around_a_scan_is_answered(
+async def test_joins_and_subqueries_with_tasks_return_expected_rows(
     tasks: QueryService, sql: str, rows: list[tuple[object, ...]]
 ) -> None:
     assert sorted(await answer(tasks, sql)) == rows
@@ -96,7 +96,7 @@ async def test_what_stands_beside_or_around_a_scan_is_answered(
         ),
     ],
 )
-async def test_a_lateral_table_sees_what_stands_before_it(
+async def test_lateral_table_can_reference_preceding_tables(
     tasks: QueryService, sql: str, rows: list[tuple[object, ...]]
 ) -> None:
     assert sorted(await answer(tasks, sql), key=str) == rows
@@ -111,7 +111,7 @@ async def test_a_lateral_table_sees_what_stands_before_it(
         ("namespaces a RIGHT JOIN LATERAL (SELECT a.name AS c) l ON TRUE", 1235),
     ],
 )
-async def test_what_a_derived_table_does_not_see_is_refused(
+async def test_invalid_derived_or_lateral_table_is_rejected(
     tasks: QueryService, from_: str, code: int
 ) -> None:
     with pytest.raises(SqlError) as raised:
@@ -121,7 +121,7 @@ async def test_what_a_derived_table_does_not_see_is_refused(
 
 @pytest.mark.parametrize("table", ["tasks", "task_events"])
 @pytest.mark.parametrize("length", [255, 256, 70_000])
-async def test_a_namespace_longer_than_any_has_no_rows(tasks: QueryService, table: str, length: int) -> None:
+async def test_overlong_namespace_matches_no_rows(tasks: QueryService, table: str, length: int) -> None:
     name = "x" * length
     assert (
         await answer(
@@ -134,7 +134,7 @@ async def test_a_namespace_longer_than_any_has_no_rows(tasks: QueryService, tabl
 
 
 @pytest.mark.parametrize("bad", ["0x32303237", "b'1'", "_binary'2027'", "2027", "-1"])
-async def test_a_constant_that_is_no_instant_is_refused_wherever_a_column_meets_it(
+async def test_invalid_timestamp_constant_is_rejected_in_every_comparison(
     tasks: QueryService, bad: str
 ) -> None:
     for what in (
@@ -185,13 +185,13 @@ async def test_a_bound_and_the_same_condition_as_an_expression_agree(
         ("SELECT name FROM namespaces a, namespaces b", 1052, "in field list is ambiguous"),
     ],
 )
-async def test_errors_are_those_of_mysql(tasks: QueryService, sql: str, code: int, message: str) -> None:
+async def test_errors_match_mysql(tasks: QueryService, sql: str, code: int, message: str) -> None:
     with pytest.raises(SqlError, match=message) as raised:
         await answer(tasks, sql)
     assert raised.value.code == code
 
 
-async def test_every_row_has_a_uuid_of_its_own(tasks: QueryService) -> None:
+async def test_uuid_differs_for_every_row(tasks: QueryService) -> None:
     rows = await answer(tasks, f"SELECT UUID(), LENGTH(UUID()) FROM tasks WHERE {BOUND}")
     assert len({uuid for uuid, _ in rows}) == 3
     assert {length for _, length in rows} == {36}

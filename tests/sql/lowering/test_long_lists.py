@@ -39,7 +39,7 @@ async def rows(front: Front, sql: str) -> list[list[str | int | None]]:
     ],
 )
 @pytest.mark.long_after(1)
-async def test_a_list_of_twenty_thousand_is_looked_up(front: Front, value: str, inside: str) -> None:
+async def test_in_list_with_20000_values_is_evaluated(front: Front, value: str, inside: str) -> None:
     many = ", ".join(map(str, range(1_000, 21_000)))
     counted = f"SELECT COUNT(*) FROM tasks WHERE {BOUND} AND {value}"
     ((some,),) = await rows(front, f"{counted} IN ({many}, {inside})")
@@ -57,7 +57,7 @@ async def test_a_list_with_null_is_true_or_unknown(front: Front) -> None:
     assert await rows(front, f"SELECT '5x' IN ({many}), NULL IN ({many}), '0' IN ({many})") == [[1, None, 0]]
 
 
-async def test_a_longer_list_is_refused_by_its_limit(front: Front) -> None:
+async def test_oversized_list_error_names_the_limit(front: Front) -> None:
     with pytest.raises(SqlError) as refused:
         await rows(front, f"SELECT 1 IN ({', '.join(['1'] * 30_000)})")
     assert refused.value.code == 3170

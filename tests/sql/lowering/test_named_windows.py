@@ -30,7 +30,7 @@ FOUR = "FROM (SELECT 1 AS g, 1 AS n UNION ALL SELECT 1, 2 UNION ALL SELECT 2, 3 
         ("OVER ()", "w AS (PARTITION BY g)", [10, 10, 10, 10]),
     ],
 )
-async def test_a_window_has_what_it_inherits(
+async def test_window_inherits_clauses_from_a_named_window(
     service: QueryService, over: str, windows: str, sums: list[int]
 ) -> None:
     rows = await answer(service, f"SELECT n, SUM(n) {over} {FOUR} WINDOW {windows} ORDER BY n")
@@ -51,7 +51,7 @@ async def test_a_window_has_what_it_inherits(
         ("OVER ()", "w AS (PARTITION BY nosuch)", 1054),
     ],
 )
-async def test_what_a_window_may_not_say_is_refused(
+async def test_invalid_window_definition_is_rejected(
     service: QueryService, over: str, windows: str, code: int
 ) -> None:
     with pytest.raises(SqlError) as refused:
@@ -59,7 +59,7 @@ async def test_what_a_window_may_not_say_is_refused(
     assert refused.value.code == code
 
 
-async def test_a_window_is_looked_for_in_its_own_select_only(service: QueryService) -> None:
+async def test_window_name_is_scoped_to_its_select(service: QueryService) -> None:
     with pytest.raises(SqlError) as refused:
         await answer(service, f"SELECT (SELECT SUM(1) OVER w) {FOUR} WINDOW w AS (PARTITION BY g)")
     assert refused.value.code == 3579
@@ -93,7 +93,7 @@ async def test_a_window_is_looked_for_in_its_own_select_only(service: QueryServi
         ("SELECT ABS(1) OVER ()", 1064),
     ],
 )
-async def test_a_window_function_is_refused_where_it_cannot_be_worked_out(
+async def test_invalid_use_of_a_window_function_is_rejected(
     service: QueryService, sql: str, code: int
 ) -> None:
     with pytest.raises(SqlError) as refused:
@@ -121,7 +121,7 @@ async def test_an_aggregate_runs_over_a_window(service: QueryService, function: 
     assert str(rows[-1][1]) == last
 
 
-async def test_instants_of_a_window_are_shown_in_the_zone_of_the_session(service: QueryService) -> None:
+async def test_window_over_timestamps_runs_in_a_session_time_zone(service: QueryService) -> None:
     bound = "namespace = 'a' AND deliver_at >= '2022-04-16'"
     sql = f"SELECT MIN(deliver_at) OVER () FROM tasks WHERE {bound} LIMIT 1"
     assert await answer(service, sql, StatementContext(NOW_US, ZoneInfo("Europe/Berlin"))) == []

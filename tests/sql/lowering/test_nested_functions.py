@@ -39,7 +39,7 @@ def length(nested: str, column: str, depth: int) -> int:
 
 @pytest.mark.parametrize("column", ["id", "deliver_at"])
 @pytest.mark.long_after(1)
-def test_what_the_engine_reads_of_nested_functions_grows_steadily(column: str) -> None:
+def test_lowered_sql_grows_linearly_with_nesting_depth(column: str) -> None:
     looked_at, multiplied = 0, {}
     for nested in (*CALLS, *SYNTAX):
         try:

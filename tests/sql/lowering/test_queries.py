@@ -33,7 +33,7 @@ def agree(sql: str, one: Answer, other: Answer, kinds: tuple[Kind, ...]) -> bool
     )
 
 
-def test_queries_get_the_recorded_answers(ours: Ours) -> None:
+def test_queries_match_recorded_results(ours: Ours) -> None:
     wrong = []
     for case in map(json.loads, LINES):
         found = ours.answer(case["sql"])
@@ -46,7 +46,7 @@ def test_queries_get_the_recorded_answers(ours: Ours) -> None:
     assert wrong == []
 
 
-def test_the_recorded_answers_are_those_of_mysql(ours: Ours, theirs: Theirs) -> None:
+def test_recorded_results_match_mysql(ours: Ours, theirs: Theirs) -> None:
     wrong = []
     for case in map(json.loads, LINES):
         if "only_here" in case:

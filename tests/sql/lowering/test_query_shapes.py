@@ -69,7 +69,7 @@ async def told_by_ours(directory: Path, statements: list[str]) -> list[dict[str,
 
 @pytest.mark.parametrize("file", ["query_shapes.jsonl", "session_shapes.jsonl"])
 @pytest.mark.long
-async def test_statements_get_the_recorded_answers(tmp_path: Path, file: str) -> None:
+async def test_statements_match_recorded_results(tmp_path: Path, file: str) -> None:
     cases = [json.loads(line) for line in (CORPUS / file).read_text().splitlines()]
     answers = await told_by_ours(tmp_path / "state", [case["sql"] for case in cases])
     wrong = [one for one, case in zip(answers, cases, strict=True) if _sorted(one) != _sorted(case)]

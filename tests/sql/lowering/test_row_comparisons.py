@@ -34,7 +34,7 @@ def tasks(tmp_path: Path) -> Iterator[QueryService]:
 
 
 @pytest.mark.parametrize("operator", ["=", "<>", "<", "<=", ">", ">=", "<=>"])
-def test_rows_compare_as_in_a_server(ours: Ours, theirs: Theirs, operator: str) -> None:
+def test_row_comparisons_match_mysql(ours: Ours, theirs: Theirs, operator: str) -> None:
     pairs = [f"({one}, {other})" for one, other in product(CELLS, CELLS)]
     for left in pairs:
         plain = ", ".join(f"{left} {operator} {right}" for right in pairs)
@@ -44,7 +44,7 @@ def test_rows_compare_as_in_a_server(ours: Ours, theirs: Theirs, operator: str) 
             assert ours.answer(f"SELECT {select}") == theirs.answer(f"SELECT {select}")
 
 
-async def test_pages_by_keyset_have_every_task_once(tasks: QueryService) -> None:
+async def test_keyset_pagination_returns_every_task_once(tasks: QueryService) -> None:
     order = "ORDER BY deliver_at, id LIMIT 5"
     whole = await answer(
         tasks, f"SELECT deliver_at, id FROM tasks WHERE {NAME} AND deliver_at > '2000-01-01'"
@@ -74,7 +74,7 @@ async def test_pages_by_keyset_have_every_task_once(tasks: QueryService) -> None
         ("NOT (deliver_at, id) <> ('2022-01-01', 'x')", "deliver_at = '2022-01-01'"),
     ],
 )
-def test_a_row_bounds_what_its_first_column_bounds(rows: str, bound: str) -> None:
+def test_row_comparison_bounds_its_first_column(rows: str, bound: str) -> None:
     query = f"SELECT id FROM tasks WHERE {NAME} AND "
     assert ranges(query + rows) == ranges(query + bound)
 
@@ -82,7 +82,7 @@ def test_a_row_bounds_what_its_first_column_bounds(rows: str, bound: str) -> Non
 @pytest.mark.parametrize(
     "rows", ["(id, deliver_at) > ('x', '2022-01-01')", "(deliver_at, id) <> ('2022-01-01', 'x')"]
 )
-def test_what_its_first_column_does_not_bound_is_open(rows: str) -> None:
+def test_row_comparison_is_unbounded_when_first_column_gives_no_bound(rows: str) -> None:
     with pytest.raises(Unbounded):
         ranges(f"SELECT id FROM tasks WHERE {NAME} AND {rows}")
 
@@ -96,7 +96,7 @@ def test_what_its_first_column_does_not_bound_is_open(rows: str) -> None:
         ("(1, 2) = (SELECT n, n FROM (SELECT 1 AS n UNION SELECT 2) two)", 1242),
     ],
 )
-async def test_rows_that_do_not_fit_are_refused(tasks: QueryService, compared: str, code: int) -> None:
+async def test_mismatched_row_operands_are_rejected(tasks: QueryService, compared: str, code: int) -> None:
     with pytest.raises(SqlError) as raised:
         await answer(tasks, f"SELECT {compared}")
     assert raised.value.code == code

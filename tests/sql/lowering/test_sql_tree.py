@@ -49,7 +49,7 @@ def test_constants_reach_the_engine_with_their_value_and_type() -> None:
     ]
 
 
-def test_nodes_are_equal_when_they_say_the_same() -> None:
+def test_nodes_are_compared_by_structure_and_type() -> None:
     assert sql("my_ci({})", A) == call("my_ci", Column("t", "a"))
     assert len({sql("{}+{}", A, B), sql("{}+{}", A, B), sql("{}+{}", B, A), sql("{}-{}", A, B)}) == 3
     assert len({constant(1), constant(1.0), constant(True), constant("1"), constant(Decimal("1.0"))}) == 5

@@ -40,7 +40,7 @@ MYSQL = [
 """Valid MySQL statements that resemble syntax from other dialects."""
 
 
-def test_syntax_errors_stand_where_mysql_finds_them() -> None:
+def test_syntax_error_positions_match_mysql() -> None:
     """`syntax_errors.jsonl` has malformed and non-MySQL statements with MySQL 9.7's error positions."""
     lines = (Path(__file__).parent / "syntax_errors.jsonl").read_text().splitlines()
     wrong = []
@@ -64,7 +64,7 @@ async def test_functions_of_other_servers_do_not_exist(call: str) -> None:
 
 
 @pytest.mark.parametrize("sql", MYSQL)
-def test_what_looks_foreign_and_is_not_is_read(sql: str) -> None:
+def test_unusual_but_valid_syntax_is_parsed(sql: str) -> None:
     assert parse(sql)
 
 
@@ -84,7 +84,7 @@ MEANT = [
 
 
 @pytest.mark.parametrize(("written", "meant"), MEANT)
-def test_operators_bind_as_mysql_has_them(written: str, meant: str) -> None:
+def test_operator_precedence_matches_mysql(written: str, meant: str) -> None:
     def bare(sql: str) -> str:
         tree = parse(f"SELECT {sql}")
         for node in list(tree.find_all(exp.Paren)):
@@ -94,7 +94,7 @@ def test_operators_bind_as_mysql_has_them(written: str, meant: str) -> None:
     assert bare(written) == bare(meant)
 
 
-def test_modes_decide_what_pipes_and_double_quotes_are() -> None:
+def test_sql_mode_controls_pipes_and_double_quotes() -> None:
     joined, chosen = parse('SELECT a || "b"'), parse('SELECT a || "b"', {"PIPES_AS_CONCAT", "ANSI_QUOTES"})
     assert isinstance(joined, exp.Select)
     assert isinstance(chosen, exp.Select)
@@ -125,7 +125,7 @@ def test_modes_decide_what_pipes_and_double_quotes_are() -> None:
         ("metadata->>'$.k' 'Key'", "Key"),
     ],
 )
-def test_columns_are_called_as_they_were_typed(written: str, header: str) -> None:
+def test_column_names_match_the_query_text(written: str, header: str) -> None:
     """The expected names were recorded from MySQL 9.7."""
     query = parse(f"SELECT 0, {written} FROM namespaces n")
     assert isinstance(query, exp.Select)

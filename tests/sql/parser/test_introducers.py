@@ -27,7 +27,7 @@ REFUSED = [("_ascii'é'", 1300), ("_utf8mb4 0xff", 1300), ("_latin1'é'", 1235),
 
 
 @pytest.mark.parametrize(("written", "text"), TEXTS)
-async def test_the_text_is_the_same_in_bounds_in_the_engine_and_alone(
+async def test_introducer_literal_has_same_value_in_planner_engine_and_set(
     ours: Ours, written: str, text: str
 ) -> None:
     where = "deliver_at >= '2022-01-01' AND deliver_at < '2022-01-02'"
@@ -43,14 +43,14 @@ async def test_the_text_is_the_same_in_bounds_in_the_engine_and_alone(
     assert driver.session.user_variables["a"] == text
 
 
-def test_binary_gives_bytes(ours: Ours) -> None:
+def test_binary_introducer_returns_bytes(ours: Ours) -> None:
     assert ours.answer("SELECT _binary'é', HEX(_binary 0xff), _binary'a' = 'A'") == [
         ("é".encode(), b"FF", b"0")
     ]
 
 
 @pytest.mark.parametrize(("written", "code"), REFUSED)
-def test_what_is_no_such_text_is_refused(ours: Ours, written: str, code: int) -> None:
+def test_invalid_or_unsupported_introducer_literal_is_rejected(ours: Ours, written: str, code: int) -> None:
     assert ours.answer(f"SELECT {written}") == "error"
     assert ours.error is not None
     assert ours.error.code == code

@@ -36,7 +36,7 @@ async def test_minus_minus_is_arithmetic_unless_a_blank_follows() -> None:
         ("EXPLAIN EXPLAIN SELECT 1", "EXPLAIN SELECT 1", 1),
     ],
 )
-async def test_syntax_errors_say_where(sql: str, near: str, line: int) -> None:
+async def test_syntax_errors_report_their_position(sql: str, near: str, line: int) -> None:
     error = await FrontDriver().error(sql)
     assert error.code == 1064
     assert error.message.startswith("You have an error in your SQL syntax; check the manual that")
@@ -63,7 +63,7 @@ async def test_too_deep_nesting_is_an_error(sql: str) -> None:
 
 
 @pytest.mark.parametrize("opening", ["DATE(", "CHAR(", "(BINARY ", "(SELECT 1 LIMIT ", "t JOIN (", "x IN ("])
-def test_nothing_is_read_twice(opening: str) -> None:
+def test_nested_input_parses_without_backtracking(opening: str) -> None:
     """A parser that backtracked over alternatives would take exponential time on nested input."""
     started = time.process_time()
     for sql in (
@@ -76,12 +76,12 @@ def test_nothing_is_read_twice(opening: str) -> None:
     assert time.process_time() - started < 1
 
 
-async def test_types_beside_each_other_cost_nothing() -> None:
+async def test_many_sibling_type_keywords_are_accepted() -> None:
     listed = ", ".join(f"DATE(BINARY CHAR({number}))" for number in range(500))
     assert await FrontDriver().outcome(f"SELECT {listed} FROM tasks") == "runner"
 
 
-async def test_nesting_that_people_write_is_fine() -> None:
+async def test_nesting_below_the_limit_is_accepted() -> None:
     depth = NESTING_MAX - 1
     driver = FrontDriver()
     assert await driver.outcome("SELECT " + "(" * depth + "id" + ")" * depth + " FROM tasks") == "runner"
@@ -99,12 +99,12 @@ async def test_nesting_that_people_write_is_fine() -> None:
     ],
     ids=lambda sql: sql[:20],
 )
-async def test_endless_chains_are_told_to_be_too_deep(sql: str) -> None:
+async def test_very_long_operator_chains_are_rejected_as_too_deep(sql: str) -> None:
     assert (await FrontDriver().error(sql)).code == 1436
 
 
 @pytest.mark.parametrize("sql", ["SELECT '\udc80'", "SHOW TABLES LIKE '\ud800'", "SET @a = '\udfff'"])
-async def test_half_characters_are_refused(sql: str) -> None:
+async def test_lone_surrogates_are_rejected(sql: str) -> None:
     assert (await FrontDriver().error(sql)).code == 1300
 
 
@@ -119,7 +119,7 @@ async def test_half_characters_are_refused(sql: str) -> None:
         ("SHOW TABLES WHERE " + "9" * 5000, 1367),
     ],
 )
-async def test_numbers_out_of_range_are_errors_of_sql(sql: str, code: int) -> None:
+async def test_out_of_range_numbers_raise_sql_errors(sql: str, code: int) -> None:
     assert (await FrontDriver().error(sql)).code == code
 
 
@@ -131,7 +131,7 @@ async def test_large_numbers_are_decimals() -> None:
     assert await driver.outcome("SELECT " + "9" * 60) == "error 1690"
 
 
-async def test_long_lists_are_fine() -> None:
+async def test_long_lists_are_accepted() -> None:
     items = ",".join(f"'{number}'" for number in range(20_000))
     assert await FrontDriver().outcome(f"SELECT id FROM tasks WHERE id IN ({items})") == "runner"
     chain = " OR ".join(f"id='{number}'" for number in range(1_000))
@@ -150,7 +150,7 @@ async def test_long_lists_are_fine() -> None:
     ],
     ids=["values", "variables", "columns", "arguments", "branches", "keys"],
 )
-async def test_too_many_things_in_a_statement_are_refused(sql: str, code: int) -> None:
+async def test_statement_with_too_many_elements_is_rejected(sql: str, code: int) -> None:
     driver = FrontDriver()
     assert (await driver.error(sql)).code == code
     with pytest.raises(SqlError) as refused:
@@ -158,11 +158,11 @@ async def test_too_many_things_in_a_statement_are_refused(sql: str, code: int) -
     assert refused.value.code == code
 
 
-async def test_too_long_a_statement_is_refused() -> None:
+async def test_oversized_statement_is_rejected() -> None:
     assert (await FrontDriver().error("SELECT '" + "x" * TEXT_BYTES_MAX + "'")).code == 1153
 
 
-async def test_any_text_gives_an_answer_or_an_sql_error() -> None:
+async def test_mutated_statements_raise_only_sql_errors() -> None:
     """Randomly mutates known statements. No exception other than `SqlError` may be raised."""
     chance = random.Random(7)
     pieces = [

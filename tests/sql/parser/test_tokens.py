@@ -36,7 +36,7 @@ def words(text: str, *modes: str) -> str:
         ("SELECT N'a', x'4142', 0x41, b'01'", "SELECT a , 4142 , 41 , 01"),
     ],
 )
-def test_texts_are_split_as_mysql_does(text: str, read: str) -> None:
+def test_tokenization_matches_mysql(text: str, read: str) -> None:
     assert words(text) == read
 
 
@@ -55,14 +55,14 @@ def test_texts_are_split_as_mysql_does(text: str, read: str) -> None:
         ("SELECT \u00a01 [2]", "[2]"),
     ],
 )
-def test_what_cannot_be_split_is_a_syntax_error_where_it_begins(text: str, near: str) -> None:
+def test_invalid_token_is_a_syntax_error_at_its_start(text: str, near: str) -> None:
     with pytest.raises(SqlError) as caught:
         read_statement(text)
     assert caught.value.code == 1064
     assert f"near '{near}" in caught.value.message
 
 
-def test_modes_decide_what_quotes_pipes_and_backslashes_mean() -> None:
+def test_sql_mode_controls_quotes_pipes_and_backslashes() -> None:
     quoted = read_statement('SELECT "a""b"', frozenset({"ANSI_QUOTES"})).tokens[1]
     assert (quoted.token_type, quoted.text) == (T.IDENTIFIER, 'a"b')
     assert read_statement('SELECT "a"').tokens[1].token_type is T.STRING
@@ -82,7 +82,7 @@ HOSTILE = [
 
 
 @pytest.mark.parametrize("read", [read_statement])
-def test_no_text_takes_longer_than_in_proportion(read: Callable[[str], object]) -> None:
+def test_pathological_input_is_tokenized_in_linear_time(read: Callable[[str], object]) -> None:
     """A backtracking regular expression once took two minutes on some of these inputs."""
     started = time.process_time()
     for text in HOSTILE:

@@ -342,13 +342,13 @@ def event_queries(draw: st.DrawFn) -> str:
 
 @examples(100)
 @given(event_queries())
-def test_ids_of_tasks_bound_their_events_without_losing_one(world: World, sql: str) -> None:
+def test_event_query_bounded_by_task_ids_matches_a_full_scan(world: World, sql: str) -> None:
     _check(world, sql)
 
 
 @examples(150)
 @given(queries())
-def test_the_planned_answer_is_the_answer(world: World, sql: str) -> None:
+def test_planned_query_matches_a_full_scan(world: World, sql: str) -> None:
     _check(world, sql)
 
 

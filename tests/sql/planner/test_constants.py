@@ -179,7 +179,7 @@ def outcome(
 
 @examples(60)
 @given(questions())
-def test_however_a_bound_is_written_the_answer_is_that_of_a_full_scan(
+def test_every_notation_of_a_bound_matches_a_full_scan(
     world: World, asked: tuple[str, StatementContext]
 ) -> None:
     sql, context = asked
@@ -202,7 +202,7 @@ def test_however_a_bound_is_written_the_answer_is_that_of_a_full_scan(
     st.sampled_from(ZONES),
     st.sampled_from(["<", ">=", "BETWEEN"]),
 )
-def test_bound_parameters_mean_what_the_same_constants_mean(  # noqa: PLR0917 - what a statement is made of
+def test_bound_parameters_behave_like_literals(  # noqa: PLR0917 - what a statement is made of
     world: World, name: str, one: datetime, other: datetime, zone: tzinfo, operator: str
 ) -> None:
     condition = "BETWEEN ? AND ?" if operator == "BETWEEN" else f"{operator} ? AND deliver_at <> ?"
@@ -227,7 +227,7 @@ def test_bound_parameters_mean_what_the_same_constants_mean(  # noqa: PLR0917 - 
         "deliver_at = '{0}'",
     ],
 )
-def test_a_constant_that_is_no_instant_is_an_error_and_never_an_empty_answer(
+def test_invalid_timestamp_constant_is_an_error_not_an_empty_result(
     world: World, bad: str, form: str
 ) -> None:
     where = f"namespace = 'a' AND deliver_at > '2022-10-01' AND {form.format(bad)}"

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.fast
         ("UNIX_TIMESTAMP(deliver_at) < 1000000000000", "any deliver_at"),
     ],
 )
-def test_bounds_are_told_as_they_are(where: str, scanned: str) -> None:
+def test_explain_describes_scan_bounds(where: str, scanned: str) -> None:
     sql = f"SELECT * FROM tasks WHERE namespace = 'a' AND {where}"
     made, _ = planned(sql)
     steps = explained(made, StatementContext(NOW_US))

@@ -83,7 +83,7 @@ def test_a_function_of_constants_bounds_the_time(moment: str, zone: tzinfo) -> N
         ("= ELT(WEEKDAY('2022-01-04') + 1, 'mon', 'tue')", ["tue"]),
     ],
 )
-def test_what_only_the_engine_knows_bounds_too(condition: str, names: list[str]) -> None:
+def test_constant_evaluated_by_the_engine_bounds_the_namespace(condition: str, names: list[str]) -> None:
     found = ranges(f"SELECT id FROM tasks WHERE namespace {condition} AND {DAY}")
     assert [name for name, _, _ in found] == names
 
@@ -92,12 +92,12 @@ def test_what_only_the_engine_knows_bounds_too(condition: str, names: list[str])
     "condition",
     ["= 'a' COLLATE utf8mb4_0900_ai_ci", "= 'a' COLLATE utf8mb4_bin", "= ELT(1 + RAND(), 'a', 'b')"],
 )
-def test_what_is_another_each_time_or_takes_more_texts_for_equal_bounds_nothing(condition: str) -> None:
+def test_random_value_or_looser_collation_is_not_a_bound(condition: str) -> None:
     with pytest.raises(Unbounded):
         ranges(f"SELECT id FROM tasks WHERE namespace {condition} AND {DAY}")
 
 
-def test_a_null_among_them_leaves_nothing() -> None:
+def test_null_namespace_yields_no_ranges() -> None:
     for none in ("NULLIF('a', 'A')", "CONCAT('a', NULL)", "COALESCE(NULL, NULL)", "LOWER(NULL)"):
         assert ranges(f"SELECT id FROM tasks WHERE namespace = {none} AND {DAY}") == []
 
@@ -105,7 +105,7 @@ def test_a_null_among_them_leaves_nothing() -> None:
 @pytest.mark.parametrize(
     "bad", ["0x32303237", "x'3230'", "b'1'", "0xff", "_binary'2027'", "2027", "-1", "1806192000"]
 )
-def test_bytes_and_numbers_that_are_no_instant_are_refused(bad: str) -> None:
+def test_invalid_binary_or_numeric_timestamp_is_rejected(bad: str) -> None:
     for condition in (f"deliver_at > {bad}", f"{bad} <= deliver_at AND {DAY}"):
         with pytest.raises(BadTemporal):
             ranges(f"SELECT id FROM tasks WHERE namespace = 'a' AND {condition}")
@@ -114,7 +114,7 @@ def test_bytes_and_numbers_that_are_no_instant_are_refused(bad: str) -> None:
 @pytest.mark.parametrize(
     "same", ["x'323032342D30322D3031'", "20240201", "20240201.0", "TRUE + 20240200", "240201"]
 )
-def test_bytes_and_numbers_are_instants_as_texts_are(same: str) -> None:
+def test_binary_and_numeric_timestamps_bound_like_strings(same: str) -> None:
     query = "SELECT id FROM tasks WHERE namespace = 'a' AND deliver_at > "
     assert ranges(query + same) == ranges(query + "'2024-02-01'")
 
@@ -131,7 +131,7 @@ CLOCK_MARKS = st.sampled_from(list("/.:^@%*_~"))
     st.sampled_from([" ", "T", "  "]),
     st.sampled_from(["", ".5", ".1234567"]),
 )
-def test_any_marks_may_stand_between_the_parts_of_a_date(
+def test_date_parts_accept_any_punctuation_as_separator(
     year: str, marks: tuple[str, ...], numbers: tuple[int, ...], parts: int, between: str, fraction: str
 ) -> None:
     month, day, hour, minute, second = map(str, numbers)

@@ -129,7 +129,7 @@ def conditions(draw: st.DrawFn, zone: tzinfo) -> str:
 @examples(12)
 @given(data=st.data())
 @pytest.mark.long_after(1)
-def test_no_time_at_which_a_condition_holds_is_left_out(zone: tzinfo, data: st.DataObject) -> None:
+def test_ranges_contain_every_timestamp_that_matches_the_condition(zone: tzinfo, data: st.DataObject) -> None:
     condition = data.draw(conditions(zone))
     other = data.draw(st.one_of(st.just(""), conditions(zone).map("AND {}".format)))
     where = f"{condition} {other}"

@@ -19,7 +19,7 @@ EPOCH = datetime(1970, 1, 1)
     "reading",
     [datetime(9999, 12, 30, 12), datetime(9999, 12, 31), datetime(9999, 12, 31, 23, 59, 59, 999_999)],
 )
-def test_a_reading_means_the_same_on_the_last_day_as_before(zone: tzinfo, reading: datetime) -> None:
+def test_local_time_on_the_last_day_converts_like_a_week_earlier(zone: tzinfo, reading: datetime) -> None:
     week_us = timedelta(days=7) // timedelta(microseconds=1)
     naive_us = (reading - EPOCH) // timedelta(microseconds=1)
     least, greatest = instants(naive_us, zone)

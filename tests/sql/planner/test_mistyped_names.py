@@ -57,7 +57,9 @@ def machine(tmp_path: Path) -> Iterator[TaskMachine]:
         ("SELECT COUNT(*) FROM tasks GROUP BY stat", 1054, "Unknown column 'stat' in 'group statement'"),
     ],
 )
-async def test_what_is_mistyped_is_named(machine: TaskMachine, sql: str, code: int, message: str) -> None:
+async def test_mistyped_name_is_reported_before_missing_bounds(
+    machine: TaskMachine, sql: str, code: int, message: str
+) -> None:
     service, _ = service_over(machine)
     # Long statements are planned on a different code path.
     for text in (sql, sql.replace("SELECT ", "SELECT '" + "x" * 3000 + "', ") if "*" not in sql else sql):
@@ -80,7 +82,7 @@ async def test_what_is_mistyped_is_named(machine: TaskMachine, sql: str, code: i
         "SELECT JSON_EXTRACT(metadata, state) FROM tasks WHERE namespace = 'a'",
     ],
 )
-async def test_a_query_that_lacks_nothing_but_bounds_is_told_so(machine: TaskMachine, sql: str) -> None:
+async def test_query_with_valid_names_reports_missing_bounds(machine: TaskMachine, sql: str) -> None:
     service, _ = service_over(machine)
     with pytest.raises(SqlError, match="must bound") as caught:
         await answer(service, sql)

@@ -43,7 +43,7 @@ WHERE = "WHERE namespace = 'a' AND deliver_at < '2022-04-16'"
         ("JSON_EXTRACT(payload, '$.k') = 'v'", []),
     ],
 )
-def test_needles_are_the_bytes_that_matching_metadata_has(predicate: str, needles: list[bytes]) -> None:
+def test_metadata_equality_produces_needles(predicate: str, needles: list[bytes]) -> None:
     assert list(only(f"SELECT * FROM tasks {WHERE} AND {predicate}").needles) == needles
 
 
@@ -75,7 +75,7 @@ def test_the_needle_of_an_outer_joins_condition_stays_on_its_side() -> None:
         ("GROUP BY id, deliver_at ORDER BY deliver_at LIMIT 5", (False, False, False)),
     ],
 )
-def test_the_order_of_keys_answers_order_by_with_limit(order: str, expected: tuple[bool, bool, bool]) -> None:
+def test_key_order_satisfies_order_by_with_limit(order: str, expected: tuple[bool, bool, bool]) -> None:
     made, _ = planned(f"SELECT id, deliver_at FROM tasks {WHERE} {order}")
     (table,) = made.references.values()
     assert (made.sorted, table.descending, made.sorted_by_id) == expected
@@ -95,7 +95,7 @@ def test_the_order_of_keys_answers_order_by_with_limit(order: str, expected: tup
         f"SELECT deliver_at FROM tasks {WHERE} UNION SELECT 1 ORDER BY deliver_at LIMIT 5",
     ],
 )
-def test_the_sort_stays_where_keys_do_not_answer_it(sql: str) -> None:
+def test_sort_is_retained_when_key_order_is_insufficient(sql: str) -> None:
     made, query = planned(sql)
     assert not made.sorted
     assert all(not table.descending for table in made.references.values())
@@ -123,7 +123,7 @@ def test_a_limit_without_order_reads_a_small_first_batch() -> None:
         ("1", None),
     ],
 )
-def test_counts_and_ends_come_from_keys(shown: str, facts: tuple[Fact, ...] | None) -> None:
+def test_count_min_and_max_are_computed_from_keys(shown: str, facts: tuple[Fact, ...] | None) -> None:
     made, _ = planned(f"SELECT {shown} FROM tasks {WHERE}")
     assert (made.shortcut.facts if made.shortcut else None) == facts
 
@@ -141,7 +141,7 @@ def test_counts_and_ends_come_from_keys(shown: str, facts: tuple[Fact, ...] | No
         f"SELECT COUNT(*) FROM tasks {WHERE} AND (deliver_at > '2022-01-01' OR state = 'done')",
     ],
 )
-def test_keys_do_not_answer_for_other_predicates(sql: str) -> None:
+def test_key_shortcut_is_not_used_with_other_predicates(sql: str) -> None:
     made, _ = planned(sql)
     assert made.shortcut is None
 

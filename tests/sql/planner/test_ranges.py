@@ -131,7 +131,7 @@ def test_time_bounds_are_exact_to_the_microsecond(predicate: str, expected: list
          [(A, B + 1)]),
     ],
 )  # fmt: skip
-def test_functions_that_keep_the_order_of_time_bound_it(
+def test_monotonic_functions_of_deliver_at_bound_the_range(
     predicate: str, expected: list[tuple[int, int]]
 ) -> None:
     assert ranges(SELECT + predicate) == [("a", lo, hi) for lo, hi in expected]
@@ -184,7 +184,7 @@ def test_a_literal_is_read_in_the_sessions_zone() -> None:
     assert ranges(SELECT + "deliver_at = NOW(6)", zone=zone) == [("a", NOW_US, NOW_US + 1)]
 
 
-def test_an_hour_that_the_zone_repeats_is_read_twice() -> None:
+def test_range_covers_both_occurrences_of_a_repeated_dst_hour() -> None:
     berlin = ZoneInfo("Europe/Berlin")
     sql = SELECT + "deliver_at BETWEEN '2022-10-30 02:30:00' AND '2022-10-30 02:40:00'"
     assert ranges(sql, zone=berlin) == [
@@ -194,7 +194,7 @@ def test_an_hour_that_the_zone_repeats_is_read_twice() -> None:
 
 
 @pytest.mark.parametrize("literal", ["'garbage'", "'2026-02-30'", "''", "5", "'2022-04-16 24:00:00'", "-1"])
-def test_a_literal_that_is_no_instant_is_error_1525(literal: str) -> None:
+def test_invalid_timestamp_literal_is_error_1525(literal: str) -> None:
     with pytest.raises(BadTemporal) as caught:
         ranges(SELECT + f"deliver_at > {literal}")
     assert caught.value.code == 1525
@@ -259,7 +259,7 @@ MINUTES = 300_000_000
         ),
     ],
 )
-def test_ranges_come_over_from_other_tables(sql: str, expected: list[tuple[str, int, int]]) -> None:
+def test_ranges_propagate_from_other_tables(sql: str, expected: list[tuple[str, int, int]]) -> None:
     x = "x.namespace = 'a' AND x.deliver_at BETWEEN '2022-04-16' AND '2022-04-17'"
     assert every_range(sql.format(x=x)) == {"x": [("a", A, B + 1)], "y": expected}
 
@@ -269,7 +269,7 @@ def test_a_bound_on_the_other_table_carries_over() -> None:
     assert ranges(sql + "deliver_at < '2022-04-16'") == [("a", INSTANT_MIN, A)]
 
 
-def test_on_bounds_the_side_that_may_be_null_and_not_the_other() -> None:
+def test_outer_join_condition_bounds_only_the_nullable_side() -> None:
     bound = "namespace = 'a' AND {0}.deliver_at < '2022-04-16'"
     x, y = "x." + bound.format("x"), "y." + bound.format("y")
     both = {"x": [("a", INSTANT_MIN, A)], "y": [("a", INSTANT_MIN, A)]}
@@ -297,12 +297,12 @@ READ = [("a", INSTANT_MIN, A)]
         "SELECT name, ({}) FROM namespaces WHERE 1 = 0 GROUP BY name WITH ROLLUP",
     ],
 )
-def test_a_subquery_reads_its_rows_whatever_other_rows_are_missing(sql: str) -> None:
+def test_subquery_keeps_its_ranges_when_other_tables_are_empty(sql: str) -> None:
     inner = "SELECT COUNT(*) FROM tasks WHERE namespace = 'a' AND deliver_at < '2022-04-16'"
     assert ranges(sql.format(inner)) == ranges(inner) != []
 
 
-def test_a_subquery_reads_nothing_where_no_row_asks_for_it() -> None:
+def test_subquery_reads_nothing_when_no_row_evaluates_it() -> None:
     inner = "SELECT COUNT(*) FROM tasks WHERE namespace = 'a' AND deliver_at < '2022-04-16'"
     assert ranges(f"SELECT ({inner}) FROM namespaces WHERE 1 = 0") == []
     assert ranges(f"SELECT COUNT(*) FROM namespaces WHERE 1 = 0 AND ({inner}) > 0") == []
@@ -334,7 +334,7 @@ def test_a_subquery_reads_nothing_where_no_row_asks_for_it() -> None:
         f"SELECT 1 FROM task AS t WHERE t.{BOUND}",
     ],
 )
-def test_references_are_found_at_every_place(sql: str) -> None:
+def test_table_references_are_bounded_in_every_position(sql: str) -> None:
     assert every_range(sql) == {"t": READ}
 
 
@@ -393,13 +393,13 @@ def test_arms_of_a_union_are_bounded_from_outside() -> None:
         "SELECT 1 FROM tasks WHERE deliver_at < '2022-04-16' AND deliver_at >= '2022-04-16'",
     ],
 )  # fmt: skip
-def test_what_is_not_bounded_is_refused(sql: str) -> None:
+def test_unbounded_query_is_rejected(sql: str) -> None:
     with pytest.raises(Unbounded) as caught:
         every_range(sql)
     assert (caught.value.code, caught.value.state) == (1104, "42000")
 
 
-def test_a_long_list_of_numbers_bounds_by_its_ends() -> None:
+def test_long_in_list_is_bounded_by_its_minimum_and_maximum() -> None:
     many = ", ".join(map(str, reversed(range(2022, 4022))))
     ((_, since, until),) = ranges(
         f"SELECT id FROM tasks WHERE namespace = 'a' AND YEAR(deliver_at) IN ({many})"
@@ -411,7 +411,7 @@ def test_a_long_list_of_numbers_bounds_by_its_ends() -> None:
     "pattern",
     ["2022-04-16", "^2022-04-16|17", "^(2022-04-16)", "^2*", "^2?022", "^2022-04-16*", "(?i)^2022", "^"],
 )
-def test_a_pattern_that_names_no_beginning_is_no_bound(pattern: str) -> None:
+def test_regexp_without_a_fixed_prefix_is_not_a_bound(pattern: str) -> None:
     """If digits are optional or have alternatives, only the prefix before them is known."""
     with pytest.raises(Unbounded):
         ranges(f"{SELECT} deliver_at REGEXP '{pattern}'")

@@ -79,7 +79,7 @@ def test_the_error_shows_the_users_own_query_corrected(sql: str, start: str, cor
         planned(corrected)
 
 
-def test_the_branch_of_or_that_is_open_is_named() -> None:
+def test_error_names_the_unbounded_or_branch() -> None:
     message = refusal(
         "SELECT * FROM tasks WHERE (namespace = 'a' AND deliver_at > '2022-01-01') OR namespace = 'b' "
         "OR id > 'x'"
@@ -97,7 +97,7 @@ def test_a_long_query_is_shown_around_the_correction() -> None:
     assert f"FROM tasks WHERE namespace = 'a' AND {TIME} ORDER BY" in message
 
 
-def test_the_first_open_reference_is_named_among_many() -> None:
+def test_error_names_the_first_unbounded_reference() -> None:
     bound = "namespace = 'a' AND deliver_at < '2022-01-01'"
     message = refusal(
         f"SELECT 1 FROM tasks x WHERE {bound} UNION SELECT 1 FROM tasks y WHERE namespace = 'a'"
@@ -155,7 +155,7 @@ def test_every_reference_is_corrected_and_the_result_is_accepted(sql: str, corre
     planned(corrected)
 
 
-def test_an_outer_join_is_told_of_its_on_and_many_references_are_counted() -> None:
+def test_error_points_to_on_clause_and_counts_remaining_references() -> None:
     outer = refusal("SELECT 1 FROM namespaces n LEFT JOIN tasks t ON n.name = t.namespace")
     assert f'add e.g. "AND {prefixed("t")}" to its ON. Corrected' in outer
     many = refusal(" UNION ALL ".join(["SELECT 1 FROM tasks"] * 200))
@@ -186,7 +186,7 @@ def test_an_outer_join_is_told_of_its_on_and_many_references_are_counted() -> No
         ("deliver_at <> '2021-03-02'", TIME),
     ],
 )
-def test_the_days_that_a_condition_means_are_the_bounds_that_are_shown(condition: str, meant: str) -> None:
+def test_suggested_bounds_match_the_days_in_the_condition(condition: str, meant: str) -> None:
     sql = f"SELECT id FROM tasks WHERE namespace = 'a' AND {condition}"
     message = refusal(sql)
     assert message.endswith(f". Corrected: {sql} AND {meant}")

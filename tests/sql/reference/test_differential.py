@@ -41,17 +41,17 @@ def _rows_difference(ours: Ours, sql: str, found: Answer, expected: Answer) -> s
 
 @examples(100, *CHECKS)
 @given(queries())
-def test_generated_queries_get_the_servers_answers(ours: Ours, theirs: Theirs, sql: str) -> None:
+def test_generated_queries_match_mysql(ours: Ours, theirs: Theirs, sql: str) -> None:
     assert difference(ours, theirs, sql) is None, sql
 
 
 @pytest.mark.long
 @settings(max_examples=5_000, suppress_health_check=CHECKS)
 @given(queries())
-def test_many_generated_queries_get_the_servers_answers(ours: Ours, theirs: Theirs, sql: str) -> None:
+def test_many_generated_queries_match_mysql(ours: Ours, theirs: Theirs, sql: str) -> None:
     assert difference(ours, theirs, sql) is None, sql
 
 
 @pytest.mark.skipif("Z4_SQL" not in os.environ, reason="Z4_SQL names no query to replay")
-def test_one_query_gets_the_servers_answer(ours: Ours, theirs: Theirs) -> None:
+def test_replayed_query_matches_mysql(ours: Ours, theirs: Theirs) -> None:
     assert difference(ours, theirs, os.environ["Z4_SQL"]) is None

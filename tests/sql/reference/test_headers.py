@@ -39,7 +39,7 @@ def read_as(type_: int) -> int:
 
 @pytest.mark.parametrize("part", range(4))
 @pytest.mark.long_after(1)
-def test_types_and_nulls_are_told_as_by_the_server(ours: Ours, theirs: Theirs, part: int) -> None:
+def test_column_types_and_nullability_match_mysql(ours: Ours, theirs: Theirs, part: int) -> None:
     wrong, compared = [], 0
     for sql in QUERIES[part::4]:
         if ours.answer(sql) == "error":

@@ -67,7 +67,7 @@ conditions = st.recursive(
 
 @settings(max_examples=150)
 @given(st.one_of(sums, conditions))
-def test_logic_and_exact_arithmetic_are_those_of_python(ours: Ours, written: Written) -> None:
+def test_logic_and_exact_arithmetic_match_python(ours: Ours, written: Written) -> None:
     sql, expected = written
     found = ours.answer(f"SELECT {sql} FROM tasks LIMIT 1")
     assert isinstance(found, list), (sql, ours.error)

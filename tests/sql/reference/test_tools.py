@@ -159,7 +159,7 @@ def difference(statement: Statement, theirs: Answer) -> str | None:
     "tool", [tool if tool in _SAMPLE else pytest.param(tool, marks=pytest.mark.long) for tool in TOOLS]
 )
 @pytest.mark.long_after(1)
-def test_tools_see_the_columns_and_rows_that_the_server_shows(reference: Reference, tool: str) -> None:
+def test_tool_statements_match_mysql(reference: Reference, tool: str) -> None:
     wrong, compared = [], 0
     for one in statements(tool):
         if one.outcome in (1104, 1290):

@@ -75,7 +75,7 @@ def difference(ours: Ours, theirs: Theirs, sql: str) -> str | None:
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_a_wrong_value_warns_as_the_server_does(ours: Ours, theirs: Theirs, form: str) -> None:
+def test_invalid_constant_warnings_match_mysql(ours: Ours, theirs: Theirs, form: str) -> None:
     if form in OF_ITS_OWN:
         pytest.skip("MySQL divides texts as decimals here, or works a constant out in silence")
     differences = [difference(ours, theirs, "SELECT " + form.format(value)) for value in VALUES]
@@ -83,7 +83,7 @@ def test_a_wrong_value_warns_as_the_server_does(ours: Ours, theirs: Theirs, form
 
 
 @pytest.mark.parametrize("sql", OVER_ROWS)
-def test_every_row_with_a_wrong_value_warns_as_the_server_does(ours: Ours, theirs: Theirs, sql: str) -> None:
+def test_per_row_warnings_match_mysql(ours: Ours, theirs: Theirs, sql: str) -> None:
     assert difference(ours, theirs, sql) is None
 
 
@@ -135,7 +135,9 @@ def test_every_row_with_a_wrong_value_warns_as_the_server_does(ours: Ours, their
         ),
     ],
 )
-def test_what_only_mysql_warns_of(ours: Ours, sql: str, conditions: list[tuple[int, str]]) -> None:
+def test_mysql_specific_warnings_are_reported(
+    ours: Ours, sql: str, conditions: list[tuple[int, str]]
+) -> None:
     ours.answer(sql)
     assert [one[:2] for one in ours.warnings.conditions] == conditions
 
@@ -149,7 +151,7 @@ def test_what_only_mysql_warns_of(ours: Ours, sql: str, conditions: list[tuple[i
         "ORDER BY metadata->>'$.user_id' + 0",
     ],
 )
-def test_what_may_warn_may_stand_in_a_window(ours: Ours, window: str) -> None:
+def test_window_key_may_be_an_expression_that_warns(ours: Ours, window: str) -> None:
     answer = ours.answer(f"SELECT ROW_NUMBER() OVER ({window}) FROM tasks WHERE 'my_num(' <> ''")
     assert ours.error is None
     assert len(answer) == len(ROWS)
@@ -163,7 +165,7 @@ def test_what_may_warn_may_stand_in_a_window(ours: Ours, window: str) -> None:
         ("SELECT SUM({0}) OVER (ORDER BY {0} + 0) FROM tasks", 2),
     ],
 )
-def test_a_window_warns_of_what_it_adds_up_and_of_its_keys(ours: Ours, sql: str, times: int) -> None:
+def test_window_warns_for_both_argument_and_keys(ours: Ours, sql: str, times: int) -> None:
     ours.answer("SELECT {} + 0 FROM tasks".format("metadata->>'$.user_id'"))
     expected = ours.warnings.count
     assert expected
@@ -171,7 +173,7 @@ def test_a_window_warns_of_what_it_adds_up_and_of_its_keys(ours: Ours, sql: str,
     assert ours.warnings.count == expected * times
 
 
-def test_the_keys_of_a_window_do_not_warn_of_what_no_row_has(ours: Ours) -> None:
+def test_window_keys_do_not_warn_when_all_rows_are_valid(ours: Ours) -> None:
     assert ours.answer("SELECT RANK() OVER (ORDER BY 5 % CHAR_LENGTH(namespace)) FROM tasks") != "error"
     assert ours.warnings.conditions == []
 
@@ -180,7 +182,7 @@ def test_the_keys_of_a_window_do_not_warn_of_what_no_row_has(ours: Ours) -> None
     "ordered", ["", "ORDER BY id", "ORDER BY id DESC ROWS 1 PRECEDING", "ORDER BY 1 - {0}"]
 )
 @pytest.mark.parametrize("function", ["COUNT(*)", "RANK()", "SUM(CHAR_LENGTH(id))", "MAX(id)"])
-def test_rows_that_share_a_key_that_warns_share_a_window(ours: Ours, function: str, ordered: str) -> None:
+def test_window_partitions_correctly_when_its_key_warns(ours: Ours, function: str, ordered: str) -> None:
     form = f"SELECT id, {function} OVER (PARTITION BY {{0}} {ordered}) FROM {{1}} ORDER BY id"
     found = ours.answer(form.format("metadata->>'$.user_id' + 0", "tasks"))
     assert found != "error"

@@ -66,7 +66,7 @@ def texts(shown: Sequence[int]) -> list[str]:
 
 
 @pytest.mark.parametrize("name", sampled(ZONES, 2))
-def test_the_planner_and_the_engine_read_a_clock_alike(name: str) -> None:
+def test_planner_and_engine_convert_local_times_identically(name: str) -> None:
     zone, shown = ZoneInfo(name), readings(name)
     calls = [f"UNIX_TIMESTAMP('{text}')" for text in texts(shown)]
     folded = [to_utc_us(at, zone) for at in shown]
@@ -92,7 +92,7 @@ def engine_us(zone: ZoneInfo, calls: Sequence[str]) -> list[int]:
 
 
 @pytest.mark.parametrize("name", ZONES)
-def test_the_seconds_of_a_column_are_those_of_its_instant(name: str, tmp_path: Path) -> None:
+def test_unix_timestamp_of_a_column_is_exact_across_dst_changes(name: str, tmp_path: Path) -> None:
     starts = [start for start, _ in transitions(ZoneInfo(name))[1:]] or [1_650_000_000 * SECOND_US]
     world = World(tmp_path, starts[-1])
     context = StatementContext(starts[-1], ZoneInfo(name))
@@ -134,7 +134,7 @@ def cursor(reference_server: ReferenceServer) -> Iterator[Cursor]:
         yield opened
 
 
-def test_a_real_server_reads_a_clock_so(cursor: Cursor) -> None:
+def test_mysql_converts_local_times_as_expected(cursor: Cursor) -> None:
     for name in ZONES:
         shown = readings(name)
         cursor.execute(f"SET time_zone = '{name}'")
@@ -195,9 +195,7 @@ def around_back(cursor: Cursor) -> Iterator[Ours]:
 
 
 @pytest.mark.parametrize("sql", GROUPS)
-def test_instants_are_grouped_as_a_real_server_groups_them(
-    cursor: Cursor, around_back: Ours, sql: str
-) -> None:
+def test_timestamp_grouping_matches_mysql_when_dst_ends(cursor: Cursor, around_back: Ours, sql: str) -> None:
     """Rows are grouped by timestamp and not by local time, which repeats when clocks are set back."""
     if sql in BY_THE_CLOCK:
         pytest.skip("MySQL takes two tasks that are an hour apart for tasks of one time")

@@ -84,7 +84,7 @@ def read(machine: TaskMachine, engine: Engine, *columns: str) -> tuple[pa.Table,
     return table, cache.rows_found - before
 
 
-def test_a_first_query_reads_nothing(tmp_path: Path, engine: Engine) -> None:
+def test_first_query_is_served_from_prefetched_segments(tmp_path: Path, engine: Engine) -> None:
     machine = filled(tmp_path, SegmentCache())
     assert built(builder_over(machine, engine)) > 0
     table, from_memory = read(machine, engine, member_column("region"), "state", "deliver_at")
@@ -93,7 +93,7 @@ def test_a_first_query_reads_nothing(tmp_path: Path, engine: Engine) -> None:
     machine.close()
 
 
-def test_what_was_asked_for_is_read_ahead_when_tasks_were_added(tmp_path: Path, engine: Engine) -> None:
+def test_queried_columns_are_prefetched_for_new_tasks(tmp_path: Path, engine: Engine) -> None:
     machine = filled(tmp_path, SegmentCache())
     builder = builder_over(machine, engine)
     read(machine, engine, "attempts", member_column("order"))
@@ -105,7 +105,7 @@ def test_what_was_asked_for_is_read_ahead_when_tasks_were_added(tmp_path: Path, 
     machine.close()
 
 
-def test_what_is_being_written_is_left_alone(tmp_path: Path, engine: Engine) -> None:
+def test_recently_written_tasks_are_not_prefetched(tmp_path: Path, engine: Engine) -> None:
     machine = filled(tmp_path, SegmentCache())
     builder = builder_over(machine, engine, BuilderSettings(settled_s=1_000))
     built(builder)
@@ -114,7 +114,7 @@ def test_what_is_being_written_is_left_alone(tmp_path: Path, engine: Engine) -> 
     machine.close()
 
 
-def test_only_buckets_that_change_are_left_out(tmp_path: Path, engine: Engine) -> None:
+def test_only_recently_changed_buckets_are_skipped(tmp_path: Path, engine: Engine) -> None:
     cache = SegmentCache(SegmentSettings(rows_max=256, small_rows=16, kept_rows_min=16))
     filled(tmp_path, SegmentCache()).close()
     machine = TaskMachine(tmp_path, with_due_index=False, observer=cache)
@@ -128,7 +128,7 @@ def test_only_buckets_that_change_are_left_out(tmp_path: Path, engine: Engine) -
 
 
 @pytest.mark.parametrize("bytes_max", [0, 20_000, 60_000])
-def test_memory_is_bounded_and_nothing_is_dropped_for_it(
+def test_prefetch_respects_the_memory_limit_and_evicts_nothing(
     tmp_path: Path, engine: Engine, bytes_max: int
 ) -> None:
     cache = SegmentCache(SegmentSettings(bytes_max=bytes_max, rows_max=64, small_rows=8, kept_rows_min=16))
@@ -145,7 +145,7 @@ def test_memory_is_bounded_and_nothing_is_dropped_for_it(
     machine.close()
 
 
-def test_one_visit_is_short_however_much_there_is(tmp_path: Path, engine: Engine) -> None:
+def test_one_visit_reads_a_bounded_number_of_rows_newest_first(tmp_path: Path, engine: Engine) -> None:
     cache = SegmentCache(SegmentSettings(rows_max=128, small_rows=8, kept_rows_min=16))
     machine = filled(tmp_path, cache)
     builder = builder_over(machine, engine, BuilderSettings(settled_s=0, rows_max=256))
@@ -157,7 +157,7 @@ def test_one_visit_is_short_however_much_there_is(tmp_path: Path, engine: Engine
     machine.close()
 
 
-def test_it_waits_while_a_query_runs_and_ends_when_it_is_stopped(tmp_path: Path, engine: Engine) -> None:
+def test_builder_waits_while_a_query_runs(tmp_path: Path, engine: Engine) -> None:
     machine = filled(tmp_path, SegmentCache())
     builder = builder_over(machine, engine, BuilderSettings(settled_s=0, quiet_s=0.01, patience_s=WAIT_S))
     cache = machine.observer
@@ -171,7 +171,7 @@ def test_it_waits_while_a_query_runs_and_ends_when_it_is_stopped(tmp_path: Path,
     machine.close()
 
 
-def test_queries_that_never_end_do_not_stop_it_for_good(tmp_path: Path, engine: Engine) -> None:
+def test_long_running_query_does_not_block_the_builder_forever(tmp_path: Path, engine: Engine) -> None:
     machine = filled(tmp_path, SegmentCache())
     builder = builder_over(machine, engine, BuilderSettings(settled_s=0, patience_s=0.01))
     cache = machine.observer
@@ -190,7 +190,7 @@ def await_segments(cache: SegmentCache) -> None:
         time.sleep(0.01)
 
 
-def test_a_failure_does_not_end_it(engine: Engine) -> None:
+def test_builder_thread_survives_an_error(engine: Engine) -> None:
     failed = threading.Event()
 
     def broken() -> AbstractContextManager[CopyView]:
@@ -205,7 +205,7 @@ def test_a_failure_does_not_end_it(engine: Engine) -> None:
     assert not [thread for thread in threading.enumerate() if thread.name == "segments"]
 
 
-def test_nothing_is_kept_of_a_store_that_was_replaced(tmp_path: Path, engine: Engine) -> None:
+def test_nothing_is_cached_for_a_replaced_store(tmp_path: Path, engine: Engine) -> None:
     cache = SegmentCache()
     machine = filled(tmp_path, cache)
     builder = builder_over(machine, engine)
@@ -216,7 +216,7 @@ def test_nothing_is_kept_of_a_store_that_was_replaced(tmp_path: Path, engine: En
     machine.close()
 
 
-def test_rows_that_a_query_sifts_are_kept_when_it_asks_again(tmp_path: Path, engine: Engine) -> None:
+def test_filtered_rows_are_cached_on_the_second_scan(tmp_path: Path, engine: Engine) -> None:
     cache = SegmentCache()
     machine = filled(tmp_path, cache)
     source = CachedSource(machine.store, None, cache, engine)
@@ -244,7 +244,7 @@ def test_a_needle_is_found_in_whole_records_only(records: list[bytes], needle: b
     assert list(rows_with([needle], records)) == expected
 
 
-def test_segments_read_by_many_threads_at_once_are_whole(tmp_path: Path, engine: Engine) -> None:
+def test_scans_are_complete_under_concurrent_writes_and_prefetching(tmp_path: Path, engine: Engine) -> None:
     """With concurrent queries, writes and prefetching, every result contains each task once."""
     cache = SegmentCache(SegmentSettings(rows_max=256, small_rows=16, kept_rows_min=16))
     machine = filled(tmp_path, cache)
@@ -296,7 +296,7 @@ def test_counts_of_nearly_all_and_of_a_part_are_exact(
     machine.close()
 
 
-def test_what_was_being_written_is_read_when_it_is_settled(tmp_path: Path, engine: Engine) -> None:
+def test_written_tasks_are_prefetched_once_writes_stop(tmp_path: Path, engine: Engine) -> None:
     machine = filled(tmp_path, SegmentCache())
     cache, builder = machine.observer, builder_over(machine, engine, BuilderSettings(settled_s=0.2))
     assert isinstance(cache, SegmentCache)
@@ -310,7 +310,7 @@ def test_what_was_being_written_is_read_when_it_is_settled(tmp_path: Path, engin
     machine.close()
 
 
-async def test_a_service_reads_ahead_from_its_start_to_its_end(tmp_path: Path) -> None:
+async def test_service_prefetches_from_start_until_close(tmp_path: Path) -> None:
     cache = SegmentCache()
     machine = filled(tmp_path, cache)
     service, _ = service_over(machine)

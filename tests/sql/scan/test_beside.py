@@ -50,9 +50,7 @@ def read(machine: TaskMachine, cache: SegmentCache, *columns: str) -> tuple[pa.T
     return table, cache.rows_found - before
 
 
-def test_other_members_and_the_state_are_there_without_reading(
-    machine: TaskMachine, cache: SegmentCache
-) -> None:
+def test_reading_one_member_caches_other_members_and_state(machine: TaskMachine, cache: SegmentCache) -> None:
     _, from_memory = read(machine, cache, member_column("region"))
     assert from_memory == 0
     table, from_memory = read(machine, cache, member_column("tenant"), "state", "deliver_at")
@@ -61,7 +59,7 @@ def test_other_members_and_the_state_are_there_without_reading(
     assert set(table.column(1).to_pylist()) == {"scheduled"}
 
 
-def test_a_member_whose_values_do_not_repeat_is_kept_only_when_asked_for(
+def test_high_cardinality_member_is_cached_only_when_queried(
     machine: TaskMachine, cache: SegmentCache
 ) -> None:
     read(machine, cache, member_column("region"))
@@ -70,7 +68,7 @@ def test_a_member_whose_values_do_not_repeat_is_kept_only_when_asked_for(
     assert any(member_column("order") in segment.columns for segment in cache.segments)
 
 
-def test_nothing_is_guessed_when_memory_is_scarce(machine: TaskMachine) -> None:
+def test_cache_without_memory_reports_no_free_space(machine: TaskMachine) -> None:
     scarce = SegmentCache(SegmentSettings(bytes_max=0))
     read(machine, scarce, member_column("region"))
     assert not scarce.has_room

@@ -165,13 +165,15 @@ def held_bytes(cache: SegmentCache) -> int:
 
 @pytest.mark.parametrize("seed", sampled(range(12), 5))
 @pytest.mark.long_after(2)
-def test_scans_see_the_store_as_it_was_when_they_began(tmp_path: Path, engine: Engine, seed: int) -> None:
+def test_cached_scans_see_a_snapshot_from_their_start(tmp_path: Path, engine: Engine, seed: int) -> None:
     check_history(tmp_path, engine, seed, steps=60)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(1_000, 1_150))
-def test_many_more_scans_see_the_store_as_it_was(tmp_path: Path, engine: Engine, seed: int) -> None:
+def test_cached_scans_see_a_snapshot_in_many_long_histories(
+    tmp_path: Path, engine: Engine, seed: int
+) -> None:
     check_history(tmp_path, engine, seed, steps=300)
 
 
@@ -249,7 +251,7 @@ def assert_counts(choose: random.Random, plain: TaskSource, cached: CachedSource
         assert found == expected
 
 
-def test_scans_of_threads_see_one_moment_each_while_tasks_change(tmp_path: Path, engine: Engine) -> None:
+def test_concurrent_scans_each_see_a_snapshot_while_tasks_change(tmp_path: Path, engine: Engine) -> None:
     cache = SegmentCache(SegmentSettings(1 << 20, 64, 8, 1, 8))
     witness, machine = opened(tmp_path / "witness"), observed(tmp_path / "copy", cache)
     history = History(7, witness)
@@ -284,7 +286,7 @@ def test_scans_of_threads_see_one_moment_each_while_tasks_change(tmp_path: Path,
     witness.close()
 
 
-def test_a_clock_is_set_for_kept_columns_and_for_the_store_at_once(tmp_path: Path, engine: Engine) -> None:
+def test_clock_change_applies_atomically_to_cache_and_store(tmp_path: Path, engine: Engine) -> None:
     request = ScanRequest((TimeRange("a", INSTANT_MIN, INSTANT_MAX),), ("next_attempt_at",))
     seen: list[list[Row]] = []
 
@@ -344,7 +346,7 @@ QUERIES = (
 
 
 @pytest.mark.parametrize("seed", range(2))
-async def test_queries_answer_the_same_with_segments(tmp_path: Path, seed: int) -> None:
+async def test_query_results_are_identical_with_and_without_the_cache(tmp_path: Path, seed: int) -> None:
     choose = random.Random(seed)
     cache = SegmentCache(SegmentSettings(rows_max=64, small_rows=8, kept_rows_min=1, picked_rows_max=4))
     machine = observed(tmp_path / "state", cache)

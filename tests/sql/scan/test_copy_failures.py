@@ -82,7 +82,7 @@ async def say(path: Path, *data: bytes) -> tuple[asyncio.StreamReader, asyncio.S
     return reader, writer
 
 
-async def test_a_copy_that_does_not_keep_up_is_fed_from_the_log(peer: LoggedPeer, copy: FollowerCopy) -> None:
+async def test_slow_copy_catches_up_from_the_log(peer: LoggedPeer, copy: FollowerCopy) -> None:
     for number in range(200):
         # This loop never yields to the event loop, so nothing is sent and the buffer fills up.
         peer.add([NewTask("n", {"n": str(number)}, bytes(4000))])
@@ -97,7 +97,7 @@ async def test_a_copy_that_does_not_keep_up_is_fed_from_the_log(peer: LoggedPeer
     assert peer.log_reads == before, "it is live again"
 
 
-async def test_a_stalled_store_is_waited_for(
+async def test_copy_retries_after_a_write_stall(
     peer: LoggedPeer, copy: FollowerCopy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with copy.acquire() as view:
@@ -119,7 +119,7 @@ async def test_a_stalled_store_is_waited_for(
         assert view.store is store
 
 
-async def test_a_store_that_failed_is_left_for_a_new_checkpoint(
+async def test_failed_store_is_replaced_with_a_new_checkpoint(
     peer: LoggedPeer, copy: FollowerCopy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with copy.acquire() as held:
@@ -138,7 +138,7 @@ async def test_a_store_that_failed_is_left_for_a_new_checkpoint(
     assert not held.store.path.exists()
 
 
-async def test_queries_in_threads_hold_what_they_read(
+async def test_readers_keep_their_store_while_the_copy_is_replaced(
     peer: LoggedPeer, copy: FollowerCopy, tmp_path: Path
 ) -> None:
     """The copy is replaced repeatedly while threads read from it."""
@@ -175,7 +175,7 @@ async def test_queries_in_threads_hold_what_they_read(
 
 
 class TestAbandonedCheckpoints:
-    async def test_what_a_dead_copy_left_is_removed_when_the_next_one_comes(
+    async def test_checkpoint_of_a_dead_process_is_removed_when_the_next_connects(
         self, peer: LoggedPeer, copy: FollowerCopy, tmp_path: Path
     ) -> None:
         dead = subprocess.Popen([sys.executable, "-c", ""])
@@ -196,7 +196,7 @@ class TestAbandonedCheckpoints:
         writer.close()
 
     @pytest.mark.parametrize("held", [True, False])
-    async def test_what_was_left_before_the_peer_ended_stays_if_the_next_copy_holds_it(
+    async def test_old_checkpoint_survives_a_peer_restart_only_when_in_use(
         self, peer: LoggedPeer, tmp_path: Path, held: bool
     ) -> None:
         assert peer.feed is not None
@@ -212,7 +212,7 @@ class TestAbandonedCheckpoints:
         writer.close()
         assert [path.name for path in left.iterdir()] == ["5" if held else "1"]
 
-    async def test_what_a_copy_did_not_receive_is_removed_when_it_comes_back(
+    async def test_unused_checkpoint_is_removed_when_the_copy_reconnects(
         self, peer: LoggedPeer, tmp_path: Path
     ) -> None:
         for _ in range(5):
@@ -243,7 +243,7 @@ class TestRudeCopies:
             frame(FrameType.HELLO, Hello("x", 1, []).encode()) + frame(FrameType.ENTRIES, b""),
         ],
     )
-    async def test_the_connection_ends_and_the_feed_goes_on(
+    async def test_malformed_input_closes_only_its_own_connection(
         self, peer: LoggedPeer, tmp_path: Path, data: bytes
     ) -> None:
         reader, writer = await say(tmp_path / "feed", data)
@@ -255,7 +255,7 @@ class TestRudeCopies:
         writer.close()
 
 
-async def test_there_is_nothing_to_read_before_the_first_checkpoint(tmp_path: Path) -> None:
+async def test_copy_is_unavailable_before_the_first_checkpoint(tmp_path: Path) -> None:
     copy = FollowerCopy(tmp_path / "feed")
     with pytest.raises(CopyUnavailable), copy.acquire():
         pass
@@ -264,7 +264,7 @@ async def test_there_is_nothing_to_read_before_the_first_checkpoint(tmp_path: Pa
     assert (copy.applied_index, copy.lag, copy.connected) == (0, 0, False)
 
 
-async def test_a_read_in_flight_ends_when_the_peer_goes_away(peer: LoggedPeer, copy: FollowerCopy) -> None:
+async def test_pending_read_fails_when_the_peer_disconnects(peer: LoggedPeer, copy: FollowerCopy) -> None:
     asked = asyncio.Event()
 
     async def never(timeout_s: float) -> Index:
@@ -281,7 +281,7 @@ async def test_a_read_in_flight_ends_when_the_peer_goes_away(peer: LoggedPeer, c
         await asyncio.wait_for(read, 5)
 
 
-def test_a_copy_that_died_does_not_take_its_peer_along(tmp_path: Path) -> None:
+def test_peer_survives_an_aborted_feed_connection(tmp_path: Path) -> None:
     """Peers run on uvloop, which raises an exception on a write to a closed connection."""
 
     async def history() -> None:

@@ -123,7 +123,7 @@ async def test_the_copy_starts_from_a_checkpoint_and_follows(tmp_path: Path) -> 
             assert TaskReader(view.store).count("after") == 100
 
 
-async def test_a_copy_is_as_late_as_its_peer_is_cut_off(tmp_path: Path) -> None:
+async def test_lag_includes_the_time_since_the_peer_had_cluster_contact(tmp_path: Path) -> None:
     async with following(tmp_path) as (peer, copy, _):
         peer.write("after")
         await copy.wait_for(2, WAIT_S)
@@ -136,7 +136,7 @@ async def test_a_copy_is_as_late_as_its_peer_is_cut_off(tmp_path: Path) -> None:
         await until(lambda: copy.lag_ms == 0)
 
 
-async def test_rows_that_are_not_known_are_an_error_and_not_an_empty_table(tmp_path: Path) -> None:
+async def test_unavailable_peer_table_is_an_error_not_an_empty_result(tmp_path: Path) -> None:
     async with following(tmp_path) as (peer, copy, _):
         assert await copy.ask("consumers", WAIT_S) == []
         peer.told = ""
@@ -144,14 +144,14 @@ async def test_rows_that_are_not_known_are_an_error_and_not_an_empty_table(tmp_p
             await copy.ask("consumers", WAIT_S)
 
 
-async def test_a_copy_is_late_while_its_peer_says_nothing(tmp_path: Path) -> None:
+async def test_lag_grows_while_the_peer_sends_no_status(tmp_path: Path) -> None:
     async with following(tmp_path) as (peer, copy, _):
         assert peer.feed is not None and peer.feed._telling is not None
         peer.feed._telling.cancel()
         await until(lambda: copy.lag_ms >= 1_000)
 
 
-async def test_a_copy_of_a_peer_that_was_removed_says_so_and_shows_nothing_of_what_it_had(
+async def test_copy_is_unavailable_when_its_peer_was_removed(
     tmp_path: Path,
 ) -> None:
     async with following(tmp_path) as (peer, copy, _):
@@ -169,7 +169,7 @@ async def test_a_copy_of_a_peer_that_was_removed_says_so_and_shows_nothing_of_wh
         await until(lambda: refusal() == "")
 
 
-async def test_a_copy_of_a_peer_that_is_no_member_yet_waits_and_is_served_when_it_is_one(
+async def test_copy_waits_until_its_peer_joins_the_cluster(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     peer = Peer(tmp_path)
@@ -194,7 +194,7 @@ async def test_a_copy_of_a_peer_that_is_no_member_yet_waits_and_is_served_when_i
         peer.machine.close()
 
 
-async def test_a_copy_that_lost_its_connection_goes_on_where_it_stood(tmp_path: Path) -> None:
+async def test_copy_resumes_from_its_position_after_reconnecting(tmp_path: Path) -> None:
     async with following(tmp_path) as (peer, copy, socket):
         assert peer.feed is not None
         with copy.acquire() as view:
@@ -210,7 +210,7 @@ async def test_a_copy_that_lost_its_connection_goes_on_where_it_stood(tmp_path: 
             assert TaskReader(view.store).count("meanwhile") == 20
 
 
-async def test_a_read_waits_for_a_copy_that_is_about_to_be_connected_again(tmp_path: Path) -> None:
+async def test_read_index_waits_for_the_copy_to_reconnect(tmp_path: Path) -> None:
     async with following(tmp_path) as (peer, copy, socket):
         assert peer.feed is not None
         await peer.feed.stop()
@@ -226,7 +226,7 @@ async def test_a_read_waits_for_a_copy_that_is_about_to_be_connected_again(tmp_p
         assert await reading == 1
 
 
-async def test_another_replica_means_a_new_copy_and_running_queries_keep_theirs(tmp_path: Path) -> None:
+async def test_new_replica_replaces_the_copy_without_affecting_running_queries(tmp_path: Path) -> None:
     async with following(tmp_path) as (peer, copy, socket):
         assert peer.feed is not None
         with copy.acquire() as held:
@@ -244,7 +244,7 @@ async def test_another_replica_means_a_new_copy_and_running_queries_keep_theirs(
         assert not held.store.path.exists(), "the old copy goes with its last reader"
 
 
-async def test_segments_are_dropped_by_what_is_applied_and_by_a_new_copy(tmp_path: Path) -> None:
+async def test_segments_are_invalidated_by_writes_and_by_a_new_copy(tmp_path: Path) -> None:
     engine = Engine()
     whole = ScanRequest((TimeRange("many", INSTANT_MIN, INSTANT_MAX),), ("state",))
 
@@ -326,7 +326,9 @@ class TestTheNextProcess:
         return view.segments.rows_found - before
 
     @pytest.mark.parametrize("restarted", [False, True])
-    async def test_goes_on_with_the_copy_and_its_columns(self, tmp_path: Path, restarted: bool) -> None:
+    async def test_reuses_the_previous_copy_and_its_cached_columns(
+        self, tmp_path: Path, restarted: bool
+    ) -> None:
         async with self.left(tmp_path) as (peer, path):
             if restarted:
                 assert peer.feed is not None
@@ -347,7 +349,7 @@ class TestTheNextProcess:
         "harm",
         ["copy gone", "copy damaged", "no note", "damaged note", "release", "replica", "too far behind"],
     )
-    async def test_begins_anew_where_it_cannot_go_on(
+    async def test_starts_from_a_checkpoint_when_the_previous_copy_is_unusable(
         self, tmp_path: Path, harm: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         note = tmp_path / "copy"
@@ -390,7 +392,7 @@ class TestTheNextProcess:
                 with copy.acquire() as view:
                     assert TaskReader(view.store).count("later") == 5
 
-    async def test_begins_anew_where_a_query_found_damage(self, tmp_path: Path) -> None:
+    async def test_copy_is_replaced_when_a_query_finds_corruption(self, tmp_path: Path) -> None:
         async with self.left(tmp_path) as (_, path):
             for file in path.glob("*.sst"):
                 # The peer shares some of these files through hard links, so replace them with copies.
@@ -413,7 +415,7 @@ class TestTheNextProcess:
                     assert view.store.path != path
                     assert self.found(view) == 0
 
-    async def test_finds_nothing_where_no_copy_is_wanted(self, tmp_path: Path) -> None:
+    async def test_previous_copy_is_deleted_when_the_feed_starts_from_scratch(self, tmp_path: Path) -> None:
         async with self.left(tmp_path) as (peer, path):
             assert peer.feed is not None
             await peer.feed.stop()
@@ -422,7 +424,7 @@ class TestTheNextProcess:
             assert not path.exists()
 
 
-async def test_waiting_is_bounded_and_says_where_the_copy_stands(tmp_path: Path) -> None:
+async def test_wait_times_out_and_reports_the_applied_index(tmp_path: Path) -> None:
     async with following(tmp_path) as (peer, copy, _):
         with pytest.raises(CopyUnavailable, match="stands at 1"):
             await copy.wait_for(99, 0.05)

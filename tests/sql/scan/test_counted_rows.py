@@ -81,7 +81,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[TaskMachin
 
 
 @pytest.mark.parametrize("sql", QUERIES)
-async def test_what_is_counted_is_what_the_rows_give(
+async def test_aggregates_over_counted_rows_match_uncached_results(
     world: tuple[TaskMachine, QueryService], sql: str
 ) -> None:
     machine, service = world

@@ -86,7 +86,9 @@ def _clock(draw: st.DrawFn) -> ClockSteps:
 
 @examples(150)
 @given(st.lists(_task(), min_size=1, max_size=FEW_ROWS_MAX), _clock())
-def test_every_column_is_the_same(tasks: list[tuple[bytes, bytes, bytes | None]], clock: ClockSteps) -> None:
+def test_row_by_row_decoding_matches_bulk_decoding(
+    tasks: list[tuple[bytes, bytes, bytes | None]], clock: ClockSteps
+) -> None:
     keys, records = [key for key, _, _ in tasks], [record for _, record, _ in tasks]
     bulk = Rows("shop", joined_places(keys), JoinedRecords.of(records), clock)
     few = FewRows("shop", list(zip(keys, records, strict=True)), clock)

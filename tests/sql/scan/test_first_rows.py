@@ -41,7 +41,7 @@ def rank(value: str | None) -> tuple[bool, bytes]:
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.long_after(1)
-async def test_the_first_rows_are_the_first_of_all(
+async def test_top_n_by_metadata_matches_a_full_sort(
     world: tuple[TaskMachine, QueryService], seed: int
 ) -> None:
     machine, service = world
@@ -70,7 +70,7 @@ async def test_the_first_rows_are_the_first_of_all(
         assert [row[1] for row in found] == [EPOCH + timedelta(microseconds=at) for _, at in wanted]
 
 
-async def test_numbers_and_times_come_in_their_order(world: tuple[TaskMachine, QueryService]) -> None:
+async def test_top_n_by_number_or_time_matches_a_full_sort(world: tuple[TaskMachine, QueryService]) -> None:
     machine, service = world
     add_tasks(machine, [NewTask("a", {}, b"", NOW_US - n * 10**6) for n in range(300)])
     for column in ("attempts", "created_at", "next_attempt_at", "last_attempt_at", "expire_at"):
@@ -84,7 +84,9 @@ async def test_numbers_and_times_come_in_their_order(world: tuple[TaskMachine, Q
                 assert await answer(service, sql) == ordered[:7]
 
 
-async def test_whole_rows_are_found_by_the_column_in_memory(world: tuple[TaskMachine, QueryService]) -> None:
+async def test_top_n_of_whole_rows_uses_the_cached_sort_column(
+    world: tuple[TaskMachine, QueryService],
+) -> None:
     machine, service = world
     add_tasks(machine, [NewTask("a", {"k": f"u{n:03}"}, b"payload", NOW_US + n) for n in range(300)])
     sql = f"SELECT * FROM tasks WHERE {WHOLE} ORDER BY metadata->>'$.k' DESC LIMIT 3"
@@ -98,7 +100,7 @@ async def test_whole_rows_are_found_by_the_column_in_memory(world: tuple[TaskMac
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.long_after(1)
-async def test_the_first_by_time_are_those_of_all_namespaces(
+async def test_top_n_by_time_across_namespaces_matches_a_full_sort(
     world: tuple[TaskMachine, QueryService], tmp_path: Path, seed: int
 ) -> None:
     """Includes many tasks with the same due time, and tasks that were rescheduled."""

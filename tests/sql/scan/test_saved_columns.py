@@ -65,13 +65,15 @@ def left_by_a_kill(machine: TaskMachine, directory: Path) -> None:
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.long_after(1)
-def test_the_next_process_shows_no_column_that_changed(tmp_path: Path, engine: Engine, seed: int) -> None:
+def test_restored_columns_are_never_stale(tmp_path: Path, engine: Engine, seed: int) -> None:
     check_lives(tmp_path, engine, seed, steps=80)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(1_000, 1_080))
-def test_no_process_of_many_shows_a_column_that_changed(tmp_path: Path, engine: Engine, seed: int) -> None:
+def test_restored_columns_are_never_stale_in_many_long_histories(
+    tmp_path: Path, engine: Engine, seed: int
+) -> None:
     check_lives(tmp_path, engine, seed, steps=400)
 
 
@@ -131,7 +133,7 @@ def scanned(machine: TaskMachine, cache: SegmentCache, engine: Engine) -> int:
     return cache.rows_found - before
 
 
-def test_a_first_query_finds_what_the_last_process_read(tmp_path: Path, engine: Engine) -> None:
+def test_first_query_after_restart_uses_saved_columns(tmp_path: Path, engine: Engine) -> None:
     machine, cache = filled(tmp_path, 40_000)
     assert scanned(machine, cache, engine) == 0
     assert cache.save(0, 1_000_000) == 40_000
@@ -146,7 +148,7 @@ def test_a_first_query_finds_what_the_last_process_read(tmp_path: Path, engine: 
     machine.close()
 
 
-def test_no_task_changes_while_a_row_of_its_columns_cannot_be_deleted(
+def test_write_fails_until_its_saved_columns_can_be_deleted(
     tmp_path: Path, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine, cache = filled(tmp_path, 2_000)
@@ -170,7 +172,7 @@ def test_no_task_changes_while_a_row_of_its_columns_cannot_be_deleted(
     machine.close()
 
 
-def test_what_is_saved_takes_no_more_than_memory_has(tmp_path: Path, engine: Engine) -> None:
+def test_saved_columns_are_trimmed_to_the_memory_limit(tmp_path: Path, engine: Engine) -> None:
     machine, cache = filled(tmp_path, 40_000)
     scanned(machine, cache, engine)
     cache.save(0, 1_000_000)

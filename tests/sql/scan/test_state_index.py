@@ -34,7 +34,7 @@ def found(index: StateIndex, view: str, *spaces: bytes) -> list[int]:
 
 
 @pytest.mark.parametrize(("state", "view"), [(State.DEAD, "dead"), (State.SCHEDULED, "failing")])
-def test_of_very_many_the_latest_stay_and_all_that_run(
+def test_full_index_retains_the_newest_and_all_running_tasks(
     monkeypatch: pytest.MonkeyPatch, state: State, view: str
 ) -> None:
     monkeypatch.setattr(state_index, "_HEADERS_MAX", 40)
@@ -49,7 +49,7 @@ def test_of_very_many_the_latest_stay_and_all_that_run(
     assert index.is_cut
 
 
-def test_what_goes_on_or_is_gone_leaves_its_view() -> None:
+def test_task_leaves_its_view_when_it_changes_state_or_is_deleted() -> None:
     index = StateIndex()
     mail, other = MAIL + place(START_US, 1), namespace_part(b"other") + place(START_US, 2)
     index.changed({mail: record(State.DEAD, START_US), other: record(State.DEAD, START_US + 1)})

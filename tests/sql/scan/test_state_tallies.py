@@ -95,7 +95,7 @@ async def both(world: tuple[TaskMachine, QueryService], sql: str) -> tuple[list[
 
 
 @pytest.mark.parametrize("sql", TALLIED + NOT_TALLIED)
-async def test_the_answer_is_that_of_the_rows(world: tuple[TaskMachine, QueryService], sql: str) -> None:
+async def test_state_counter_results_match_a_scan(world: tuple[TaskMachine, QueryService], sql: str) -> None:
     for one in ranges(random.Random(sql)):
         asked = sql.format(range=one)
         found, expected = await both(world, asked)
@@ -103,7 +103,7 @@ async def test_the_answer_is_that_of_the_rows(world: tuple[TaskMachine, QuerySer
 
 
 @pytest.mark.parametrize("sql", TALLIED + NOT_TALLIED)
-async def test_rows_are_read_where_it_takes_more_than_states(
+async def test_rows_are_scanned_only_when_state_counters_are_insufficient(
     world: tuple[TaskMachine, QueryService], sql: str
 ) -> None:
     _, service = world

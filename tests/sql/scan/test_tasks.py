@@ -134,7 +134,7 @@ def test_schedules_are_a_table_with_their_next_times(machine: TaskMachine) -> No
     assert first["tasks"] == 0 and first["last_at"] is None and not first["paused"]
 
 
-def test_the_short_parts_of_a_record_are_told_apart(machine: TaskMachine) -> None:
+def test_variable_length_record_fields_are_decoded_separately(machine: TaskMachine) -> None:
     store, batch = machine.store, Batch()
     for number, state in enumerate(State):
         owner, error, request = b"o" * number, b"e" * (number * 5), b"q" * 12
@@ -194,7 +194,7 @@ def test_a_moved_task_keeps_its_id_and_is_found_by_it(machine: TaskMachine) -> N
     assert not source.any_moved(ScanRequest(whole("b"), columns))
 
 
-def test_the_payload_of_a_moved_task_lies_where_its_id_says(machine: TaskMachine) -> None:
+def test_payload_of_a_rescheduled_task_is_found_by_its_id(machine: TaskMachine) -> None:
     ids = add_tasks(machine, [NewTask("a", {}, bytes([at]) * 5_000, 5_000 + at) for at in range(3)])
     life = LifeCommands(CommandBuilder(lambda: CREATED_US, lambda: 0, lambda: NEWEST))
     for number, task_id in enumerate(ids[:2]):
@@ -207,7 +207,7 @@ def test_the_payload_of_a_moved_task_lies_where_its_id_says(machine: TaskMachine
     )
 
 
-def test_ids_that_are_none_find_nothing(machine: TaskMachine) -> None:
+def test_invalid_ids_match_no_rows(machine: TaskMachine) -> None:
     (task_id,) = add_tasks(machine, [NewTask("a", deliver_at_us=5_000)])
     ids = frozenset({"x", task_id.lower() + "", "Z" * 26, "é" * 26, ""})
     source = TaskSource(machine.store)
@@ -231,7 +231,7 @@ def test_ranges_are_half_open_and_read_either_way(machine: TaskMachine) -> None:
     assert source.first_and_last(ScanRequest((TimeRange("a", 100, 200),), ())) is None
 
 
-def test_batches_grow_from_the_size_asked_for(machine: TaskMachine) -> None:
+def test_batches_grow_from_the_requested_size(machine: TaskMachine) -> None:
     add_tasks(machine, [NewTask("a", deliver_at_us=at) for at in range(1_000)])
     source = TaskSource(machine.store)
     for columns in (("deliver_at",), ("metadata",)):
@@ -239,13 +239,13 @@ def test_batches_grow_from_the_size_asked_for(machine: TaskMachine) -> None:
         assert sizes == [10, 40, 160, 640, 150]
 
 
-def test_a_needle_leaves_the_rows_that_hold_it(machine: TaskMachine) -> None:
+def test_needle_filters_rows_by_metadata(machine: TaskMachine) -> None:
     add_tasks(machine, [NewTask("a", {"user": f"u{at % 3}"}, deliver_at_us=at) for at in range(30)])
     request = ScanRequest(whole("a"), ("metadata",), needles=(b'"user": "u1"',))
     assert rows(TaskSource(machine.store), request) == [{"metadata": '{"user": "u1"}'}] * 10
 
 
-def test_payloads_that_lie_apart_are_read_only_when_asked(machine: TaskMachine) -> None:
+def test_separately_stored_payloads_are_read_only_when_selected(machine: TaskMachine) -> None:
     payloads = [bytes([at]) * (3 if at % 2 else 600_000) for at in range(80)]
     add_tasks(machine, [NewTask("a", {}, payload, at) for at, payload in enumerate(payloads)])
     source = TaskSource(machine.store)
@@ -271,7 +271,7 @@ def test_a_long_scan_loses_no_row_while_memory_is_reused(machine: TaskMachine) -
         assert (count, len(churn)) == (100_000, 2_000)
 
 
-def test_limits_end_a_scan_at_the_next_batch(machine: TaskMachine) -> None:
+def test_limits_stop_a_scan_at_the_next_batch(machine: TaskMachine) -> None:
     add_tasks(machine, [NewTask("a", deliver_at_us=at) for at in range(1_000)])
     request = ScanRequest(whole("a"), ("id",), batch_rows=10)
     for limits, kind in (
@@ -304,7 +304,7 @@ def test_a_store_that_cannot_be_read_raises(machine: TaskMachine) -> None:
         list(source.scan(ScanRequest(whole("a"), ("id",))))
 
 
-def test_a_scan_sees_the_moment_when_it_was_asked_for(machine: TaskMachine) -> None:
+def test_scan_sees_a_snapshot_from_its_start(machine: TaskMachine) -> None:
     add_tasks(machine, [NewTask("a", deliver_at_us=1), NewTask("b", deliver_at_us=1)])
     source = TaskSource(machine.store)
     batches = source.scan(ScanRequest(whole("a", "b"), ("deliver_at",)))
@@ -314,7 +314,7 @@ def test_a_scan_sees_the_moment_when_it_was_asked_for(machine: TaskMachine) -> N
     assert sum(len(batch) for batch in events) == 2
 
 
-def test_a_scan_shows_all_rows_by_the_clock_of_its_beginning(machine: TaskMachine) -> None:
+def test_scan_uses_the_clock_offset_from_its_start(machine: TaskMachine) -> None:
     add_tasks(machine, [NewTask("a", deliver_at_us=at) for at in range(3)])
     source, request = TaskSource(machine.store), ScanRequest(whole("a"), ("created_at",), batch_rows=1)
     events = EventSource(source).scan(ScanRequest(whole("a"), ("at",), batch_rows=1))

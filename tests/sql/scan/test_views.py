@@ -44,7 +44,7 @@ NAMING = {
 @pytest.mark.parametrize("rows_max", [5, 2_000])
 @pytest.mark.parametrize("observed", [True, False])
 @pytest.mark.long_after(2)
-async def test_a_view_is_its_query_over_all_namespaces(
+async def test_view_matches_its_query_over_all_namespaces(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, rows_max: int, observed: bool
 ) -> None:
     monkeypatch.setattr(nearest, "_PARTS_MAX", 10_000)
@@ -91,7 +91,7 @@ async def test_a_view_is_its_query_over_all_namespaces(
     witness.close()
 
 
-async def test_a_view_opens_before_all_tasks_are_known(
+async def test_view_is_correct_before_the_state_index_is_built(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(nearest, "_PARTS_MAX", 0)
@@ -126,7 +126,7 @@ def looked(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     return steps
 
 
-async def test_of_tasks_that_wait_those_around_now_are_looked_at(
+async def test_due_next_reads_only_tasks_near_the_current_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, looked: list[object]
 ) -> None:
     monkeypatch.setattr(nearest, "VIEW_ROWS_MAX", 3)
@@ -142,7 +142,7 @@ async def test_of_tasks_that_wait_those_around_now_are_looked_at(
     machine.close()
 
 
-async def test_namespaces_with_nothing_near_are_passed_over_until_something_comes(
+async def test_due_next_skips_distant_namespaces_until_they_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, looked: list[object]
 ) -> None:
     monkeypatch.setattr(nearest, "VIEW_ROWS_MAX", 3)
@@ -169,7 +169,7 @@ async def test_namespaces_with_nothing_near_are_passed_over_until_something_come
     machine.close()
 
 
-async def test_tasks_that_come_again_do_not_hide_those_that_are_due_before_them(
+async def test_retried_tasks_do_not_hide_tasks_that_are_due_earlier(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(nearest, "VIEW_ROWS_MAX", 3)
@@ -237,7 +237,7 @@ user double-clicks a table.
 
 
 @pytest.mark.parametrize("sql", BROWSING)
-async def test_a_double_click_opens_a_view_and_is_led_there_from_tasks(tmp_path: Path, sql: str) -> None:
+async def test_gui_browse_query_works_on_views_and_suggests_them_for_tasks(tmp_path: Path, sql: str) -> None:
     machine = opened(tmp_path / "state")
     add_tasks(machine, [NewTask("a", {"k": "v"}, b"x", NOW_US + 1)])
     service, _ = service_over(machine)

@@ -57,7 +57,7 @@ async def code(front: Front, session: Session, sql: str) -> int:
     return caught.value.code
 
 
-async def test_ungrouped_columns_are_refused_unless_the_mode_allows_them(
+async def test_ungrouped_columns_are_rejected_unless_sql_mode_allows_them(
     front: Front, session: Session
 ) -> None:
     listed = "metadata->>'$.k' AS k, namespace, id, COUNT(*)"
@@ -77,9 +77,7 @@ async def test_a_grouped_primary_key_determines_the_other_columns(front: Front, 
     assert [row[2] for row in await ask(front, session, sql)] == [1] * 9
 
 
-async def test_order_by_means_the_alias_but_expressions_and_having_follow_their_own_rules(
-    front: Front, session: Session
-) -> None:
+async def test_aliases_resolve_as_in_mysql_in_order_by_and_having(front: Front, session: Session) -> None:
     values = "(SELECT 1 AS x UNION ALL SELECT 2) t"
     assert await ask(front, session, f"SELECT -x AS x FROM {values} ORDER BY x") == [(-2,), (-1,)]
     assert await ask(front, session, f"SELECT -x AS x FROM {values} ORDER BY x + 0") == [(-1,), (-2,)]
@@ -87,9 +85,7 @@ async def test_order_by_means_the_alias_but_expressions_and_having_follow_their_
     assert await code(front, session, f"SELECT -x AS y FROM {values} HAVING x > 1") == 1054
 
 
-async def test_found_rows_counts_what_the_last_query_gave_or_would_have_given(
-    front: Front, session: Session
-) -> None:
+async def test_found_rows_counts_the_rows_of_the_last_query(front: Front, session: Session) -> None:
     await ask(front, session, f"SELECT id FROM tasks WHERE {BOUND} LIMIT 4")
     assert await ask(front, session, "SELECT FOUND_ROWS()") == [(4,)]
     shown = await ask(
@@ -99,7 +95,7 @@ async def test_found_rows_counts_what_the_last_query_gave_or_would_have_given(
     assert await ask(front, session, "SELECT FOUND_ROWS() + 0, UPPER('a')") == [(9, "A")]
 
 
-async def test_texts_come_in_the_character_set_that_was_asked_for(front: Front, session: Session) -> None:
+async def test_strings_are_returned_in_the_requested_character_set(front: Front, session: Session) -> None:
     sql = f"SELECT metadata->>'$.k' FROM tasks WHERE {BOUND} LIMIT 1"
     await front.execute(session, "SET NAMES latin1")
     assert await ask(front, session, sql) == [("é0".encode("latin-1"),)]
@@ -109,13 +105,13 @@ async def test_texts_come_in_the_character_set_that_was_asked_for(front: Front, 
     assert await ask(front, session, sql) == [("é0",)]
 
 
-async def test_the_server_tells_its_own_port_and_host(front: Front, session: Session) -> None:
+async def test_variables_report_the_server_port_and_hostname(front: Front, session: Session) -> None:
     assert await ask(front, session, "SELECT @@port, @@hostname") == [(4711, "peer-1")]
     assert await ask(front, session, "SELECT @@global.port, UPPER(@@hostname)") == [(4711, "PEER-1")]
     assert await ask(front, session, "SHOW GLOBAL VARIABLES LIKE 'port'") == [("port", "4711")]
 
 
-async def test_global_variables_beside_computed_values_are_not_the_sessions(
+async def test_global_variable_is_distinct_from_session_value_in_a_computed_row(
     front: Front, session: Session
 ) -> None:
     await front.execute(session, "SET time_zone = '+05:00'")
@@ -138,7 +134,9 @@ async def test_global_variables_beside_computed_values_are_not_the_sessions(
         ("SELECT CAST(1 AS UNSIGNED) - 2", 1690),
     ],
 )
-async def test_what_is_wrong_gets_mysqls_error(front: Front, session: Session, sql: str, error: int) -> None:
+async def test_invalid_statement_returns_the_mysql_error_code(
+    front: Front, session: Session, sql: str, error: int
+) -> None:
     assert await code(front, session, sql) == error
 
 
@@ -157,6 +155,6 @@ async def test_a_very_long_statement_does_not_stall_the_others(front: Front, ses
     assert longest_s < 1.0, f"the loop stood still while the process worked for {longest_s:.2f} s"
 
 
-async def test_conditions_in_a_long_row_are_not_nested(front: Front, session: Session) -> None:
+async def test_long_or_chain_does_not_exceed_the_nesting_limit(front: Front, session: Session) -> None:
     many = " OR ".join(f"id = '{at}'" for at in range(600))
     assert await ask(front, session, f"SELECT id FROM tasks WHERE {BOUND} AND ({many})") == []

@@ -129,12 +129,12 @@ STATEMENTS = [
 
 
 @pytest.mark.parametrize(("sql", "expected"), STATEMENTS, ids=[sql[:60] for sql, _ in STATEMENTS])
-async def test_statement_of_a_tool_gets_its_kind_of_answer(sql: str, expected: str) -> None:
+async def test_tool_statement_gets_the_expected_kind_of_response(sql: str, expected: str) -> None:
     assert await FrontDriver().outcome(sql) == expected
 
 
 @pytest.mark.parametrize(("sql", "expected"), STATEMENTS, ids=[sql[:60] for sql, _ in STATEMENTS])
-async def test_prepared_statement_gets_the_same_answer(sql: str, expected: str) -> None:
+async def test_prepared_tool_statement_gets_the_same_outcome(sql: str, expected: str) -> None:
     driver = FrontDriver()
     if expected == "error 1065":
         return

@@ -43,7 +43,9 @@ def driver(user: str) -> FrontDriver:
         ("root", "SHOW GRANTS FOR bob@localhost", "bob", 1),
     ],
 )
-async def test_grants_are_those_of_the_account(asked_by: str, sql: str, user: str, lines: int) -> None:
+async def test_show_grants_lists_the_privileges_of_the_account(
+    asked_by: str, sql: str, user: str, lines: int
+) -> None:
     rows = await driver(asked_by).rows(sql)
     assert rows == [(line.format(user),) for line in READS[:lines]]
 
@@ -58,7 +60,9 @@ async def test_grants_are_those_of_the_account(asked_by: str, sql: str, user: st
         ("ann", "SHOW GRANTS FOR ann bob", 1064),
     ],
 )
-async def test_grants_that_are_not_shown(asked_by: str, sql: str, code: int) -> None:
+async def test_show_grants_rejects_unauthorized_or_invalid_requests(
+    asked_by: str, sql: str, code: int
+) -> None:
     with pytest.raises(SqlError) as caught:
         await driver(asked_by).run(sql)
     assert caught.value.code == code

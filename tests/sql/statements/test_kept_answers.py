@@ -124,7 +124,7 @@ def machine(tmp_path: Path) -> Iterator[TaskMachine]:
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.long_after(1)
-async def test_a_kept_answer_is_what_the_store_holds(tmp_path: Path, engine: Engine, seed: int) -> None:
+async def test_cached_result_always_matches_the_store(tmp_path: Path, engine: Engine, seed: int) -> None:
     choose = random.Random(seed)
     witness = opened(tmp_path / "witness")
     machine = TaskMachine(tmp_path / "copy", with_due_index=False, observer=SegmentCache())
@@ -150,7 +150,7 @@ async def test_a_kept_answer_is_what_the_store_holds(tmp_path: Path, engine: Eng
     witness.close()
 
 
-async def test_what_is_asked_a_third_time_is_not_run(machine: TaskMachine, engine: Engine) -> None:
+async def test_third_identical_query_is_served_from_the_cache(machine: TaskMachine, engine: Engine) -> None:
     again = asked(machine, engine)
     sql = f"SELECT COUNT(*), MAX(id) FROM tasks WHERE {FIXED}"
     for _ in range(5):
@@ -159,7 +159,9 @@ async def test_what_is_asked_a_third_time_is_not_run(machine: TaskMachine, engin
     assert again.session.found_rows == 1
 
 
-async def test_a_kept_answer_has_the_names_of_its_own_text(machine: TaskMachine, engine: Engine) -> None:
+async def test_cached_result_uses_the_column_names_of_its_own_statement(
+    machine: TaskMachine, engine: Engine
+) -> None:
     one = asked(machine, engine)
     await one.rows(f'PREPARE s FROM "SELECT COUNT(*), ? FROM tasks WHERE {FIXED}"')
     await one.rows("SET @panel = 'late'")
@@ -178,7 +180,7 @@ async def test_a_kept_answer_has_the_names_of_its_own_text(machine: TaskMachine,
     one.service.close()
 
 
-async def test_an_answer_ends_with_a_change_of_its_tasks_and_with_no_other(
+async def test_cached_result_is_invalidated_only_by_changes_in_its_range(
     machine: TaskMachine, engine: Engine
 ) -> None:
     again = asked(machine, engine)
@@ -212,7 +214,7 @@ async def test_an_answer_ends_with_a_change_of_its_tasks_and_with_no_other(
         "SELECT * FROM namespaces",
     ],
 )
-async def test_what_depends_on_more_than_its_tasks_is_always_run(
+async def test_query_that_depends_on_more_than_tasks_is_never_cached(
     machine: TaskMachine, engine: Engine, sql: str
 ) -> None:
     again = asked(machine, engine)
@@ -231,7 +233,7 @@ async def test_what_depends_on_more_than_its_tasks_is_always_run(
         ("SET character_set_results = latin1", f"SELECT 'ä', COUNT(*) FROM tasks WHERE {FIXED}"),
     ],
 )
-async def test_other_settings_have_answers_of_their_own(
+async def test_results_are_cached_separately_for_different_settings(
     machine: TaskMachine, engine: Engine, setting: str, sql: str
 ) -> None:
     again = asked(machine, engine)
@@ -246,7 +248,7 @@ async def test_other_settings_have_answers_of_their_own(
         assert await again.rows(sql) == first
 
 
-async def test_an_answer_is_no_way_to_what_is_not_granted(machine: TaskMachine, engine: Engine) -> None:
+async def test_cached_result_does_not_bypass_permissions(machine: TaskMachine, engine: Engine) -> None:
     USERS.update(
         root=User("root", frozenset({UserRole.ADMIN})),
         ann=User("ann", frozenset({UserRole.READ}), Grant(("b",))),
@@ -266,7 +268,7 @@ async def test_an_answer_is_no_way_to_what_is_not_granted(machine: TaskMachine, 
         USERS.clear()
 
 
-async def test_a_linearizable_answer_waits_for_what_was_acknowledged(
+async def test_linearizable_cache_hit_still_requests_a_read_index(
     machine: TaskMachine, engine: Engine
 ) -> None:
     again = asked(machine, engine)
@@ -277,7 +279,9 @@ async def test_a_linearizable_answer_waits_for_what_was_acknowledged(
     assert again.copy.read_indexes == 4
 
 
-async def test_answers_of_a_store_end_with_it(machine: TaskMachine, engine: Engine, tmp_path: Path) -> None:
+async def test_cached_results_are_dropped_when_the_store_is_replaced(
+    machine: TaskMachine, engine: Engine, tmp_path: Path
+) -> None:
     again = asked(machine, engine)
     sql = f"SELECT COUNT(*) FROM tasks WHERE {FIXED}"
     for _ in range(3):
@@ -315,7 +319,7 @@ async def _reply(client: Raw, command: bytes) -> list[tuple[int, bytes]]:
 
 
 @pytest.mark.parametrize("capabilities", [PLAIN | WITH_DATABASE, PLAIN | WITH_DATABASE | DEPRECATE_EOF])
-async def test_a_kept_answer_is_written_as_the_first_one_was(
+async def test_cached_result_is_encoded_like_an_uncached_one(
     machine: TaskMachine, engine: Engine, capabilities: int
 ) -> None:
     sql = f"SELECT id, deliver_at, attempts, payload FROM tasks WHERE {FIXED} ORDER BY id".encode()
@@ -344,7 +348,7 @@ async def test_a_kept_answer_is_written_as_the_first_one_was(
     assert binary[0] != text[0]
 
 
-async def test_answers_that_are_too_many_give_way_to_later_ones() -> None:
+async def test_full_cache_evicts_least_recently_used_results() -> None:
     answers, dependencies = ResultCache(), Dependencies((), SegmentCache(), 0)
     batch = pa.RecordBatch.from_pydict({"payload": [b"x" * (16 << 10)]})
     context = StatementContext(START_US)

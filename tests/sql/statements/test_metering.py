@@ -67,7 +67,7 @@ async def taken(meter: Meter, texts: list[str], *, stop_early: bool = False) -> 
         ("-- ok", "other", "ok", 0),
     ],
 )
-async def test_each_is_counted_once(text: str, verb: str, outcome: str, rows: int) -> None:
+async def test_each_statement_is_counted_once(text: str, verb: str, outcome: str, rows: int) -> None:
     found = await taken(Meter(), [text, text])
     assert found["statements"] == [[verb, outcome, 2]]
     assert found["rows"] == 2 * rows
@@ -75,6 +75,6 @@ async def test_each_is_counted_once(text: str, verb: str, outcome: str, rows: in
     assert sum(count for _, count in found["took_ms"]) == 2  # type: ignore[attr-defined]
 
 
-async def test_whoever_stops_reading_ends_the_statement() -> None:
+async def test_statement_counts_as_killed_when_the_client_stops_reading() -> None:
     found = await taken(Meter(), ["SELECT all"], stop_early=True)
     assert found["statements"] == [["select", "killed", 1]] and found["rows"] == 3

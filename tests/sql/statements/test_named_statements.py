@@ -13,7 +13,7 @@ from z4sql.sql.statements.session import STATEMENTS_MAX
 pytestmark = pytest.mark.fast
 
 
-async def test_a_statement_runs_under_its_name_with_the_values_of_variables() -> None:
+async def test_execute_binds_user_variables_to_a_named_statement() -> None:
     driver = FrontDriver()
     await driver.run("PREPARE Late FROM 'SELECT id FROM tasks WHERE id = ? AND lateness > ? LIMIT ?'")
     await driver.run("SET @id = 'it''s', @least = 1.50, @most = 7")
@@ -24,7 +24,7 @@ async def test_a_statement_runs_under_its_name_with_the_values_of_variables() ->
     assert driver.runner.queries[-1].sql("mysql").count("NULL") == 2
 
 
-async def test_the_text_may_be_that_of_a_variable() -> None:
+async def test_prepare_accepts_text_from_a_variable() -> None:
     driver = FrontDriver()
     await driver.run("SET @text = 'SELECT ?'")
     await driver.run("PREPARE `a b` FROM @text")
@@ -32,7 +32,7 @@ async def test_the_text_may_be_that_of_a_variable() -> None:
     assert await driver.rows("EXECUTE `a b` USING @four") == [(4,)]
 
 
-async def test_a_name_is_given_anew_and_lost_when_the_new_text_is_wrong() -> None:
+async def test_prepare_replaces_an_existing_name_and_drops_it_on_error() -> None:
     driver = FrontDriver()
     await driver.run("PREPARE s FROM 'SELECT 1'")
     await driver.run("PREPARE S FROM 'SELECT 2'")
@@ -93,7 +93,7 @@ async def test_deallocated_statements_are_unknown(forget: str) -> None:
         ("DROP PREPARE", 1064),
     ],
 )
-async def test_wrong_ones_are_refused(sql: str, code: int) -> None:
+async def test_invalid_prepare_execute_and_deallocate_are_rejected(sql: str, code: int) -> None:
     driver = FrontDriver()
     await driver.run("PREPARE one FROM 'SELECT ?'")
     await driver.run("PREPARE rows_ FROM 'SELECT id FROM tasks LIMIT ?'")
@@ -106,14 +106,14 @@ async def test_wrong_ones_are_refused(sql: str, code: int) -> None:
 @pytest.mark.parametrize(
     "sql", ["PREPARE s FROM 'SELECT 1'", "EXECUTE s", "DEALLOCATE PREPARE s", "DROP PREPARE s"]
 )
-async def test_the_binary_protocol_does_not_prepare_what_prepares(sql: str) -> None:
+async def test_binary_protocol_cannot_prepare_named_statement_commands(sql: str) -> None:
     driver = FrontDriver()
     with pytest.raises(SqlError) as caught:
         await driver.front.prepare(driver.session, sql)
     assert caught.value.code == 1295
 
 
-async def test_warnings_of_the_statement_before_can_be_asked_for_by_name() -> None:
+async def test_prepared_show_warnings_reports_the_previous_statement() -> None:
     driver = FrontDriver()
     await driver.run("PREPARE warned FROM 'SHOW WARNINGS'")
     await driver.run("PREPARE other FROM 'SELECT 1'")
@@ -125,7 +125,7 @@ async def test_warnings_of_the_statement_before_can_be_asked_for_by_name() -> No
     assert await driver.rows("EXECUTE warned") == []
 
 
-async def test_every_kind_of_statement_can_have_a_name() -> None:
+async def test_non_query_statements_can_be_prepared_by_name() -> None:
     driver = FrontDriver()
     await driver.run("SET @n = 6")
     for name, text in (("v", "SET @n = @n + 1"), ("d", "DO SLEEP(0)"), ("u", "USE information_schema")):
@@ -146,14 +146,14 @@ async def test_an_optimizer_hint_reaches_the_prepared_query() -> None:
         assert driver.runner.contexts[-1].limits.execution_time_ms == 1234
 
 
-async def test_statements_are_the_sessions_own_and_end_with_it() -> None:
+async def test_session_reset_drops_named_statements() -> None:
     driver = FrontDriver()
     await driver.run("PREPARE s FROM 'SELECT 1'")
     driver.front.reset_session(driver.session)
     assert (await driver.error("EXECUTE s")).code == 1243
 
 
-async def test_a_session_has_so_many_statements_and_no_more() -> None:
+async def test_number_of_named_statements_is_limited() -> None:
     driver = FrontDriver()
     for at in range(STATEMENTS_MAX):
         await driver.run(f"PREPARE s{at} FROM 'SELECT 1'")
@@ -164,7 +164,7 @@ async def test_a_session_has_so_many_statements_and_no_more() -> None:
     await driver.run("PREPARE another FROM 'SELECT 1'")
 
 
-async def test_texts_of_a_session_have_so_many_characters_and_no_more() -> None:
+async def test_total_length_of_named_statements_is_limited() -> None:
     driver = FrontDriver()
     driver.session.user_variables["text"] = f"SELECT '{'x' * 999_000}'"
     driver.runner.error = None
@@ -176,7 +176,7 @@ async def test_texts_of_a_session_have_so_many_characters_and_no_more() -> None:
     await driver.run("PREPARE another FROM @text")
 
 
-async def test_long_texts_keep_no_tokens() -> None:
+async def test_long_prepared_statement_does_not_retain_its_tokens() -> None:
     driver = FrontDriver()
     many = ", ".join(["'a'"] * 20_000)
     statement = await driver.front.prepare(

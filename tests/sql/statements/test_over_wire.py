@@ -107,7 +107,7 @@ async def test_clients_from_rust_connect_and_concatenate(first: tuple[str, ...],
 
 
 @pytest.mark.parametrize("statement", _NO_FULL_GROUPS)
-async def test_groups_may_show_any_row_once_the_mode_is_taken_away(statement: str) -> None:
+async def test_ungrouped_column_is_allowed_after_removing_only_full_group_by(statement: str) -> None:
     def use(port: int) -> tuple[int, Any]:
         query = "SELECT a FROM (SELECT 1 AS a, 2 AS b) t GROUP BY b"
         with connect(port) as connection, connection.cursor() as cursor:
@@ -120,7 +120,7 @@ async def test_groups_may_show_any_row_once_the_mode_is_taken_away(statement: st
     assert await served(use) == (1055, ((1,),))
 
 
-async def test_a_driver_sees_codes_and_can_go_on() -> None:
+async def test_driver_receives_error_codes_and_connection_stays_usable() -> None:
     def use(port: int) -> list[int]:
         codes = []
         with connect(port) as connection, connection.cursor() as cursor:
@@ -163,7 +163,7 @@ async def test_a_driver_prepares_by_name() -> None:
     assert await served(use) == [[], [], (("it's", 1),), 1210, [], 1243]
 
 
-async def test_an_unknown_database_at_login_is_refused() -> None:
+async def test_unknown_database_is_rejected_at_login() -> None:
     def use(port: int) -> int:
         with pytest.raises(pymysql.err.OperationalError) as caught:
             pymysql.connect(host="127.0.0.1", port=port, user="root", database="nowhere")
@@ -172,7 +172,7 @@ async def test_an_unknown_database_at_login_is_refused() -> None:
     assert await served(use) == 1049
 
 
-async def test_who_ends_their_own_statement_or_connection_gets_one_error() -> None:
+async def test_killing_own_query_or_connection_returns_one_error() -> None:
     def use(port: int) -> list[tuple[int, object]]:
         found: list[tuple[int, object]] = []
         for what in ("QUERY", "CONNECTION"):
@@ -189,7 +189,7 @@ async def test_who_ends_their_own_statement_or_connection_gets_one_error() -> No
     assert await served(use) == [(1317, 1), (1317, 2013)]
 
 
-async def test_kill_ends_another_connection() -> None:
+async def test_kill_closes_another_connection() -> None:
     def use(port: int) -> bool:
         with connect(port) as one, connect(port) as other:
             other.kill(one.thread_id())

@@ -41,7 +41,7 @@ def test_literals(value: Parameter, written: str) -> None:
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), Decimal("NaN")])
-def test_what_is_no_number_has_no_literal(value: Parameter) -> None:
+def test_nan_and_infinity_parameters_are_rejected(value: Parameter) -> None:
     with pytest.raises(SqlError) as caught:
         literal(value)
     assert caught.value.code == 1367
@@ -66,7 +66,7 @@ async def test_random_strings_stay_one_literal() -> None:
         assert found.is_string
 
 
-async def test_counts_and_columns() -> None:
+async def test_prepare_reports_parameter_count_and_columns() -> None:
     driver = FrontDriver()
     statement = await driver.front.prepare(driver.session, "SELECT id FROM tasks WHERE id = ? LIMIT ?, ?")
     assert statement.parameter_count == 3
@@ -75,7 +75,7 @@ async def test_counts_and_columns() -> None:
 
 
 @pytest.mark.parametrize("value", [5, 5.0, "5", Decimal("5"), Decimal("5.00"), True])
-async def test_a_limit_takes_every_kind_of_whole_number(value: Parameter) -> None:
+async def test_limit_parameter_accepts_any_whole_number_type(value: Parameter) -> None:
     """Node's mysql2 sends all numbers as doubles, and PHP's emulated prepares send strings."""
     driver = FrontDriver()
     await driver.prepared_text("SELECT id FROM tasks LIMIT ? OFFSET 2", value)
@@ -84,7 +84,7 @@ async def test_a_limit_takes_every_kind_of_whole_number(value: Parameter) -> Non
 
 
 @pytest.mark.parametrize("value", [None, -1, 1.5, float("nan"), "5 OR 1", "", "５", b"5"])
-async def test_a_limit_takes_nothing_else(value: Parameter) -> None:
+async def test_limit_parameter_rejects_other_values(value: Parameter) -> None:
     driver = FrontDriver()
     statement = await driver.front.prepare(driver.session, "SELECT id FROM tasks LIMIT ?, ?")
     with pytest.raises(SqlError) as caught:
@@ -105,7 +105,7 @@ async def test_every_statement_with_rows_announces_its_columns() -> None:
         assert [column.name for column in statement.columns] == names, sql
 
 
-async def test_columns_are_empty_when_only_values_can_tell() -> None:
+async def test_columns_are_empty_when_they_depend_on_parameter_values() -> None:
     driver = FrontDriver()
     driver.runner.error = Unsupported("NULL here")
     statement = await driver.front.prepare(driver.session, "SELECT id FROM tasks WHERE id = ?")
@@ -115,7 +115,7 @@ async def test_columns_are_empty_when_only_values_can_tell() -> None:
         await driver.front.prepare(driver.session, "SELECT nothing FROM tasks WHERE id = ?")
 
 
-async def test_show_takes_parameters_too() -> None:
+async def test_show_can_be_prepared() -> None:
     driver = FrontDriver()
     statement = await driver.front.prepare(driver.session, "SHOW VARIABLES LIKE 'version'")
     assert [column.name for column in statement.columns] == ["Variable_name", "Value"]

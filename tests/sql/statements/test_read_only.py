@@ -64,7 +64,7 @@ DISGUISES = [
 
 
 @pytest.mark.parametrize("write", WRITES)
-async def test_writes_are_refused_in_every_disguise(write: str) -> None:
+async def test_writes_are_rejected_with_any_comment_or_whitespace(write: str) -> None:
     driver = FrontDriver()
     for disguise in DISGUISES:
         assert await driver.outcome(disguise.replace("{}", write)) == "error 1290", disguise
@@ -72,7 +72,7 @@ async def test_writes_are_refused_in_every_disguise(write: str) -> None:
 
 
 @pytest.mark.parametrize("write", WRITES)
-async def test_writes_are_refused_under_a_name_in_every_disguise(write: str) -> None:
+async def test_writes_are_rejected_in_named_prepared_statements(write: str) -> None:
     driver = FrontDriver()
     for disguise in DISGUISES:
         driver.session.user_variables["text"] = disguise.replace("{}", write)
@@ -82,7 +82,7 @@ async def test_writes_are_refused_under_a_name_in_every_disguise(write: str) -> 
 
 
 @pytest.mark.parametrize("write", WRITES)
-async def test_writes_are_refused_when_prepared_too(write: str) -> None:
+async def test_writes_are_rejected_in_binary_prepared_statements(write: str) -> None:
     driver = FrontDriver()
     with pytest.raises(Exception) as caught:
         await driver.prepared_text(write)
@@ -118,7 +118,7 @@ async def test_writes_are_refused_when_prepared_too(write: str) -> None:
         "MERGE INTO tasks USING x ON 1 WHEN MATCHED THEN DELETE",
     ],
 )
-async def test_nothing_hides_behind_or_inside_a_query(sql: str) -> None:
+async def test_writes_and_file_access_cannot_be_embedded_in_a_query(sql: str) -> None:
     driver = FrontDriver()
     assert await driver.outcome(sql) in ("error 1064", "error 1290")
     assert not driver.runner.texts
@@ -142,7 +142,7 @@ async def test_nothing_hides_behind_or_inside_a_query(sql: str) -> None:
         "SET GLOBAL TRANSACTION READ ONLY",
     ],
 )
-async def test_administration_lacks_the_privilege(sql: str) -> None:
+async def test_administrative_statements_fail_with_a_privilege_error(sql: str) -> None:
     assert await FrontDriver().outcome(sql) == "error 1227"
 
 
@@ -154,7 +154,7 @@ async def test_values_of_prepared_statements_stay_values() -> None:
     assert [node.this for node in literal] == [attack], text
 
 
-async def test_question_marks_in_strings_and_comments_are_no_parameters() -> None:
+async def test_question_marks_in_strings_and_comments_are_not_parameters() -> None:
     driver = FrontDriver()
     statement = await driver.front.prepare(
         driver.session, "SELECT '?', `a?`, \"?\" /* ? */ -- ?\n FROM tasks WHERE id = ? # ?"
@@ -162,7 +162,7 @@ async def test_question_marks_in_strings_and_comments_are_no_parameters() -> Non
     assert statement.parameter_count == 1
 
 
-async def test_who_tries_to_write_is_told_how_tasks_are_changed() -> None:
+async def test_read_only_error_explains_how_to_change_tasks() -> None:
     error = await FrontDriver().error("UPDATE tasks SET state = 'done'")
     assert (error.code, error.state) == (1290, "HY000")
     assert error.message.startswith("The MySQL server is running with the --read-only option so it cannot")

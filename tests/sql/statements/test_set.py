@@ -119,11 +119,11 @@ async def test_no_statement_may_run_longer_than_the_server_allows() -> None:
         ("SET TRANSACTION ISOLATION LEVEL NONE", 1064),
     ],
 )
-async def test_wrong_settings_are_refused(sql: str, code: int) -> None:
+async def test_invalid_settings_are_rejected(sql: str, code: int) -> None:
     assert (await FrontDriver().error(sql)).code == code
 
 
-async def test_a_refused_list_changes_nothing() -> None:
+async def test_failed_set_changes_no_variable() -> None:
     driver = FrontDriver()
     await driver.error("SET autocommit = 0, @x = 1, nonsense = 1")
     assert driver.session.autocommit
@@ -154,7 +154,7 @@ async def test_values_are_expressions_over_variables() -> None:
         "lc_time_names = 'de_DE'",
     ],
 )
-async def test_a_setting_that_answers_would_not_follow_is_refused(setting: str) -> None:
+async def test_unsupported_setting_that_would_affect_results_is_rejected(setting: str) -> None:
     assert (await FrontDriver().error(f"SET {setting}")).code in (1231, 1649)
     await FrontDriver().run(
         "SET div_precision_increment = 4, default_week_format = 0, lc_time_names = 'en_GB'"
@@ -180,7 +180,7 @@ async def test_a_setting_that_answers_would_not_follow_is_refused(setting: str) 
         ),
     ],
 )
-async def test_words_are_kept_as_mysql_spells_them(setting: str, shown: str) -> None:
+async def test_enumerated_values_are_normalized_as_in_mysql(setting: str, shown: str) -> None:
     """The expected values were recorded from MySQL 9.7."""
     driver = FrontDriver()
     await driver.run(f"SET {setting}")
@@ -206,7 +206,7 @@ _COLUMN = "FROM (SELECT 'x' AS c, 3 AS n) t"
         ("REAL_AS_FLOAT", "SELECT CONCAT(CAST(0.123456789 AS REAL))", ("0.123456789",), ("0.123457",)),
     ],
 )
-async def test_modes_decide_what_a_text_means(
+async def test_sql_mode_changes_how_a_statement_is_parsed(
     mode: str, sql: str, plain: tuple[object, ...], changed: tuple[object, ...]
 ) -> None:
     """Results match MySQL 9.7, and a statement cached in one mode is not reused in another."""
@@ -225,7 +225,7 @@ async def test_modes_decide_what_a_text_means(
         assert await answer() == changed
 
 
-async def test_what_was_brought_into_its_range_is_warned_of() -> None:
+async def test_clamped_value_produces_a_warning() -> None:
     driver = FrontDriver()
     await driver.run("SET wait_timeout = 0, group_concat_max_len = 1, sql_select_limit = 5")
     assert await driver.rows("SHOW WARNINGS") == [
@@ -234,7 +234,7 @@ async def test_what_was_brought_into_its_range_is_warned_of() -> None:
     ]
 
 
-async def test_switches_take_every_spelling() -> None:
+async def test_boolean_variables_accept_every_spelling() -> None:
     driver = FrontDriver()
     for off in ("0", "OFF", "false", "'off'"):
         await driver.run(f"SET autocommit = {off}")
@@ -252,7 +252,7 @@ async def test_names_set_character_sets_and_collation() -> None:
     assert driver.session.user_variables["a"] == "é1"
 
 
-async def test_constants_compare_as_the_connection_says() -> None:
+async def test_constants_compare_with_the_connection_collation() -> None:
     driver = FrontDriver()
     sql = "SELECT 'a' = 'A', 'a' LIKE 'A', COLLATION('a')"
     for collation, found in (("utf8mb4_bin", 0), ("utf8mb4_0900_bin", 0), ("utf8mb4_0900_ai_ci", 1)):
@@ -263,7 +263,7 @@ async def test_constants_compare_as_the_connection_says() -> None:
     assert await driver.rows(sql) == [(1, 1, "utf8mb4_0900_ai_ci")]
 
 
-async def test_the_count_of_rows_is_that_of_the_last_statement() -> None:
+async def test_row_count_reflects_the_last_statement() -> None:
     driver = FrontDriver()
     for statement, count in (
         ("SET @a = 1", 0),
@@ -284,7 +284,7 @@ async def test_isolation_is_remembered_under_both_names() -> None:
     assert await driver.rows("SELECT @@transaction_isolation, @@tx_isolation") == [("SERIALIZABLE",) * 2]
 
 
-async def test_reset_forgets_settings() -> None:
+async def test_reset_restores_default_settings() -> None:
     driver = FrontDriver()
     await driver.run("SET autocommit = 0, time_zone = '+01:00', @a = 1")
     driver.front.reset_session(driver.session)
@@ -293,7 +293,7 @@ async def test_reset_forgets_settings() -> None:
     assert driver.session.user_variables == {}
 
 
-async def test_summer_time_zones_are_known() -> None:
+async def test_named_time_zones_are_accepted() -> None:
     context = await context_after("SET time_zone = 'Europe/Berlin'")
     assert str(context.time_zone) == "Europe/Berlin"
     await context_after("SET time_zone = SYSTEM")
@@ -313,7 +313,7 @@ async def test_summer_time_zones_are_known() -> None:
         ("wait_timeout = 10 - 5", 5),
     ],
 )
-async def test_numbers_are_brought_into_their_range(setting: str, kept: float) -> None:
+async def test_numeric_values_are_clamped_to_their_range(setting: str, kept: float) -> None:
     driver = FrontDriver()
     await driver.run(f"SET {setting}")
     assert await driver.rows(f"SELECT @@{setting.partition(' ')[0]}") == [(kept,)]
@@ -331,7 +331,7 @@ async def test_exact_numbers_stay_exact() -> None:
     }
 
 
-async def test_set_statement_holds_for_one_statement() -> None:
+async def test_set_statement_applies_to_one_statement() -> None:
     driver = FrontDriver()
     await driver.run("SET time_zone = '+01:00', wait_timeout = 9")
     await driver.run("SET STATEMENT time_zone = '+03:00', max_statement_time = 2 FOR SELECT id FROM tasks")
@@ -352,12 +352,12 @@ async def test_set_statement_is_undone_after_an_error() -> None:
     assert driver.session.autocommit
 
 
-async def test_zone_names_are_known_in_either_case() -> None:
+async def test_time_zone_names_are_case_insensitive() -> None:
     context = await context_after("SET time_zone = 'europe/BERLIN'")
     assert str(context.time_zone) == "Europe/Berlin"
 
 
-async def test_a_limit_of_no_rows_holds_for_queries_without_one_of_their_own() -> None:
+async def test_select_limit_zero_applies_only_to_queries_without_limit() -> None:
     driver = FrontDriver()
     await driver.run("SET sql_select_limit = 0")
     assert await driver.rows("SELECT 1") == []

@@ -59,7 +59,7 @@ async def test_filters_apply_to_the_output(sql: str, first: list[str]) -> None:
     assert [row[0] for row in await FrontDriver().rows(sql)] == first
 
 
-async def test_unknown_column_of_a_filter_is_told_even_without_rows() -> None:
+async def test_unknown_filter_column_is_reported_even_without_rows() -> None:
     error = await FrontDriver().error("SHOW TRIGGERS WHERE nonsense = 1")
     assert (error.code, error.message) == (1054, "Unknown column 'nonsense' in 'where clause'")
 
@@ -107,12 +107,12 @@ async def test_the_current_user_is_the_account_that_privileges_name() -> None:
     ]
 
 
-async def test_users_see_their_own_connections_administrators_all() -> None:
+async def test_processlist_shows_other_users_only_to_administrators() -> None:
     assert [row[0] for row in await FrontDriver("ann").rows("SHOW PROCESSLIST")] == [2]
     assert [row[0] for row in await FrontDriver("root").rows("SHOW FULL PROCESSLIST")] == [1, 2]
 
 
-async def test_status_tells_whether_this_connection_is_encrypted() -> None:
+async def test_status_reports_whether_the_connection_is_encrypted() -> None:
     front = FrontDriver().front
     encrypted = front.open_session(
         1, "root", "localhost", "z4", {SSL_CIPHER: "TLS_AES_256_GCM_SHA384", SSL_VERSION: "TLSv1.3"}
@@ -167,7 +167,7 @@ async def test_without_a_database_none_is_guessed() -> None:
     assert await driver.rows("SELECT DATABASE()") == [("z4",)]
 
 
-async def test_field_list_knows_types() -> None:
+async def test_field_list_returns_column_metadata() -> None:
     driver = FrontDriver()
     columns = driver.front.field_list(driver.session, "task")
     assert columns[0].name == "namespace" and columns[0].key == "PRI" and columns[0].table == "tasks"
@@ -218,7 +218,7 @@ _DENIED = "Access denied; you need (at least one of) the {} privilege(s) for thi
         ("SELECT @@global.warning_count", 1238, "Variable 'warning_count' is a SESSION variable"),
     ],
 )
-async def test_what_mysql_refuses_to_show_is_refused_alike(sql: str, code: int, message: str) -> None:
+async def test_rejected_show_statements_match_mysql_errors(sql: str, code: int, message: str) -> None:
     """The expected errors are what MySQL 9.7 returns to a user with only the SELECT privilege."""
     error = await FrontDriver("ann").error(sql)
     assert (error.code, error.message) == (code, message)
@@ -233,11 +233,11 @@ async def test_what_mysql_refuses_to_show_is_refused_alike(sql: str, code: int, 
         ("SHOW CREATE SCHEMA z4", ["Database", "Create Database"]),
     ],
 )
-async def test_headers_are_those_of_mysql(sql: str, expected: list[str]) -> None:
+async def test_show_column_names_match_mysql(sql: str, expected: list[str]) -> None:
     assert await headers(FrontDriver("ann"), sql) == expected
 
 
-async def test_create_database_tells_how_it_was_asked_for() -> None:
+async def test_show_create_database_matches_the_requested_form() -> None:
     told = {
         sql: (await FrontDriver().rows(sql))[0][1]
         for sql in ("SHOW CREATE DATABASE IF NOT EXISTS z4", "SHOW CREATE DATABASE information_schema")
@@ -279,7 +279,7 @@ async def test_probe_columns_are_named_as_typed() -> None:
     assert await rows_of(result) == [(18446744073709551615,)]
 
 
-async def test_warnings_tell_the_last_error_until_the_next_statement() -> None:
+async def test_show_warnings_reports_the_last_error_until_the_next_statement() -> None:
     driver = FrontDriver()
     assert await driver.rows("SHOW WARNINGS") == []
     await driver.error("SELECT @@nonsense")

@@ -21,20 +21,20 @@ pytestmark = pytest.mark.fast
         "SELECT SLEEP(0.02), SLEEP(0.03), 1",
     ],
 )
-async def test_sleeping_takes_its_time(sql: str) -> None:
+async def test_sleep_waits_for_the_requested_duration(sql: str) -> None:
     started = time.perf_counter()
     await FrontDriver().run(sql)
     assert time.perf_counter() - started >= 0.05
 
 
-async def test_sleeping_gives_a_zero_beside_what_else_is_asked() -> None:
+async def test_sleep_returns_zero_next_to_other_columns() -> None:
     driver = FrontDriver()
     await driver.run("SET @nap = 0")
     assert await driver.rows("SELECT SLEEP(0), 'a', @@version, SLEEP(@nap)") == [(0, "a", "9.7.4-z4", 0)]
 
 
 @pytest.mark.parametrize("sql", ["SELECT SLEEP(-1)", "SELECT SLEEP(NULL)", "DO SLEEP(-0.5)"])
-async def test_no_one_sleeps_for_less_than_nothing(sql: str) -> None:
+async def test_negative_or_null_sleep_is_rejected(sql: str) -> None:
     assert (await FrontDriver().error(sql)).code == 1210
 
 
@@ -42,7 +42,7 @@ async def test_no_one_sleeps_for_less_than_nothing(sql: str) -> None:
     "before",
     ["SET max_execution_time = 20", "SET max_statement_time = 0.02", "SET @unused = 1"],
 )
-async def test_sleeping_ends_with_the_time_of_the_statement(before: str) -> None:
+async def test_sleep_is_interrupted_by_the_statement_timeout(before: str) -> None:
     driver = FrontDriver()
     await driver.run(before)
     hint = "/*+ MAX_EXECUTION_TIME(20) */" if "unused" in before else ""
@@ -61,7 +61,7 @@ async def test_sleeping_can_be_cancelled() -> None:
     assert await driver.rows("SELECT 1") == [(1,)]
 
 
-async def test_do_works_expressions_out() -> None:
+async def test_do_evaluates_its_expressions() -> None:
     driver = FrontDriver()
     await driver.run("DO 1 + 1, @done := 7")
     assert driver.session.user_variables["done"] == 7

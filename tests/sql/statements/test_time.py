@@ -12,7 +12,7 @@ from z4sql.sql.errors import TimedOut
 LONG = "SELECT 1 IN (" + ", ".join(["1"] * 20_000) + ")"
 
 
-async def test_a_long_text_is_out_of_time_before_it_is_read() -> None:
+async def test_long_statement_times_out_during_parsing() -> None:
     driver = FrontDriver()
     await driver.run("SET max_execution_time = 1")
     with pytest.raises(TimedOut):
@@ -24,7 +24,7 @@ async def test_a_long_text_is_out_of_time_before_it_is_read() -> None:
     await driver.run(LONG)
 
 
-async def test_what_reading_took_is_taken_off_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_parse_time_is_deducted_from_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     driver = FrontDriver()
     await driver.run("SET max_execution_time = 20000")
     await driver.run("SELECT id FROM namespaces")
@@ -35,7 +35,7 @@ async def test_what_reading_took_is_taken_off_the_time(monkeypatch: pytest.Monke
     assert driver.session.context(0).limits.execution_time_ms == 18_000
 
 
-async def test_a_session_that_waited_long_prepares_anew() -> None:
+async def test_prepare_restarts_the_timeout_after_an_idle_period() -> None:
     driver = FrontDriver()
     await driver.run("SET max_execution_time = 20000")
     driver.session.began_s -= 3_600

@@ -47,14 +47,14 @@ async def difference(front: Front, statement: Statement) -> str | None:
 
 
 @pytest.mark.parametrize("tool", TOOLS)
-async def test_every_statement_of_a_tool_gets_its_answer(front: Front, tool: str) -> None:
+async def test_tool_statements_match_recorded_results(front: Front, tool: str) -> None:
     wrong = [await difference(front, one) for one in statements(tool)]
     assert [one for one in wrong if one is not None] == []
 
 
 @pytest.mark.parametrize("tool", TOOLS)
 @pytest.mark.long
-async def test_prepared_statements_announce_the_columns_they_give(front: Front, tool: str) -> None:
+async def test_prepared_statements_announce_the_columns_they_return(front: Front, tool: str) -> None:
     for one in statements(tool):
         if one.outcome != "rows":
             continue
@@ -64,7 +64,7 @@ async def test_prepared_statements_announce_the_columns_they_give(front: Front, 
         assert given is not None and prepared.columns == given[0], one.sql
 
 
-async def test_a_refused_statement_leaves_the_session_usable(front: Front) -> None:
+async def test_rejected_statement_leaves_the_session_usable(front: Front) -> None:
     session = front.open_session(1, "root", "localhost", "z4", {})
     for tool in TOOLS:
         for one in statements(tool):
@@ -90,7 +90,7 @@ async def test_columns_of_information_schema_are_shown_in_upper_case(front: Fron
         assert [column.name for column in found[0]] == names
 
 
-async def test_a_limit_of_no_rows_is_obeyed(front: Front) -> None:
+async def test_select_limit_zero_is_applied_and_can_be_reset(front: Front) -> None:
     session = front.open_session(1, "root", "localhost", "z4", {})
 
     async def count(sql: str) -> int:
@@ -105,7 +105,7 @@ async def test_a_limit_of_no_rows_is_obeyed(front: Front) -> None:
     assert await count("SELECT name FROM namespaces") == 2
 
 
-async def test_values_are_rows(front: Front) -> None:
+async def test_values_statement_returns_rows(front: Front) -> None:
     session = front.open_session(1, "root", "localhost", "z4", {})
     result = await front.execute(
         session, "VALUES ROW(1, 'a'), ROW(3, 'c'), ROW(2, 'b') ORDER BY 1 DESC LIMIT 2"

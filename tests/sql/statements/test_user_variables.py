@@ -74,7 +74,7 @@ async def test_an_assignment_is_shown_as_typed_and_can_be_read_afterwards(client
     assert await client.rows("SELECT @n, @n + 1") == [(6, 7)]
 
 
-async def test_the_last_row_of_the_result_decides(client: Client) -> None:
+async def test_variable_takes_its_value_from_the_last_row(client: Client) -> None:
     sql = f"SELECT HOUR(deliver_at) h, @a:=HOUR(deliver_at)*2, @t := deliver_at AS t FROM tasks WHERE {BOUND}"
     names, rows = await client.result(f"{sql} ORDER BY deliver_at LIMIT 3")
     assert names == ["h", "@a:=HOUR(deliver_at)*2", "t"]
@@ -99,7 +99,7 @@ async def test_values_keep_their_types(client: Client) -> None:
     assert [str(cell) for cell in row] == ["2.5000", "1.50", "2.0", "Aä", "None", "[1]"]
 
 
-async def test_set_takes_what_a_query_tells(client: Client) -> None:
+async def test_set_accepts_scalar_subqueries(client: Client) -> None:
     await client.rows(
         f"SET @n = (SELECT COUNT(*) FROM tasks WHERE {BOUND}), @m := 2 + (SELECT 3), @`o p` = 'x'"
     )
@@ -120,7 +120,7 @@ async def test_rows_are_numbered_in_the_order_of_the_result(client: Client) -> N
     assert await client.rows("SELECT @n") == [(13,)]
 
 
-async def test_a_derived_table_may_set_where_the_numbers_begin(client: Client) -> None:
+async def test_derived_table_can_initialize_a_counter(client: Client) -> None:
     sql = (
         "SELECT (@row := @row + 1) AS number, t.deliver_at, id FROM tasks t, (SELECT @row := 0, @q := 'x') v"
         f" WHERE {BOUND} ORDER BY t.metadata->>'$.weight', t.deliver_at"
@@ -177,7 +177,7 @@ async def test_a_star_before_the_assignment_does_not_shift_it(client: Client) ->
         ("SELECT @a := 1 UNION SELECT 2", "ROW_NUMBER()"),
     ],
 )
-async def test_what_depends_on_the_order_of_evaluation_is_refused_with_a_remedy(
+async def test_order_dependent_assignment_is_rejected_with_an_alternative(
     client: Client, sql: str, remedy: str
 ) -> None:
     error = await client.error(sql)
@@ -185,7 +185,7 @@ async def test_what_depends_on_the_order_of_evaluation_is_refused_with_a_remedy(
     assert remedy in error.message
 
 
-async def test_variables_of_a_session_have_so_many_bytes_and_no_more() -> None:
+async def test_total_size_of_user_variables_is_limited() -> None:
     driver = FrontDriver()
     text = "x" * 500_000
     for at in range(BYTES_MAX // 500_000):

@@ -107,7 +107,7 @@ async def test_the_next_statement_starts_without_warnings(seen: Seen) -> None:
     assert await seen(use) == [1, (1,), (1, 0), (0, [])]
 
 
-async def test_max_error_count_bounds_what_is_listed_but_not_what_is_counted(seen: Seen) -> None:
+async def test_max_error_count_limits_listed_but_not_counted_warnings(seen: Seen) -> None:
     def use(cursor: Cursor) -> Any:
         cursor.execute("SET max_error_count = 2")
         rows = " UNION ALL ".join(["SELECT '1x' AS w"] * 5)
@@ -118,7 +118,7 @@ async def test_max_error_count_bounds_what_is_listed_but_not_what_is_counted(see
     assert listed == [("Warning", 1292, "Truncated incorrect DOUBLE value: '1x'")] * 2
 
 
-async def test_group_concat_max_len_of_the_session_is_what_cuts(seen: Seen) -> None:
+async def test_group_concat_is_truncated_at_the_session_limit(seen: Seen) -> None:
     def use(cursor: Cursor) -> Any:
         query = "SELECT GROUP_CONCAT(w) FROM (SELECT 'abc' AS w UNION ALL SELECT 'déf') AS d"
         found = []
@@ -131,7 +131,7 @@ async def test_group_concat_max_len_of_the_session_is_what_cuts(seen: Seen) -> N
     assert await seen(use) == [("abc,déf", 0), ("abc,d", 1), ("abc,d", 1)]
 
 
-async def test_division_by_zero_is_silent_when_the_mode_says_so(seen: Seen) -> None:
+async def test_division_by_zero_does_not_warn_with_empty_sql_mode(seen: Seen) -> None:
     def use(cursor: Cursor) -> Any:
         cursor.execute("SET sql_mode = ''")
         return asked(cursor, "SELECT 1 / 0")
@@ -149,7 +149,7 @@ async def test_a_double_out_of_range_is_an_error(seen: Seen, sql: str) -> None:
     assert await seen(use) == 1690
 
 
-async def test_a_text_with_too_large_a_number_counts_as_the_largest(seen: Seen) -> None:
+async def test_overflowing_numeric_string_is_clamped_to_the_largest_double(seen: Seen) -> None:
     def use(cursor: Cursor) -> Any:
         cursor.execute("SELECT '1e999' + 0, '-1e999x' + 0")
         return cursor.fetchall()
@@ -157,7 +157,7 @@ async def test_a_text_with_too_large_a_number_counts_as_the_largest(seen: Seen) 
     assert await seen(use) == ((1.7976931348623157e308, -1.7976931348623157e308),)
 
 
-async def test_an_error_behind_warnings_is_listed_after_them(seen: Seen) -> None:
+async def test_error_is_listed_by_show_warnings_and_show_errors(seen: Seen) -> None:
     def use(cursor: Cursor) -> Any:
         with pytest.raises(pymysql.err.MySQLError):
             cursor.execute("SELECT EXP(1000)")
@@ -170,7 +170,7 @@ async def test_an_error_behind_warnings_is_listed_after_them(seen: Seen) -> None
     assert listed == errors == (("Error", 1690, "DOUBLE value is out of range in an expression"),)
 
 
-async def test_explain_notes_the_statement_as_it_was_understood(seen: Seen) -> None:
+async def test_explain_adds_a_note_with_the_normalized_statement(seen: Seen) -> None:
     def use(cursor: Cursor) -> Any:
         bound = "namespace = 'a' AND deliver_at > '2022-04-16'"
         found = asked(cursor, f"EXPLAIN select id from tasks /* here */ where {bound}")

@@ -28,7 +28,7 @@ async def alive(port: int) -> None:
         assert (await client.query("select 1"))[0] == 1
 
 
-async def test_nothing_but_a_login_is_taken_before_the_login() -> None:
+async def test_commands_are_not_accepted_before_login() -> None:
     """Sends a query instead of the login, and a query pipelined after a rejected login."""
     async with serving() as (port, front):
         async with raw(port) as client:
@@ -46,7 +46,7 @@ async def test_nothing_but_a_login_is_taken_before_the_login() -> None:
         await alive(port)
 
 
-async def test_pieces_of_a_statement_are_refused_once_they_are_too_many() -> None:
+async def test_multi_packet_statement_is_rejected_when_total_exceeds_the_limit() -> None:
     """The limit applies to the sum of all 16 MiB continuation packets, not only to the first header."""
     async with serving(FixedFront(max_allowed_packet=20 << 20)) as (port, front):
         async with raw(port) as client:
@@ -61,7 +61,7 @@ async def test_pieces_of_a_statement_are_refused_once_they_are_too_many() -> Non
         await alive(port)
 
 
-async def test_three_hundred_half_open_strangers_leave_room_for_a_client_that_logs_in() -> None:
+async def test_half_open_connections_do_not_block_a_login() -> None:
     """Each has sent nothing, a partial header or a partial login. None of them has a session."""
     async with serving() as (port, front):
         strangers: list[Raw] = []
@@ -78,7 +78,7 @@ async def test_three_hundred_half_open_strangers_leave_room_for_a_client_that_lo
 
 
 @pytest.mark.parametrize("rows", ["rows 100000", "every kind"])
-async def test_a_client_that_resets_amid_its_rows_leaves_nothing_behind(rows: str) -> None:
+async def test_connection_reset_during_rows_leaks_no_session_or_result(rows: str) -> None:
     async with serving() as (port, front):
         for _ in range(20):
             async with raw(port) as client:
@@ -92,7 +92,7 @@ async def test_a_client_that_resets_amid_its_rows_leaves_nothing_behind(rows: st
         await alive(port)
 
 
-async def test_long_data_for_statements_and_parameters_that_are_not_there_is_swallowed() -> None:
+async def test_long_data_for_unknown_statement_or_parameter_is_ignored() -> None:
     async with serving() as (port, _), raw(port) as client:
         await client.log_in()
         for body in (
@@ -105,7 +105,7 @@ async def test_long_data_for_statements_and_parameters_that_are_not_there_is_swa
         assert (await client.ask(b"\x0e"))[0] == 0
 
 
-async def test_a_thousand_commands_in_one_segment_are_answered_in_order() -> None:
+async def test_thousand_pipelined_commands_all_get_a_response() -> None:
     async with serving() as (port, front), raw(port) as client:
         await client.log_in()
         client.writer.write(b"".join(struct.pack("<I", 1) + b"\x0e" for _ in range(1000)))
@@ -116,7 +116,7 @@ async def test_a_thousand_commands_in_one_segment_are_answered_in_order() -> Non
 
 @pytest.mark.parametrize("kind", [ColumnType.DATETIME, ColumnType.TIMESTAMP, ColumnType.TIME])
 @pytest.mark.parametrize("us", [1_000_000, 2**31, 2**32 - 1])
-def test_a_time_with_more_than_a_second_of_microseconds_is_refused(kind: ColumnType, us: int) -> None:
+def test_time_parameter_with_out_of_range_microseconds_is_rejected(kind: ColumnType, us: int) -> None:
     fields = struct.pack("<HBBBBBI", 2022, 4, 16, 12, 0, 0, us)
     if kind is ColumnType.TIME:
         fields = struct.pack("<BIBBBI", 0, 1, 2, 3, 4, us)
@@ -176,7 +176,7 @@ BOMBS = {
 
 
 @pytest.mark.parametrize("sql", BOMBS.values(), ids=BOMBS)
-async def test_a_text_longer_than_a_packet_is_null_and_is_never_made(service: QueryService, sql: str) -> None:
+async def test_string_longer_than_max_allowed_packet_is_null(service: QueryService, sql: str) -> None:
     """MySQL manual: String Functions, on results longer than max_allowed_packet."""
     assert await answer(service, sql) == [(None,)]
 
@@ -193,7 +193,7 @@ async def test_long_texts_are_read_in_linear_time(service: QueryService, sql: st
         assert len(await answer(service, sql)) == 1
 
 
-async def test_functions_of_a_query_that_has_to_end_are_not_begun_any_more(tmp_path: Path) -> None:
+async def test_functions_are_not_called_after_the_query_times_out(tmp_path: Path) -> None:
     """The engine calls these functions while it binds, when it does not check for interruption."""
     machine = open_machine(tmp_path / "state")
     service, copy = service_over(machine)
@@ -208,7 +208,7 @@ async def test_functions_of_a_query_that_has_to_end_are_not_begun_any_more(tmp_p
     machine.close()
 
 
-async def test_texts_that_fit_are_replaced_and_padded(service: QueryService) -> None:
+async def test_replace_and_pad_work_within_the_size_limit(service: QueryService) -> None:
     sql = (
         "SELECT REPLACE('abcabc', 'b', 'xyz'), REPLACE('abc', '', 'x'), REPLACE(NULL, 'a', 'b'),"
         " LENGTH(REPLACE(CONCAT(REPEAT('a', 1000000), 'q'), 'q', REPEAT('b', 1000000))),"
@@ -231,7 +231,7 @@ async def test_texts_that_fit_are_replaced_and_padded(service: QueryService) -> 
         "SELECT id FROM tasks WHERE id NOT IN ( /* none */ )",
     ],
 )
-async def test_a_select_or_a_list_of_nothing_is_a_syntax_error(sql: str) -> None:
+async def test_empty_select_list_or_in_list_is_a_syntax_error(sql: str) -> None:
     assert await FrontDriver().outcome(sql) == "error 1064"
 
 
@@ -242,7 +242,7 @@ async def test_a_select_or_a_list_of_nothing_is_a_syntax_error(sql: str) -> None
         "SELECT REPEAT('a', 30000) REGEXP '(a*)*(a*)*b'",
     ],
 )
-async def test_patterns_do_not_backtrack_without_end(service: QueryService, sql: str) -> None:
+async def test_patterns_do_not_backtrack_exponentially(service: QueryService, sql: str) -> None:
     async with asyncio.timeout(20):
         assert await answer(service, sql) == [(0,)]
 
@@ -265,7 +265,9 @@ async def test_a_pattern_that_backtracks_is_stopped_as_in_mysql(service: QuerySe
         ),
     ],
 )
-async def test_endless_queries_end_at_their_deadline(service: QueryService, sql: str, code: int) -> None:
+async def test_endless_queries_stop_at_the_recursion_limit_or_timeout(
+    service: QueryService, sql: str, code: int
+) -> None:
     context = StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=300))
     async with asyncio.timeout(60):
         with pytest.raises(SqlError) as refused:

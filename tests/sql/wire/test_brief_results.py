@@ -114,7 +114,9 @@ def engine() -> Iterator[Engine]:
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_the_bytes_are_those_of_the_usual_way(tmp_path: Path, engine: Engine, seed: int) -> None:
+async def test_fast_path_writes_the_same_bytes_as_the_normal_path(
+    tmp_path: Path, engine: Engine, seed: int
+) -> None:
     choose = random.Random(seed)
     history = History(seed, opened(tmp_path / "witness"))
     machine = TaskMachine(tmp_path / "copy", with_due_index=False, observer=SegmentCache())
@@ -141,7 +143,7 @@ async def test_the_bytes_are_those_of_the_usual_way(tmp_path: Path, engine: Engi
     machine.close()
 
 
-async def test_nothing_is_given_at_once_that_the_user_may_not_see(tmp_path: Path, engine: Engine) -> None:
+async def test_fast_path_respects_permissions_and_session_settings(tmp_path: Path, engine: Engine) -> None:
     history = History(1, opened(tmp_path / "machine"))
     machine = TaskMachine(tmp_path / "copy", with_due_index=False, observer=SegmentCache())
     machine.open()

@@ -89,7 +89,7 @@ async def test_a_result_ends_with_autocommit_and_no_row_count(end: int, attribut
 
 
 @pytest.mark.parametrize(("client_name", "wire"), [(b"libmariadb", 252), (b"libmysqls_", 245)])
-async def test_json_has_its_own_type_but_for_libmariadb(client_name: bytes, wire: int) -> None:
+async def test_json_uses_its_own_wire_type_except_for_libmariadb(client_name: bytes, wire: int) -> None:
     pair = b"\x0c_client_name\x0a" + client_name
     async with serving() as (port, _), raw(port) as client:
         await client.greeting()
@@ -101,7 +101,7 @@ async def test_json_has_its_own_type_but_for_libmariadb(client_name: bytes, wire
         assert metadata[-6] == wire
 
 
-async def test_query_attributes_are_read_over() -> None:
+async def test_query_attributes_are_skipped() -> None:
     async with serving() as (port, front), raw(port) as client:
         await client.log_in(capabilities=PLAIN | QUERY_ATTRIBUTES)
         attribute = b"\x01\x01" + b"\0" + b"\x01" + b"\xfe\0" + b"\x05trace" + b"\x03abc"
@@ -122,7 +122,7 @@ async def test_commands_may_be_pipelined() -> None:
 
 
 @pytest.mark.parametrize("command", [0, 5, 8, 11, 15, 18, 29, 30, 77, 255])
-async def test_unknown_commands_are_refused_and_the_connection_stays(command: int) -> None:
+async def test_unknown_commands_are_rejected_and_connection_stays_open(command: int) -> None:
     async with serving() as (port, _), raw(port) as client:
         await client.log_in()
         assert error_code(await client.ask(bytes((command,)) + b"xyz")) == 1047
@@ -141,7 +141,7 @@ async def test_field_list_sends_one_packet_a_column() -> None:
             assert bytes((len(name),)) + name.encode() in row and row.endswith(b"\xfb")
 
 
-async def test_small_commands_answer() -> None:
+async def test_simple_commands_get_the_expected_response() -> None:
     async with serving() as (port, front), raw(port) as client:
         greeting = await client.log_in()
         assert (await client.ask(b"\x02z4"))[0] == 0
@@ -170,7 +170,7 @@ async def test_prepare_describes_parameters_and_columns(end: int) -> None:
 
 @both_ends
 @pytest.mark.parametrize("size", [1, 7, 100, 299, 300, 301, 1000])
-async def test_a_cursor_gives_exactly_the_rows_asked_for(end: int, size: int) -> None:
+async def test_cursor_returns_exactly_the_requested_rows(end: int, size: int) -> None:
     async with serving() as (port, front), raw(port) as client:
         await client.log_in(capabilities=PLAIN | end)
         statement, _, _ = await prepare(client, "rows 1000")
@@ -256,7 +256,7 @@ async def test_long_data_replaces_a_parameter_once_and_has_no_reply() -> None:
         assert (await client.ask(execute(statement, types + b"\x01z\x07")))[0] == 0
 
 
-async def test_texts_of_statements_have_so_many_bytes_together_and_no_more() -> None:
+async def test_total_size_of_prepared_statements_is_limited() -> None:
     async with serving() as (port, _), raw(port) as client:
         await client.log_in()
         text = "do nothing " + " " * 999_000
@@ -277,7 +277,7 @@ async def test_long_data_of_all_statements_together_is_bounded() -> None:
         assert error_code(await client.ask(execute(other, types + b"\x07"))) == 1105
 
 
-async def test_long_data_that_was_used_leaves_room_for_more() -> None:
+async def test_used_long_data_no_longer_counts_against_the_limit() -> None:
     front = FixedFront(max_allowed_packet=1000)
     async with serving(front) as (port, _), raw(port) as client:
         await client.log_in()
@@ -291,7 +291,7 @@ async def test_long_data_that_was_used_leaves_room_for_more() -> None:
 @pytest.mark.parametrize(
     "number", [b"1e999999999999", b"-1e-999999999999", b"1e82", b"0e-99999999", b"9" * 82]
 )
-async def test_a_decimal_that_would_be_written_with_endless_digits_is_refused(number: bytes) -> None:
+async def test_decimal_parameter_with_too_many_digits_is_rejected(number: bytes) -> None:
     async with serving() as (port, front), raw(port) as client:
         await client.log_in()
         statement, _, _ = await prepare(client, "do ?")
@@ -312,7 +312,7 @@ async def test_statements_are_counted_against_a_cap() -> None:
         assert error_code(await client.ask(b"\x1a" + struct.pack("<I", ids[0]))) == 1243
 
 
-async def test_malformed_commands_are_errors_of_a_connection_that_stays() -> None:
+async def test_malformed_commands_do_not_close_the_connection() -> None:
     source = random.Random(7)
     async with serving() as (port, _), raw(port) as client:
         await client.log_in(capabilities=PLAIN | QUERY_ATTRIBUTES)
@@ -329,7 +329,7 @@ async def test_malformed_commands_are_errors_of_a_connection_that_stays() -> Non
         assert (await client.ask(b"\x0e"))[0] == 0
 
 
-async def test_packets_above_the_limit_end_the_connection() -> None:
+async def test_oversized_packet_closes_the_connection() -> None:
     front = FixedFront(max_allowed_packet=20_000_000)
     async with serving(front) as (port, _), raw(port) as client:
         await client.log_in()
@@ -341,7 +341,7 @@ async def test_packets_above_the_limit_end_the_connection() -> None:
         assert await client.closed()
 
 
-async def test_packets_out_of_order_end_the_connection() -> None:
+async def test_out_of_order_packet_closes_the_connection() -> None:
     async with serving() as (port, _), raw(port) as client:
         await client.log_in()
         client.send(b"\x0e", sequence=3)
@@ -362,7 +362,7 @@ async def test_text_is_utf8_or_of_the_clients_own_character_set() -> None:
         assert front.executed == ["do żółw", "do é"]
 
 
-async def test_an_idle_client_is_told_and_dropped() -> None:
+async def test_idle_client_gets_an_error_and_is_disconnected() -> None:
     async with serving(FixedFront(wait_timeout_s=0.1)) as (port, front), raw(port) as client:
         await client.log_in()
         assert await client.packet() == (0, b"\xff\xbf\x0f#HY000" + IDLE)
@@ -371,7 +371,7 @@ async def test_an_idle_client_is_told_and_dropped() -> None:
 
 
 @pytest.mark.parametrize("close", ["close", "abort"])
-async def test_a_client_that_leaves_cancels_its_command(close: str) -> None:
+async def test_client_disconnect_cancels_its_command(close: str) -> None:
     async with serving() as (port, front), raw(port) as client:
         await client.log_in()
         client.send(b"\x03sleep")
@@ -391,7 +391,7 @@ async def wait_until(condition: object) -> None:
             await asyncio.sleep(0.005)
 
 
-async def test_a_query_killed_between_rows_ends_with_an_error_in_step() -> None:
+async def test_query_killed_between_rows_sends_an_error_in_sequence() -> None:
     async with serving() as (port, front), raw(port) as client:
         greeting = await client.log_in()
         client.send(b"\x03rows 1000 then hang")
@@ -413,7 +413,7 @@ async def packets_in_step(client: Raw) -> list[bytes]:
     return payloads[1:]
 
 
-async def test_rows_do_not_wait_in_a_buffer_for_those_that_take_long() -> None:
+async def test_buffered_rows_are_flushed_when_later_rows_are_slow() -> None:
     async with serving() as (port, _), raw(port) as client:
         await client.log_in()
         client.send(b"\x03rows 3 then hang")
@@ -430,7 +430,7 @@ async def test_a_client_that_never_reads_is_dropped_at_the_write_deadline() -> N
         assert front.batches_produced < 5000
 
 
-async def test_a_slow_reader_can_be_killed_and_keeps_step() -> None:
+async def test_killing_a_slow_reader_preserves_packet_sequence() -> None:
     async with serving() as (port, front), raw(port) as client:
         greeting = await client.log_in()
         client.send(b"\x03rows 2000000")
@@ -444,7 +444,7 @@ async def test_a_slow_reader_can_be_killed_and_keeps_step() -> None:
         assert (await client.ask(b"\x0e"))[0] == 0
 
 
-async def test_the_registry_tells_what_runs_and_kills_only_for_owners() -> None:
+async def test_registry_lists_running_queries_and_lets_the_owner_kill() -> None:
     async with serving() as (port, front), raw(port) as client:
         greeting = await client.log_in("ann", PLAIN | WITH_DATABASE, b"z4")
         client.send(b"\x03sleep")
@@ -461,7 +461,7 @@ async def test_the_registry_tells_what_runs_and_kills_only_for_owners() -> None:
     assert front.connections.list() == []
 
 
-async def test_change_user_starts_a_new_session_and_its_failure_ends_the_connection() -> None:
+async def test_change_user_starts_a_new_session_and_disconnects_on_failure() -> None:
     async with serving() as (port, front), raw(port) as client:
         await client.log_in("ann")
         statement, _, _ = await prepare(client, "do nothing")
@@ -479,7 +479,7 @@ async def test_change_user_starts_a_new_session_and_its_failure_ends_the_connect
         assert front.sessions == {}
 
 
-async def test_stopping_tells_the_idle_at_once_and_the_busy_after_the_grace() -> None:
+async def test_shutdown_closes_idle_clients_first_and_busy_ones_after_the_grace_period() -> None:
     front = FixedFront()
     server = WireServer(front, None, WireSettings(), front.connections)
     port = await server.start("127.0.0.1", 0)

@@ -56,12 +56,12 @@ COLUMNS = st.one_of(
 
 
 @given(COLUMNS)
-def test_few_cells_are_printed_as_many_are(column: tuple[pa.Array, SqlType]) -> None:
+def test_per_cell_rendering_matches_column_rendering(column: tuple[pa.Array, SqlType]) -> None:
     array, kind = column
     assert few_texts(array, kind) == render_text(array, kind).to_pylist()
 
 
 @given(COLUMNS, st.integers(0, 4))
-def test_a_part_of_a_column_is_printed_as_that_part(column: tuple[pa.Array, SqlType], start: int) -> None:
+def test_per_cell_rendering_handles_sliced_columns(column: tuple[pa.Array, SqlType], start: int) -> None:
     array, kind = column
     assert few_texts(array.slice(start), kind) == render_text(array, kind).to_pylist()[start:]

@@ -40,7 +40,7 @@ async def alive(port: int) -> None:
 
 
 @pytest.mark.parametrize("user", [b"ann", b"nobody"])
-async def test_a_client_that_ignores_its_refusal_gets_nothing(user: bytes) -> None:
+async def test_command_after_a_rejected_login_is_not_executed(user: bytes) -> None:
     async with serving(users=USERS) as (port, front), raw(port) as client:
         greeting = await client.greeting()
         client.send(login(user, answer=sha2_answer(b"wrong", greeting.nonce)), 1)
@@ -55,14 +55,14 @@ async def test_a_client_that_ignores_its_refusal_gets_nothing(user: bytes) -> No
     [reader("ann"), replace(reader("ann", "old"), roles=frozenset({UserRole.PRODUCE}))],
     ids=["without_password", "without_role"],
 )
-async def test_who_may_not_read_or_has_no_password_is_a_stranger(user: User) -> None:
+async def test_user_without_read_role_or_password_is_rejected(user: User) -> None:
     async with serving(users=lambda _: user) as (port, _), raw(port) as client:
         greeting = await client.greeting()
         client.send(login(b"ann", answer=sha2_answer(b"old", greeting.nonce)), 1)
         assert error_code(await client.payload()) == 1045
 
 
-async def test_unknown_user_and_wrong_password_take_the_same_packets() -> None:
+async def test_unknown_user_and_wrong_password_get_identical_responses() -> None:
     answers = []
     async with serving(users=USERS) as (port, _):
         for user in (b"ann", b"bob"):
@@ -74,7 +74,7 @@ async def test_unknown_user_and_wrong_password_take_the_same_packets() -> None:
 
 
 @pytest.mark.parametrize("password", [b"old", b"new"])
-async def test_either_password_of_an_account_opens_it(password: bytes) -> None:
+async def test_any_password_of_an_account_is_accepted(password: bytes) -> None:
     async with serving(users=USERS) as (port, _), raw(port) as client:
         greeting = await client.greeting()
         assert greeting.plugin == "caching_sha2_password"
@@ -83,7 +83,7 @@ async def test_either_password_of_an_account_opens_it(password: bytes) -> None:
         assert (await client.payload())[0] == 0
 
 
-async def test_native_passwords_by_switch_when_named_and_directly_without_plugins() -> None:
+async def test_authentication_plugin_is_negotiated() -> None:
     async with serving(users=USERS) as (port, _):
         async with raw(port) as client:
             await client.greeting()
@@ -107,7 +107,7 @@ async def test_native_passwords_by_switch_when_named_and_directly_without_plugin
 
 
 @pytest.mark.parametrize("answer", [b"", b"\0", b"x", bytes(20), bytes(32), bytes(200)])
-async def test_answers_of_any_length_are_refused_alike(answer: bytes) -> None:
+async def test_invalid_auth_response_of_any_length_is_rejected(answer: bytes) -> None:
     async with serving(users=USERS) as (port, _), raw(port) as client:
         await client.greeting()
         client.send(login(b"ann", answer=answer), 1)
@@ -123,7 +123,7 @@ async def test_every_collation_id_may_log_in() -> None:
                 assert (await client.payload())[0] == 0, collation
 
 
-async def test_unknown_database_is_told_and_ends_the_connection() -> None:
+async def test_unknown_database_is_reported_and_closes_the_connection() -> None:
     async with serving() as (port, _), raw(port) as client:
         await client.greeting()
         client.send(login(capabilities=PLAIN | WITH_DATABASE, database=b"nosuch"), 1)
@@ -146,7 +146,7 @@ MALFORMED = {
 
 
 @pytest.mark.parametrize("packet", MALFORMED.values(), ids=MALFORMED)
-async def test_a_malformed_login_gets_an_error_and_an_end(packet: bytes) -> None:
+async def test_malformed_login_gets_an_error_and_is_disconnected(packet: bytes) -> None:
     async with serving() as (port, _):
         async with raw(port) as client:
             await client.greeting()
@@ -204,7 +204,7 @@ async def test_a_login_may_come_byte_by_byte() -> None:
         assert (await client.payload())[0] == 0
 
 
-async def test_strangers_may_not_send_large_packets() -> None:
+async def test_unauthenticated_client_cannot_send_large_packets() -> None:
     async with serving() as (port, _):
         async with raw(port) as client:
             await client.greeting()
@@ -219,7 +219,7 @@ async def test_strangers_may_not_send_large_packets() -> None:
             assert error_code(await client.payload()) == 1153
 
 
-async def test_a_silent_client_is_dropped_at_the_deadline() -> None:
+async def test_client_is_disconnected_at_the_login_timeout() -> None:
     settings = WireSettings(login_timeout_s=0.1)
     async with serving(settings=settings) as (port, front):
         async with raw(port) as silent, raw(port) as slow:
@@ -230,7 +230,7 @@ async def test_a_silent_client_is_dropped_at_the_deadline() -> None:
         assert len(front.connections) == 0
 
 
-async def test_connections_above_the_cap_are_told_and_closed() -> None:
+async def test_connections_above_the_limit_are_rejected() -> None:
     async with serving(settings=WireSettings(connections_max=2)) as (port, front):
         async with raw(port) as one, raw(port) as two:
             await one.log_in()
@@ -244,7 +244,7 @@ async def test_connections_above_the_cap_are_told_and_closed() -> None:
         await alive(port)
 
 
-async def test_strangers_keep_no_place_from_those_who_log_in() -> None:
+async def test_unauthenticated_connections_are_evicted_for_new_logins() -> None:
     """At the connection limit, the oldest unauthenticated connection is closed."""
     async with serving(settings=WireSettings(connections_max=3)) as (port, front):
         async with raw(port) as known:
@@ -266,7 +266,7 @@ async def test_strangers_keep_no_place_from_those_who_log_in() -> None:
                 await asyncio.sleep(0.01)
 
 
-async def test_users_have_a_cap_of_their_own() -> None:
+async def test_connection_limit_applies_per_user() -> None:
     async with serving(settings=WireSettings(connections_per_user_max=1)) as (port, _), raw(port) as one:
         await one.log_in("ann")
         async with raw(port) as other:
@@ -278,7 +278,7 @@ async def test_users_have_a_cap_of_their_own() -> None:
             assert await second.closed()
 
 
-async def test_attributes_reach_the_session_but_not_those_the_server_sets() -> None:
+async def test_client_attributes_reach_the_session_except_reserved_ones() -> None:
     tail = b"\x24\x0c_client_name\x05tests\x0e_z4_ssl_cipher\x01x"
     tail = bytes((len(tail) - 1,)) + tail[1:]
     async with serving() as (port, front), raw(port) as client:
@@ -327,7 +327,7 @@ SSL_REQUEST = struct.pack("<I", 32 | 1 << 24) + struct.pack("<IIB23x", PLAIN | S
 
 @pytest.mark.parametrize("coalesced", [True, False])
 @pytest.mark.long_after(1)
-async def test_a_client_hello_in_the_segment_of_the_request_is_served(
+async def test_tls_hello_may_share_a_segment_with_the_ssl_request(
     tls: ssl.SSLContext, coalesced: bool
 ) -> None:
     async with serving(settings=WireSettings(tls=tls, tls_required=True)) as (port, front):
@@ -351,7 +351,7 @@ async def test_a_client_hello_in_the_segment_of_the_request_is_served(
                 assert "_z4_ssl_cipher" in front.sessions[greeting.connection_id].attributes
 
 
-async def test_plaintext_behind_the_request_is_never_taken_for_the_login(tls: ssl.SSLContext) -> None:
+async def test_plaintext_after_the_ssl_request_is_not_accepted_as_a_login(tls: ssl.SSLContext) -> None:
     async with serving(settings=WireSettings(tls=tls)) as (port, front), raw(port) as client:
         await client.greeting()
         packet = login(capabilities=PLAIN | SSL)
@@ -362,7 +362,7 @@ async def test_plaintext_behind_the_request_is_never_taken_for_the_login(tls: ss
         assert front.sessions == {} and front.executed == []
 
 
-async def test_plaintext_logins_are_refused_where_tls_is_required(tls: ssl.SSLContext) -> None:
+async def test_plaintext_login_is_rejected_when_tls_is_required(tls: ssl.SSLContext) -> None:
     async with (
         serving(settings=WireSettings(tls=tls, tls_required=True)) as (port, front),
         raw(port) as client,

@@ -143,14 +143,14 @@ def few_rows(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
 
 @examples(150, HealthCheck.function_scoped_fixture)
 @given(drawn=batches(), sequence=st.integers(0, 255))
-def test_text_rows_are_those_of_a_plain_encoder(drawn: tuple[Any, list[SqlType]], sequence: int) -> None:
+def test_text_rows_match_a_reference_encoder(drawn: tuple[Any, list[SqlType]], sequence: int) -> None:
     batch, types = drawn
     assert joined(encode_text_rows(batch, types, sequence)) == expected(text_payloads(batch, types), sequence)
 
 
 @examples(150, HealthCheck.function_scoped_fixture)
 @given(drawn=batches(), sequence=st.integers(0, 255))
-def test_binary_rows_are_those_of_a_plain_encoder(drawn: tuple[Any, list[SqlType]], sequence: int) -> None:
+def test_binary_rows_match_a_reference_encoder(drawn: tuple[Any, list[SqlType]], sequence: int) -> None:
     batch, types = drawn
     got = joined(encode_binary_rows(batch, types, sequence))
     assert got == expected(binary_payloads(batch, types), sequence)
@@ -169,7 +169,7 @@ def test_long_cells_are_framed_right(encode: Any, length: int) -> None:
 
 
 @pytest.mark.parametrize("encode", [encode_text_rows, encode_binary_rows])
-def test_pieces_end_where_packets_end_and_count_them(encode: Any) -> None:
+def test_chunks_end_on_packet_boundaries_and_count_their_packets(encode: Any) -> None:
     batch = batch_of(a=pa.array([f"{i:0{i % 500}}" for i in range(5000)]))
     pieces = encode(batch, [SqlType(Kind.STRING)], 7)
     assert len(pieces) > 5
@@ -251,7 +251,7 @@ def test_a_definition_names_its_origin_and_keys() -> None:
     ],
     ids=lambda value: value.kind.name if isinstance(value, SqlType) else "",
 )
-def test_an_expression_is_described_otherwise_than_a_column(
+def test_expression_metadata_differs_from_column_metadata(
     sql_type: SqlType, charset: int, decimals: int, flags: int
 ) -> None:
     tail = column_definition(ResultColumn("n", sql_type))[-13:]

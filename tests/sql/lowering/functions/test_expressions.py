@@ -46,7 +46,7 @@ def _differences(ours: Ours, forms: list[str], answers: dict[str, str | int | No
 
 
 @pytest.mark.parametrize("line", LINES, ids=lambda line: next(iter(json.loads(line)))[:40])
-def test_an_expression_gets_the_servers_answers(ours: Ours, line: str) -> None:
+def test_expression_matches_recorded_results(ours: Ours, line: str) -> None:
     answers = json.loads(line)
     # One error would fail the whole query, so forms that fail are run separately.
     together = [
@@ -65,7 +65,7 @@ def _aggregates(form: str) -> bool:
 @pytest.mark.parametrize(
     "nested", ["CONCAT_WS(ABS({}), 'a')", "LOCATE('a', {}, 2)", "INSTR({}, 'é')", "({} REGEXP '1')"]
 )
-def test_functions_of_functions_stay_short(ours: Ours, nested: str) -> None:
+def test_nested_functions_lower_to_short_sql(ours: Ours, nested: str) -> None:
     """Neither evaluating each level twice nor parsing megabytes in the engine could be interrupted."""
     sql = "namespace"
     for _ in range(20):

@@ -53,7 +53,7 @@ def agree(ours: Ours, found: str | int | None, expected: str | int | None) -> bo
 
 
 @pytest.mark.parametrize("line", LINES, ids=lambda line: json.loads(line)["form"][:40])
-def test_a_function_answers_and_warns_as_the_server_did(ours: Ours, line: str) -> None:
+def test_function_matches_recorded_results_and_warnings(ours: Ours, line: str) -> None:
     case = json.loads(line)
     wrong = []
     for argument, (expected, *warnings) in case["answers"].items():
@@ -68,26 +68,26 @@ def test_a_function_answers_and_warns_as_the_server_did(ours: Ours, line: str) -
 NUMBERS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50)"
 
 
-def test_a_constant_with_a_name_is_called_so(ours: Ours) -> None:
+def test_name_const_sets_the_column_name(ours: Ours) -> None:
     ours.answer("SELECT NAME_CONST('tries', 5)")
     assert [header.name for header in ours.headers] == ["tries"]
 
 
-def test_a_wrong_number_of_bits_warns_once(ours: Ours) -> None:
+def test_make_set_warns_once_for_an_invalid_bit_mask(ours: Ours) -> None:
     assert ours.answer("SELECT MAKE_SET(a, 'x', 'y', 'z') FROM (SELECT CONCAT('1', 'a') AS a) AS t") == [
         (b"x",)
     ]
     assert ours.warnings.count == 1
 
 
-def test_random_numbers_of_a_seed_are_the_servers_series(ours: Ours) -> None:
+def test_seeded_rand_matches_the_mysql_sequence(ours: Ours) -> None:
     series = ["0.9057697559760601", "0.37307905813034536", "0.14808605345719125"]
     found = ours.answer(f"{NUMBERS} SELECT RAND(3), RAND(3), RAND(i * 0 + 3) FROM n LIMIT 3")
     assert found == [(each.encode(), each.encode(), series[0].encode()) for each in series]
 
 
 @pytest.mark.parametrize("call", ["RAND()", "RAND(7)"])
-def test_rows_stand_in_the_order_of_the_random_numbers_that_they_show(ours: Ours, call: str) -> None:
+def test_order_by_rand_alias_sorts_by_the_returned_values(ours: Ours, call: str) -> None:
     found = ours.answer(f"{NUMBERS} SELECT 1 - {call} AS a, {call} AS b FROM n ORDER BY b DESC")
     shown = [float(row[1] or b"") for row in found if isinstance(row, tuple)]
     assert len(set(shown)) == 50

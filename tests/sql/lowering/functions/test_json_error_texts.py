@@ -26,7 +26,7 @@ def _words(message: str) -> str:
     return re.sub(r'"[^"]*" at position \d+|position \d+|.* value is out of range.*', "", message)
 
 
-def test_wrong_json_is_refused_in_mysqls_words(ours: Ours) -> None:
+def test_invalid_json_errors_match_mysql(ours: Ours) -> None:
     told = []
     for line in LINES:
         sql, code, message = json.loads(line)
@@ -38,7 +38,7 @@ def test_wrong_json_is_refused_in_mysqls_words(ours: Ours) -> None:
 
 
 @pytest.mark.parametrize("text", TEXTS)
-def test_every_part_of_a_text_but_the_whole_is_told_of(text: str) -> None:
+def test_truncated_json_is_rejected_with_a_valid_position(text: str) -> None:
     """Every truncated document is invalid, and the error position is within the remaining text."""
     read_json(text)
     for end in range(len(text.rstrip())):

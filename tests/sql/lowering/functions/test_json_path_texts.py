@@ -45,7 +45,7 @@ def lowered(sql: str) -> None:
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_a_path_that_mysql_refuses_is_refused_in_every_function(call: str) -> None:
+def test_invalid_path_is_rejected_in_every_function(call: str) -> None:
     for path in BAD_PATHS:
         sql = "SELECT " + call.format(document=DOCUMENT, path=f"'{path}'") + " FROM tasks"
         with pytest.raises(SqlError) as caught:
@@ -54,11 +54,11 @@ def test_a_path_that_mysql_refuses_is_refused_in_every_function(call: str) -> No
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_paths_as_mysql_writes_them_are_read(call: str) -> None:
+def test_valid_paths_are_accepted_in_every_function(call: str) -> None:
     for path in GOOD_PATHS:
         lowered("SELECT " + call.format(document=DOCUMENT, path=f"'{path}'") + " FROM tasks")
 
 
-def test_texts_that_are_no_paths_are_left_alone() -> None:
+def test_other_string_arguments_are_not_validated_as_paths() -> None:
     lowered("SELECT 'JSON_EXTRACT(x, ', 'a', CONCAT('json_value(', 'a'), JSON_ARRAY('a', 'b')")
     lowered("SELECT JSON_EXTRACT(CONCAT('{', '}'), '$'), JSON_EXTRACT('[1]', '$[0]'), 'a'")

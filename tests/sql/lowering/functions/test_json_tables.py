@@ -19,7 +19,7 @@ LINES = (Path(__file__).resolve().parents[3] / "corpus" / "json_tables.jsonl").r
 
 
 @pytest.mark.parametrize("line", LINES, ids=lambda line: json.loads(line)[0][25:90])
-def test_rows_of_a_document_are_those_of_mysql(ours: Ours, line: str) -> None:
+def test_json_table_matches_recorded_results(ours: Ours, line: str) -> None:
     sql, expected = json.loads(line)
     found = ours.answer(sql)
     if isinstance(expected, int):

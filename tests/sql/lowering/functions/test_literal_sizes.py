@@ -32,12 +32,14 @@ pytestmark = pytest.mark.fast
         ("CAST('12:00' AS TIME(9))", 1426),
     ],
 )
-async def test_a_size_that_is_none_is_refused(service: QueryService, expression: str, code: int) -> None:
+async def test_invalid_size_or_precision_is_rejected(
+    service: QueryService, expression: str, code: int
+) -> None:
     with pytest.raises(SqlError) as refused:
         await answer(service, f"SELECT {expression} FROM namespaces")
     assert refused.value.code == code
 
 
-async def test_the_clock_shows_the_digits_asked_for(service: QueryService) -> None:
+async def test_time_functions_return_the_requested_precision(service: QueryService) -> None:
     sql = "SELECT LENGTH(NOW(3)), LENGTH(CURTIME(2)), LENGTH(CURTIME()), LENGTH(CAST(NOW(6) AS DATETIME(1)))"
     assert await answer(service, sql) == [(23, 11, 8, 21)]

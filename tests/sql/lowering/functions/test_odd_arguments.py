@@ -92,7 +92,7 @@ PARTS = "FROM (SELECT 'a.b.c' AS s, '.' AS d UNION ALL SELECT 'a\\\\', '' UNION 
         ("EXPORT_SET(5, 'Y', 'N', NULL, 4)", None),
     ],
 )
-async def test_an_odd_argument_gets_the_answer(
+async def test_unusual_argument_returns_the_mysql_result(
     service: QueryService, expression: str, answers: str | int | None
 ) -> None:
     ((found,),) = await answer(service, f"SELECT {expression}")
@@ -109,7 +109,7 @@ async def test_an_odd_argument_gets_the_answer(
         ('{"a": "x"}', "DATE", (1690, 3669)),
     ],
 )
-async def test_error_on_error_tells_what_is_wrong(
+async def test_error_on_error_returns_the_specific_error_code(
     service: QueryService, document: str, type_: str, codes: tuple[int, int]
 ) -> None:
     column = f"a {type_.replace('SIGNED', 'INT')} PATH '$.a' ERROR ON ERROR"
@@ -129,7 +129,7 @@ async def test_error_on_error_tells_what_is_wrong(
     assert several.value.code == 3967
 
 
-async def test_what_is_worked_out_for_each_row_may_stand_for_a_delimiter_or_a_pattern(
+async def test_delimiter_and_pattern_can_vary_by_row(
     service: QueryService,
 ) -> None:
     rows = await answer(service, f"SELECT SUBSTRING_INDEX(s, d, 2), s LIKE CONCAT(d, '%'), s LIKE s {PARTS}")
@@ -139,7 +139,7 @@ async def test_what_is_worked_out_for_each_row_may_stand_for_a_delimiter_or_a_pa
 @pytest.mark.parametrize(
     "count", ["'2'", "1.5", "1e3", "-1", "@a", "NULL", "0x10", "18446744073709551616", "9" * 3_999, "1, 1.5"]
 )
-async def test_a_limit_is_a_whole_number(count: str) -> None:
+async def test_limit_must_be_an_unsigned_integer_literal(count: str) -> None:
     driver = FrontDriver()
     for words in ("", "SQL_CALC_FOUND_ROWS "):
         assert (await driver.error(f"SELECT {words}name FROM namespaces LIMIT {count}")).code == 1064
@@ -161,7 +161,7 @@ async def test_a_limit_is_a_whole_number(count: str) -> None:
         "SHOW WARNINGS LIMIT {}",
     ],
 )
-async def test_a_number_of_thousands_of_digits_is_refused(sql: str) -> None:
+async def test_number_with_thousands_of_digits_is_rejected(sql: str) -> None:
     assert (await FrontDriver().error(sql.format("9" * 5_000))).code == 1367
 
 
@@ -169,7 +169,7 @@ async def test_a_number_of_thousands_of_digits_is_refused(sql: str) -> None:
 @pytest.mark.parametrize(
     "form", ["'x' REGEXP '{}'", "REGEXP_REPLACE('x', '{}', 'b')", "REGEXP_INSTR('x', '{}')"]
 )
-async def test_a_pattern_that_is_none_is_told_as_mysql_tells_it(
+async def test_invalid_regexp_returns_the_mysql_error_code(
     service: QueryService, form: str, pattern: str
 ) -> None:
     with pytest.raises(SqlError) as refused:
@@ -177,7 +177,7 @@ async def test_a_pattern_that_is_none_is_told_as_mysql_tells_it(
     assert refused.value.code == PATTERNS[pattern]
 
 
-async def test_a_replacement_with_a_group_that_is_not_there_is_refused(
+async def test_replacement_with_unknown_group_is_rejected(
     service: QueryService,
 ) -> None:
     with pytest.raises(SqlError) as refused:
@@ -186,16 +186,14 @@ async def test_a_replacement_with_a_group_that_is_not_there_is_refused(
     assert await answer(service, "SELECT REGEXP_REPLACE('abc', 'b', '\\\\')") == [("ac",)]
 
 
-async def test_no_function_reads_endless_digits_out_of_a_text(service: QueryService) -> None:
+async def test_precision_with_thousands_of_digits_is_rejected(service: QueryService) -> None:
     with pytest.raises(SqlError) as refused:
         await answer(service, "SELECT NOW(" + "9" * 3_999 + ")")
     assert refused.value.code == 1426
 
 
 @pytest.mark.parametrize("told", ["x", "[1]", '["a", 1, 2]', "{}", "null"])
-async def test_an_error_that_quotes_a_clients_text_is_not_taken_for_ours(
-    service: QueryService, told: str
-) -> None:
+async def test_client_text_in_an_error_is_not_parsed_as_a_z4_error(service: QueryService, told: str) -> None:
     with pytest.raises(SqlError) as refused:
         await answer(service, f"SELECT 'a' REGEXP '(refused by z4: {told}'")
     assert refused.value.code == PATTERNS["a{" if "{" in told else "("]
@@ -209,7 +207,7 @@ async def test_an_error_that_quotes_a_clients_text_is_not_taken_for_ours(
         ("IS_IPV4('10.0.0.1')", "REGEXP"),
     ],
 )
-async def test_a_function_that_is_not_built_is_refused_with_another_way(call: str, instead: str) -> None:
+async def test_unsupported_function_error_suggests_an_alternative(call: str, instead: str) -> None:
     refused = await FrontDriver().error(f"SELECT {call}")
     assert refused.code == 1235
     assert call.partition("(")[0] in refused.message

@@ -22,7 +22,7 @@ ROWS = rows_of_corpus(200)
         ("FLOOR(UNIX_TIMESTAMP(deliver_at) / {}) * {}", 10),
     ],
 )
-def test_a_moment_belongs_to_the_group_that_began_last(
+def test_timestamp_is_grouped_by_the_start_of_its_bucket(
     ours: Ours, form: str, digits: int | None, seconds: int
 ) -> None:
     """The quotient is rounded to ``digits``, so the last microsecond of a day counts as the next day."""

@@ -278,7 +278,7 @@ HOSTILE = {
 
 @pytest.mark.parametrize("sql", HOSTILE.values(), ids=HOSTILE)
 @pytest.mark.long
-def test_no_statement_keeps_other_connections_waiting(port: int, sql: str) -> None:
+def test_expensive_statement_does_not_block_other_connections(port: int, sql: str) -> None:
     with connected(port) as connection, connected(port) as other:
         one(connection, "SET max_execution_time = 3000")
         ended, codes = threading.Event(), list[int]()

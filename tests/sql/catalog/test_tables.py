@@ -67,7 +67,7 @@ def test_names_are_case_insensitive_and_have_aliases() -> None:
     assert CATALOG.tables("nowhere") == []
 
 
-def test_databases() -> None:
+def test_catalog_lists_all_databases() -> None:
     assert CATALOG.databases() == ["information_schema", "mysql", "performance_schema", "sys", "z4"]
 
 

@@ -153,7 +153,7 @@ def test_metadata_members_become_columns() -> None:
     assert not metadata
 
 
-def test_members_that_differ_in_case_alone_stay_in_the_document() -> None:
+def test_members_that_differ_only_in_case_are_not_extracted() -> None:
     members = [call("json_extract", Column("t", "metadata"), Constant(leg)) for leg in ("/userId", "/userID")]
     query = listed(members)
     assert with_member_columns(query) == (query, (), True)

@@ -219,7 +219,7 @@ async def test_slow_query_times_out(large: Setting) -> None:
     ) == [(MANY,)]
 
 
-async def test_cancelling_the_task_that_waits_cancels_the_query(large: Setting) -> None:
+async def test_canceling_the_awaiting_task_cancels_the_query(large: Setting) -> None:
     waiting = asyncio.create_task(large.rows(SLOW))
     while large.copy.readers == 0:
         await asyncio.sleep(0.01)

@@ -156,7 +156,7 @@ async def test_invalid_timestamp_constant_is_rejected_in_every_comparison(
         *("IF(1, 20230722042641, 0)", "0", "230722", "COALESCE(NULL, 20230723)"),
     ],
 )
-async def test_a_bound_and_the_same_condition_as_an_expression_agree(
+async def test_condition_matches_the_same_rows_as_bound_and_as_expression(
     tasks: QueryService, constant: str
 ) -> None:
     for operator in ("=", "<>", "<", "<=", ">", ">="):

@@ -78,7 +78,7 @@ async def test_conversions_between_zones_may_be_nested(front: Front) -> None:
 
 
 @pytest.mark.parametrize("zone", ["Asia/Tokyo", "Asia/Kolkata", "UTC", "Europe/Berlin", "America/Sao_Paulo"])
-async def test_a_long_expression_is_converted_as_a_short_one(front: Front, zone: str) -> None:
+async def test_convert_tz_agrees_for_long_and_short_expressions(front: Front, zone: str) -> None:
     short = f"CONVERT_TZ(deliver_at, 'UTC', '{zone}')"
     long = f"CONVERT_TZ({'COALESCE(' * 20}deliver_at{', deliver_at)' * 20}, 'UTC', '{zone}')"
     back = f"CONVERT_TZ({long}, '{zone}', 'UTC') = deliver_at"

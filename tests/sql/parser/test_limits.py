@@ -16,7 +16,7 @@ from z4sql.sql.parser.grammar import NESTING_MAX, parse
 from z4sql.sql.parser.tokens import TEXT_BYTES_MAX
 
 
-async def test_minus_minus_is_arithmetic_unless_a_blank_follows() -> None:
+async def test_double_minus_is_a_comment_only_before_whitespace() -> None:
     driver = FrontDriver()
     await driver.run("SELECT 5--1 FROM namespaces")
     assert driver.runner.queries[-1].sql("mysql") == "SELECT 5 - -1 FROM namespaces"

@@ -60,7 +60,7 @@ EXPRESSIONS = [
 
 
 @pytest.mark.parametrize("zone", [UTC, ZoneInfo("America/New_York")], ids=["utc", "new york"])
-async def test_folded_constants_equal_the_engines(service: QueryService, zone: tzinfo) -> None:
+async def test_folded_constants_match_the_engine(service: QueryService, zone: tzinfo) -> None:
     wrong = []
     context = StatementContext(NOW_US, zone)
     for expression in EXPRESSIONS:

@@ -54,7 +54,7 @@ MOMENTS = [
 
 
 @pytest.mark.parametrize("condition", NAMES)
-def test_a_function_of_constants_names_a_namespace(condition: str) -> None:
+def test_constant_expression_bounds_the_namespace(condition: str) -> None:
     found = ranges(f"SELECT id FROM tasks WHERE namespace {condition} AND {DAY}")
     name = "AB" if "UPPER" in condition else "ab"
     assert found == [(name, us("2022-01-01 00:00:00"), us("2022-01-02 00:00:00"))]
@@ -62,7 +62,7 @@ def test_a_function_of_constants_names_a_namespace(condition: str) -> None:
 
 @pytest.mark.parametrize("moment", MOMENTS)
 @pytest.mark.parametrize("zone", [UTC, ZoneInfo("Etc/GMT-1")])
-def test_a_function_of_constants_bounds_the_time(moment: str, zone: tzinfo) -> None:
+def test_constant_expression_bounds_deliver_at(moment: str, zone: tzinfo) -> None:
     where = f"namespace = 'a' AND deliver_at >= '2022-01-01' AND deliver_at < {moment}"
     ((_, _, to_us),) = ranges(f"SELECT id FROM tasks WHERE {where}", zone=zone)
     assert to_us == us("2022-02-01 00:00:00") - (0 if zone is UTC else 3_600_000_000)

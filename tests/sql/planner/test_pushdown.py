@@ -47,7 +47,7 @@ def test_metadata_equality_produces_needles(predicate: str, needles: list[bytes]
     assert list(only(f"SELECT * FROM tasks {WHERE} AND {predicate}").needles) == needles
 
 
-def test_the_needle_of_an_outer_joins_condition_stays_on_its_side() -> None:
+def test_outer_join_condition_filters_only_the_nullable_side() -> None:
     made, _ = planned(
         "SELECT 1 FROM tasks x LEFT JOIN tasks y ON y.namespace = 'a' AND y.deliver_at < '2022-04-16' "
         "AND x.metadata->'$.k' = 'v' AND y.metadata->'$.l' = 'w' "
@@ -153,7 +153,7 @@ def test_ids_bound_the_time_and_are_looked_up() -> None:
     assert only(f"SELECT * FROM tasks {WHERE} AND (id = 'x' OR state = 'done')").ids is None
 
 
-def test_every_table_is_named_for_the_engine() -> None:
+def test_every_table_reference_gets_an_engine_relation_name() -> None:
     sql = (
         "WITH c AS (SELECT * FROM tasks WHERE namespace = 'a' AND deliver_at < '2022-04-16') "
         "SELECT (SELECT COUNT(*) FROM namespaces) FROM c JOIN c d USING (id)"

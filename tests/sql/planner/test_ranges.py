@@ -175,7 +175,7 @@ def test_each_branch_of_or_keeps_its_own_time() -> None:
     ) == [("a", INSTANT_MIN, A), ("a", B, B + 1), ("b", B, INSTANT_MAX)]
 
 
-def test_a_literal_is_read_in_the_sessions_zone() -> None:
+def test_literal_is_interpreted_in_the_session_time_zone() -> None:
     zone = timezone(timedelta(hours=2))
     expected = [("a", A - 7_200_000_000, B - 7_200_000_000)]
     sql = SELECT + "deliver_at >= '2022-04-16' AND deliver_at < '2022-04-17'"
@@ -264,7 +264,7 @@ def test_ranges_propagate_from_other_tables(sql: str, expected: list[tuple[str, 
     assert every_range(sql.format(x=x)) == {"x": [("a", A, B + 1)], "y": expected}
 
 
-def test_a_bound_on_the_other_table_carries_over() -> None:
+def test_namespace_bound_propagates_through_a_join() -> None:
     sql = "SELECT 1 FROM tasks t JOIN namespaces n ON n.name = t.namespace WHERE n.name = 'a' AND "
     assert ranges(sql + "deliver_at < '2022-04-16'") == [("a", INSTANT_MIN, A)]
 
@@ -352,7 +352,7 @@ def test_nothing_is_read_for_a_limit_of_no_rows(sql: str) -> None:
     assert every_range(sql) == {"t": []}
 
 
-def test_arms_of_a_union_are_bounded_from_outside() -> None:
+def test_outer_predicate_bounds_every_union_branch() -> None:
     found = every_range(
         "SELECT * FROM (SELECT namespace AS n, deliver_at AS d FROM tasks x UNION ALL "
         "SELECT namespace, deliver_at FROM tasks y) u WHERE n = 'a' AND d < '2022-04-16'"

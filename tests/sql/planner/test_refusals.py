@@ -71,7 +71,7 @@ def refusal(sql: str) -> str:
         ),
     ],
 )
-def test_the_error_shows_the_users_own_query_corrected(sql: str, start: str, corrected: str) -> None:
+def test_error_includes_the_corrected_query(sql: str, start: str, corrected: str) -> None:
     message = refusal(sql)
     assert message.startswith(start)
     assert message.endswith(f". Corrected: {corrected}")
@@ -90,7 +90,7 @@ def test_error_names_the_unbounded_or_branch() -> None:
     )
 
 
-def test_a_long_query_is_shown_around_the_correction() -> None:
+def test_long_query_is_truncated_around_the_correction() -> None:
     columns = ", ".join(f"metadata->>'$.column_{number}'" for number in range(100))
     message = refusal(f"SELECT {columns} FROM tasks WHERE namespace = 'a' ORDER BY {columns}")
     assert len(message) < 700

@@ -262,7 +262,7 @@ def plan_of(sql: str, zone: ZoneInfo) -> dict[str, TablePlan] | None:
 
 @examples(300)
 @given(PREDICATES, names(), times(), st.sampled_from(ZONES))
-def test_a_scan_of_the_ranges_finds_what_a_full_scan_finds(
+def test_range_scan_matches_a_full_scan(
     predicate: Predicate, name: Predicate, at: Predicate, zone: ZoneInfo
 ) -> None:
     sql = f"SELECT * FROM tasks t WHERE {name.sql} AND {predicate.sql} AND {at.sql}"
@@ -283,7 +283,7 @@ def test_a_scan_of_the_ranges_finds_what_a_full_scan_finds(
 
 @examples(150)
 @given(PREDICATES, PREDICATES, st.sampled_from(("JOIN", "LEFT JOIN", "RIGHT JOIN")), st.booleans())
-def test_joins_over_the_ranges_give_the_same_rows(
+def test_join_over_ranges_matches_a_join_over_all_rows(
     on: Predicate, where: Predicate, join: str, outside: bool
 ) -> None:
     """``t`` is joined with a table that needs no bounds. The predicates refer only to ``t``."""

@@ -281,7 +281,7 @@ def test_scans_are_complete_under_concurrent_writes_and_prefetching(tmp_path: Pa
 
 
 @pytest.mark.parametrize("bounds", [(0, ROWS), (10, ROWS - 10), (500, 1_500), (0, 1), (ROWS, ROWS + 1)])
-def test_counts_of_nearly_all_and_of_a_part_are_exact(
+def test_cached_counts_are_exact_for_full_and_partial_ranges(
     tmp_path: Path, engine: Engine, bounds: tuple[int, int]
 ) -> None:
     machine = filled(tmp_path, SegmentCache())

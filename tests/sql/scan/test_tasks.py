@@ -65,7 +65,7 @@ def instant(us: int | None) -> datetime | None:
     )
 
 
-def test_every_column_of_a_new_task(machine: TaskMachine) -> None:
+def test_scan_returns_every_column_of_a_new_task(machine: TaskMachine) -> None:
     metadata = {"k": "v", "name": 'żółw "x"'}
     (task_id,) = add_tasks(
         machine, [NewTask("a", metadata, b"\x00\xff" * 20, 1_700_000_000_000_007, request_id="r" * 20)]
@@ -100,7 +100,7 @@ def test_every_column_of_a_new_task(machine: TaskMachine) -> None:
     ]
 
 
-def test_lanes_are_a_table_and_columns_of_their_tasks(machine: TaskMachine) -> None:
+def test_lanes_appear_in_the_lanes_table_and_task_columns(machine: TaskMachine) -> None:
     add_tasks(
         machine, [NewTask("a", group="g", priority=9), NewTask("a", group="g"), NewTask("b", limit_key="k")]
     )
@@ -115,7 +115,7 @@ def test_lanes_are_a_table_and_columns_of_their_tasks(machine: TaskMachine) -> N
     ]
 
 
-def test_schedules_are_a_table_with_their_next_times(machine: TaskMachine) -> None:
+def test_schedules_table_lists_next_run_times(machine: TaskMachine) -> None:
     build = CommandBuilder(lambda: CREATED_US, lambda: 0, lambda: NEWEST)
     plans = {
         "a": pb.Schedule(cron="0 9 * * MON", time_zone="Europe/Berlin"),
@@ -215,7 +215,7 @@ def test_invalid_ids_match_no_rows(machine: TaskMachine) -> None:
     assert len(rows(source, ScanRequest(whole("a", "b"), ("id",), ids=ids | {task_id}))) == 1
 
 
-def test_ranges_are_half_open_and_read_either_way(machine: TaskMachine) -> None:
+def test_ranges_are_half_open_and_scan_in_both_directions(machine: TaskMachine) -> None:
     add_tasks(machine, [NewTask(name, deliver_at_us=at) for name in ("a", "ab", "b") for at in range(10)])
     source = TaskSource(machine.store)
     wanted = (TimeRange("a", 2, 4), TimeRange("a", 8, 9), TimeRange("b", 9, INSTANT_MAX))

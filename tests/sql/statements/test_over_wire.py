@@ -48,7 +48,7 @@ def every_answer(*statements: str) -> Callable[[int], list[tuple[tuple[Any, ...]
     return use
 
 
-async def test_a_driver_reads_probes_and_listings() -> None:
+async def test_driver_reads_variables_and_show_output_with_correct_types() -> None:
     probes, limit, tables, status, described, processes, query = await served(
         every_answer(
             "SELECT DATABASE(), @@autocommit, @@version, NULL, 1.5, -1, @@secure_file_priv",
@@ -90,7 +90,7 @@ _NO_FULL_GROUPS = (
 
 @pytest.mark.parametrize("first", [(_SQLX,), _DIESEL], ids=["sqlx", "Diesel"])
 @pytest.mark.parametrize("prepared", [False, True], ids=["text", "prepared"])
-async def test_clients_from_rust_connect_and_concatenate(first: tuple[str, ...], prepared: bool) -> None:
+async def test_rust_client_setup_enables_pipes_as_concat(first: tuple[str, ...], prepared: bool) -> None:
     """Runs the setup statements that sqlx (as text) and Diesel (prepared) send on connecting."""
 
     def use(port: int) -> Any:

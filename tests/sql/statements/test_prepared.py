@@ -36,7 +36,7 @@ pytestmark = pytest.mark.fast
         (-timedelta(minutes=1, microseconds=5), "'-00:01:00.000005'"),
     ],
 )
-def test_literals(value: Parameter, written: str) -> None:
+def test_parameters_are_rendered_as_literals(value: Parameter, written: str) -> None:
     assert literal(value) == written
 
 
@@ -133,7 +133,7 @@ async def test_placeholders_need_a_prepared_statement() -> None:
     assert (await FrontDriver().error("SELECT id FROM tasks WHERE id = ?")).code == 1064
 
 
-async def test_wrong_number_of_values() -> None:
+async def test_wrong_parameter_count_is_rejected() -> None:
     driver = FrontDriver()
     statement = await driver.front.prepare(driver.session, "SELECT id FROM tasks WHERE id = ?")
     with pytest.raises(SqlError) as caught:

@@ -146,7 +146,7 @@ async def test_administrative_statements_fail_with_a_privilege_error(sql: str) -
     assert await FrontDriver().outcome(sql) == "error 1227"
 
 
-async def test_values_of_prepared_statements_stay_values() -> None:
+async def test_prepared_parameters_cannot_inject_sql() -> None:
     driver = FrontDriver()
     attack = "x' OR 1=1; DELETE FROM tasks -- \\"
     text = await driver.prepared_text("SELECT * FROM tasks WHERE namespace = ?", attack)

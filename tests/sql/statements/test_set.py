@@ -35,7 +35,7 @@ async def test_context_follows_the_session() -> None:
     assert context.now_us == NOW_US
 
 
-async def test_default_context() -> None:
+async def test_statement_context_has_expected_defaults() -> None:
     context = await context_after()
     assert context.limits.select_limit is None
     assert context.limits.execution_time_ms == 30_000
@@ -243,7 +243,7 @@ async def test_boolean_variables_accept_every_spelling() -> None:
         assert driver.session.autocommit
 
 
-async def test_names_set_character_sets_and_collation() -> None:
+async def test_set_names_sets_character_sets_and_collation() -> None:
     driver = FrontDriver()
     await driver.run("SET NAMES latin1")
     sql = "SELECT @@character_set_client, @@character_set_results, @@collation_connection, 'é'"
@@ -278,7 +278,7 @@ async def test_row_count_reflects_the_last_statement() -> None:
     assert await driver.rows("SELECT ROW_COUNT()") == [(-1,)]
 
 
-async def test_isolation_is_remembered_under_both_names() -> None:
+async def test_isolation_level_is_visible_under_both_variable_names() -> None:
     driver = FrontDriver()
     await driver.run("SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE, READ ONLY")
     assert await driver.rows("SELECT @@transaction_isolation, @@tx_isolation") == [("SERIALIZABLE",) * 2]

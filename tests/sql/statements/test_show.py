@@ -21,7 +21,7 @@ async def headers(driver: FrontDriver, sql: str) -> list[str]:
     return [column.name for column in result.columns]
 
 
-async def test_tables_of_the_database() -> None:
+async def test_show_tables_lists_the_tables_of_the_database() -> None:
     driver = FrontDriver()
     assert await headers(driver, "SHOW FULL TABLES") == ["Tables_in_z4", "Table_type"]
     assert await driver.rows("SHOW FULL TABLES") == [
@@ -95,12 +95,12 @@ async def test_sqlalchemy_understands_create_table() -> None:
     assert [key["columns"] for key in state.keys][0] == [("namespace", None, ""), ("id", None, "")]
 
 
-async def test_grants_name_the_database_as_metabase_looks_for_it() -> None:
+async def test_show_grants_uses_the_format_that_metabase_expects() -> None:
     rows = await FrontDriver("ann").rows("SHOW GRANTS FOR CURRENT_USER()")
     assert ("GRANT SELECT ON `z4`.* TO `ann`@`%`",) in rows
 
 
-async def test_the_current_user_is_the_account_that_privileges_name() -> None:
+async def test_current_user_returns_the_account_name() -> None:
     driver = FrontDriver("ann")
     assert await driver.rows("SELECT USER(), SESSION_USER(), CURRENT_USER(), CURRENT_USER") == [
         ("ann@localhost", "ann@localhost", "ann@%", "ann@%")
@@ -159,7 +159,7 @@ def test_the_classic_plan_has_a_row_for_each_table() -> None:
     ]
 
 
-async def test_without_a_database_none_is_guessed() -> None:
+async def test_session_has_no_default_database_until_use() -> None:
     driver = FrontDriver(database=None)
     assert (await driver.error("SHOW TABLES")).code == 1046
     assert await driver.rows("SELECT DATABASE()") == [(None,)]

@@ -51,7 +51,7 @@ async def test_sleep_is_interrupted_by_the_statement_timeout(before: str) -> Non
     assert time.perf_counter() - started < 10
 
 
-async def test_sleeping_can_be_cancelled() -> None:
+async def test_sleep_can_be_canceled() -> None:
     driver = FrontDriver()
     sleeping = asyncio.create_task(driver.run("SELECT SLEEP(20)"))
     await asyncio.sleep(0)
@@ -69,5 +69,5 @@ async def test_do_evaluates_its_expressions() -> None:
     assert (await driver.error("DO")).code == 1064
 
 
-async def test_sleeping_once_for_each_row_is_left_to_the_engine() -> None:
+async def test_per_row_sleep_is_passed_to_the_query_runner() -> None:
     assert await FrontDriver().outcome("SELECT SLEEP(1) FROM tasks") == "runner"

@@ -84,7 +84,7 @@ async def test_variable_takes_its_value_from_the_last_row(client: Client) -> Non
     assert await client.rows("SELECT @a") == [(4,)], "a result without rows sets nothing"
 
 
-async def test_later_columns_see_what_earlier_ones_set(client: Client) -> None:
+async def test_later_columns_see_earlier_assignments(client: Client) -> None:
     assert await client.rows("SELECT @a := 2, @b := @a * 3, @a + @b") == [(2, 6, 8)]
     assert await client.rows("SELECT @c := @d := 7") == [(7,)]
     assert await client.rows("SELECT @a, @b, @c, @d") == [(2, 6, 7, 7)]

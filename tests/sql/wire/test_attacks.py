@@ -188,7 +188,7 @@ async def test_string_longer_than_max_allowed_packet_is_null(service: QueryServi
         "SELECT JSON_LENGTH(JSON_EXTRACT(CONCAT('[', REPEAT('[[[1, 2, 3]]], ', 4000), '1]'), '$**[*]'))",
     ],
 )
-async def test_long_texts_are_read_in_linear_time(service: QueryService, sql: str) -> None:
+async def test_long_strings_are_processed_in_linear_time(service: QueryService, sql: str) -> None:
     async with asyncio.timeout(60):
         assert len(await answer(service, sql)) == 1
 

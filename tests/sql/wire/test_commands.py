@@ -32,7 +32,7 @@ AUTOCOMMIT, CURSOR, LAST = 2, 0x40, 0x80
 NAMES = ("nothing", "leased", "attempts", "sequence", "price", "score", "name")
 
 
-def test_the_executor_that_evaluates_generated_code_raises() -> None:
+def test_sqlglot_executor_is_disabled() -> None:
     executor = importlib.import_module("sqlglot.executor")
     for execute in (executor.execute, mysql_mimic.session.execute, mysql_mimic.schema.execute):
         with pytest.raises(RuntimeError):
@@ -78,7 +78,7 @@ both_ends = pytest.mark.parametrize("end", [0, DEPRECATE_EOF], ids=["eof", "ok"]
 
 @both_ends
 @pytest.mark.parametrize("attributes", [0, QUERY_ATTRIBUTES], ids=["", "attributes"])
-async def test_a_result_ends_with_autocommit_and_no_row_count(end: int, attributes: int) -> None:
+async def test_result_terminator_has_autocommit_flag_and_no_row_count(end: int, attributes: int) -> None:
     async with serving() as (port, _), raw(port) as client:
         await client.log_in(capabilities=PLAIN | end | attributes)
         await columns_of(client, await client.query("rows 7"))
@@ -300,7 +300,7 @@ async def test_decimal_parameter_with_too_many_digits_is_rejected(number: bytes)
         assert front.bound == []
 
 
-async def test_statements_are_counted_against_a_cap() -> None:
+async def test_number_of_prepared_statements_is_limited() -> None:
     async with serving(settings=WireSettings(prepared_statements_max=3)) as (port, _), raw(port) as client:
         await client.log_in()
         ids = [(await prepare(client, "do nothing"))[0] for _ in range(3)]
@@ -349,7 +349,7 @@ async def test_out_of_order_packet_closes_the_connection() -> None:
         assert await client.closed()
 
 
-async def test_text_is_utf8_or_of_the_clients_own_character_set() -> None:
+async def test_statement_is_decoded_as_utf8_or_the_client_character_set() -> None:
     async with serving() as (port, front), raw(port) as client:
         await client.log_in()
         assert error_code(await client.ask(b"\x03do \xff")) == 1300
@@ -501,7 +501,7 @@ async def test_shutdown_closes_idle_clients_first_and_busy_ones_after_the_grace_
         await asyncio.open_connection("127.0.0.1", port)
 
 
-async def test_stopping_lets_a_running_command_finish_within_the_grace() -> None:
+async def test_shutdown_lets_a_running_command_finish_within_the_grace_period() -> None:
     front = FixedFront()
     server = WireServer(front, None, WireSettings(), front.connections)
     port = await server.start("127.0.0.1", 0)

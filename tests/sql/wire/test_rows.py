@@ -191,7 +191,7 @@ def test_every_kind_with_nulls_encodes(encode: Any) -> None:
 
 
 @pytest.mark.parametrize("length", [0, 0xFFFFFE, 0xFFFFFF, 0x1000000, 2 * 0xFFFFFF])
-def test_payloads_split_at_16_mib_and_end_short(length: int) -> None:
+def test_payload_is_split_at_16_mib_and_ends_with_a_short_packet(length: int) -> None:
     framed = frame(bytes(length), 255)
     assert bytes(framed.data) == expected([bytes(length)], 255)
     assert framed.packets == length // 0xFFFFFF + 1
@@ -230,7 +230,7 @@ def test_columns_are_described_as_mysql_does(
     )
 
 
-def test_a_definition_names_its_origin_and_keys() -> None:
+def test_column_definition_includes_origin_and_key_flags() -> None:
     column = ResultColumn("n", SqlType(Kind.INT), False, "t", "tasks", "namespace", "z4", "PRI")
     packet = column_definition(column)
     assert packet.startswith(b"\x03def\x02z4\x01t\x05tasks\x01n\x09namespace\x0c\x3f\x00")

@@ -60,7 +60,7 @@ def tagged(value: JsonValue) -> object:
 
 
 @given(VALUES, VALUES)
-def test_keys_compare_as_the_values_do(one: JsonValue, other: JsonValue) -> None:
+def test_json_sort_keys_order_like_their_values(one: JsonValue, other: JsonValue) -> None:
     first, second = json_key(json.dumps(one)), json_key(json.dumps(other))
     expected = less(one, other)
     if expected is not None:

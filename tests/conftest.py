@@ -1,4 +1,4 @@
-"""What did not run is counted at the end: how many tests for which reason, and which that need root."""
+"""Shared pytest configuration: test selection, Hypothesis settings and a summary of skipped tests."""
 
 from __future__ import annotations
 
@@ -15,12 +15,11 @@ from hypothesis import HealthCheck, settings
 
 import z4sql.grpc_defaults  # noqa: F401 - Test modules import gRPC before any entry point of the server.
 
-# Images of CI often want no compiled modules. A peer would take half as much again to start, and tests start
-# hundreds.
+# CI images often disable bytecode caching. That makes a peer start 50% slower, and the tests start hundreds.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-# No example fails because the machine is busy. What passed passes again: only long runs draw new ones.
+# Disable deadlines, so that a busy machine fails no example. Only long runs generate new random examples.
 settings.register_profile(
     "any machine",
     deadline=None,
@@ -34,7 +33,7 @@ PROCESS_EVENTS = frozenset({"os.fork", "os.forkpty", "os.posix_spawn", "os.syste
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Whatever is collected stays: looking for garbage meanwhile would take as long again."""
+    """Disable garbage collection while collecting tests. It would double the time and free little."""
     gc.disable()
     try:
         return (yield)
@@ -81,13 +80,13 @@ def forbid_subprocesses(event: str, _arguments: tuple[object, ...]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """The collected tests stay to the end: the garbage collector need not look through thousands again."""
+    """Freeze the collected tests, which live until exit, so that garbage collection skips them."""
     gc.collect()
     gc.freeze()
 
 
 def skip_reason(report: pytest.TestReport | pytest.CollectReport) -> str:
-    """The words of the test that was skipped; a skip's longrepr is (path, line, reason)."""
+    """Return the reason for a skip. The `longrepr` of a skip is (path, line, reason)."""
     text = report.longrepr[2] if isinstance(report.longrepr, tuple) else str(report.longrepr)
     return text.removeprefix("Skipped: ")
 

@@ -1,6 +1,6 @@
-"""How often a run repeats what has no end, such as seeds: `make test` a little, `make test-long` far more.
+"""Scales the number of random seeds and examples: few in `make test`, many in `make test-long`.
 
-Not for behaviours: each of them has a test in every run.
+Do not use these helpers to sample distinct behaviors. Every behavior must be tested in every run.
 """
 
 from __future__ import annotations
@@ -17,33 +17,33 @@ from hypothesis import HealthCheck, settings
 T = TypeVar("T")
 
 _LONG_TIMES = int(os.environ.get("Z4_EXAMPLES_TIMES", "0"))
-"""Set in a long run."""
+"""The multiplier for repetitions in a long run, or 0 in a normal run."""
 
 
 def repeats(count: int) -> int:
-    """Two fifths of ``count``; many times as much in a long run."""
+    """Return two fifths of `count`, rounded up, or `count` times `Z4_EXAMPLES_TIMES` in a long run."""
     return count * _LONG_TIMES or -(-count * 2 // 5)
 
 
 def first_seed() -> int:
-    """The same each time, so that what passed passes again; any in a long run."""
+    """Return the seed 1, so that normal runs are reproducible, or a random seed in a long run."""
     return random.SystemRandom().randrange(1 << 32) if _LONG_TIMES else 1
 
 
 def examples(count: int, *unchecked: HealthCheck) -> settings:
-    """For Hypothesis: so many examples, as `repeats` has it, however long they take."""
+    """Return Hypothesis settings for `repeats(count)` examples, without the check for slowness."""
     checks = [HealthCheck.too_slow, *unchecked]
     return settings(max_examples=repeats(count), suppress_health_check=checks)
 
 
 def some(cases: Iterable[T], count: int) -> list[T]:
-    """``count`` of the cases, evenly spread; all in a long run."""
+    """Return `count` evenly spaced cases, or all cases in a long run."""
     every = list(cases)
     return every if _LONG_TIMES else [every[at * len(every) // count] for at in range(count)]
 
 
 def sampled(cases: Iterable[T], count: int) -> list[T | ParameterSet]:
-    """For ``parametrize``: all cases but ``count``, evenly spread, are marked as long."""
+    """Return the cases for ``parametrize``, marking all but `count` evenly spaced ones as long."""
     every = list(cases)
     chosen = {at * len(every) // count for at in range(count)}
     return [

@@ -188,7 +188,7 @@ def test_core_and_replica_use_no_clock_randomness_or_io(path: Path) -> None:
 
 
 def circles(graph: dict[str, set[str]]) -> set[frozenset[str]]:
-    """The largest groups of modules of which each one reaches every other."""
+    """Return the import cycles in `graph`, as its strongly connected components."""
     reached: dict[str, set[str]] = {}
     for start in graph:
         reached[start], waiting = set(), [start]
@@ -205,7 +205,7 @@ def circles(graph: dict[str, set[str]]) -> set[frozenset[str]]:
 
 @cache
 def import_graph() -> dict[str, set[str]]:
-    """For each module those of ours that it imports, those for types only included."""
+    """Return the project modules that each module imports, including type-only imports."""
     paths = {".".join(path.relative_to(ROOT).with_suffix("").parts): path for path in MODULES}
     paths = {name.removesuffix(".__init__"): path for name, path in paths.items()}
     return {
@@ -262,7 +262,7 @@ def test_nothing_imports_the_executor_that_evaluates_generated_code() -> None:
 
 
 def defined_in(path: Path) -> set[str]:
-    """Classes, functions, methods and constants of a module."""
+    """Return the module's name and the names of all classes, functions and variables defined in it."""
     names: set[str] = {path.stem}
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
@@ -274,7 +274,7 @@ def defined_in(path: Path) -> set[str]:
 
 
 def test_the_guide_leads_to_what_it_names() -> None:
-    """Who moves a module or renames a class finds here that docs/architecture.md speaks of it."""
+    """Moving a module or renaming a class fails this test until docs/architecture.md is updated."""
     guide = ROOT / "docs" / "architecture.md"
     links = re.findall(r"\[([^\]]+)\]\(([^)#]+)\)", guide.read_text())
     assert len(links) > 40
@@ -287,7 +287,7 @@ def test_the_guide_leads_to_what_it_names() -> None:
 
 
 def test_comments_lead_to_what_they_name() -> None:
-    """Who moves a module, or renames what it holds, finds here which comments speak of it."""
+    """Moving a module or renaming a member fails this test until the comments are updated."""
     paths = {
         ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
         for path in MODULES

@@ -1,4 +1,4 @@
-"""Skipped tests are counted by reason, and those for root are named when root has not run them."""
+"""Tests that skips are counted by reason, and that skipped root tests are listed when run as root."""
 
 from __future__ import annotations
 

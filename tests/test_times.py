@@ -1,4 +1,4 @@
-"""Times and durations as people write them and read them."""
+"""Tests for parsing and formatting human-readable times and durations."""
 
 from __future__ import annotations
 

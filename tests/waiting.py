@@ -1,4 +1,4 @@
-"""Waiting for what other processes do, on a machine that may be busy."""
+"""A polling helper for waiting on other processes, with timeouts that tolerate a busy machine."""
 
 from __future__ import annotations
 
@@ -9,11 +9,19 @@ from typing import TypeVar
 T = TypeVar("T")
 
 BUSY_TIMES = 4
-"""How much longer everything may take where others work."""
+"""The factor by which timeouts are multiplied to allow for a busy machine."""
 
 
 def wait_for(probe: Callable[[], T | None], timeout_s: float, what: str) -> T:
-    """The first true answer of ``probe``; ``timeout_s``: of a machine that has nothing else to do."""
+    """Poll `probe` until it returns a truthy value, and return that value.
+
+    Args:
+        timeout_s: The timeout for an idle machine, in seconds. It is multiplied by `BUSY_TIMES`.
+        what: A description of the awaited condition, for the failure message.
+
+    Raises:
+        AssertionError: If the timeout expires.
+    """
     deadline_s = time.monotonic() + BUSY_TIMES * timeout_s
     while not (found := probe()):
         assert time.monotonic() < deadline_s, f"within {BUSY_TIMES * timeout_s:g} s: {what}"

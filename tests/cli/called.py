@@ -1,4 +1,4 @@
-"""``z4`` and ``z4t`` called in this process: what they say, without the start of an interpreter."""
+"""Runs ``z4`` and ``z4t`` in the test process, which avoids the cost of starting an interpreter."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PROGRAMS = {"z4": z4.main, "z4t": z4t.main}
 
 
 def called(program: str, *arguments: str | Path, given: bytes = b"") -> CompletedProcess[str]:
-    """``given``: on standard input."""
+    """Run `program` in this process with `given` as stdin, and return its exit code and output."""
     stdin, stdout, stderr = (
         io.TextIOWrapper(io.BytesIO(content), encoding="utf-8", write_through=True)
         for content in (given, b"", b"")

@@ -1,4 +1,4 @@
-"""The programs as a user meets them when something is wrong."""
+"""Tests for the messages and exit codes of `z4` and `z4t` on invalid usage and startup failures."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_an_unknown_key_in_the_file_suggests_the_right_one(tmp_path: Path) -> No
 
 
 def serve(tmp_path: Path, **changed: str) -> list[str]:
-    """What a peer says that cannot start, line by line."""
+    """Run a peer that is expected to fail at startup, and return the lines of its stderr."""
     ports = free_ports(1)[0]
     usual = {
         "Z4_PEER_ID": "peer1",
@@ -134,7 +134,7 @@ def test_a_misspelt_flag_of_a_peer_suggests_the_right_one() -> None:
 
 
 def test_no_word_of_a_command_is_taken_for_a_flag_that_all_have() -> None:
-    """`z4t kv get KEY` once gave its key to `--key FILE`, and had no TLS."""
+    """Regression test: `z4t kv get KEY` stored its argument in `--key FILE`, which broke TLS."""
 
     def taken(parser: argparse.ArgumentParser, flags: dict[str, list[str]], path: str) -> Iterator[str]:
         for action in parser._actions:
@@ -158,7 +158,7 @@ def test_an_unreachable_peer_is_one_line_and_exit_4() -> None:
 def test_a_peer_that_starts_outlives_a_request_to_read_its_settings_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """`systemctl reload` right after a boot."""
+    """This happens when `systemctl reload` runs right after boot."""
     former, met = signal.getsignal(signal.SIGHUP), []
     monkeypatch.setattr(
         "z4sql.server.main.run", lambda _settings, **_: met.append(signal.getsignal(signal.SIGHUP)) or 0
@@ -201,7 +201,7 @@ def test_lines_whose_tasks_nobody_will_get_are_named(tmp_path: Path) -> None:
 
 
 def test_a_machine_whose_clock_is_wrong_is_told_so() -> None:
-    """It reads "in an hour": a pause of an hour would be over already."""
+    """Relative times use the local clock, so a one-hour pause could already be over."""
     now, hour = datetime.now(UTC), timedelta(hours=1)
     assert "is 1 h behind the cluster's" in describe_clock_skew(now, now + hour)
     assert "is 1 h ahead of the cluster's" in describe_clock_skew(now, now - hour)
@@ -211,7 +211,7 @@ def test_a_machine_whose_clock_is_wrong_is_told_so() -> None:
 
 
 def test_a_peer_does_without_standard_streams() -> None:
-    """It gets as far as its settings, of which one is missing."""
+    """Exit code 2 shows that the peer got as far as reporting a missing setting."""
     words = ["bash", "-c", 'exec "$@" <&- >&- 2>&-', "bash", sys.executable, "-m", "z4sql.cli.z4", "server"]
     clean = {key: value for key, value in os.environ.items() if not key.startswith("Z4_")}
     assert subprocess.run(words, env=clean, timeout=60, check=False).returncode == 2

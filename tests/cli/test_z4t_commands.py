@@ -1,4 +1,4 @@
-"""Every command of z4t against a real peer: what it prints, what it does, how it exits."""
+"""Tests the output, effects and exit codes of z4t commands against a real peer."""
 
 from __future__ import annotations
 
@@ -177,7 +177,7 @@ def test_what_is_wrong_with_a_limit_is_said_in_the_callers_words(
 
 
 def test_the_least_rate_is_kept(client: Client) -> None:
-    """A number that did not fit where it is stored would end every peer, again and again."""
+    """A value that overflowed its stored field would crash every peer on every restart."""
     client.namespaces.set("seldom", starts_per_second=1e-7)
     client.namespaces.set_limit("seldom", "key", starts_per_second=1e-7)
     for _ in range(2):
@@ -220,7 +220,7 @@ def test_a_schedule_is_made_shown_paused_and_deleted(run: Run, client: Client) -
     assert code == 5 and task_id in err
     code, out, _ = run("schedule", "pause", "reports")
     assert code == 0 and re.search(r"paused +yes", out) and "next at" not in out
-    # Said again, as at each start of a program, it is still paused.
+    # Declaring the schedule again, as an application does at startup, leaves it paused.
     assert client.schedule("reports", cron="0 10 * * MON").paused
     code, out, _ = run("schedule", "resume", "reports")
     assert re.search(r"next at +\S+T10:00:00Z", out)
@@ -509,7 +509,7 @@ def test_programs_acknowledge_by_their_exit_code(
         f'echo "$Z4_TASK_ID $Z4_TASK_NAMESPACE $Z4_TASK_ATTEMPT $Z4_TASK_METADATA" >> {tmp_path}/log\n'
         'echo "it said $code" >&2\nif [ "$code" = 9 ]; then kill -9 $$; fi\n'
         f'if [ "$code" = 75 ] && ! [ -e {tmp_path}/later ]; then touch {tmp_path}/later; exit 75; fi\n'
-        # It has ended all the same.
+        # The program counts as finished even though its background process is still running.
         'if [ "$code" = 0 ]; then sleep 90 > /dev/null & fi\n'
         'exit "$((code % 75))"\n'
     )
@@ -869,7 +869,7 @@ def test_top_shows_what_needs_somebody_until_it_is_interrupted(
         while b"unwatched" not in seen:
             seen += os.read(terminal, 65_536)
         watching.send_signal(signal.SIGINT)
-        # As a terminal does: who draws more than fits between would wait for a reader.
+        # Keep reading, as a terminal would. Otherwise the program blocks once the pty buffer is full.
         with suppress(OSError):
             while os.read(terminal, 65_536):
                 pass

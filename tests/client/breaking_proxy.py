@@ -1,4 +1,4 @@
-"""A TCP proxy that breaks connections, or lets answers vanish, when a test says so."""
+"""A TCP proxy that lets a test break connections or drop responses."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from z4sql.client import AsyncClient
 
 
 class BreakingProxy:
-    """Passes bytes between clients and the peer, and breaks off when told to."""
+    """A TCP proxy between clients and a peer, with switches that inject network faults."""
 
     def __init__(self, target: str, address: str = "127.0.0.1:0") -> None:
         self.target = target
@@ -22,9 +22,9 @@ class BreakingProxy:
         self._pairs: set[asyncio.StreamWriter] = set()
         self._server: asyncio.Server | None = None
         self.deaf = False
-        """The peer's answers are held back; it does not notice."""
+        """Whether the peer's responses are silently discarded."""
         self.shut = False
-        """Whoever connects is turned away."""
+        """Whether new connections are reset immediately."""
 
     async def __aenter__(self) -> BreakingProxy:
         self._server = await asyncio.start_server(self._serve, *self._address.split(":"))

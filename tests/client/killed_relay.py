@@ -1,4 +1,4 @@
-"""The relay of `examples/outbox`, which is killed amid its work."""
+"""Runs the relay from `examples/outbox` and kills it at a chosen step."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from z4sql.client import Client
 
 RELAY = Path(__file__).resolve().parents[2] / "examples" / "outbox" / "relay.py"
 STEPS = 14
-"""Before and behind each thing that it does for one batch, and for the connection."""
+"""The number of kill points: before and after each operation for the connection and one batch."""
 
 
 def load() -> Any:
-    """The relay's module."""
+    """Import the relay example and return its module."""
     spec = importlib.util.spec_from_file_location("relay", RELAY)
     assert spec is not None and spec.loader is not None
     relay = importlib.util.module_from_spec(spec)
@@ -29,7 +29,7 @@ def load() -> Any:
 
 
 def run(address: str, endpoint: str, last_step: int | None) -> None:
-    """Until it is killed, before step ``last_step`` if that is given."""
+    """Run the relay until it is killed. If `last_step` is given, it kills itself at that step."""
     relay = load()
     steps = count()
 

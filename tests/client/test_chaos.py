@@ -1,6 +1,6 @@
-"""A consumer over a connection that breaks, stalls and lies dead at random: every answer is the truth.
+"""Tests that a consumer reports correct outcomes while its connection randomly breaks or stalls.
 
-A failure prints its seed; replay it alone with ``CHAOS_SEED=SEED pytest tests/client/test_chaos.py``.
+A failure prints its seed. Replay it with ``CHAOS_SEED=SEED pytest tests/client/test_chaos.py``.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from z4sql.testing import TestCluster
 COUNT = 120
 CREDIT = 30
 ANSWERS_BETWEEN = 3
-"""At least, from one break to the next."""
+"""The minimum number of completed settlements between two connection breaks."""
 
 
 @pytest.fixture(scope="module")
@@ -41,8 +41,11 @@ async def settle(
     truth: dict[str, set[str]],
     denied: set[tuple[str, int, str]],
 ) -> Outcome:
-    """Say something of a delivery; what a DONE of it proves goes into ``truth``, what a STALE rules out into
-    ``denied``: task, attempt, end.
+    """Ack, nack or dead-letter a delivery at random, and record what the outcome implies.
+
+    Args:
+        truth: For each task ID, the results that a DONE outcome has confirmed.
+        denied: The (task ID, attempt, final state) tuples that a STALE outcome has ruled out.
     """
     await asyncio.sleep(choice.random() * 0.03)
     for _ in range(choice.choice((0, 0, 1, 2))):
@@ -83,7 +86,8 @@ async def test_answers_are_true_and_nothing_is_lost_or_stuck(cluster: TestCluste
             while not ended.is_set():
                 answered = sum(one.done() for one in said)
                 await asyncio.sleep(choice.random() * 0.4)
-                # A busy machine takes longer to connect again: without some answers between, it never ends.
+                # A busy machine reconnects slowly. Require progress between breaks, or the test never
+                # finishes.
                 while not ended.is_set() and sum(one.done() for one in said) < answered + ANSWERS_BETWEEN:
                     await asyncio.sleep(0.01)
                 match choice.randrange(3):
@@ -91,7 +95,7 @@ async def test_answers_are_true_and_nothing_is_lost_or_stuck(cluster: TestCluste
                         proxy.deaf = True
                         await asyncio.sleep(choice.random() * 0.3)
                         proxy.deaf = False
-                        # What was dropped is missing from the stream: it cannot go on.
+                        # The stream cannot continue, because bytes are missing from it.
                         proxy.cut()
                     case _:
                         proxy.cut()

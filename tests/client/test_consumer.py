@@ -1,4 +1,4 @@
-"""The client's consumer and changes of tasks, against a real peer, also over a connection that breaks."""
+"""Tests for the client's consumer and task updates against a real peer, including reconnects."""
 
 from __future__ import annotations
 
@@ -154,7 +154,7 @@ async def test_refusals_name_what_is_wrong(client: AsyncClient) -> None:
         with pytest.raises(Unavailable, match="check the endpoints"):
             await nowhere.create("x")
     async with AsyncClient("nowhere.invalid:1", timeout_s=3) as nowhere:
-        # Nothing was sent: no outcome is unknown.
+        # Nothing was sent, so the error must not be `OutcomeUnknown`.
         with pytest.raises(Unavailable, match="(resolving|resolution failed for) nowhere.invalid"):
             await nowhere.create("x")
 
@@ -204,7 +204,7 @@ async def test_what_is_given_up_while_it_starts_does_not_go_on_unseen(
 
 
 async def test_a_program_can_end_while_a_stream_of_a_consumer_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """asyncio.run cancels each task once, then waits for all of them."""
+    """On exit, `asyncio.run` cancels each task only once and then waits for all of them."""
     breaks = asyncio.Event()
 
     async def write(_: ConsumeStream, call: object) -> None:
@@ -279,7 +279,7 @@ async def test_a_broken_connection_is_mended_and_nothing_is_lost_or_stuck(
                 said = await asyncio.gather(*outcomes)
     assert set(said) <= set(Outcome) and said.count(Outcome.DONE) >= count // 2
     left = [task.id async for task in client.list("mended", states=["scheduled", "leased"])]
-    # What was answered as stale or unknown comes again: nothing else is open.
+    # Only tasks whose ack was stale or had an unknown outcome may still be unfinished.
     assert len(left) <= len(said) - said.count(Outcome.DONE)
 
 
@@ -306,7 +306,7 @@ async def test_a_stream_that_breaks_takes_nothing_away_and_a_long_absence_does(
             proxy.cut()
             await all_are("scheduled")
             proxy.shut = False
-            # What waits to be iterated comes again: the former leases are not handed out.
+            # The buffered tasks are redelivered, and the iterator must not yield their old leases.
             seen = []
             for _ in ids[1:]:
                 delivery = await anext(deliveries)
@@ -356,7 +356,7 @@ async def test_an_ack_whose_answer_is_lost_ends_within_the_timeout(
 async def test_an_ack_that_was_not_heard_in_time_is_said_until_it_is(
     cluster: TestCluster, client: AsyncClient
 ) -> None:
-    """Who said it was told that the outcome is unknown. The task is not done a second time for that."""
+    """The caller receives UNKNOWN, but the client keeps resending, so the task does not run twice."""
     task_id = await client.create("unheard")
     async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address, timeout_s=0.5) as far:
         pin(far, proxy)

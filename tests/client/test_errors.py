@@ -1,4 +1,4 @@
-"""Errors pass between processes, as those of pools do."""
+"""Tests that client errors survive pickling, which process pools require."""
 
 from __future__ import annotations
 

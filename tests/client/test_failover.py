@@ -1,4 +1,4 @@
-"""Three peers lose their leader while workers run: every task is handled, every future ends."""
+"""Tests that every task is handled and every call completes when the leader of three peers fails."""
 
 from __future__ import annotations
 
@@ -42,9 +42,9 @@ def leader(cluster: LocalCluster) -> PeerProcess:
 
 @pytest.mark.parametrize("how", ["kill", pytest.param("stop", marks=pytest.mark.long)])
 def test_a_worker_outlives_its_leader(cluster: LocalCluster, how: str) -> None:
-    """Leases last five minutes. Nothing waits for their end, and nothing is handled twice.
+    """The worker finishes without waiting for the five-minute leases and handles no task twice.
 
-    Nor does a schedule miss a second, or make two tasks for one.
+    A one-second schedule neither skips nor duplicates an occurrence.
     """
     namespace, count = f"failover-{how}", 3_000
     calls: Counter[str] = Counter()
@@ -108,7 +108,7 @@ async def test_acks_in_flight_are_answered_across_a_failover(cluster: LocalClust
         done = {task.id async for task in client.list("acks", states=["done"])}
         wrong = [one for one, outcome in said.items() if outcome is Outcome.DONE and one not in done]
         assert not wrong, f"answered as done, and are not: {wrong[:3]}"
-        # Their leases outlive the leader, and what was done before its end is done when it is said again.
+        # Leases survive the failover, and resending an ack that was already applied returns DONE.
         assert set(said.values()) == {Outcome.DONE}
         assert len(done) == count
     lost.start()

@@ -1,4 +1,4 @@
-"""What clients live through with their process: forks, as of preloading web servers, and its end."""
+"""Tests for clients across forks, as in preloading web servers, and at interpreter shutdown."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def cluster() -> Iterator[TestCluster]:
 
 
 def _run(cluster: TestCluster, program: str) -> None:
-    """In a process of its own: gRPC at work elsewhere in this one would be in the way."""
+    """Run `program` in a new process, because gRPC activity in the test process would interfere."""
     words = [sys.executable, "-c", _BEGINNING + program, cluster.address]
     done = subprocess.run(words, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
@@ -108,7 +108,7 @@ client.close()
 
 @pytest.mark.long
 def test_a_process_forks_beside_a_worker_and_after_it(cluster: TestCluster) -> None:
-    """A child that leaves the cluster alone lives; once the worker has ended, a child can be a client."""
+    """A child that does not use the client always works. After the worker stops, a child can use it."""
     _run(
         cluster,
         """
@@ -162,7 +162,7 @@ with client.consume("eaten") as tasks:
 
 
 def test_a_fork_amid_asyncio_is_named_at_once(cluster: TestCluster) -> None:
-    """There is no hanging up for a loop that is busy forking."""
+    """An `AsyncClient` cannot disconnect before the fork, because its event loop is the one forking."""
     _run(
         cluster,
         """
@@ -191,7 +191,7 @@ asyncio.run(main())
 
 
 def test_a_fork_amid_another_use_of_grpc_is_named_at_once(cluster: TestCluster) -> None:
-    """A channel of another library cannot be hung up."""
+    """The client cannot close another library's gRPC channel before the fork."""
     _run(
         cluster,
         """

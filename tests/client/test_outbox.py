@@ -1,4 +1,4 @@
-"""The outbox of docs/outbox.md with a real PostgreSQL: each committed row is one task."""
+"""Tests with a real PostgreSQL that the docs/outbox.md relay creates one task per committed row."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ def program(name: str) -> str | None:
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
-    """Of a database that has the outbox."""
+    """Start PostgreSQL with the outbox table, and yield its connection string."""
     initdb, postgres = program("initdb"), program("postgres")
     if initdb is None or postgres is None:
         pytest.skip("PostgreSQL is not installed")
-    # It does not run as root.
+    # PostgreSQL refuses to run as root.
     user = "postgres" if os.geteuid() == 0 else None
     with tempfile.TemporaryDirectory(prefix="z4-outbox-") as directory:
         data = Path(directory) / "data"
@@ -85,7 +85,7 @@ def begun(address: str, cluster: TestCluster, last_step: int | None = None) -> F
 
 
 def finish(address: str, cluster: TestCluster) -> None:
-    """Let a relay take what is left."""
+    """Run a relay until it has processed all remaining rows."""
     relay = begun(address, cluster)
     with psycopg.connect(address, autocommit=True) as database:
         deadline = time.monotonic() + 60
@@ -124,12 +124,12 @@ def test_each_committed_row_is_one_task_wherever_the_relay_is_killed(
 
 
 def test_a_relay_that_was_away_for_long_makes_nothing_twice(address: str, cluster: TestCluster) -> None:
-    """Longer than request ids are kept, and than its tasks are, which were done meanwhile."""
+    """The outage outlasts the retention of both the request IDs and the completed tasks."""
     client = cluster.client
     client.namespaces.set("rested", retention_seconds=1)
     with psycopg.connect(address) as database:
         database.execute("INSERT INTO z4_outbox (namespace) VALUES ('rested'), ('rested')")
-    # Behind the creation of the tasks, and before their rows are deleted.
+    # Step 8 is after the tasks are created and before their rows are deleted.
     relay = begun(address, cluster, 8)
     relay.join(60)
     with client.consume("rested", limit=2) as tasks:
@@ -141,11 +141,11 @@ def test_a_relay_that_was_away_for_long_makes_nothing_twice(address: str, cluste
 
 
 def test_no_row_holds_up_the_others(address: str, cluster: TestCluster) -> None:
-    """Neither one that can hardly be a task, nor one that came when the cluster was away."""
+    """This covers rows with unusual or invalid values, and rows relayed during a cluster outage."""
     insert = "INSERT INTO z4_outbox (namespace, metadata, deliver_at) VALUES ('odd', %s, %s)"
 
     class Interrupted:
-        """Loses the cluster behind the first task of a batch."""
+        """A stub client for which the cluster becomes unavailable after the first task of a batch."""
 
         def create_many(self, tasks: Iterable[NewTask]) -> list[str | Z4Error]:
             first, *others = tasks
@@ -161,7 +161,7 @@ def test_no_row_holds_up_the_others(address: str, cluster: TestCluster) -> None:
         with pytest.raises(Unavailable):
             load().relay(database, Interrupted())
         assert database.execute("SELECT error FROM z4_outbox").fetchall() == [(None,)] * 3
-        # More than any peer reads, and the first one of its batch.
+        # This row exceeds the peers' maximum message size and is the first of its batch.
         database.execute(
             "INSERT INTO z4_outbox (number, namespace, payload_text) "
             "OVERRIDING SYSTEM VALUE VALUES (0, 'odd', repeat('x', 17 << 20))"
@@ -188,7 +188,10 @@ def test_a_payload_is_a_text_or_bytes(address: str, cluster: TestCluster) -> Non
 
 def test_rows_that_the_relay_may_not_write_say_so(address: str, cluster: TestCluster) -> None:
     class Restricted:
-        """Without rights in ``foreign``; `AsyncClient` lets the others of a batch go."""
+        """A stub client without permission for the namespace ``foreign``.
+
+        In a batch with mixed namespaces, `AsyncClient` would still create the permitted tasks.
+        """
 
         def create_many(self, tasks: Iterable[NewTask]) -> list[str | Z4Error]:
             raise AccessDenied("user 'relay' lacks the role 'produce' in namespace 'foreign'")

@@ -1,4 +1,4 @@
-"""Workers that are a loop of plain calls: the one in TypeScript, and the one in shell."""
+"""Tests for the TypeScript and shell workers, which poll with unary calls."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def wait_for(condition: Callable[[], bool], timeout_s: float = 60.0) -> None:
 
 
 def ended(client: Client, namespace: str, task_id: str) -> str:
-    """What a task left, or how it died."""
+    """Wait for a task to finish, and return its result or, if it failed, its state and error."""
     try:
         return client.wait(namespace, task_id, timeout_s=60).decode()
     except NotDone as problem:
@@ -44,9 +44,9 @@ def ended(client: Client, namespace: str, task_id: str) -> str:
 
 @pytest.fixture(scope="module")
 def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory that has the package as its users install it."""
+    """Pack the TypeScript package, install it in a temporary directory, and return that directory."""
     compiler = TYPESCRIPT / "node_modules" / ".bin" / "tsc"
-    # A download that broke off leaves a part.
+    # An interrupted download can leave an incomplete compiler.
     if not compiler.exists() or subprocess.run([compiler, "--version"], capture_output=True).returncode:
         pytest.skip("node, or the compiler in clients/typescript/node_modules, is not there")
     directory = tmp_path_factory.mktemp("typescript")
@@ -92,14 +92,14 @@ def test_the_typescript_worker_has_the_manners_of_the_python_one(cluster: TestCl
         amid = client.create("typescript", payload=b"long")
         wait_for(lambda: client.get("typescript", amid).state == "leased")
         cluster.restart(crash=True)
-        # Its lease may end before the peer is back: then it comes again.
+        # If the lease expires before the peer is back, the task is redelivered.
         assert ended(client, "typescript", amid) == "kept"
         stuck = client.create("typescript", payload=b"stuck")
-        # A lease alone does not say that its handler runs.
+        # A leased task's handler may not have started yet, so wait for its output.
         assert worker.stdout is not None
         assert "stuck\n" in iter(worker.stdout.readline, "")
         worker.send_signal(signal.SIGTERM)
-        # It is given back, at once and not when its lease ends.
+        # The worker releases the task immediately instead of letting its lease expire.
         said, _ = worker.communicate(timeout=60)
         assert said.splitlines()[-1] == "stopped", said
         assert client.get("typescript", stuck).last_error.startswith("given back: the worker stopped")

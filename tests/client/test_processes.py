@@ -1,4 +1,4 @@
-"""Processes of handlers, without a cluster."""
+"""Tests for handler processes that need no cluster."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from z4sql.proto import z4_pb2 as pb
 
 
 def leave_an_orphan(_: Task) -> str:
-    """Its process id, and that of the process that starts those of handlers."""
+    """Leave an orphan process, and return its ID and that of the process that forks handlers."""
     words = ["sh", "-c", "sleep 1000 >&2 & echo $!"]
     orphan = subprocess.run(words, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
     return f"{orphan} {os.getppid()}"
@@ -25,7 +25,7 @@ def leave_an_orphan(_: Task) -> str:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="others leave orphans to the first process")
 def test_what_handlers_leave_behind_is_reaped() -> None:
-    """A worker may be the first process of a container, which nobody else looks after."""
+    """A worker may run as PID 1 in a container, where no other process reaps orphans."""
     with HandlerProcesses([leave_an_orphan]) as processes:
         call = ProcessCall(processes, leave_an_orphan)
         orphan, template = call(Task.from_message(pb.Task())).decode().split()

@@ -1,4 +1,4 @@
-"""What a client is given wrongly is named before anything is sent; what it sends is never early."""
+"""Tests for the client's argument validation, rounding of durations, batching and closing."""
 
 from __future__ import annotations
 
@@ -190,7 +190,7 @@ def test_a_batch_that_fails_in_any_way_leaves_nobody_waiting(answers: int | None
         waiting = [batcher.add(NewTask("n").to_request()) for _ in range(4)]
         async with asyncio.timeout(20):
             ends = await asyncio.gather(*waiting, return_exceptions=True)
-        # Two batches of one task each went at once, the others together.
+        # The first two tasks were sent immediately as separate batches, and the others as one batch.
         assert [type(end) for end in ends] == [kind, kind, kind, OSError if answers is None else ValueError]
 
     _run(create())
@@ -281,7 +281,7 @@ def test_an_endpoint_that_nobody_finds_is_named_and_nothing_was_done() -> None:
 
 
 def test_closing_a_client_ends_its_calls_with_its_own_errors() -> None:
-    """A cancellation that nobody asked for would pass through whatever the caller is part of."""
+    """A `CancelledError` that the caller did not request would propagate through its whole task."""
 
     async def ended() -> list[object]:
         silent = await asyncio.start_server(lambda _reader, _writer: None, "127.0.0.1", 0)

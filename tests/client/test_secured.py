@@ -1,4 +1,4 @@
-"""Client and z4t at a peer that asks who is there: tokens and TLS."""
+"""Tests for the client and z4t against a peer that requires tokens and TLS."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ def test_a_task_for_a_foreign_namespace_takes_no_other_with_it(secured: Secured)
     async def at_once() -> list[str | BaseException]:
         tls = Tls(secured.authority)
         async with AsyncClient(secured.address, token=TOKENS["shop"], tls=tls) as client:
-            # They travel together.
+            # These creates are batched together.
             return await asyncio.gather(*map(client.create, names * 5), return_exceptions=True)
 
     assert [type(one) for one in asyncio.run(at_once())] == [str, AccessDenied, str, str] * 5

@@ -1,4 +1,4 @@
-"""The cluster that users write their tests with."""
+"""Tests for `TestCluster`, which applications use in their own tests."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_time_goes_on_by_itself_and_never_back(cluster: TestCluster) -> None:
 def test_a_restart_amid_a_handler_costs_no_attempt_and_loses_nothing(
     cluster: TestCluster, crash: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The lease outlives the peer, and the ack finds it again. The worker's log tells that it was away."""
+    """The lease survives the restart, so the ack succeeds. The worker logs the outage."""
     monkeypatch.setattr("z4sql.client.consumer.stream._OUTAGE_S", 0.0)
     caplog.set_level(logging.INFO, "z4.worker")
     namespace = f"restarted_{crash}"

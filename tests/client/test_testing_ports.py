@@ -1,4 +1,4 @@
-"""Ports for servers of tests: free, never twice, and out of reach of outgoing connections."""
+"""Tests that ports for test servers are free, unique and outside the ephemeral range."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ def test_a_port_that_somebody_listens_on_is_not_given(monkeypatch: pytest.Monkey
 
 
 def test_no_port_is_given_to_two_processes_that_are_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also while nobody listens on it yet: test runners have several workers."""
-    # Another run of this test, in a process that lives on, has what it was given.
+    """A port is reserved even before a server binds it, because test runners use several processes."""
+    # Use a random range, because a live process from another run of this test still holds its ports.
     first = 10_000 + 20 * secrets.randbelow(1_000)
     some = range(first, first + 20)
     program = f"""
@@ -62,7 +62,7 @@ input()
 
 
 def test_clusters_that_start_at_once_do_not_take_the_same_ports() -> None:
-    """Each finds that nobody listens yet."""
+    """Checking for a listener is not enough, because neither cluster has bound its ports yet."""
     program = """
 from z4sql.cli.dev.local_cluster import free_ports, take
 own = free_ports(1)

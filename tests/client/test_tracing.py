@@ -1,4 +1,4 @@
-"""Traces go on from who creates a task to who handles it, with the real OpenTelemetry and without."""
+"""Tests trace propagation from producer to handler, with and without OpenTelemetry."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 
 class Threads(SpanProcessor):
-    """Where exporters run, which may take their time."""
+    """A span processor that records the thread in which each span ends, where exporters may block."""
 
     names: ClassVar[dict[str, str]] = {}
 

@@ -1,4 +1,4 @@
-"""Workers: how handlers end, leases that outlast themselves, draining as a real process."""
+"""Tests for `Worker`: handler outcomes, lease renewal and graceful shutdown."""
 
 from __future__ import annotations
 
@@ -215,7 +215,7 @@ class _Wordless(Exception):
 
 
 class _Later(Retry):
-    """Says nothing of what a `Retry` says."""
+    """A `Retry` subclass that does not initialize the attributes of its base class."""
 
     def __init__(self, when: str) -> None:
         self.when = when
@@ -245,7 +245,7 @@ def test_however_a_handler_fails_its_task_is_tried_again_later(
     said: str,
     plain: bool,
 ) -> None:
-    # A log that holds surrogates cannot be sent to who reports the tests.
+    # pytest cannot send a captured log with surrogates to the process that reports the results.
     caplog.set_level(logging.CRITICAL, "z4.worker")
     client, namespace = cluster.client, f"fails_{name}_{plain}"
     client.namespaces.set(namespace, backoff_min_ms=3_600_000)
@@ -327,7 +327,7 @@ def test_a_system_without_threads_costs_attempts_and_not_the_worker(
 def test_whatever_handlers_do_the_worker_lives_and_says_what_happened(
     cluster: TestCluster, tmp_path: Path
 ) -> None:
-    """All kinds at once, in one worker: none costs another its lease, or the worker its end in time."""
+    """With all handlers in one worker, none causes another to lose its lease or delays shutdown."""
     client = cluster.client
     made = {}
     for namespace in (*KINDS, *ENDLESS, BLOCKING):
@@ -340,7 +340,7 @@ def test_whatever_handlers_do_the_worker_lives_and_says_what_happened(
 
     at_work = {"created", "leased", "extended"}
     log = tmp_path / "log"
-    # A proxy is for web pages.
+    # The worker must ignore proxy variables.
     environment = {**os.environ, "http_proxy": "http://127.0.0.1:9", "grpc_proxy": "http://127.0.0.1:9"}
     words = [sys.executable, "-m", "tests.client.unruly_handlers", cluster.address]
     with (
@@ -359,7 +359,7 @@ def test_whatever_handlers_do_the_worker_lives_and_says_what_happened(
             made[BLOCKING] = client.create(BLOCKING)
             for namespace in (*ENDLESS, BLOCKING):
                 wait_for(lambda one=namespace: task_of(one).state == "leased")
-            # Longer than a lease: they are extended beside a loop that is blocked.
+            # Wait longer than a lease, to show that leases are renewed while the handlers' loop is blocked.
             time.sleep(1.5 * LEASE_S)
             assert {task_of(namespace).attempts for namespace in (*ENDLESS, BLOCKING)} == {1}
             worker.send_signal(signal.SIGTERM)
@@ -373,7 +373,7 @@ def test_whatever_handlers_do_the_worker_lives_and_says_what_happened(
 
 
 def test_what_a_plain_handler_returns_is_waited_for(cluster: TestCluster) -> None:
-    """A wrapper of an async handler returns what is still to be run: it is not done yet."""
+    """A wrapper around an async handler returns a coroutine, which must run before the ack."""
     client = cluster.client
     worker = Worker(cluster.address)
     ran: list[str] = []
@@ -602,7 +602,7 @@ worker.run()
 
 @contextmanager
 def worker_with_processes(cluster: TestCluster) -> Iterator[tuple[subprocess.Popen[str], Callable[[], str]]]:
-    """With a function that returns the next word about what began, and waits for it."""
+    """Start the worker, and yield it with a function that waits for the next started task's label."""
     words = [sys.executable, "-c", IN_PROCESSES, cluster.address]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as program:
         output = program.stdout
@@ -633,7 +633,7 @@ def test_a_process_handles_one_task_after_another_and_ends_with_its_lease_or_its
         held = client.create("processes", payload=b"endless")
         assert began() == "endless"
         program.kill()
-        # Nobody has its output open any more, nor its connections.
+        # This returns only once no child holds the worker's output open, and so none holds its connections.
         program.communicate(timeout=60)
     wait_for(lambda: state(client, "processes", held) == "scheduled")
     client.change_tasks("processes", "purge")

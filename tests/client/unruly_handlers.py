@@ -1,6 +1,6 @@
-"""Handlers that do what handlers should not do, and what must become of their tasks.
+"""Misbehaving task handlers, with the expected outcome of their tasks.
 
-Run as a program with a cluster's address, it is a worker that has them all.
+When run as a program with a cluster's address, this module starts a worker with all of these handlers.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ LEASE_S = 4.0
 
 
 class _Odd(BaseException):
-    """Nobody expects it."""
+    """An exception that does not derive from `Exception`."""
 
 
 class _Untold(Exception):
-    """Its text cannot be had, and whoever asks for it is ended."""
+    """An exception whose `__str__` raises `SystemExit`."""
 
     def __str__(self) -> str:  # noqa: PLE0307 - that is what is wrong with it
         sys.exit("no text")
@@ -57,12 +57,12 @@ def _fork_a_process() -> None:
 
 
 def _keep_the_interpreter_lock() -> None:
-    """No other thread of this process runs meanwhile."""
+    """Hold the GIL for longer than a lease, which blocks all other threads of the process."""
     ctypes.PyDLL(None).sleep(int(1.5 * LEASE_S))
 
 
 def _fork_a_pool() -> None:
-    """Which ends its processes by SIGTERM."""
+    """Run a multiprocessing pool, which stops its processes with SIGTERM."""
     with multiprocessing.get_context("fork").Pool(1) as pool:
         pool.map(abs, [1])
 
@@ -99,7 +99,10 @@ async def _await(act: Callable[[], object]) -> None:
 
 
 class Kind(NamedTuple):
-    """``error``: what the task's last error must match; None: it is done."""
+    """A handler's behavior and the expected outcome of its task.
+
+    `error` is a regular expression for the task's last error, or None if the task must succeed.
+    """
 
     act: Callable[[], object]
     error: str | None = None
@@ -133,7 +136,7 @@ ANYWHERE = {
     "leaves_a_thread": Kind(_leave_a_thread),
     "keeps_a_thread": Kind(_keep_a_thread),
 }
-"""What an async handler can do as well as a plain one."""
+"""Behaviors that apply to both async and synchronous handlers."""
 ASYNC_ONLY: dict[str, tuple[Callable[[], Awaitable[None]], Kind]] = {
     "exits_in_a_task": (_exit_in_a_task, Kind(lambda: None)),
     "stops_the_loop": (_stop_the_loop, Kind(lambda: None)),
@@ -148,13 +151,13 @@ CRASHES = {
         lambda: os.execvp("true", ["true"]), "^the handler's process ended with exit status 0$"
     ),
 }
-"""What only a handler in a process of its own can do without harm to others."""
+"""Behaviors that end the process, and so are safe only in a dedicated handler process."""
 KINDS = {
     **{f"{form}.{name}": kind for name, kind in ANYWHERE.items() for form in ("plain", "async")},
     **{f"process.{name}": kind for name, kind in (ANYWHERE | CRASHES).items()},
     **{f"{form}.{name}": kind for name, (_, kind) in ASYNC_ONLY.items() for form in ("async", "process")},
 }
-"""By namespace."""
+"""The expected outcome for each namespace."""
 
 
 async def _never_heed() -> None:
@@ -172,7 +175,7 @@ ENDLESS: dict[str, Callable[[Task], object]] = {
     "endless.executor": lambda _: asyncio.to_thread(time.sleep, 10_000),
 }
 BLOCKING = "endless.loop"
-"""Begun last: no other async handler runs beside it."""
+"""The namespace whose handler blocks the event loop. Its task must start after all the others."""
 
 
 def _register(worker: Worker) -> None:

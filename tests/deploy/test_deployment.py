@@ -1,4 +1,4 @@
-"""The files of deploy/ are what systemd, Kubernetes and Prometheus take, and do with a peer what they say."""
+"""Tests that the systemd, Kubernetes and Prometheus files in deploy/ are valid and work with z4."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ Manifest = dict[str, Any]
 
 
 def run(program: str, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    """Skips the test where the program is missing; `make test` fetches helm and promtool."""
+    """Run a tool, or skip the test if it is not installed. `make test` fetches helm and promtool."""
     found = shutil.which(program, path=f"{ROOT / '.tools'}:{os.environ['PATH']}")
     if found is None:
         pytest.skip(f"{program} is not installed")
@@ -84,7 +84,7 @@ def test_all_pods_have_the_same_settings_and_find_each_other(values: tuple[str, 
     for name in ("access.toml", "tls.crt", "tls.key", "ca.crt", "client-ca.crt"):
         (tmp_path / name).touch()
     addresses = []
-    # The last one is there after `kubectl scale`, and not on the list.
+    # The extra pod represents one added by `kubectl scale`, which is not in the join list.
     for number in range(peers["spec"]["replicas"] + 1):
         pod = f"{peers['metadata']['name']}-{number}"
         environment = {
@@ -129,7 +129,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def told(cluster: LocalCluster) -> set[str]:
-    """The names of all metrics of all peers."""
+    """Return the names of all metrics that the cluster's peers export."""
     names: set[str] = set()
     for peer in cluster.peers:
         with urllib.request.urlopen(f"http://127.0.0.1:{peer.ports.metrics}/metrics", timeout=60) as answer:
@@ -179,7 +179,7 @@ WELL = {
     'z4_schedule_lateness_seconds{job="z4"}': "0x60",
     'z4_tasks{job="z4",task_namespace="mail",state="dead"}': "100x60",
 }
-"""A minute each."""
+"""The metric series of a healthy cluster, with one sample per minute."""
 ILL = {
     "Z4WithoutLeader": {"z4_is_leader": "0x60"},
     "Z4MemberSilent": {"z4_raft_member_silence": "0+60x60"},
@@ -200,17 +200,17 @@ ILL = {
     "Z4SchedulesLate": {"z4_schedule_lateness": "0+60x60"},
     "Z4TasksDie": {"z4_tasks": "0+1x60"},
 }
-"""What is otherwise, by the beginnings of the series' names, when each alert fires."""
+"""For each alert, the values that trigger it, keyed by the prefix of the series to override."""
 
 
 def fires(name: str, otherwise: Mapping[str, str]) -> dict[str, object]:
-    """A test of promtool: after 50 minutes this alert fires, and no other; none where ``name`` is empty."""
+    """Build a promtool test in which only alert `name` (none if empty) fires after 50 minutes."""
     series = {
         one: next((changed for start, changed in otherwise.items() if one.startswith(start)), values)
         for one, values in WELL.items()
     }
     series |= {
-        # Buckets between the one that is left and infinity, without which there is no quantile.
+        # Add a bucket between the lowest one and infinity, which the quantile calculation needs.
         one.replace(f'le="{lowest}"', f'le="{slow}"'): "0+1000x60"
         for lowest, slow in (("0.01", "0.5"), ("0.1", "60"))
         for one in otherwise
@@ -229,7 +229,7 @@ def fires(name: str, otherwise: Mapping[str, str]) -> dict[str, object]:
 def test_each_alert_fires_for_its_own_reason_and_none_without_one(tmp_path: Path) -> None:
     assert ILL.keys() == {rule["alert"] for rule in rules()}
     tests = [fires("", {}), *(fires(name, otherwise) for name, otherwise in ILL.items())]
-    # Of a namespace that is new, and all of whose tasks died before anybody looked.
+    # A new namespace whose tasks all became dead before the first scrape.
     tests.append(fires("Z4TasksDie", {"z4_tasks": "_x45 50x15"}))
     written = tmp_path / "tests.yaml"
     written.write_text(json.dumps({"rule_files": [str(ALERTS)], "tests": tests}))
@@ -238,7 +238,7 @@ def test_each_alert_fires_for_its_own_reason_and_none_without_one(tmp_path: Path
 
 
 def run_job(job: Manifest, paths: Mapping[str, Path], **environment: str) -> Manifest:
-    """Run what the only container of a job runs, with other ``paths``; the container."""
+    """Run the script of a job's only container with `paths` as its mounts; return the container spec."""
     (container,) = job["template"]["spec"]["containers"]
     shell, flags = container["command"]
     script = container["args"][0]

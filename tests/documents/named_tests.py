@@ -1,4 +1,4 @@
-"""Tests that a document names, as ``path::test`` or as a golden script, all under ``tests/``."""
+"""Validates the tests that documents cite, as ``path::test`` or a golden script under ``tests/``."""
 
 from __future__ import annotations
 
@@ -9,13 +9,15 @@ from pathlib import Path
 
 TESTS = Path(__file__).resolve().parents[1]
 RANDOM_WORLDS = "raftcore/sim/test_seeds.py::test_every_seed_is_safe_and_converges"
-"""Shows everything, and so nothing in particular."""
+"""The general randomized simulation test, which is not sufficient evidence for a specific rule."""
 
 
 def require_shown(shown: str) -> None:
-    """``shown`` is a cell of names: each exists, and one at least is run every time and is about this.
+    """Validate the test names in the Markdown table cell `shown`.
 
-    :raises AssertionError: otherwise.
+    Raises:
+        AssertionError: If the cell is malformed, a named test does not exist, or the cell has no test other
+            than `RANDOM_WORLDS` that `make test` runs.
     """
     names = re.findall(r"`([^`]+)`", shown)
     assert names and "<br>".join(f"`{name}`" for name in names) == shown, shown
@@ -30,20 +32,20 @@ def require_shown(shown: str) -> None:
 
 
 def is_run_every_time(name: str) -> bool:
-    """Also without a long run."""
+    """Return True if the named test runs in `make test`, and not only in a long run."""
     path, _, function = name.partition("::")
     return not path.endswith(".py") or function not in long_names_of(TESTS / path)
 
 
 @cache
 def names_of(path: Path) -> frozenset[str]:
-    """The names of the test functions of a file, also of those in classes."""
+    """Return the names of the test functions in a file, including methods."""
     return frozenset(node.name for node in _functions(path) if node.name.startswith("test_"))
 
 
 @cache
 def long_names_of(path: Path) -> frozenset[str]:
-    """The tests of a file that a usual run leaves out altogether."""
+    """Return the names of the tests in a file that run only in a long run."""
     lines = path.read_text().splitlines()
     is_long = "pytestmark = pytest.mark.long" in lines
     return frozenset(

@@ -1,4 +1,4 @@
-"""Pages that a reader can play: their lines run, in order, against a real peer, and answer what they show."""
+"""Runs the examples in docs/http.md and docs/cluster.md against a peer and checks their output."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ BLOCKS = [
 
 
 def differences(shown: object, found: object, where: str = "$") -> list[str]:
-    """What ``shown`` has otherwise than ``found``, which may have more members."""
+    """Return the differences between documented and actual JSON. `found` may have additional keys."""
     match shown, found:
         case "...", _:
             return [] if found else [f"{where} is empty"]

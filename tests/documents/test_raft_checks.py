@@ -1,6 +1,6 @@
-"""docs/raft-checks.md is true: all its numbers are there, and every test and script that it names exists.
+"""Checks that docs/raft-checks.md has every numbered check and cites only existing tests.
 
-No row rests on tests that only a long run runs, or on the random worlds alone.
+No row may rely solely on long-running tests or on the general randomized simulation.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""docs/raft-thesis.md is true: the sections that matter are there, and every rule names tests that exist."""
+"""Checks that docs/raft-thesis.md covers the required sections and cites only existing tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The scenarios and promises of the docs are true to the tests: each that they name exists."""
+"""Checks that the tests cited for the documented scenarios and guarantees exist."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PROMISED = sorted(set(re.findall(r"`([\w/]+\.py::\w+)`", PROMISES)))
 
 @cache
 def names_of(path: Path) -> frozenset[str]:
-    """The names of the test functions of a file, also of those in classes."""
+    """Return the names of the test functions in a file, including methods."""
     tree = ast.parse(path.read_text())
     functions = (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
     return frozenset(node.name for node in functions if node.name.startswith("test_"))

@@ -1,4 +1,4 @@
-"""docs/sql-checks.md is true: all its numbers are there, and every test that it names exists."""
+"""Checks that docs/sql-checks.md has every numbered check and cites only existing tests."""
 
 from __future__ import annotations
 

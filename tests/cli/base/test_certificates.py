@@ -1,4 +1,4 @@
-"""A certificate that has ended is named, by whoever refuses it and by whoever shows it."""
+"""Tests that an expired certificate is reported by both its verifier and its presenter."""
 
 from __future__ import annotations
 

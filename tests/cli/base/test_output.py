@@ -1,4 +1,4 @@
-"""What z4t prints: tables, explanations, lines that are read, completion scripts."""
+"""Tests for z4t's tables, task explanations, input line parsing and shell completion."""
 
 from __future__ import annotations
 
@@ -227,7 +227,7 @@ def test_status_calls_nobody_alive_of_whom_that_is_not_known(capsys: pytest.Capt
 def test_a_printed_task_can_be_produced_again(result: bytes) -> None:
     import json
 
-    # Each field that a task can have is there: group or limit key, one of them.
+    # Populate every field, except that a task cannot have both a group and a limit key.
     rest = {one.name: "text" for one in fields(TASK) if one.type == "str" and not getattr(TASK, one.name)}
     rest |= {one.name: NOW for one in fields(TASK) if one.type == "datetime | None"}
     filled = replace(TASK, **{**rest, "limit_key": "", "result": result, "priority": 3})  # type: ignore[arg-type]  # by name
@@ -320,7 +320,7 @@ def test_questions_are_answered_on_a_terminal(
 
 
 def completed(shell: str, tmp_path: Path, line: str) -> set[str]:
-    """What ``shell`` offers behind ``line``."""
+    """Return the completions that `shell` offers for the partial command `line`."""
     if shutil.which(shell) is None:
         pytest.skip(f"{shell} is not installed")
     path = tmp_path / "script"
@@ -331,7 +331,7 @@ def completed(shell: str, tmp_path: Path, line: str) -> set[str]:
     ask = f"{where}; _z4t; printf '%s\\n' ${{COMPREPLY[@]}}"
     code = {
         "bash": f"source {path}; {ask}",
-        # As bashcompinit calls it: the rules of sh hold.
+        # Call the function in sh emulation, as bashcompinit does.
         "zsh": f"source {path}; ask() {{ emulate -L sh; {ask}; }}; ask",
         "fish": f"source {path}; complete -C '{line}' | cut -f 1",
     }[shell]
@@ -341,7 +341,7 @@ def completed(shell: str, tmp_path: Path, line: str) -> set[str]:
         [shell, *flags, "-c", code], capture_output=True, text=True, timeout=60, env=environment
     )
     assert done.returncode == 0 and not done.stderr, done.stderr
-    # zsh passes by itself over what does not begin as the word does.
+    # In real use, zsh itself filters the candidates by the typed prefix.
     return {word for word in done.stdout.split() if shell != "zsh" or word.startswith(words[-1])}
 
 

@@ -1,4 +1,4 @@
-"""What `z4t check` concludes from the members' answers."""
+"""Tests for the verdict that `z4t check` derives from the members' responses."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_a_member_that_cannot_tell_its_state_is_asked_once(
 
 
 def test_a_member_that_lost_its_membership_is_not_waited_for(capsys: pytest.CaptureFixture[str]) -> None:
-    """Its data was moved away, say, and nobody has added it again."""
+    """For example, its data was moved away and it has not been added to the cluster again."""
     lost = pb.ClusterInfo(server_id="peer2", absence="it waits to be added to a cluster")
     with answering({"GetClusterInfo": lost.SerializeToString()}) as emptied:
         there = pb.ClusterInfo(server_id="peer1", cluster_id="ours")

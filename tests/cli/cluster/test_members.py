@@ -1,4 +1,4 @@
-"""Administrative commands while some of the endpoints, or of the members, are of no use."""
+"""Tests for administrative commands when some endpoints or members are unavailable."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _TIMEOUT_S = 5.0
 
 @pytest.fixture(scope="module")
 def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerProcess]]:
-    """Two members, and a peer that no cluster has: it answers, and knows no leader."""
+    """Yield two cluster members and a third peer that responds but belongs to no cluster."""
     with LocalCluster(tmp_path_factory.mktemp("members"), free_ports(3), sql=False) as cluster:
         alone = cluster.peers.pop()
         try:
@@ -40,7 +40,7 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerProcess
 
 @pytest.fixture
 def silent() -> Iterator[str]:
-    """The address of somebody who takes connections and says nothing, as a peer that is paused."""
+    """Yield an address that accepts connections but never responds, like a suspended peer."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield f"127.0.0.1:{listener.getsockname()[1]}"
 
@@ -77,7 +77,7 @@ def test_each_endpoint_is_told_what_is_wrong_with_it(silent: str, capsys: pytest
 
 @contextmanager
 def answering(methods: Mapping[str, bytes]) -> Iterator[str]:
-    """The address of a peer that breaks off every call for which it has no answer."""
+    """Run a stub peer with canned responses and yield its address. Other calls fail as UNAVAILABLE."""
 
     def handler(name: str) -> grpc.RpcMethodHandler:
         def answer(_request: bytes, context: grpc.ServicerContext) -> bytes:
@@ -172,7 +172,7 @@ def test_what_takes_a_leader_soon_says_who_is_missing(
 def test_a_part_of_the_data_without_a_leader_is_named(
     silent: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Of a cluster that leads its tasks; what its one peer that answers says of it is played here."""
+    """A stub plays the only reachable peer of a cluster whose tasks shard does have a leader."""
     info = pb.ClusterInfo(server_id="one", leader_id="one", leader_address="one:6356")
     handler = grpc.unary_unary_rpc_method_handler(lambda _request, _context: info.SerializeToString())
     with ThreadPoolExecutor(2) as threads:
@@ -196,7 +196,7 @@ def test_a_part_of_the_data_without_a_leader_is_named(
 def test_a_member_that_lost_its_data_is_named_where_the_others_are_no_majority(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """Each of two peers says of itself what is played here."""
+    """Two stub servers return the cluster information of the two peers."""
     survivor, emptied = pb.ClusterInfo(server_id="one"), pb.ClusterInfo(server_id="two", absence="it waits")
     with ThreadPoolExecutor(2) as threads:
         servers = []
@@ -244,7 +244,7 @@ def test_a_peer_without_a_cluster_says_what_it_waits_for(
 
 
 def test_a_peer_that_knows_no_member_yet_says_so(capsys: pytest.CaptureFixture[str]) -> None:
-    """It has just joined, and its cluster has no leader that could tell it more."""
+    """The peer has just joined, and there is no leader to send it the membership."""
     with answering({"GetClusterInfo": pb.ClusterInfo(server_id="peer4").SerializeToString()}) as address:
         assert z4t.main(["-t", address, "members"]) == 4
     said = capsys.readouterr()
@@ -253,7 +253,7 @@ def test_a_peer_that_knows_no_member_yet_says_so(capsys: pytest.CaptureFixture[s
 
 
 def test_a_peer_that_tells_no_shards_is_no_cluster_without_any(capsys: pytest.CaptureFixture[str]) -> None:
-    """Amid an upgrade the last release answers."""
+    """During an upgrade, the response may come from a peer that runs the previous release."""
     led = pb.ClusterInfo(server_id="peer1", leader_address="peer1:6356").SerializeToString()
     with answering({"GetClusterInfo": led}) as address:
         assert z4t.main(["-t", address, "shards"]) == 4

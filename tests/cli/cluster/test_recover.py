@@ -1,4 +1,4 @@
-"""``z4 recover`` says what is in the way, and changes nothing then."""
+"""Tests that ``z4 recover`` reports why it cannot proceed, and changes nothing in that case."""
 
 from __future__ import annotations
 

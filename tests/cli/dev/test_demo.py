@@ -1,4 +1,4 @@
-"""``z4 demo`` beside a cluster that runs."""
+"""Tests for ``z4 demo`` with an existing cluster."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from z4sql.testing.ports import free_ports
 
 @pytest.mark.long
 def test_a_cluster_that_runs_gets_something_to_see() -> None:
-    """As in containers, where the demo may be there before the peers are."""
+    """This is how the demo runs in containers, where it may start before the peers."""
     with TestCluster() as cluster:
         command = [sys.executable, "-m", "z4sql.cli.z4", "demo", "-t", cluster.address]
         demo = subprocess.Popen(command)

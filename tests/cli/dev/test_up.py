@@ -1,4 +1,4 @@
-"""Files that describe a cluster: what is wrong is named by line and field."""
+"""Tests for parsing ``z4 up`` cluster files, and for errors that name the line and field."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ EXAMPLE = Path(__file__).parents[3] / "examples" / "cluster.yaml"
 
 @pytest.fixture(autouse=True)
 def free(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Other programs of this machine are no concern of these tests."""
+    """Report all ports as free, so that other programs on the machine do not affect these tests."""
     monkeypatch.setattr(up, "taken", lambda _ports: [])
 
 

@@ -1,4 +1,4 @@
-"""``z4 archive`` as a service: its rounds."""
+"""Tests for the periodic rounds of ``z4 archive`` when it runs as a service."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.fast
 async def test_each_round_begins_with_the_credentials_of_that_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Object stores are asked with those that were there when their client was made."""
+    """An object store client keeps its initial credentials, so each round needs a new client."""
     made: list[archive.Destination] = []
 
     async def round_of(_options: Namespace, archiver: archive.Archiver, stopping: Event) -> int:

@@ -1,4 +1,4 @@
-"""Programs that `z4t consume` runs, one for each task."""
+"""Tests for the programs that `z4t consume` runs for each task."""
 
 from __future__ import annotations
 

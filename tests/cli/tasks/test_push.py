@@ -1,4 +1,4 @@
-"""``z4 push`` against a real endpoint: what it sends, and what each answer means for the task."""
+"""Tests for the requests that ``z4 push`` sends, and for how each HTTP response settles a task."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ SAYS = {
 
 
 class Hooks(ThreadingHTTPServer):
-    """Answers as its requests say, ``later`` only three times."""
+    """A webhook server that returns the response named in each request, but ``later`` only 3 times."""
 
     def __init__(self, port: int, *secrets: str) -> None:
         self.secrets = secrets
-        """Each is enough."""
+        """The signing secrets. A request must verify with each of them separately."""
         self.ids: list[str] = []
         self.delayed = 0
         super().__init__(("127.0.0.1", port), Hook)
@@ -49,7 +49,7 @@ class Hook(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["content-length"]))
-        # Raises when no signature is right.
+        # `verify` raises if no signature matches the secret.
         (said,) = {Webhook(each).verify(body, dict(self.headers))["answer"] for each in self.server.secrets}
         metadata = json.loads(self.headers.get("z4-metadata", "{}"))
         assert metadata == ({} if said == "much" else {"ort": "Köln", "content-type": "Köln"})
@@ -101,7 +101,7 @@ def test_each_task_is_posted_signed_and_settled_by_the_answer(cluster: TestClust
             metadata = {"long": "x" * 16_000} if answer == "much" else {"ort": "Köln", "content-type": "Köln"}
             return client.create("hooks", payload=payload, metadata=metadata)
 
-        # Nobody listens yet: that uses up no attempt.
+        # The endpoint is not listening yet, which must not use up an attempt.
         first = create("ok")
         assert "cannot reach" in pushing.stderr.readline()
         former, new = file.read_text().strip(), f"whsec_{b64encode(b'new' * 8).decode()}"

@@ -219,16 +219,16 @@ def import_graph() -> dict[str, set[str]]:
     }
 
 
-def test_circles_are_found() -> None:
+def test_cycle_detection_finds_strongly_connected_components() -> None:
     graph = {"a": {"b"}, "b": {"c"}, "c": {"a", "d"}, "d": {"e"}, "e": {"d"}, "f": {"a"}}
     assert circles(graph) == {frozenset("abc"), frozenset("de")}
 
 
-def test_no_circle_of_imports() -> None:
+def test_modules_have_no_import_cycles() -> None:
     assert not circles(import_graph())
 
 
-def test_the_map_of_the_library_names_every_module() -> None:
+def test_raftcore_readme_mentions_every_module() -> None:
     text = (ROOT / "raftcore" / "README.md").read_text()
     named = {name.rpartition(".")[2] for name in re.findall(r"`([a-z0-9_.]+)`", text)}
     for path in MODULES:
@@ -237,7 +237,7 @@ def test_the_map_of_the_library_names_every_module() -> None:
             assert path.stem in named, path
 
 
-def test_only_one_module_sees_rocksdict() -> None:
+def test_only_one_module_imports_rocksdict() -> None:
     users = {
         path.relative_to(ROOT).as_posix()
         for path in MODULES
@@ -246,7 +246,7 @@ def test_only_one_module_sees_rocksdict() -> None:
     assert users == {"raftcore/storage/kv.py"}
 
 
-def test_only_one_module_sees_the_library_that_frames_http2() -> None:
+def test_only_one_module_imports_ngh2() -> None:
     users = {
         path.relative_to(ROOT).as_posix()
         for path in MODULES
@@ -273,7 +273,7 @@ def defined_in(path: Path) -> set[str]:
     return names
 
 
-def test_the_guide_leads_to_what_it_names() -> None:
+def test_architecture_guide_links_to_existing_files_and_names() -> None:
     """Moving a module or renaming a class fails this test until docs/architecture.md is updated."""
     guide = ROOT / "docs" / "architecture.md"
     links = re.findall(r"\[([^\]]+)\]\(([^)#]+)\)", guide.read_text())
@@ -286,7 +286,7 @@ def test_the_guide_leads_to_what_it_names() -> None:
                 assert set(name.split(".")) <= defined_in(path), f"[{text}]({target}): no {name} there"
 
 
-def test_comments_lead_to_what_they_name() -> None:
+def test_comments_refer_to_existing_modules_and_members() -> None:
     """Moving a module or renaming a member fails this test until the comments are updated."""
     paths = {
         ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
@@ -303,7 +303,7 @@ def test_comments_lead_to_what_they_name() -> None:
             )
 
 
-def test_the_guide_shows_every_package() -> None:
+def test_architecture_guide_mentions_every_package() -> None:
     picture = (ROOT / "docs" / "architecture.md").read_text()
     for path in (ROOT / "z4sql").iterdir():
         if (path / "__init__.py").exists():

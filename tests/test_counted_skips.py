@@ -25,7 +25,7 @@ def test_for_all():
 
 
 @pytest.mark.parametrize("user", [0, 1000])
-def test_skips_are_counted_by_reason_and_root_is_told_what_it_missed(
+def test_summary_counts_skips_by_reason_and_lists_skipped_root_tests(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch, user: int
 ) -> None:
     pytester.makeini("[pytest]\nmarkers = root\nasyncio_default_fixture_loop_scope = function")

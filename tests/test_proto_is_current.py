@@ -11,7 +11,7 @@ ROOT = Path(__file__).resolve().parents[1]
 PLACES = ("z4sql/proto", "z4sql/tasks/_pb")
 
 
-def test_generated_code_is_as_committed(tmp_path: Path) -> None:
+def test_committed_protobuf_code_is_up_to_date(tmp_path: Path) -> None:
     for place in PLACES:
         (tmp_path / place).mkdir(parents=True)
     subprocess.run(

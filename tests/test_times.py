@@ -38,12 +38,12 @@ NOW = datetime(2022, 4, 16, 10, 0, tzinfo=UTC)
         ("2022-04-16T05:00:00-05:00", NOW),
     ],
 )
-def test_every_documented_form_of_a_time_is_read(text: str, expected: datetime) -> None:
+def test_every_documented_time_format_is_parsed(text: str, expected: datetime) -> None:
     assert parse_instant(text, NOW) == expected
 
 
 @pytest.mark.parametrize("text", ["", "tomorrow", "+", "+3", "3h", "2022-13-01", "10:00", "in", "ago", "+3x"])
-def test_what_is_no_time_is_refused_with_the_forms(text: str) -> None:
+def test_invalid_time_is_rejected_with_the_accepted_formats(text: str) -> None:
     if text == "+3":
         assert parse_instant(text, NOW) == NOW + timedelta(seconds=3)
         return
@@ -52,7 +52,7 @@ def test_what_is_no_time_is_refused_with_the_forms(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["+99999999999d", "9999999d ago"])
-def test_times_beyond_the_calendar_are_refused(text: str) -> None:
+def test_out_of_range_time_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):
         parse_instant(text, NOW)
 
@@ -73,13 +73,13 @@ def test_durations_are_sums_of_parts(text: str, expected: timedelta) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "h", "3 parsecs", "-3h", "3h-", "1h30"])
-def test_what_is_no_duration_is_refused(text: str) -> None:
+def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="duration"):
         parse_duration(text)
 
 
 @given(st.datetimes(min_value=datetime(1, 1, 2), max_value=datetime(9999, 12, 30), timezones=st.just(UTC)))
-def test_what_is_printed_is_read_back_exactly(at: datetime) -> None:
+def test_formatted_time_round_trips(at: datetime) -> None:
     assert parse_instant(format_instant(at), NOW) == at
 
 
@@ -109,11 +109,11 @@ def test_printed_durations_are_within_the_last_shown_unit(length: timedelta) -> 
         (timedelta(days=800), "2 y 70 d"),
     ],
 )
-def test_durations_are_short(length: timedelta, text: str) -> None:
+def test_durations_are_formatted_compactly(length: timedelta, text: str) -> None:
     assert format_duration(length) == text
 
 
-def test_relative_times_say_which_side_of_now() -> None:
+def test_relative_times_distinguish_past_and_future() -> None:
     assert format_relative(NOW + timedelta(hours=3), NOW) == "in 3 h"
     assert format_relative(NOW - timedelta(minutes=5), NOW) == "5 min ago"
     assert format_relative(NOW, NOW) == "now"

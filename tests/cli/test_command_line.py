@@ -34,14 +34,14 @@ def run(module: str, *arguments: str, **environment: str) -> subprocess.Complete
     )
 
 
-def test_a_peer_without_a_name_names_the_variable() -> None:
+def test_missing_peer_id_error_names_the_variable() -> None:
     done = run("z4sql.cli.z4", "server")
     assert done.returncode == 2
     assert "Z4_PEER_ID" in done.stderr and done.stderr.count("\n") == 1
 
 
 @pytest.mark.parametrize("variable", ["Z4_SERVICE_PORT", "Z4_PEER_PORT", "Z4_METRICS_PORT", "Z4_SQL_PORT"])
-def test_a_bad_port_names_the_variable(variable: str) -> None:
+def test_invalid_port_error_names_the_variable(variable: str) -> None:
     done = run("z4sql.cli.z4", "server", Z4_PEER_ID="peer1", **{variable: "70000"})
     assert done.returncode == 2
     assert variable in done.stderr and "65535" in done.stderr
@@ -76,7 +76,7 @@ def serve(tmp_path: Path, **changed: str) -> list[str]:
 
 
 @pytest.mark.parametrize("variable", ["Z4_SERVICE_PORT", "Z4_PEER_PORT", "Z4_METRICS_PORT"])
-def test_a_taken_port_names_the_variable(tmp_path: Path, variable: str) -> None:
+def test_port_in_use_error_names_the_variable(tmp_path: Path, variable: str) -> None:
     with socket.socket() as holder:
         holder.bind(("127.0.0.1", 0))
         holder.listen()
@@ -86,18 +86,18 @@ def test_a_taken_port_names_the_variable(tmp_path: Path, variable: str) -> None:
 
 
 @pytest.mark.parametrize("variable", ["Z4_DB_DATA_DIR", "Z4_PEER_DATA_DIR"])
-def test_a_directory_that_cannot_be_made_names_the_variable(tmp_path: Path, variable: str) -> None:
+def test_directory_creation_error_names_the_variable(tmp_path: Path, variable: str) -> None:
     (tmp_path / "file").write_text("")
     said = serve(tmp_path, **{variable: str(tmp_path / "file" / "data")})[-1]
     assert said.startswith(f"z4 server: {variable}: ") and "Not a directory" in said, said
 
 
 @pytest.mark.parametrize("program", ["z4", "z4t"])
-def test_programs_tell_their_version(program: str) -> None:
+def test_programs_print_their_version(program: str) -> None:
     assert run(f"z4sql.cli.{program}", "--version").stdout == f"{program} {RELEASE}\n"
 
 
-def test_the_log_begins_with_the_version_and_where_the_data_are(tmp_path: Path) -> None:
+def test_first_log_event_reports_the_version_and_data_directory(tmp_path: Path) -> None:
     (tmp_path / "peer").mkdir()
     (tmp_path / "db").write_text("")
     for new in (True, False):
@@ -127,13 +127,13 @@ def test_without_a_command_the_help_is_shown(program: str) -> None:
     assert (done.returncode, done.stdout) == (2, "") and done.stderr.startswith(f"usage: {program} [-h]")
 
 
-def test_a_misspelt_flag_of_a_peer_suggests_the_right_one() -> None:
+def test_misspelled_server_flag_suggests_the_correct_one() -> None:
     done = called("z4", "server", "--peer-id", "peer1", "--sql-prot", "5")
     assert done.returncode == 2 and "'--sql-prot' is no flag, did you mean '--sql-port'" in done.stderr
     assert "choose from 'read', 'produce'" in called("z4", "access", "ada", "--role", "odd").stderr
 
 
-def test_no_word_of_a_command_is_taken_for_a_flag_that_all_have() -> None:
+def test_no_command_argument_shares_a_destination_with_a_global_flag() -> None:
     """Regression test: `z4t kv get KEY` stored its argument in `--key FILE`, which broke TLS."""
 
     def taken(parser: argparse.ArgumentParser, flags: dict[str, list[str]], path: str) -> Iterator[str]:
@@ -149,13 +149,13 @@ def test_no_word_of_a_command_is_taken_for_a_flag_that_all_have() -> None:
     assert list(taken(parser, flags, "z4t")) == []
 
 
-def test_an_unreachable_peer_is_one_line_and_exit_4() -> None:
+def test_unreachable_peer_prints_one_line_and_exits_4() -> None:
     done = run("z4sql.cli.z4t", "-t", f"127.0.0.1:{free_ports(1)[0].service}", "info")
     assert done.returncode == 4
     assert done.stdout == "" and done.stderr.count("\n") == 1 and "cannot reach" in done.stderr
 
 
-def test_a_peer_that_starts_outlives_a_request_to_read_its_settings_again(
+def test_peer_ignores_sighup_during_startup(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """This happens when `systemctl reload` runs right after boot."""
@@ -170,7 +170,7 @@ def test_a_peer_that_starts_outlives_a_request_to_read_its_settings_again(
     assert met == [signal.SIG_IGN]
 
 
-def test_a_peer_can_read_its_settings_again(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_peer_can_reload_its_settings(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     file, given = tmp_path / "z4.toml", []
     file.write_text('peer_id = "peer1"')
     monkeypatch.setattr("z4sql.server.main.run", lambda _, read_settings: given.append(read_settings) or 0)
@@ -184,7 +184,7 @@ def test_a_peer_can_read_its_settings_again(monkeypatch: pytest.MonkeyPatch, tmp
     assert given[0]().debug_logging_enabled
 
 
-def test_lines_whose_tasks_nobody_will_get_are_named(tmp_path: Path) -> None:
+def test_produce_reports_lines_whose_tasks_would_expire_before_delivery(tmp_path: Path) -> None:
     path = tmp_path / "tasks.jsonl"
     path.write_text(
         '{"expire_at":"2020-01-01"}\n'
@@ -200,7 +200,7 @@ def test_lines_whose_tasks_nobody_will_get_are_named(tmp_path: Path) -> None:
     assert "expire_at" in done.stderr
 
 
-def test_a_machine_whose_clock_is_wrong_is_told_so() -> None:
+def test_local_clock_skew_is_reported() -> None:
     """Relative times use the local clock, so a one-hour pause could already be over."""
     now, hour = datetime.now(UTC), timedelta(hours=1)
     assert "is 1 h behind the cluster's" in describe_clock_skew(now, now + hour)
@@ -210,7 +210,7 @@ def test_a_machine_whose_clock_is_wrong_is_told_so() -> None:
     )
 
 
-def test_a_peer_does_without_standard_streams() -> None:
+def test_peer_starts_when_standard_streams_are_closed() -> None:
     """Exit code 2 shows that the peer got as far as reporting a missing setting."""
     words = ["bash", "-c", 'exec "$@" <&- >&- 2>&-', "bash", sys.executable, "-m", "z4sql.cli.z4", "server"]
     clean = {key: value for key, value in os.environ.items() if not key.startswith("Z4_")}

@@ -71,7 +71,7 @@ def states(client: Client, namespace: str) -> list[str]:
     return [task.state for task in client.list(namespace)]
 
 
-def test_priorities_groups_and_limits_are_set_shown_and_kept(run: Run, client: Client) -> None:
+def test_priorities_groups_and_limits_are_set_shown_and_enforced(run: Run, client: Client) -> None:
     code, out, err = run("limit", "set", "lanes", "acme", "--running", "0", "-o", "json")
     assert (code, err) == (0, "z4t: 'lanes' is a new namespace\n")
     held = {"namespace": "lanes", "limit_key": "acme", "running_max": 0, "running": 0, "waiting": 0}
@@ -131,7 +131,7 @@ def test_a_unique_key_has_one_task_at_a_time(run: Run, client: Client) -> None:
     assert code == 5 and f"the task {second} has it" in err
 
 
-def test_limits_of_keys_are_listed_shown_and_taken_away(run: Run, client: Client) -> None:
+def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> None:
     client.namespaces.set("keyed", key_running_max=3)
     for key in ("busy", "b"):
         client.create("keyed", limit_key=key)
@@ -167,7 +167,7 @@ def test_limits_of_keys_are_listed_shown_and_taken_away(run: Run, client: Client
         ({"starts_per_second": 1e-13}, "starts_per_second: must be 0, or at least 1e-07"),
     ],
 )
-def test_what_is_wrong_with_a_limit_is_said_in_the_callers_words(
+def test_invalid_limit_error_uses_the_client_parameter_name(
     client: Client, change: dict[str, float], problem: str
 ) -> None:
     with pytest.raises(InvalidTask, match=problem):
@@ -176,7 +176,7 @@ def test_what_is_wrong_with_a_limit_is_said_in_the_callers_words(
         client.create("words", priority=-1)
 
 
-def test_the_least_rate_is_kept(client: Client) -> None:
+def test_minimum_rate_limit_is_enforced(client: Client) -> None:
     """A value that overflowed its stored field would crash every peer on every restart."""
     client.namespaces.set("seldom", starts_per_second=1e-7)
     client.namespaces.set_limit("seldom", "key", starts_per_second=1e-7)
@@ -188,7 +188,7 @@ def test_the_least_rate_is_kept(client: Client) -> None:
     assert client.namespaces.limit("seldom", "key").waiting == 1
 
 
-def test_a_rate_that_nothing_used_is_not_what_a_task_waits_for(run: Run, client: Client) -> None:
+def test_explain_cites_a_rate_limit_only_when_it_is_exhausted(run: Run, client: Client) -> None:
     client.namespaces.set("rated", starts_per_second=0.01, key_starts_per_second=100)
     first, second = (client.create("rated", limit_key="k") for _ in range(2))
     time.sleep(1.1)
@@ -199,7 +199,7 @@ def test_a_rate_that_nothing_used_is_not_what_a_task_waits_for(run: Run, client:
     assert "waits: of its namespace at most 0.01 tasks start a second" in out
 
 
-def test_a_schedule_is_made_shown_paused_and_deleted(run: Run, client: Client) -> None:
+def test_schedule_is_created_shown_paused_and_deleted(run: Run, client: Client) -> None:
     code, out, err = run(
         *("schedule", "create", "reports", "--cron", "0 9 * * MON", "--time-zone", "Europe/Berlin"),
         *("--payload", "weekly", "-m", "kind=sales", "-o", "json"),
@@ -240,7 +240,7 @@ def test_a_schedule_is_made_shown_paused_and_deleted(run: Run, client: Client) -
         assert code == 2 and said in err
 
 
-def test_a_schedule_makes_a_task_each_time(client: Client) -> None:
+def test_schedule_creates_a_task_at_each_occurrence(client: Client) -> None:
     schedule = client.schedule("ticks", every=timedelta(seconds=1), payload=b"tick", overlap="all")
     with client.consume("ticks", limit=2) as tasks:
         times = []
@@ -252,7 +252,7 @@ def test_a_schedule_makes_a_task_each_time(client: Client) -> None:
     assert [one.name for one in client.schedules.list("ticks")] == []
 
 
-def test_namespaces_are_set_by_pattern_and_deleted_for_good(run: Run, client: Client) -> None:
+def test_namespaces_are_configured_by_pattern_and_deleted_permanently(run: Run, client: Client) -> None:
     client.create("shop.eu", unique_key="k")
     assert run("namespace", "set", "shop.*", "--attempts-max", "3", "--running", "7")[::2] == (0, "")
     client.create("shop.us")
@@ -316,7 +316,7 @@ def test_a_payload_may_come_from_a_file(run: Run, client: Client, tmp_path: Path
     assert code == 2 and "No such file" in err
 
 
-def test_the_same_request_id_gives_the_same_task(run: Run) -> None:
+def test_task_create_is_idempotent_with_a_request_id(run: Run) -> None:
     first = run("task", "create", "idempotent", "--request-id", "r1", "--at", "2099-01-01")
     assert run("task", "create", "idempotent", "--request-id", "r1", "--at", "2099-01-01") == first
     assert run("task", "create", "idempotent", "--request-id", "r1", "--at", "2098-01-01")[0] == 5
@@ -336,7 +336,7 @@ def test_lists_are_bounded_filtered_and_stable(run: Run, client: Client) -> None
     assert (code, out) == (0, "") and "no tasks" in err
 
 
-def test_explain_says_why_from_start_to_end(run: Run, client: Client) -> None:
+def test_explain_describes_each_stage_of_the_task_lifecycle(run: Run, client: Client) -> None:
     task_id = client.create("why", delay=timedelta(hours=1))
     out = run("task", "explain", "why", task_id)[1]
     assert "It is not due yet: it will be due at" in out and "No consumer of 'why' is connected now" in out
@@ -420,12 +420,12 @@ def test_namespaces_are_set_paused_and_shown(run: Run, client: Client) -> None:
         (("consume", "wide", "--lease", "999d"), "lease"),
     ],
 )
-def test_numbers_beyond_every_limit_are_named(run: Run, words: tuple[str, ...], field: str) -> None:
+def test_out_of_range_option_error_names_the_field(run: Run, words: tuple[str, ...], field: str) -> None:
     code, out, err = run(*words)
     assert (code, out) == (2, "") and err.startswith(f"z4t: {field}: must")
 
 
-def test_purging_asks_or_must_be_told(run: Run, client: Client) -> None:
+def test_purge_requires_confirmation(run: Run, client: Client) -> None:
     for _ in range(3):
         client.create("purged")
     assert run("namespace", "purge", "purged", "--dry-run")[1] == "3 tasks would be purged\n"
@@ -438,7 +438,7 @@ def test_purging_asks_or_must_be_told(run: Run, client: Client) -> None:
     assert states(client, "purged") == []
 
 
-def test_lines_become_tasks_and_bad_ones_are_named(cluster: TestCluster, client: Client) -> None:
+def test_produce_creates_tasks_and_reports_invalid_lines(cluster: TestCluster, client: Client) -> None:
     lines = [
         '{"payload":"a"}',
         "",
@@ -475,7 +475,7 @@ def test_producing_twice_with_request_ids_creates_once(run: Run, client: Client,
 @pytest.mark.parametrize(
     ("flag", "names"), [("-ns", ("namespace", "deliver_at")), ("-q", ("queue", "schedule_time"))]
 )
-def test_the_spellings_of_the_first_generations_print_and_acknowledge(
+def test_consume_with_legacy_flags_prints_the_legacy_format_and_acks(
     cluster: TestCluster, client: Client, flag: str, names: tuple[str, str]
 ) -> None:
     namespace = f"old{flag}"
@@ -496,7 +496,7 @@ def test_the_spellings_of_the_first_generations_print_and_acknowledge(
     assert consuming.communicate(timeout=60) == ("", "") and consuming.returncode == 0
 
 
-def test_programs_acknowledge_by_their_exit_code(
+def test_consume_exec_settles_tasks_by_exit_code(
     cluster: TestCluster, client: Client, tmp_path: Path
 ) -> None:
     client.namespaces.set("programs", attempts_max=1)
@@ -531,7 +531,7 @@ def test_programs_acknowledge_by_their_exit_code(
     assert log == sorted(f'{task_id} programs 1 {{"k": "é"}}' for task_id in twice)
 
 
-def test_who_waits_for_tasks_sees_what_their_workers_left(client: Client, run: Run) -> None:
+def test_task_wait_prints_results_and_reports_failures(client: Client, run: Run) -> None:
     client.namespaces.set("left", attempts_max=1)
     first, second, dead, open_ = (client.create("left") for _ in range(4))
     with client.consume("left", credit=4, limit=4) as tasks:
@@ -558,7 +558,7 @@ def test_who_waits_for_tasks_sees_what_their_workers_left(client: Client, run: R
     assert "größer" in run("task", "get", "left", first)[1]
 
 
-def test_a_program_that_outlasts_its_lease_and_its_readers_keeps_its_task(
+def test_consume_exec_completes_a_task_despite_a_short_lease_and_closed_stderr(
     cluster: TestCluster, client: Client
 ) -> None:
     task_id = client.create("slow")
@@ -571,7 +571,7 @@ def test_a_program_that_outlasts_its_lease_and_its_readers_keeps_its_task(
     assert (task.state, task.attempts) == ("done", 1)
 
 
-def test_a_program_whose_task_was_canceled_is_ended_and_the_next_one_runs(
+def test_consume_exec_stops_the_program_of_a_canceled_task_and_continues(
     cluster: TestCluster, client: Client, tmp_path: Path
 ) -> None:
     first = client.create("ended", payload=b"60")
@@ -589,7 +589,7 @@ def test_a_program_whose_task_was_canceled_is_ended_and_the_next_one_runs(
     assert not Path("/proc", (tmp_path / first).read_text().strip()).exists()
 
 
-def test_looking_does_not_acknowledge(run: Run, client: Client) -> None:
+def test_consume_no_ack_leaves_the_task_scheduled(run: Run, client: Client) -> None:
     client.namespaces.set("looked", attempts_max=1)
     task_id = client.create("looked")
     for _ in range(2):
@@ -599,7 +599,9 @@ def test_looking_does_not_acknowledge(run: Run, client: Client) -> None:
         assert (task.state, task.attempts, task.last_error) == ("scheduled", 0, "")
 
 
-def test_looking_shows_the_same_task_again_only_after_a_pause(cluster: TestCluster, client: Client) -> None:
+def test_consume_no_ack_pauses_before_showing_the_same_task_again(
+    cluster: TestCluster, client: Client
+) -> None:
     client.create("looked-long")
     begun_s = time.monotonic()
     looking = process(cluster, "consume", "looked-long", "--count", "3", "--no-ack", "-o", "json")
@@ -608,7 +610,7 @@ def test_looking_shows_the_same_task_again_only_after_a_pause(cluster: TestClust
     assert time.monotonic() - begun_s > 1.9
 
 
-def test_a_reader_that_goes_away_ends_the_command_quietly(cluster: TestCluster, client: Client) -> None:
+def test_task_list_exits_quietly_when_stdout_is_closed(cluster: TestCluster, client: Client) -> None:
     for _ in range(200):
         client.create("head", payload=b"x" * 2000)
     consuming = process(cluster, "task", "list", "head", "-o", "json", "--all", "--payload")
@@ -618,7 +620,7 @@ def test_a_reader_that_goes_away_ends_the_command_quietly(cluster: TestCluster, 
     assert consuming.stderr.read() == "" and consuming.wait(60) == 1
 
 
-def test_no_attempt_is_used_up_when_nobody_reads_what_programs_print(
+def test_consume_exec_uses_no_more_attempts_when_stdout_is_closed(
     cluster: TestCluster, client: Client, tmp_path: Path
 ) -> None:
     for _ in range(3):
@@ -638,7 +640,7 @@ def test_no_attempt_is_used_up_when_nobody_reads_what_programs_print(
     ]
 
 
-def test_a_producer_whose_reader_goes_away_ends_quietly(cluster: TestCluster) -> None:
+def test_produce_exits_quietly_when_stdout_is_closed(cluster: TestCluster) -> None:
     producing = process(cluster, "produce", "-", "-ns", "gone", "-o", "json", stdin=subprocess.PIPE)
     assert producing.stdin is not None and producing.stdout is not None and producing.stderr is not None
     producing.stdout.close()
@@ -648,7 +650,7 @@ def test_a_producer_whose_reader_goes_away_ends_quietly(cluster: TestCluster) ->
     assert producing.stderr.read() == "" and producing.wait(60) == 1
 
 
-def test_an_interrupted_producer_tells_what_it_created(
+def test_produce_reports_created_tasks_when_interrupted(
     cluster: TestCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONUNBUFFERED", "1")
@@ -663,7 +665,7 @@ def test_an_interrupted_producer_tells_what_it_created(
     assert producing.stderr.read() == "z4t: interrupted: 2 tasks created for certain\n"
 
 
-def test_the_benchmark_misses_nothing(run: Run, client: Client) -> None:
+def test_bench_delivers_every_task_once(run: Run, client: Client) -> None:
     code, out, _ = run("bench", "--count", "500", "--delay", "300ms", "--rate", "2000", "-o", "json")
     result = json.loads(out)
     assert code == 0
@@ -673,14 +675,14 @@ def test_the_benchmark_misses_nothing(run: Run, client: Client) -> None:
     assert states(client, "z4t-bench") == []
 
 
-def test_the_benchmark_touches_no_tasks_of_others(run: Run, client: Client) -> None:
+def test_bench_rejects_a_namespace_that_contains_tasks(run: Run, client: Client) -> None:
     client.create("production")
     code, out, err = run("bench", "-ns", "production", "--count", "10")
     assert (code, out) == (1, "") and "'production' holds tasks" in err
     assert states(client, "production") == ["scheduled"]
 
 
-def test_members_are_shown_and_wrong_usage_is_refused(run: Run, cluster: TestCluster) -> None:
+def test_info_lists_members_and_invalid_usage_exits_2(run: Run, cluster: TestCluster) -> None:
     shown = json.loads(run("info")[1])
     assert [member["id"] for member in shown["members"]] == ["peer1"] and shown["leader_address"]
     assert run("health")[:2] == (0, "healthy\n")
@@ -706,7 +708,7 @@ def test_members_are_shown_and_wrong_usage_is_refused(run: Run, cluster: TestClu
         assert err.count("\n") == 1 or wrong == ["task"], err
 
 
-def test_an_unreachable_cluster_is_one_line_and_exit_4(run: Run) -> None:
+def test_unreachable_cluster_prints_one_line_and_exits_4(run: Run) -> None:
     for command in (["task", "list", "x"], ["consume", "x"], ["namespace", "list"], ["info"]):
         with within(5, command[0]):
             code, out, err = run("-t", "127.0.0.1:1", *command)
@@ -717,7 +719,7 @@ def test_an_unreachable_cluster_is_one_line_and_exit_4(run: Run) -> None:
         )
 
 
-def test_another_port_than_the_service_is_named_as_such(run: Run, cluster: TestCluster) -> None:
+def test_wrong_port_and_malformed_endpoint_are_reported(run: Run, cluster: TestCluster) -> None:
     def listens() -> bool:
         with socket.socket() as connection:
             return connection.connect_ex(("127.0.0.1", cluster.sql_port)) == 0
@@ -756,19 +758,17 @@ def test_another_port_than_the_service_is_named_as_such(run: Run, cluster: TestC
         (["bench", "--payload-bytes", "-5"], "--payload-bytes: '-5' is no number from 1"),
     ],
 )
-def test_a_wrong_word_is_one_line_with_the_remedy(run: Run, words: list[str], said: str) -> None:
+def test_invalid_argument_prints_one_line_with_a_remedy(run: Run, words: list[str], said: str) -> None:
     code, out, err = run(*words)
     assert (code, out) == (2, "") and said in err and err.count("\n") == 1
 
 
-def test_times_before_now_need_no_equals_sign(run: Run, client: Client) -> None:
+def test_negative_relative_time_needs_no_equals_sign(run: Run, client: Client) -> None:
     client.create("minus")
     assert run("task", "list", "minus", "--from", "-1h")[1].count("\n") == 2
 
 
-def test_what_is_printed_is_utf_8_whatever_the_language_of_the_terminal(
-    cluster: TestCluster, client: Client
-) -> None:
+def test_output_is_utf_8_regardless_of_the_locale(cluster: TestCluster, client: Client) -> None:
     client.create("bücher")
     done = subprocess.run(
         [sys.executable, "-m", "z4sql.cli.z4t", "-t", cluster.address, "namespace", "list", "-o", "json"],
@@ -779,7 +779,7 @@ def test_what_is_printed_is_utf_8_whatever_the_language_of_the_terminal(
     assert done.returncode == 0 and '"name":"bücher"'.encode() in done.stdout, done.stderr
 
 
-def test_a_namespace_that_is_not_there_is_never_taken_for_an_empty_one(run: Run, client: Client) -> None:
+def test_unknown_namespace_is_reported_as_not_found_instead_of_empty(run: Run, client: Client) -> None:
     for command in (
         ["task", "list", "mispelt"],
         ["task", "list", "mispelt", "-o", "json"],
@@ -796,7 +796,7 @@ def test_a_namespace_that_is_not_there_is_never_taken_for_an_empty_one(run: Run,
     assert (code, err) == (0, "")
 
 
-def test_one_bad_id_of_several_is_named_and_the_others_are_changed(run: Run, client: Client) -> None:
+def test_cancel_reports_failed_ids_and_cancels_the_others(run: Run, client: Client) -> None:
     first, second = client.create("several"), client.create("several")
     client.cancel("several", second)
     code, out, err = run("task", "cancel", "several", "nonsense", second, first)
@@ -804,14 +804,14 @@ def test_one_bad_id_of_several_is_named_and_the_others_are_changed(run: Run, cli
     assert [line.split(": ")[1] for line in err.splitlines()] == ["nonsense", second]
 
 
-def test_the_list_tells_when_a_task_comes_that_was_moved_from_its_time(run: Run, client: Client) -> None:
+def test_task_list_shows_the_next_attempt_of_a_rescheduled_task(run: Run, client: Client) -> None:
     task_id = client.create("moved", delay=timedelta(hours=2))
     assert "in 2 h  " in run("task", "list", "moved")[1]
     client.run_now("moved", task_id)
     assert "next attempt " in run("task", "list", "moved")[1]
 
 
-def test_help_waits_for_no_library() -> None:
+def test_help_imports_no_slow_libraries() -> None:
     code = (
         "import sys; from z4sql.cli.z4t import make_parser; make_parser().format_help();"
         "print([m for m in ('grpc', 'google.protobuf', 'asyncio', 'z4sql.client') if m in sys.modules])"
@@ -820,7 +820,7 @@ def test_help_waits_for_no_library() -> None:
     assert done.stdout == "[]\n", done.stderr
 
 
-def test_a_consumer_says_that_its_namespace_is_not_there_yet(cluster: TestCluster, client: Client) -> None:
+def test_consume_reports_a_new_namespace_and_waits(cluster: TestCluster, client: Client) -> None:
     consuming = process(cluster, "consume", "later", "--count", "1")
     assert consuming.stderr is not None
     assert consuming.stderr.readline() == "z4t: 'later' is a new namespace: waiting for its first task\n"
@@ -851,9 +851,7 @@ def test_an_interrupted_consumer_exits_130(cluster: TestCluster, client: Client)
     assert states(client, "interrupted") == ["done"]
 
 
-def test_top_shows_what_needs_somebody_until_it_is_interrupted(
-    run: Run, client: Client, cluster: TestCluster
-) -> None:
+def test_top_shows_alerts_until_it_is_interrupted(run: Run, client: Client, cluster: TestCluster) -> None:
     client.create_many([NewTask("unwatched [/b]", deliver_at=datetime.now(UTC) - timedelta(hours=1))] * 3)
     code, out, err = run("top", "--once")
     assert (code, err) == (0, "")

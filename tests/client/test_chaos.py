@@ -65,7 +65,9 @@ async def settle(
 
 
 @pytest.mark.parametrize("seed", seeds())
-async def test_answers_are_true_and_nothing_is_lost_or_stuck(cluster: TestCluster, seed: int) -> None:
+async def test_outcomes_are_correct_and_all_tasks_finish_when_the_connection_breaks(
+    cluster: TestCluster, seed: int
+) -> None:
     choice = random.Random(seed)
     namespace = f"chaos-{seed}"
     replay = f"seed {seed}: replay with CHAOS_SEED={seed} pytest tests/client/test_chaos.py"

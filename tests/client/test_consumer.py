@@ -55,7 +55,7 @@ async def test_every_task_is_delivered_once_and_acknowledged(client: AsyncClient
     assert states == {"done"}
 
 
-async def test_a_limit_leases_no_more_than_it_says(client: AsyncClient) -> None:
+async def test_consumer_leases_no_more_tasks_than_its_limit(client: AsyncClient) -> None:
     for _ in range(10):
         await client.create("limited")
     async with client.consume("limited", credit=4, limit=6) as deliveries:
@@ -68,7 +68,7 @@ async def test_a_limit_leases_no_more_than_it_says(client: AsyncClient) -> None:
     assert sorted(attempts) == [0] * 4 + [1] * 6
 
 
-async def test_namespaces_take_turns_however_many_tasks_a_consumer_holds(client: AsyncClient) -> None:
+async def test_consumer_yields_buffered_tasks_round_robin_across_namespaces(client: AsyncClient) -> None:
     for namespace in ("turns.a", "turns.b"):
         await client.create_many([NewTask(namespace)] * 10)
     async with client.consume("turns.*", limit=20) as deliveries:
@@ -82,7 +82,7 @@ async def test_namespaces_take_turns_however_many_tasks_a_consumer_holds(client:
     )
 
 
-async def test_a_failed_task_comes_again_with_its_error_then_is_dead(client: AsyncClient) -> None:
+async def test_nacked_task_is_redelivered_with_its_error_and_can_be_marked_dead(client: AsyncClient) -> None:
     task_id = await client.create("failing")
     async with client.consume("failing") as deliveries:
         first = await anext(deliveries)
@@ -95,7 +95,7 @@ async def test_a_failed_task_comes_again_with_its_error_then_is_dead(client: Asy
     assert [event.kind for event in task.events] == ["created", "leased", "nacked", "leased", "dead"]
 
 
-async def test_a_task_that_is_released_comes_again_and_has_used_no_attempt(client: AsyncClient) -> None:
+async def test_released_task_is_redelivered_without_using_an_attempt(client: AsyncClient) -> None:
     task_id = await client.create("released")
     async with client.consume("released", limit=3) as tasks:
         async for delivery in tasks:
@@ -105,7 +105,7 @@ async def test_a_task_that_is_released_comes_again_and_has_used_no_attempt(clien
     assert (task.state, task.attempts) == ("scheduled", 0)
 
 
-async def test_a_lease_that_ended_is_stale_and_an_extended_one_lasts(
+async def test_extended_lease_stays_valid_and_expired_lease_is_stale(
     cluster: TestCluster, client: AsyncClient
 ) -> None:
     await client.create("leases")
@@ -121,7 +121,7 @@ async def test_a_lease_that_ended_is_stale_and_an_extended_one_lasts(
         assert await again.ack() is Outcome.DONE
 
 
-async def test_what_is_said_twice_of_a_delivery_is_a_mistake(client: AsyncClient) -> None:
+async def test_settling_a_delivery_twice_raises(client: AsyncClient) -> None:
     await client.create("twice")
     async with client.consume("twice") as deliveries:
         delivery = await anext(deliveries)
@@ -130,7 +130,7 @@ async def test_what_is_said_twice_of_a_delivery_is_a_mistake(client: AsyncClient
             await delivery.nack("after all")
 
 
-async def test_leaving_gives_back_what_was_not_settled(client: AsyncClient) -> None:
+async def test_closing_a_consumer_releases_unsettled_tasks(client: AsyncClient) -> None:
     await client.create("left")
     async with client.consume("left") as deliveries:
         held = await anext(deliveries)
@@ -139,7 +139,7 @@ async def test_leaving_gives_back_what_was_not_settled(client: AsyncClient) -> N
         assert (await anext(deliveries)).task.id == held.task.id
 
 
-async def test_refusals_name_what_is_wrong(client: AsyncClient) -> None:
+async def test_errors_identify_invalid_arguments_and_unreachable_endpoints(client: AsyncClient) -> None:
     with pytest.raises(InvalidTask, match="namespaces"):
         async with client.consume([]):
             pass
@@ -159,7 +159,7 @@ async def test_refusals_name_what_is_wrong(client: AsyncClient) -> None:
             await nowhere.create("x")
 
 
-async def test_a_verdict_that_is_refused_leaves_the_delivery_open(client: AsyncClient) -> None:
+async def test_delivery_stays_open_when_a_nack_or_extension_is_rejected(client: AsyncClient) -> None:
     await client.create("open")
     async with client.consume("open") as deliveries:
         delivery = await anext(deliveries)
@@ -173,7 +173,7 @@ async def test_a_verdict_that_is_refused_leaves_the_delivery_open(client: AsyncC
             await deliveries.__aenter__()
 
 
-async def test_a_closed_client_says_so_and_keeps_nobody_waiting(cluster: TestCluster) -> None:
+async def test_closing_the_client_fails_pending_and_later_calls(cluster: TestCluster) -> None:
     client = cluster.async_client()
     async with client.consume("closed") as deliveries:
         waiting = asyncio.ensure_future(anext(deliveries))
@@ -188,7 +188,7 @@ async def test_a_closed_client_says_so_and_keeps_nobody_waiting(cluster: TestClu
 
 
 @pytest.mark.parametrize("begin", [lambda client: client.consume("x"), lambda client: client.keys.mirror()])
-async def test_what_is_given_up_while_it_starts_does_not_go_on_unseen(
+async def test_background_tasks_stop_when_a_consumer_or_mirror_is_canceled_during_startup(
     begin: Callable[[AsyncClient], AbstractAsyncContextManager[object]],
 ) -> None:
     with socket.socket() as unheard:
@@ -203,7 +203,9 @@ async def test_what_is_given_up_while_it_starts_does_not_go_on_unseen(
                 await asyncio.gather(*left, return_exceptions=True)
 
 
-async def test_a_program_can_end_while_a_stream_of_a_consumer_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_consumer_stream_stops_when_canceled_while_it_is_breaking(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """On exit, `asyncio.run` cancels each task only once and then waits for all of them."""
     breaks = asyncio.Event()
 
@@ -226,7 +228,7 @@ async def test_a_program_can_end_while_a_stream_of_a_consumer_breaks(monkeypatch
                 await asyncio.wait([running])
 
 
-def test_a_closed_blocking_client_keeps_no_thread_waiting(cluster: TestCluster) -> None:
+def test_closing_a_blocking_client_unblocks_waiting_threads(cluster: TestCluster) -> None:
     client = Client(cluster.address)
     ends: list[BaseException] = []
     entered = threading.Event()
@@ -250,7 +252,7 @@ def test_a_closed_blocking_client_keeps_no_thread_waiting(cluster: TestCluster) 
         client.create("closed")
 
 
-async def test_a_broken_connection_is_mended_and_nothing_is_lost_or_stuck(
+async def test_consumer_reconnects_and_receives_every_task_when_the_connection_breaks(
     cluster: TestCluster, client: AsyncClient
 ) -> None:
     count = 400
@@ -283,7 +285,7 @@ async def test_a_broken_connection_is_mended_and_nothing_is_lost_or_stuck(
     assert len(left) <= len(said) - said.count(Outcome.DONE)
 
 
-async def test_a_stream_that_breaks_takes_nothing_away_and_a_long_absence_does(
+async def test_leases_survive_a_brief_disconnect_but_not_a_long_one(
     cluster: TestCluster, client: AsyncClient
 ) -> None:
     ids = [await client.create("waiting") for _ in range(10)]
@@ -315,7 +317,7 @@ async def test_a_stream_that_breaks_takes_nothing_away_and_a_long_absence_does(
     assert sorted(seen) == sorted((one, 2) for one in ids if one != first.task.id)
 
 
-async def test_a_lease_that_nobody_could_ask_about_is_given_back(
+async def test_lease_is_released_when_it_cannot_be_verified_after_a_reconnect(
     cluster: TestCluster, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await client.create("unasked")
@@ -337,7 +339,7 @@ async def test_a_lease_that_nobody_could_ask_about_is_given_back(
             assert await delivery.ack() is Outcome.DONE
 
 
-async def test_an_ack_whose_answer_is_lost_ends_within_the_timeout(
+async def test_ack_times_out_as_unknown_when_its_response_is_lost(
     cluster: TestCluster, client: AsyncClient
 ) -> None:
     task_id = await client.create("deaf")
@@ -353,9 +355,7 @@ async def test_an_ack_whose_answer_is_lost_ends_within_the_timeout(
             proxy.cut()
 
 
-async def test_an_ack_that_was_not_heard_in_time_is_said_until_it_is(
-    cluster: TestCluster, client: AsyncClient
-) -> None:
+async def test_timed_out_ack_is_resent_until_it_is_applied(cluster: TestCluster, client: AsyncClient) -> None:
     """The caller receives UNKNOWN, but the client keeps resending, so the task does not run twice."""
     task_id = await client.create("unheard")
     async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address, timeout_s=0.5) as far:
@@ -373,7 +373,7 @@ async def test_an_ack_that_was_not_heard_in_time_is_said_until_it_is(
             assert task.attempts == 1
 
 
-async def test_an_ack_whose_answer_is_lost_is_said_again_and_is_done(
+async def test_ack_is_resent_and_confirmed_when_its_response_is_lost(
     cluster: TestCluster, client: AsyncClient
 ) -> None:
     task_id = await client.create("lost_answer")
@@ -392,7 +392,7 @@ async def test_an_ack_whose_answer_is_lost_is_said_again_and_is_done(
     assert (await client.get("lost_answer", task_id)).attempts == 1
 
 
-async def test_tasks_change_one_by_one_and_only_as_their_state_allows(client: AsyncClient) -> None:
+async def test_single_task_changes_respect_state_and_etag(client: AsyncClient) -> None:
     task_id = await client.create("changed", delay=timedelta(hours=5), metadata={"a": "1"})
     task = await client.get("changed", task_id)
     moved = await client.reschedule("changed", task_id, task.deliver_at + timedelta(hours=1), etag=task.etag)
@@ -413,7 +413,7 @@ async def test_tasks_change_one_by_one_and_only_as_their_state_allows(client: As
         await client.get("changed", task_id, linearizable=True)
 
 
-async def test_a_range_is_counted_then_changed(client: AsyncClient) -> None:
+async def test_change_tasks_counts_and_changes_a_time_range(client: AsyncClient) -> None:
     for hours in (1, 2, 3):
         await client.create("range", delay=timedelta(hours=hours))
     first = await anext(client.list("range"))
@@ -445,7 +445,7 @@ async def test_a_paused_namespace_delivers_nothing_until_it_is_resumed(client: A
         await client.namespaces.set("paused", attempts_max=0)
 
 
-def test_blocking_code_has_the_same(cluster: TestCluster) -> None:
+def test_blocking_consumer_supports_extend_ack_and_drain(cluster: TestCluster) -> None:
     client = cluster.client
     ids = [client.create("blocking", payload=b"x") for _ in range(3)]
     with client.consume("blocking", limit=3) as deliveries:
@@ -458,7 +458,7 @@ def test_blocking_code_has_the_same(cluster: TestCluster) -> None:
         assert list(deliveries) == []
 
 
-async def test_a_consumer_that_drains_hands_out_what_has_arrived_and_takes_no_more(
+async def test_draining_consumer_yields_buffered_tasks_and_leases_no_more(
     client: AsyncClient,
 ) -> None:
     for _ in range(12):

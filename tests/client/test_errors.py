@@ -19,7 +19,7 @@ pytestmark = pytest.mark.fast
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_a_copy_of_an_error_says_what_it_said(error: Exception) -> None:
+def test_error_keeps_its_type_message_and_attributes_when_pickled(error: Exception) -> None:
     error.add_note("seen")
     copied = pickle.loads(pickle.dumps(error))
     assert (type(copied), str(copied), vars(copied)) == (type(error), str(error), vars(error))

@@ -41,7 +41,7 @@ def leader(cluster: LocalCluster) -> PeerProcess:
 
 
 @pytest.mark.parametrize("how", ["kill", pytest.param("stop", marks=pytest.mark.long)])
-def test_a_worker_outlives_its_leader(cluster: LocalCluster, how: str) -> None:
+def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, how: str) -> None:
     """The worker finishes without waiting for the five-minute leases and handles no task twice.
 
     A one-second schedule neither skips nor duplicates an occurrence.
@@ -85,7 +85,7 @@ def test_a_worker_outlives_its_leader(cluster: LocalCluster, how: str) -> None:
     cluster.wait_healthy(lost)
 
 
-async def test_acks_in_flight_are_answered_across_a_failover(cluster: LocalCluster) -> None:
+async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalCluster) -> None:
     count = 500
     async with AsyncClient(addresses(cluster), timeout_s=20) as client:
         created = await client.create_many([NewTask("acks") for _ in range(count)])
@@ -116,7 +116,7 @@ async def test_acks_in_flight_are_answered_across_a_failover(cluster: LocalClust
 
 
 @pytest.mark.long
-async def test_a_leader_that_hangs_is_left_long_before_its_connection_breaks(cluster: LocalCluster) -> None:
+async def test_client_abandons_a_hung_leader_before_the_connection_times_out(cluster: LocalCluster) -> None:
     async with AsyncClient(addresses(cluster), timeout_s=20) as client:
         await client.create_many([NewTask("hung") for _ in range(20)])
         async with client.consume("hung", lease=timedelta(minutes=10), limit=20) as tasks:
@@ -135,7 +135,7 @@ async def test_a_leader_that_hangs_is_left_long_before_its_connection_breaks(clu
     await asyncio.to_thread(cluster.wait_healthy, lost)
 
 
-def test_logs_hold_no_defects(cluster: LocalCluster) -> None:
+def test_peer_logs_contain_no_tracebacks_or_delivery_failures(cluster: LocalCluster) -> None:
     for peer in cluster.peers:
         text = Path(peer.log).read_text(errors="replace")
         assert "Traceback" not in text and "delivery_failed" not in text, f"see {peer.log}"

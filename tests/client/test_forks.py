@@ -107,7 +107,7 @@ client.close()
 
 
 @pytest.mark.long
-def test_a_process_forks_beside_a_worker_and_after_it(cluster: TestCluster) -> None:
+def test_fork_works_while_a_worker_runs_and_after_it_stops(cluster: TestCluster) -> None:
     """A child that does not use the client always works. After the worker stops, a child can use it."""
     _run(
         cluster,
@@ -136,7 +136,7 @@ client.close()
     )
 
 
-def test_a_consumer_goes_on_in_the_parent_and_is_refused_in_the_child(cluster: TestCluster) -> None:
+def test_consumer_continues_in_the_parent_and_raises_in_the_child(cluster: TestCluster) -> None:
     _run(
         cluster,
         """
@@ -161,7 +161,7 @@ with client.consume("eaten") as tasks:
     )
 
 
-def test_a_fork_amid_asyncio_is_named_at_once(cluster: TestCluster) -> None:
+def test_client_raises_in_a_child_forked_from_a_running_event_loop(cluster: TestCluster) -> None:
     """An `AsyncClient` cannot disconnect before the fork, because its event loop is the one forking."""
     _run(
         cluster,
@@ -190,7 +190,7 @@ asyncio.run(main())
     )
 
 
-def test_a_fork_amid_another_use_of_grpc_is_named_at_once(cluster: TestCluster) -> None:
+def test_client_raises_in_a_child_forked_with_another_grpc_channel_open(cluster: TestCluster) -> None:
     """The client cannot close another library's gRPC channel before the fork."""
     _run(
         cluster,
@@ -222,7 +222,7 @@ clients[0].close()
     )
 
 
-def test_clients_outlive_event_loops_and_keep_nothing_when_their_time_is_over(cluster: TestCluster) -> None:
+def test_clients_survive_event_loop_changes_and_clean_up_when_discarded(cluster: TestCluster) -> None:
     _run(
         cluster,
         """

@@ -96,7 +96,7 @@ def finish(address: str, cluster: TestCluster) -> None:
     relay.join()
 
 
-def test_each_committed_row_is_one_task_wherever_the_relay_is_killed(
+def test_each_committed_row_creates_one_task_when_the_relay_is_killed_at_any_step(
     address: str, cluster: TestCluster
 ) -> None:
     with psycopg.connect(address) as database:
@@ -123,7 +123,7 @@ def test_each_committed_row_is_one_task_wherever_the_relay_is_killed(
     assert made == {f"{step} {number}": 1 for step in range(STEPS) for number in range(2)}
 
 
-def test_a_relay_that_was_away_for_long_makes_nothing_twice(address: str, cluster: TestCluster) -> None:
+def test_relay_creates_no_duplicates_after_a_long_outage(address: str, cluster: TestCluster) -> None:
     """The outage outlasts the retention of both the request IDs and the completed tasks."""
     client = cluster.client
     client.namespaces.set("rested", retention_seconds=1)
@@ -140,7 +140,7 @@ def test_a_relay_that_was_away_for_long_makes_nothing_twice(address: str, cluste
     assert [task for task in client.list("rested") if task.state != "done"] == []
 
 
-def test_no_row_holds_up_the_others(address: str, cluster: TestCluster) -> None:
+def test_problem_row_does_not_block_other_rows(address: str, cluster: TestCluster) -> None:
     """This covers rows with unusual or invalid values, and rows relayed during a cluster outage."""
     insert = "INSERT INTO z4_outbox (namespace, metadata, deliver_at) VALUES ('odd', %s, %s)"
 
@@ -173,7 +173,7 @@ def test_no_row_holds_up_the_others(address: str, cluster: TestCluster) -> None:
     assert made == [{"customer": "42", "a": "null", "b": '{"c": "d"}'}, {"customer": "42"}, {}]
 
 
-def test_a_payload_is_a_text_or_bytes(address: str, cluster: TestCluster) -> None:
+def test_relay_accepts_either_a_text_or_a_binary_payload(address: str, cluster: TestCluster) -> None:
     text = json.dumps({"path": "C:\\new", "name": "Zoë", "lines": '"a"\nb'})
     with psycopg.connect(address, autocommit=True) as database:
         insert = "INSERT INTO z4_outbox (namespace, payload_text, payload) VALUES ('payloads', %s, %s)"
@@ -186,7 +186,7 @@ def test_a_payload_is_a_text_or_bytes(address: str, cluster: TestCluster) -> Non
     assert made == [text.encode(), b"\xff\\"]
 
 
-def test_rows_that_the_relay_may_not_write_say_so(address: str, cluster: TestCluster) -> None:
+def test_relay_records_permission_errors_in_the_rows(address: str, cluster: TestCluster) -> None:
     class Restricted:
         """A stub client without permission for the namespace ``foreign``.
 

@@ -61,7 +61,7 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-def test_the_typescript_worker_has_the_manners_of_the_python_one(cluster: TestCluster, package: Path) -> None:
+def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, package: Path) -> None:
     client = cluster.client
     client.namespaces.set("typescript", attempts_max=2, backoff_min_ms=10, backoff_max_ms=10)
     expected = {
@@ -108,7 +108,7 @@ def test_the_typescript_worker_has_the_manners_of_the_python_one(cluster: TestCl
         worker.communicate()
 
 
-def test_the_typescript_worker_ends_when_it_is_refused(cluster: TestCluster, package: Path) -> None:
+def test_typescript_worker_stops_when_its_request_is_rejected(cluster: TestCluster, package: Path) -> None:
     program = f"""
         import {{ Refused, Worker }} from "z4-worker";
         const worker = new Worker("{cluster.address}", {{ log: () => undefined }});
@@ -120,7 +120,7 @@ def test_the_typescript_worker_ends_when_it_is_refused(cluster: TestCluster, pac
     assert said.stdout.startswith("true invalid_argument namespaces:"), said
 
 
-def test_a_worker_of_some_lines_of_shell(cluster: TestCluster, tmp_path: Path) -> None:
+def test_shell_worker_settles_tasks_by_exit_code(cluster: TestCluster, tmp_path: Path) -> None:
     if not (shutil.which("curl") and shutil.which("jq")):
         pytest.skip("curl and jq are not both installed")
     client = cluster.client

@@ -24,7 +24,7 @@ def leave_an_orphan(_: Task) -> str:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="others leave orphans to the first process")
-def test_what_handlers_leave_behind_is_reaped() -> None:
+def test_orphan_processes_of_handlers_are_reaped() -> None:
     """A worker may run as PID 1 in a container, where no other process reaps orphans."""
     with HandlerProcesses([leave_an_orphan]) as processes:
         call = ProcessCall(processes, leave_an_orphan)

@@ -24,7 +24,7 @@ from z4sql.proto import z4_pb2 as pb
 
 
 @given(st.timedeltas(timedelta(0), timedelta(days=3000)))
-def test_a_delay_goes_to_the_cluster_s_clock_and_is_never_shortened(delay: timedelta) -> None:
+def test_delay_is_sent_as_a_relative_time_and_rounded_up(delay: timedelta) -> None:
     request = NewTask("n", delay=delay).to_request()
     assert not request.HasField("deliver_at")
     sent = timedelta(seconds=request.tts_seconds, milliseconds=request.tts_ms)
@@ -32,7 +32,7 @@ def test_a_delay_goes_to_the_cluster_s_clock_and_is_never_shortened(delay: timed
 
 
 @given(st.timedeltas(timedelta(0), timedelta(days=49)))
-def test_a_lease_is_never_shortened(lease: timedelta) -> None:
+def test_lease_duration_is_rounded_up(lease: timedelta) -> None:
     sent = timedelta(milliseconds=lease_milliseconds(lease))
     assert timedelta(0) < sent and lease <= sent <= lease + timedelta(milliseconds=1)
 
@@ -56,7 +56,7 @@ def test_a_lease_is_never_shortened(lease: timedelta) -> None:
         ({"expire_at": 5}, TypeError, "expire_at"),
     ],
 )
-def test_a_task_that_cannot_be_sent_names_its_field(
+def test_invalid_task_error_names_the_field(
     fields: dict[str, Any], kind: type[Exception], field: str
 ) -> None:
     with pytest.raises(kind) as refused:
@@ -75,7 +75,7 @@ def test_a_task_that_cannot_be_sent_names_its_field(
         {"lease": timedelta(days=999)},
     ],
 )
-def test_a_number_that_fits_no_message_names_its_field(setting: dict[str, Any]) -> None:
+def test_out_of_range_number_error_names_the_field(setting: dict[str, Any]) -> None:
     async def ask() -> None:
         async with AsyncClient("127.0.0.1:1") as client:
             if "lease" in setting:
@@ -103,7 +103,7 @@ def test_a_number_that_fits_no_message_names_its_field(setting: dict[str, Any]) 
         "::1:6355",
     ],
 )
-def test_what_is_no_endpoint_is_refused_before_anything_is_dialed(endpoint: str) -> None:
+def test_invalid_endpoint_is_rejected_before_connecting(endpoint: str) -> None:
     async def make() -> None:
         AsyncClient(["127.0.0.1:6355", "[::1]:6355", endpoint])
 
@@ -145,7 +145,7 @@ def test_what_is_no_endpoint_is_refused_before_anything_is_dialed(endpoint: str)
         (lambda client: client.consume("n", name=5), TypeError, "name: must be str"),
     ],
 )
-def test_what_fits_no_message_names_its_field(
+def test_invalid_argument_error_names_the_field(
     ask: Callable[[AsyncClient], Any], kind: type[Exception], field: str
 ) -> None:
     async def asking() -> None:
@@ -157,7 +157,7 @@ def test_what_fits_no_message_names_its_field(
     assert str(refused.value).startswith(field)
 
 
-def test_batches_of_large_tasks_are_cut_by_their_bytes() -> None:
+def test_batches_of_large_tasks_are_split_by_size() -> None:
     sizes: list[int] = []
 
     async def send(requests: list[pb.CreateTaskRequest]) -> Created:
@@ -177,7 +177,7 @@ def test_batches_of_large_tasks_are_cut_by_their_bytes() -> None:
 
 
 @pytest.mark.parametrize("answers", [None, 1])
-def test_a_batch_that_fails_in_any_way_leaves_nobody_waiting(answers: int | None) -> None:
+def test_failed_batch_completes_all_of_its_futures(answers: int | None) -> None:
     kind = OSError if answers is None else str
 
     async def send(_: list[pb.CreateTaskRequest]) -> Created:
@@ -196,7 +196,7 @@ def test_a_batch_that_fails_in_any_way_leaves_nobody_waiting(answers: int | None
     _run(create())
 
 
-def test_certificates_that_cannot_be_are_refused_before_anything_is_dialed(tmp_path: Path) -> None:
+def test_invalid_certificate_files_are_rejected_before_connecting(tmp_path: Path) -> None:
     (tmp_path / "words.crt").write_text("hello")
 
     async def make(tls: Tls) -> None:
@@ -214,7 +214,7 @@ def _run(work: Coroutine[Any, Any, None]) -> None:
     asyncio.run(work)
 
 
-def test_a_closed_client_says_so_at_every_call(recwarn: pytest.WarningsRecorder) -> None:
+def test_every_call_raises_closed_after_the_client_is_closed(recwarn: pytest.WarningsRecorder) -> None:
     async def ended() -> None:
         unhandled: list[object] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
@@ -261,7 +261,7 @@ def test_a_closed_client_says_so_at_every_call(recwarn: pytest.WarningsRecorder)
     assert not [one for one in recwarn if "never awaited" in str(one.message)]
 
 
-def test_an_endpoint_that_nobody_finds_is_named_and_nothing_was_done() -> None:
+def test_unresolvable_endpoints_and_invalid_client_options_raise_clear_errors() -> None:
     with Client("nobody.invalid:6355", timeout_s=1) as client:
         for ask in (
             lambda: client.create("n"),
@@ -280,7 +280,7 @@ def test_an_endpoint_that_nobody_finds_is_named_and_nothing_was_done() -> None:
         pickle.dumps(client)
 
 
-def test_closing_a_client_ends_its_calls_with_its_own_errors() -> None:
+def test_closing_a_client_fails_pending_calls_with_client_errors() -> None:
     """A `CancelledError` that the caller did not request would propagate through its whole task."""
 
     async def ended() -> list[object]:
@@ -305,7 +305,7 @@ def test_closing_a_client_ends_its_calls_with_its_own_errors() -> None:
     assert asyncio.run(ended()) == [Closed, OutcomeUnknown, OutcomeUnknown, Closed]
 
 
-def test_tasks_are_cut_into_commands_by_their_number_and_by_their_size() -> None:
+def test_tasks_are_split_into_commands_by_count_and_size() -> None:
     small = pb.CreateTaskRequest(namespace="a")
     assert [len(group) for group in cut([small] * 2_001)] == [1_000, 1_000, 1]
     large = pb.CreateTaskRequest(namespace="a", payload=bytes(3 << 20))

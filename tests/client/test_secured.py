@@ -80,7 +80,7 @@ def client_of(secured: Secured, name: str) -> Client:
     return Client(secured.address, token=TOKENS[name], tls=Tls(secured.authority))
 
 
-def test_each_does_what_its_role_allows_without_knowing_the_leader(secured: Secured) -> None:
+def test_producer_and_consumer_roles_allow_only_their_own_calls(secured: Secured) -> None:
     with client_of(secured, "producer") as producer, client_of(secured, "consumer") as consumer:
         task_id = producer.create("mail")
         with consumer.consume("mail", limit=1) as deliveries:
@@ -92,7 +92,7 @@ def test_each_does_what_its_role_allows_without_knowing_the_leader(secured: Secu
             consumer.create("mail")
 
 
-async def test_a_client_follows_a_replaced_authority(secured: Secured, tmp_path: Path) -> None:
+async def test_client_reloads_a_replaced_ca_certificate(secured: Secured, tmp_path: Path) -> None:
     make_set(tmp_path, ["another"], ["localhost"])
     authority = tmp_path / "ca.crt"
     async with AsyncClient(secured.address, timeout_s=60, token=TOKENS["root"], tls=Tls(authority)) as client:
@@ -103,7 +103,7 @@ async def test_a_client_follows_a_replaced_authority(secured: Secured, tmp_path:
         assert (await client.cluster_info()).server_id == "peer1"
 
 
-async def test_a_consumer_goes_on_with_the_token_that_its_file_has_now(
+async def test_consumer_reconnects_with_the_new_token_from_its_file(
     secured: Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     former, new, ended = TOKENS["renewed"], new_token(), asyncio.Event()
@@ -132,7 +132,7 @@ async def test_a_consumer_goes_on_with_the_token_that_its_file_has_now(
             assert await delivery.ack() is Outcome.DONE
 
 
-def test_a_task_for_a_foreign_namespace_takes_no_other_with_it(secured: Secured) -> None:
+def test_denied_task_does_not_fail_the_rest_of_its_batch(secured: Secured) -> None:
     with client_of(secured, "shop") as shop:
         names = ["shop.a", "mail", "shop.b", "shop.a"]
         made = shop.create_many([NewTask(name) for name in names])
@@ -149,7 +149,7 @@ def test_a_task_for_a_foreign_namespace_takes_no_other_with_it(secured: Secured)
     assert [type(one) for one in asyncio.run(at_once())] == [str, AccessDenied, str, str] * 5
 
 
-def test_an_unknown_token_is_denied_at_once(secured: Secured) -> None:
+def test_unknown_token_is_rejected_immediately(secured: Secured) -> None:
     tls = Tls(secured.authority)
     with (
         within(5),
@@ -159,12 +159,12 @@ def test_an_unknown_token_is_denied_at_once(secured: Secured) -> None:
         client.create("mail")
 
 
-def test_a_token_never_goes_in_plain_text() -> None:
+def test_token_requires_tls_for_a_remote_endpoint() -> None:
     with pytest.raises(ValueError, match="needs TLS"):
         Client("peer1.example:6355", token="secret")
 
 
-def test_z4t_shows_token_and_trusts_the_authority(
+def test_z4t_accepts_a_token_and_ca_from_flags_or_the_environment(
     secured: Secured,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -25,7 +25,7 @@ def cluster() -> Iterator[TestCluster]:
         yield started
 
 
-def test_a_moved_clock_makes_a_waiting_task_due_at_once(cluster: TestCluster) -> None:
+def test_advancing_the_clock_delivers_a_future_task_immediately(cluster: TestCluster) -> None:
     client = cluster.client
     at = cluster.clock.now() + timedelta(hours=3)
     task_id = client.create("later", deliver_at=at)
@@ -39,7 +39,7 @@ def test_a_moved_clock_makes_a_waiting_task_due_at_once(cluster: TestCluster) ->
         assert delivery.ack() is Outcome.DONE
 
 
-def test_time_goes_on_by_itself_and_never_back(cluster: TestCluster) -> None:
+def test_clock_advances_and_rejects_negative_steps_and_naive_times(cluster: TestCluster) -> None:
     before = cluster.clock.now()
     after = cluster.clock.advance_to(before + timedelta(minutes=1))
     assert after >= before + timedelta(minutes=1)
@@ -50,7 +50,7 @@ def test_time_goes_on_by_itself_and_never_back(cluster: TestCluster) -> None:
 
 
 @pytest.mark.parametrize("crash", [False, True], ids=["stopped", "killed"])
-def test_a_restart_amid_a_handler_costs_no_attempt_and_loses_nothing(
+def test_restart_during_a_handler_does_not_use_an_attempt(
     cluster: TestCluster, crash: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The lease survives the restart, so the ack succeeds. The worker logs the outage."""
@@ -88,7 +88,7 @@ def test_a_restart_amid_a_handler_costs_no_attempt_and_loses_nothing(
     assert not running.is_alive()
 
 
-def test_a_clock_is_shared_by_its_file(tmp_path: Path) -> None:
+def test_clocks_with_the_same_file_share_their_offset(tmp_path: Path) -> None:
     ours, theirs = Clock(tmp_path / "clock"), Clock(tmp_path / "clock")
     ours.advance(days=2)
     assert abs(theirs.now_us() - ours.now_us()) < 60_000_000
@@ -96,7 +96,7 @@ def test_a_clock_is_shared_by_its_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_nothing_stays_behind_when_its_process_is_killed() -> None:
+def test_peer_exits_when_the_test_process_is_killed() -> None:
     code = (
         "import os, signal\n"
         "from z4sql.testing import TestCluster\n"
@@ -115,7 +115,7 @@ def test_nothing_stays_behind_when_its_process_is_killed() -> None:
     os.rmdir(directory)
 
 
-def test_the_fixture_serves_a_test_of_a_user(tmp_path: Path) -> None:
+def test_pytest_plugin_provides_the_cluster_fixture(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["z4sql.testing.plugin"]\n')
     (tmp_path / "test_mine.py").write_text(
         "def test_mine(z4_cluster):\n"

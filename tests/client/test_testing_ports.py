@@ -27,7 +27,7 @@ def test_ports_are_free_distinct_and_not_ephemeral() -> None:
             pass
 
 
-def test_a_port_that_somebody_listens_on_is_not_given(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_port_in_use_is_not_allocated(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", ports.free_ports(1)[0])) as server:
         taken = server.getsockname()[1]
         monkeypatch.setattr(ports, "_candidates", lambda _ephemeral: range(taken, taken + 1))
@@ -36,7 +36,7 @@ def test_a_port_that_somebody_listens_on_is_not_given(monkeypatch: pytest.Monkey
             ports.free_ports(1)
 
 
-def test_no_port_is_given_to_two_processes_that_are_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_port_is_not_allocated_to_two_live_processes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A port is reserved even before a server binds it, because test runners use several processes."""
     # Use a random range, because a live process from another run of this test still holds its ports.
     first = 10_000 + 20 * secrets.randbelow(1_000)
@@ -61,7 +61,7 @@ input()
     assert ports.free_ports(1), "what a process had is free when it has ended"
 
 
-def test_clusters_that_start_at_once_do_not_take_the_same_ports() -> None:
+def test_clusters_that_start_concurrently_get_different_ports() -> None:
     """Checking for a listener is not enough, because neither cluster has bound its ports yet."""
     program = """
 from z4sql.cli.dev.local_cluster import free_ports, take

@@ -47,7 +47,7 @@ def exporter() -> Iterator[InMemorySpanExporter]:
     provider.shutdown()
 
 
-def test_a_handler_continues_the_trace_that_its_task_was_created_in(exporter: InMemorySpanExporter) -> None:
+def test_handler_continues_the_producer_trace(exporter: InMemorySpanExporter) -> None:
     tracer = trace.get_tracer("test")
     seen: dict[str, str] = {}
     all_seen = threading.Event()
@@ -124,7 +124,7 @@ def test_a_handler_continues_the_trace_that_its_task_was_created_in(exporter: In
     assert spans["process untraced"].parent is None and not spans["process untraced"].links
 
 
-def test_without_opentelemetry_the_trace_reaches_the_handler_all_the_same(
+def test_traceparent_reaches_the_handler_without_opentelemetry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(sys.modules, "opentelemetry", None)

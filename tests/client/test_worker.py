@@ -64,7 +64,7 @@ def state(client: Client, namespace: str, task_id: str) -> str:
     return client.get(namespace, task_id, linearizable=True).state
 
 
-def test_a_handler_that_returns_acknowledges_and_one_that_raises_gives_back(cluster: TestCluster) -> None:
+def test_worker_acks_when_the_handler_returns_and_nacks_when_it_raises(cluster: TestCluster) -> None:
     client = cluster.client
     client.namespaces.set("verdicts", attempts_max=3, backoff_min_ms=1, backoff_max_ms=1)
     worker = Worker(cluster.address, name="verdicts-worker")
@@ -100,7 +100,7 @@ def test_a_handler_that_returns_acknowledges_and_one_that_raises_gives_back(clus
     assert "verdicts-worker" in {event.detail for event in client.get("verdicts", ids["fine"]).events}
 
 
-def test_who_waits_for_a_task_is_given_what_its_handler_returned(cluster: TestCluster) -> None:
+def test_wait_returns_the_handler_result(cluster: TestCluster) -> None:
     client = cluster.client
     client.namespaces.set("results", attempts_max=1)
     worker = Worker(cluster.address)
@@ -136,7 +136,7 @@ def test_who_waits_for_a_task_is_given_what_its_handler_returned(cluster: TestCl
         client.wait("results", ids[b"text"][:-1] + "Z", timeout_s=0.05)
 
 
-def test_plain_functions_run_in_threads_beside_each_other(cluster: TestCluster) -> None:
+def test_sync_handlers_run_concurrently_in_threads(cluster: TestCluster) -> None:
     client = cluster.client
     worker = Worker(cluster.address)
     together = threading.Barrier(5, timeout=60)
@@ -151,7 +151,7 @@ def test_plain_functions_run_in_threads_beside_each_other(cluster: TestCluster) 
     assert all(client.get("threads", one).attempts == 1 for one in ids)
 
 
-def test_concurrency_bounds_what_runs_and_what_is_leased(cluster: TestCluster) -> None:
+def test_concurrency_limits_the_number_of_running_handlers(cluster: TestCluster) -> None:
     client = cluster.client
     worker = Worker(cluster.address)
     now, most = 0, 0
@@ -170,7 +170,7 @@ def test_concurrency_bounds_what_runs_and_what_is_leased(cluster: TestCluster) -
     assert most == 3
 
 
-def test_a_handler_may_take_longer_than_its_lease(cluster: TestCluster) -> None:
+def test_worker_extends_the_lease_of_a_long_running_handler(cluster: TestCluster) -> None:
     client = cluster.client
     worker = Worker(cluster.address)
     calls = []
@@ -187,7 +187,7 @@ def test_a_handler_may_take_longer_than_its_lease(cluster: TestCluster) -> None:
     assert "extended" in {event.kind for event in client.get("long", task_id).events}
 
 
-def test_a_handler_whose_task_is_taken_away_is_cancelled(cluster: TestCluster) -> None:
+def test_handler_is_canceled_when_its_task_is_canceled(cluster: TestCluster) -> None:
     client = cluster.client
     worker = Worker(cluster.address)
     started, cancelled = threading.Event(), threading.Event()
@@ -237,7 +237,7 @@ def _retry_in(after_s: float) -> Exception:
     ],
 )
 @pytest.mark.parametrize("plain", [False, True], ids=["async", "plain"])
-def test_however_a_handler_fails_its_task_is_tried_again_later(
+def test_task_is_retried_after_any_kind_of_handler_failure(
     cluster: TestCluster,
     caplog: pytest.LogCaptureFixture,
     name: str,
@@ -266,7 +266,7 @@ def test_however_a_handler_fails_its_task_is_tried_again_later(
     assert re.search(said, task.last_error), task.last_error
 
 
-def test_a_log_that_is_stuck_and_then_fails_costs_a_worker_nothing(cluster: TestCluster) -> None:
+def test_worker_continues_when_a_log_handler_blocks_and_then_fails(cluster: TestCluster) -> None:
     client, released = cluster.client, threading.Event()
     client.namespaces.set("unlogged", attempts_max=1)
     worker = Worker(cluster.address)
@@ -297,7 +297,7 @@ def test_a_log_that_is_stuck_and_then_fails_costs_a_worker_nothing(cluster: Test
         logger.removeHandler(stuck)
 
 
-def test_a_system_without_threads_costs_attempts_and_not_the_worker(
+def test_worker_retries_tasks_when_a_thread_cannot_be_started(
     cluster: TestCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, start, refused = cluster.client, threading.Thread.start, []
@@ -324,7 +324,7 @@ def test_a_system_without_threads_costs_attempts_and_not_the_worker(
 
 
 @pytest.mark.long
-def test_whatever_handlers_do_the_worker_lives_and_says_what_happened(
+def test_worker_survives_misbehaving_handlers_and_reports_their_errors(
     cluster: TestCluster, tmp_path: Path
 ) -> None:
     """With all handlers in one worker, none causes another to lose its lease or delays shutdown."""
@@ -372,7 +372,7 @@ def test_whatever_handlers_do_the_worker_lives_and_says_what_happened(
         assert (task.state, task.attempts) == ("scheduled", 1) and "given back" in task.last_error, task
 
 
-def test_what_a_plain_handler_returns_is_waited_for(cluster: TestCluster) -> None:
+def test_coroutine_returned_by_a_sync_handler_is_awaited(cluster: TestCluster) -> None:
     """A wrapper around an async handler returns a coroutine, which must run before the ack."""
     client = cluster.client
     worker = Worker(cluster.address)
@@ -389,7 +389,7 @@ def test_what_a_plain_handler_returns_is_waited_for(cluster: TestCluster) -> Non
     assert ran == [task_id]
 
 
-def test_a_handler_that_ends_well_although_it_was_to_stop_is_done(cluster: TestCluster) -> None:
+def test_task_is_acked_when_its_handler_suppresses_cancellation_and_returns(cluster: TestCluster) -> None:
     client = cluster.client
     worker = Worker(cluster.address, grace_s=0.1)
     began = threading.Event()
@@ -406,7 +406,7 @@ def test_a_handler_that_ends_well_although_it_was_to_stop_is_done(cluster: TestC
     assert state(client, "hurried", task_id) == "done"
 
 
-def test_a_worker_that_is_stopped_before_it_runs_ends_at_once(cluster: TestCluster) -> None:
+def test_worker_exits_immediately_when_stopped_before_it_runs(cluster: TestCluster) -> None:
     worker = Worker(cluster.address)
     worker.handler("stopped_first")(print)
     task_id = cluster.client.create("stopped_first")
@@ -419,9 +419,7 @@ def test_a_worker_that_is_stopped_before_it_runs_ends_at_once(cluster: TestClust
     assert (task.state, task.attempts) == ("scheduled", 0), "it took nothing"
 
 
-def test_a_namespace_that_nobody_knows_is_told(
-    cluster: TestCluster, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_worker_logs_an_unknown_namespace(cluster: TestCluster, caplog: pytest.LogCaptureFixture) -> None:
     cluster.client.namespaces.set("known")
     worker = Worker(cluster.address)
     worker.handler("known")(print)
@@ -431,17 +429,17 @@ def test_a_namespace_that_nobody_knows_is_told(
     assert "mistyped" in caplog.text and "=known" not in caplog.text
 
 
-def test_a_worker_without_handlers_says_so() -> None:
+def test_worker_without_handlers_raises() -> None:
     with pytest.raises(ValueError, match="no handlers"):
         Worker("127.0.0.1:1").run()
 
 
-async def test_a_worker_beside_an_event_loop_names_the_way_to_run_it() -> None:
+async def test_run_inside_an_event_loop_suggests_run_async() -> None:
     with pytest.raises(RuntimeError, match="await worker.run_async"):
         Worker().run()
 
 
-def test_what_cannot_be_a_handler_is_refused_when_it_is_registered() -> None:
+def test_invalid_handler_is_rejected_at_registration() -> None:
     worker = Worker("127.0.0.1:1")
 
     def generator(_: Task) -> Iterator[None]:
@@ -460,13 +458,13 @@ def test_what_cannot_be_a_handler_is_refused_when_it_is_registered() -> None:
             worker.handler("n", concurrency=concurrency)
 
 
-def test_without_forks_a_process_for_a_handler_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_handler_is_rejected_when_fork_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(os, "fork")
     with pytest.raises(ValueError, match="process=True: this system cannot fork"):
         Worker("127.0.0.1:1").handler("n", process=True)
 
 
-def test_a_worker_whose_cluster_is_not_there_says_where_it_looked() -> None:
+def test_worker_error_lists_the_endpoints_when_the_cluster_is_unreachable() -> None:
     worker = Worker(["127.0.0.1:1", "127.0.0.1:2"], timeout_s=2)
     worker.handler("n")(print)
     with pytest.raises(Unavailable, match=r"127\.0\.0\.1:1, 127\.0\.0\.1:2 .*refused.*: check the endpoints"):
@@ -474,7 +472,9 @@ def test_a_worker_whose_cluster_is_not_there_says_where_it_looked() -> None:
 
 
 @pytest.mark.parametrize("patch", ["", "thread=False", "thread=False, select=False"])
-def test_under_gevent_a_client_works_or_says_at_once_what_to_do(cluster: TestCluster, patch: str) -> None:
+def test_client_works_under_gevent_or_explains_the_required_patching(
+    cluster: TestCluster, patch: str
+) -> None:
     program = f"""
 import sys
 from gevent import monkey
@@ -540,7 +540,7 @@ def program(cluster: TestCluster, grace_s: float, tmp_path: Path) -> Iterator[su
         process.wait()
 
 
-def test_sigterm_finishes_what_runs_and_takes_no_more(cluster: TestCluster, tmp_path: Path) -> None:
+def test_sigterm_finishes_running_tasks_and_leases_no_more(cluster: TestCluster, tmp_path: Path) -> None:
     client = cluster.client
     ids = [client.create("drained", payload=b"3") for _ in range(4)]
     with program(cluster, 20, tmp_path) as process:
@@ -556,7 +556,9 @@ def test_sigterm_finishes_what_runs_and_takes_no_more(cluster: TestCluster, tmp_
     client.change_tasks("drained", "purge")
 
 
-def test_what_outlasts_the_grace_period_is_given_back_at_once(cluster: TestCluster, tmp_path: Path) -> None:
+def test_running_tasks_are_released_when_the_grace_period_expires(
+    cluster: TestCluster, tmp_path: Path
+) -> None:
     client = cluster.client
     slow = client.create("drained", payload=b"60")
     stuck = client.create("drained-threads")
@@ -613,7 +615,7 @@ def worker_with_processes(cluster: TestCluster) -> Iterator[tuple[subprocess.Pop
             program.kill()
 
 
-def test_a_process_handles_one_task_after_another_and_ends_with_its_lease_or_its_worker(
+def test_handler_process_is_reused_and_stops_with_its_lease_or_worker(
     cluster: TestCluster,
 ) -> None:
     client = cluster.client
@@ -640,7 +642,7 @@ def test_a_process_handles_one_task_after_another_and_ends_with_its_lease_or_its
     client.change_tasks("extended", "purge")
 
 
-def test_a_worker_that_can_start_no_processes_any_more_ends_with_an_error(cluster: TestCluster) -> None:
+def test_worker_exits_with_an_error_when_it_can_no_longer_start_processes(cluster: TestCluster) -> None:
     client = cluster.client
     with worker_with_processes(cluster) as (program, began):
         assert began() == "first"

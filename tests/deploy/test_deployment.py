@@ -61,7 +61,7 @@ def only(manifests: list[Manifest], kind: str) -> Manifest:
 @pytest.mark.parametrize(
     "values", [INSECURE, SECURED, (*INSECURE, "backup.schedule="), (*INSECURE, "restore=z4-Mon.backup")]
 )
-def test_the_chart_is_what_kubernetes_takes(values: tuple[str, ...]) -> None:
+def test_helm_chart_renders_valid_kubernetes_manifests(values: tuple[str, ...]) -> None:
     linted = run("helm", "lint", "--strict", CHART, "--set", ",".join(values))
     assert linted.returncode == 0, linted.stdout
     for manifest in rendered(values):
@@ -70,7 +70,7 @@ def test_the_chart_is_what_kubernetes_takes(values: tuple[str, ...]) -> None:
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == RELEASE
 
 
-def test_the_chart_asks_for_credentials_or_for_a_word_that_there_are_none() -> None:
+def test_helm_chart_requires_a_secret_or_the_insecure_option() -> None:
     refused = run("helm", "template", "z4", CHART)
     assert refused.returncode != 0
     assert "--set secret=NAME" in refused.stderr and "--set insecure=true" in refused.stderr
@@ -103,7 +103,7 @@ def test_all_pods_have_the_same_settings_and_find_each_other(values: tuple[str, 
     assert headless["spec"]["publishNotReadyAddresses"], "nobody is ready before they have found each other"
 
 
-def test_numbers_stay_as_they_were_written() -> None:
+def test_helm_chart_renders_large_numbers_without_exponents() -> None:
     values = {"insecure": True, "settings": {"Z4_DISK_RESERVE": 2_000_000_000}, "image": {"tag": 20261224}}
     given = [word for name, value in values.items() for word in ("--set-json", f"{name}={json.dumps(value)}")]
     done = run("helm", "template", "z4", CHART, *given)
@@ -111,7 +111,7 @@ def test_numbers_stay_as_they_were_written() -> None:
     assert "image: z4:20261224\n" in done.stdout
 
 
-def test_the_unit_is_what_systemd_takes(tmp_path: Path) -> None:
+def test_systemd_unit_is_valid(tmp_path: Path) -> None:
     unit = tmp_path / "z4.service"
     text = UNIT.read_text()
     unit.write_text(text.replace("/opt/z4/bin/z4", sys.executable))
@@ -143,7 +143,7 @@ def rules() -> list[dict[str, Any]]:
     return found
 
 
-def test_alerts_watch_what_peers_tell_and_name_commands_that_exist(cluster: LocalCluster) -> None:
+def test_alerts_refer_to_existing_metrics_and_commands(cluster: LocalCluster) -> None:
     written = ALERTS.read_text()
     named = {name.removesuffix("_bucket") for name in re.findall(r"\bz4_\w+", written)}
     wait_for(lambda: named <= told(cluster), 10, f"metrics {named - told(cluster)}")
@@ -226,7 +226,7 @@ def fires(name: str, otherwise: Mapping[str, str]) -> dict[str, object]:
     }
 
 
-def test_each_alert_fires_for_its_own_reason_and_none_without_one(tmp_path: Path) -> None:
+def test_each_alert_fires_only_on_its_own_condition(tmp_path: Path) -> None:
     assert ILL.keys() == {rule["alert"] for rule in rules()}
     tests = [fires("", {}), *(fires(name, otherwise) for name, otherwise in ILL.items())]
     # A new namespace whose tasks all became dead before the first scrape.
@@ -251,9 +251,7 @@ def run_job(job: Manifest, paths: Mapping[str, Path], **environment: str) -> Man
 
 
 @pytest.mark.long
-def test_the_backup_job_leaves_a_file_that_is_whole_and_the_other_one_restores_it(
-    cluster: LocalCluster, tmp_path: Path
-) -> None:
+def test_restore_job_restores_the_file_from_the_backup_job(cluster: LocalCluster, tmp_path: Path) -> None:
     backups, data = tmp_path / "backups", tmp_path / "data"
     backups.mkdir()
     job = only(rendered(INSECURE), "CronJob")["spec"]["jobTemplate"]["spec"]
@@ -278,7 +276,7 @@ def test_the_backup_job_leaves_a_file_that_is_whole_and_the_other_one_restores_i
     assert (data / "peer").is_dir() and list((data / "db").glob("state-*"))
 
 
-def test_the_image_leaves_out_nothing_that_a_peer_loads(cluster: LocalCluster) -> None:
+def test_docker_image_removes_no_pyarrow_file_that_a_peer_loads(cluster: LocalCluster) -> None:
     (removed,) = re.findall(r"pyarrow && rm -r (.*)", (ROOT / "Dockerfile").read_text())
     request = urllib.request.Request(
         f"http://{cluster.peers[0].service_address}/v1/sql",

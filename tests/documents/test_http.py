@@ -42,7 +42,7 @@ def differences(shown: object, found: object, where: str = "$") -> list[str]:
             return [] if shown == found else [f"{where}: {shown!r} is shown, {found!r} was answered"]
 
 
-def test_every_line_of_the_pages_answers_as_shown(tmp_path: Path) -> None:
+def test_documented_examples_print_the_documented_output(tmp_path: Path) -> None:
     if not (shutil.which("curl") and shutil.which("jq")):
         pytest.skip("curl and jq are not both installed")
     with LocalCluster(tmp_path / "peers", free_ports(1)) as cluster:

@@ -33,7 +33,7 @@ def test_every_named_test_exists(row: tuple[int, str, str]) -> None:
         require_shown(shown)
 
 
-def test_long_tests_are_told_from_those_that_are_always_run() -> None:
+def test_long_tests_are_distinguished_from_regular_tests() -> None:
     assert not is_run_every_time(f"{KILLS}::test_leader_becomes_a_follower_after_a_ten_second_suspension")
     assert is_run_every_time(f"{KILLS}::test_acknowledged_writes_survive_3_rounds_of_random_kills")
     assert is_run_every_time("raftcore/golden/read_index.txt")

@@ -15,7 +15,7 @@ ROWS = re.findall(r"^\| (\d[\d.]*) \| (.+?) \| (.+) \|$", TABLE.read_text(), re.
 SECTIONS = ["3.3", "3.4", "3.5", "3.6", "3.7", "3.8", "3.10", "4.1", "4.2", "4.3", "5.1", "6.4"]
 
 
-def test_rules_stand_in_the_order_of_the_thesis_and_leave_out_no_section() -> None:
+def test_rules_follow_the_thesis_order_and_cover_all_required_sections() -> None:
     found = [section for section, _, _ in ROWS]
     assert found == sorted(found, key=lambda section: [int(part) for part in section.split(".")])
     assert {".".join(section.split(".")[:2]) for section in found} >= set(SECTIONS)
@@ -23,5 +23,5 @@ def test_rules_stand_in_the_order_of_the_thesis_and_leave_out_no_section() -> No
 
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: f"{row[0]} {row[1][:40]}")
-def test_every_rule_is_shown(row: tuple[str, str, str]) -> None:
+def test_every_rule_cites_existing_tests(row: tuple[str, str, str]) -> None:
     require_shown(row[2])

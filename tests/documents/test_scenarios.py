@@ -48,9 +48,9 @@ def test_every_test_of_a_scenario_exists(row: tuple[int, str, str]) -> None:
 
 
 @pytest.mark.parametrize("name", PROMISED)
-def test_every_test_of_a_promise_exists(name: str) -> None:
+def test_every_test_cited_by_a_guarantee_exists(name: str) -> None:
     assert exists(name), name
 
 
-def test_promises_name_tests() -> None:
+def test_documented_guarantees_cite_tests() -> None:
     assert len(PROMISED) > 20

@@ -21,5 +21,5 @@ def test_every_check_of_the_endpoint_has_one_row() -> None:
 
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: str(row[0]))
-def test_every_test_named_beside_a_check_exists(row: tuple[int, str]) -> None:
+def test_every_test_cited_by_an_sql_check_exists(row: tuple[int, str]) -> None:
     require_shown(row[1])

@@ -28,7 +28,7 @@ def ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> TlsFiles:
     return TlsFiles(tmp_path / "peer2.crt", tmp_path / "peer2.key", tmp_path / "ca.crt")
 
 
-async def test_peers_and_z4t_name_a_certificate_that_has_ended(ended: TlsFiles) -> None:
+async def test_peers_and_z4t_report_an_expired_certificate(ended: TlsFiles) -> None:
     shown = server_context(ended, clients="required", alpn=ALPN[:1])
     trusting = client_contexts(ended, alpn=ALPN[:1])
     whose = "that of CN=peer2 ended at "
@@ -51,7 +51,7 @@ async def test_peers_and_z4t_name_a_certificate_that_has_ended(ended: TlsFiles) 
     assert refused.stderr.startswith(f"z4t: --cert {ended.certificate}: {whose}")
 
 
-def test_only_handshakes_that_nobody_waits_for_are_not_logged_as_faults() -> None:
+def test_loop_exception_handler_suppresses_only_unretrieved_tls_errors() -> None:
     logged: list[object] = []
 
     class Loop(asyncio.SelectorEventLoop):

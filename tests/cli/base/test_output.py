@@ -54,11 +54,11 @@ def said(task: Task, namespace: Namespace | None = NAMESPACE) -> str:
     return "\n".join([*explanation.lines, explanation.remedy]).strip()
 
 
-def test_a_task_that_is_not_due_yet() -> None:
+def test_explain_reports_the_due_time_of_a_future_task() -> None:
     assert said(TASK) == "It is not due yet: it will be due at 2022-04-16T13:00:00Z (in 3 h)."
 
 
-def test_a_due_task_that_nobody_takes() -> None:
+def test_explain_reports_a_due_task_without_consumers() -> None:
     due = replace(TASK, next_attempt_at=NOW - timedelta(minutes=5))
     text = said(due)
     assert "due since 2022-04-16T09:55:00Z (5 min ago), and nobody took it: no consumer of 'emails'" in text
@@ -69,7 +69,7 @@ def test_a_due_task_that_nobody_takes() -> None:
     assert "nobody took it: no consumer of 'emails'" in explain(just_due, NAMESPACE, NOW, []).lines[0]
 
 
-def test_a_due_task_says_who_is_connected_to_take_it() -> None:
+def test_explain_describes_the_consumers_of_a_due_task() -> None:
     due = replace(TASK, next_attempt_at=NOW - timedelta(minutes=5))
 
     def why(*consumers: ConnectedConsumer) -> str:
@@ -90,7 +90,7 @@ def test_a_due_task_says_who_is_connected_to_take_it() -> None:
     )
 
 
-def test_a_paused_namespace_is_named_with_the_remedy() -> None:
+def test_explain_reports_a_paused_namespace_with_the_remedy() -> None:
     due = replace(TASK, next_attempt_at=NOW - timedelta(minutes=5))
     paused = replace(NAMESPACE, paused=True)
     assert said(due, paused).startswith(
@@ -100,7 +100,7 @@ def test_a_paused_namespace_is_named_with_the_remedy() -> None:
     assert "paused" not in said(due, replace(paused, paused_until=NOW - HOUR))
 
 
-def test_a_task_between_two_attempts_says_why_the_former_failed() -> None:
+def test_explain_reports_the_error_of_the_previous_attempt() -> None:
     failed = replace(
         TASK,
         attempts=2,
@@ -113,7 +113,7 @@ def test_a_task_between_two_attempts_says_why_the_former_failed() -> None:
     assert "Attempt 2 of at most 5 failed, at 2022-04-16T09:59:50Z (10 s ago): OSError: no route" in text
 
 
-def test_an_attempt_whose_consumer_vanished_names_it() -> None:
+def test_explain_names_the_consumer_whose_lease_expired() -> None:
     failed = replace(
         TASK,
         attempts=1,
@@ -125,7 +125,7 @@ def test_an_attempt_whose_consumer_vanished_names_it() -> None:
     assert "its consumer (worker-7) gave no answer before the lease ended" in said(failed)
 
 
-def test_a_leased_task_names_its_holder_and_until_when() -> None:
+def test_explain_reports_the_lease_owner_and_expiry() -> None:
     leased = replace(
         TASK,
         state="leased",
@@ -139,7 +139,7 @@ def test_a_leased_task_names_its_holder_and_until_when() -> None:
     assert "it is delivered again" in said(replace(leased, lease_until=NOW - timedelta(seconds=1)))
 
 
-def test_a_finished_task_says_how_it_ended() -> None:
+def test_explain_describes_each_final_state() -> None:
     done = replace(
         TASK,
         state="done",
@@ -158,19 +158,19 @@ def test_a_finished_task_says_how_it_ended() -> None:
     assert "It expired" in said(expired)
 
 
-def test_a_task_that_will_expire_before_its_time_says_so() -> None:
+def test_explain_warns_when_a_task_expires_before_it_is_due() -> None:
     assert "It expires before that" in said(replace(TASK, expire_at=NOW + HOUR))
     assert "It expires at" in said(replace(TASK, expire_at=NOW + 5 * HOUR))
 
 
-def test_columns_stand_under_each_other_whatever_they_hold() -> None:
+def test_table_columns_align_with_wide_and_combining_characters() -> None:
     out = io.StringIO()
     print_table(("A", "B"), [("short", "1"), ("日本", "2"), ("e\u0301", "3")], out)
     lines = out.getvalue().splitlines()
     assert [width(line[: line.index(digit)]) for line, digit in zip(lines, "B123", strict=True)] == [7] * 4
 
 
-def test_what_users_stored_cannot_move_the_cursor() -> None:
+def test_tables_print_no_control_characters() -> None:
     out = io.StringIO()
     print_table(("ID",), [("\x1b[2Jgone\r\nnext\u202e",)], out)
     print_pairs([("payload", "\x07\x9b31m")], out)
@@ -182,13 +182,13 @@ def test_clipped_text_fits(text: str, columns: int) -> None:
     assert width(clip(text, columns)) <= columns
 
 
-def test_long_tables_are_printed_in_blocks_with_one_head() -> None:
+def test_long_table_is_printed_with_one_header() -> None:
     out = io.StringIO()
     assert print_table(("N",), ((str(n),) for n in range(1000)), out) == 1000
     assert out.getvalue().split() == ["N", *map(str, range(1000))]
 
 
-def test_status_says_what_an_upgrade_waits_for(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_reports_a_pending_cluster_version_upgrade(capsys: pytest.CaptureFixture[str]) -> None:
     info = pb.ClusterInfo(version="9.8", cluster_version=7, cluster_version_max=8)
     print_status(info, [])
     assert "cluster version 7: it rises when every member runs z4 9.8" in capsys.readouterr().out
@@ -197,7 +197,7 @@ def test_status_says_what_an_upgrade_waits_for(capsys: pytest.CaptureFixture[str
     assert "cluster version" not in capsys.readouterr().out
 
 
-def test_status_names_a_shard_that_nobody_leads(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_reports_a_shard_without_a_leader(capsys: pytest.CaptureFixture[str]) -> None:
     info = pb.ClusterInfo(
         leader_id="peer1", shards=[{"name": "tasks", "leader_id": "peer1"}, {"name": "keys"}]
     )
@@ -208,7 +208,7 @@ def test_status_names_a_shard_that_nobody_leads(capsys: pytest.CaptureFixture[st
     assert "nobody leads" not in capsys.readouterr().out
 
 
-def test_status_calls_nobody_alive_of_whom_that_is_not_known(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_does_not_report_an_unconfirmed_member_as_alive(capsys: pytest.CaptureFixture[str]) -> None:
     members = [
         pb.Server(id="asked", voter=True),
         pb.Server(id="new", voter=True),
@@ -243,7 +243,7 @@ def test_a_printed_task_can_be_produced_again(result: bytes) -> None:
 
 
 @given(st.binary(max_size=60))
-def test_every_payload_survives_its_json(payload: bytes) -> None:
+def test_any_payload_round_trips_through_json(payload: bytes) -> None:
     import json
 
     line = json.dumps({"namespace": "x", **bytes_json("payload", payload)}).encode()
@@ -270,18 +270,18 @@ def test_every_payload_survives_its_json(payload: bytes) -> None:
         (b'{"namespace":"x","payload":"\\ud800"}', "payload: is not valid Unicode"),
     ],
 )
-def test_a_bad_line_names_its_field(line: bytes, problem: str) -> None:
+def test_invalid_input_line_error_names_the_field(line: bytes, problem: str) -> None:
     with pytest.raises(ValueError) as raised:
         read_line(line, None, NOW)
     assert problem in str(raised.value)
 
 
-def test_payloads_that_are_no_text_become_compact_json() -> None:
+def test_non_string_payload_is_encoded_as_compact_json() -> None:
     task = read_line(b'{"payload": {"a": [1, "\xc3\xa9"]}, "delay": "90s"}', "x", NOW)
     assert (task.payload, task.delay) == ('{"a":[1,"é"]}'.encode(), timedelta(seconds=90))
 
 
-def test_tasks_are_printed_as_the_first_generations_did() -> None:
+def test_legacy_task_output_formats_are_preserved() -> None:
     task = replace(TASK, attempts=2, last_attempt_at=NOW + timedelta(milliseconds=1))
     assert first_generation(task, later=False) == {
         "id": TASK.id,
@@ -306,7 +306,7 @@ class Terminal(io.StringIO):
 
 
 @pytest.mark.parametrize(("answer", "agreed"), [("y\n", True), ("YES\n", True), ("n\n", False), ("", False)])
-def test_questions_are_answered_on_a_terminal(
+def test_confirmation_prompt_reads_the_answer_from_a_terminal(
     answer: str, agreed: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "stdin", Terminal(answer))
@@ -346,7 +346,7 @@ def completed(shell: str, tmp_path: Path, line: str) -> set[str]:
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_shells_complete_commands_flags_and_what_stands_below(shell: str, tmp_path: Path) -> None:
+def test_shells_complete_commands_subcommands_and_flags(shell: str, tmp_path: Path) -> None:
     def offered(line: str) -> set[str]:
         return completed(shell, tmp_path, line)
 

@@ -36,18 +36,18 @@ KEYS_OTHER, KEYS_LATE = MemberState("b", 4, "l", shard="keys"), MemberState("b",
         ([], NOT_COMPARED),
     ],
 )
-def test_states_are_equal_only_when_all_answered_at_one_index(
+def test_states_are_equal_only_when_all_members_match_at_the_same_index(
     answers: list[MemberState], verdict: int
 ) -> None:
     assert judge(answers) == verdict
 
 
-def test_the_table_tells_each_members_state_or_its_problem() -> None:
+def test_table_shows_the_state_or_error_of_each_member() -> None:
     rows = [line.split(maxsplit=2) for line in table([A9, SILENT]).splitlines()]
     assert rows == [["MEMBER", "APPLIED", "STATE"], ["a", "9", "x"], ["c", "-", SILENT.problem]]
 
 
-def test_who_lacks_a_shard_is_named_and_no_writer_is_blamed(
+def test_check_distinguishes_a_missing_shard_from_concurrent_writes(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(members, "_ask_all", lambda *_: [A9, B9, KEYS_A])
@@ -66,7 +66,7 @@ class Defect(grpc.RpcError):
         return "internal error 7"
 
 
-def test_a_member_that_cannot_tell_its_state_is_asked_once(
+def test_check_does_not_retry_an_internal_error(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     asked = []
@@ -82,7 +82,7 @@ def test_a_member_that_cannot_tell_its_state_is_asked_once(
     assert asked.count(Rpc.CHECK_STATE) == 1 and "internal error 7" in capsys.readouterr().err
 
 
-def test_a_member_that_lost_its_membership_is_not_waited_for(capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_does_not_wait_for_a_peer_that_lost_its_membership(capsys: pytest.CaptureFixture[str]) -> None:
     """For example, its data was moved away and it has not been added to the cluster again."""
     lost = pb.ClusterInfo(server_id="peer2", absence="it waits to be added to a cluster")
     with answering({"GetClusterInfo": lost.SerializeToString()}) as emptied:

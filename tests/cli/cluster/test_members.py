@@ -45,7 +45,7 @@ def silent() -> Iterator[str]:
         yield f"127.0.0.1:{listener.getsockname()[1]}"
 
 
-def test_any_endpoint_that_knows_the_leader_will_do(
+def test_commands_succeed_when_any_endpoint_knows_the_leader(
     peers: list[PeerProcess], silent: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     _, member, alone = peers
@@ -59,7 +59,7 @@ def test_any_endpoint_that_knows_the_leader_will_do(
     assert "nobody" in capsys.readouterr().err
 
 
-def test_a_peer_takes_no_faults_unless_it_was_started_for_them(
+def test_fault_injection_is_rejected_unless_it_is_enabled(
     peers: list[PeerProcess], capsys: pytest.CaptureFixture[str]
 ) -> None:
     first, second, _ = peers
@@ -68,7 +68,7 @@ def test_a_peer_takes_no_faults_unless_it_was_started_for_them(
         assert f"{peer.name} takes no faults: start it with Z4_FAULTS=true" in capsys.readouterr().err
 
 
-def test_each_endpoint_is_told_what_is_wrong_with_it(silent: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_error_reports_the_problem_of_each_endpoint(silent: str, capsys: pytest.CaptureFixture[str]) -> None:
     with within(_TIMEOUT_S):
         assert z4t.main(["-t", f"127.0.0.1:1,{silent}", "health"]) == 4
     said = capsys.readouterr().err
@@ -100,7 +100,7 @@ def answering(methods: Mapping[str, bytes]) -> Iterator[str]:
         server.stop(None)
 
 
-def test_another_peer_is_asked_where_one_ends_amid_a_command(
+def test_drain_retries_on_another_peer_but_remove_reports_an_unknown_outcome(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     led = pb.ClusterInfo(server_id="peer1", leader_address="peer1:6356").SerializeToString()
@@ -119,7 +119,7 @@ def test_another_peer_is_asked_where_one_ends_amid_a_command(
         assert z4t.main(["-t", other, "drain", "peer2"]) == 0
 
 
-def test_a_check_blames_the_member_that_is_away_and_no_other(
+def test_check_reports_only_the_unreachable_member(
     peers: list[PeerProcess], capsys: pytest.CaptureFixture[str]
 ) -> None:
     first, second, _ = peers
@@ -150,7 +150,7 @@ _CHANGES: Final = (
     "changes", [_CHANGES[:3], pytest.param(_CHANGES[3:], marks=pytest.mark.long)], ids=["some", "others"]
 )
 @pytest.mark.long
-def test_what_takes_a_leader_soon_says_who_is_missing(
+def test_commands_fail_fast_and_name_the_unreachable_member_when_there_is_no_leader(
     peers: list[PeerProcess], capsys: pytest.CaptureFixture[str], changes: Sequence[str]
 ) -> None:
     first, second, _ = peers
@@ -169,9 +169,7 @@ def test_what_takes_a_leader_soon_says_who_is_missing(
         second.send_signal(signal.SIGCONT)
 
 
-def test_a_part_of_the_data_without_a_leader_is_named(
-    silent: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_error_names_the_shard_without_a_leader(silent: str, capsys: pytest.CaptureFixture[str]) -> None:
     """A stub plays the only reachable peer of a cluster whose tasks shard does have a leader."""
     info = pb.ClusterInfo(server_id="one", leader_id="one", leader_address="one:6356")
     handler = grpc.unary_unary_rpc_method_handler(lambda _request, _context: info.SerializeToString())
@@ -193,7 +191,7 @@ def test_a_part_of_the_data_without_a_leader_is_named(
     assert "does not answer, and it takes 2 of 2" in said
 
 
-def test_a_member_that_lost_its_data_is_named_where_the_others_are_no_majority(
+def test_quorum_error_names_the_member_that_lost_its_data(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """Two stub servers return the cluster information of the two peers."""
@@ -221,7 +219,7 @@ def test_a_member_that_lost_its_data_is_named_where_the_others_are_no_majority(
     assert "without data" in said.out
 
 
-def test_a_port_where_sql_is_not_served_is_called_so(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_marks_an_sql_port_that_is_not_served(capsys: pytest.CaptureFixture[str]) -> None:
     info = pb.ClusterInfo(server_id="one", leader_id="one", version="0.2.0")
     for name, is_away in (("one", True), ("two", False)):
         member = info.members.add(id=name, voter=True, sql_address=f"{name}:3306")
@@ -231,7 +229,7 @@ def test_a_port_where_sql_is_not_served_is_called_so(capsys: pytest.CaptureFixtu
     assert "one:3306, not served" in said and "two:3306" in said and said.count("not served") == 1
 
 
-def test_a_peer_without_a_cluster_says_what_it_waits_for(
+def test_peer_without_a_cluster_reports_that_it_is_waiting_to_be_added(
     peers: list[PeerProcess], capsys: pytest.CaptureFixture[str]
 ) -> None:
     alone = peers[2]
@@ -243,7 +241,7 @@ def test_a_peer_without_a_cluster_says_what_it_waits_for(
         assert "neither whom to join nor to form one" in said
 
 
-def test_a_peer_that_knows_no_member_yet_says_so(capsys: pytest.CaptureFixture[str]) -> None:
+def test_members_fails_when_a_new_peer_knows_no_members_yet(capsys: pytest.CaptureFixture[str]) -> None:
     """The peer has just joined, and there is no leader to send it the membership."""
     with answering({"GetClusterInfo": pb.ClusterInfo(server_id="peer4").SerializeToString()}) as address:
         assert z4t.main(["-t", address, "members"]) == 4
@@ -252,7 +250,7 @@ def test_a_peer_that_knows_no_member_yet_says_so(capsys: pytest.CaptureFixture[s
     assert not said.out
 
 
-def test_a_peer_that_tells_no_shards_is_no_cluster_without_any(capsys: pytest.CaptureFixture[str]) -> None:
+def test_shards_fails_when_the_peer_has_no_shard_information(capsys: pytest.CaptureFixture[str]) -> None:
     """During an upgrade, the response may come from a peer that runs the previous release."""
     led = pb.ClusterInfo(server_id="peer1", leader_address="peer1:6356").SerializeToString()
     with answering({"GetClusterInfo": led}) as address:

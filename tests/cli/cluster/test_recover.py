@@ -71,7 +71,9 @@ def damaged(place: Path) -> None:
         (damaged, "this peer's data is damaged"),
     ],
 )
-def test_a_refusal_blames_what_is_in_the_way(tmp_path: Path, prepare, reason: str) -> None:
+def test_recover_reports_the_cause_of_a_failure_and_changes_nothing(
+    tmp_path: Path, prepare, reason: str
+) -> None:
     prepare(tmp_path)
     before = sorted(tmp_path.glob("*/state-*"))
     refused = recover(tmp_path)
@@ -81,7 +83,7 @@ def test_a_refusal_blames_what_is_in_the_way(tmp_path: Path, prepare, reason: st
     assert sorted(tmp_path.glob("*/state-*")) == before
 
 
-def test_a_peer_that_runs_is_to_be_stopped(tmp_path: Path) -> None:
+def test_recover_asks_to_stop_a_running_peer(tmp_path: Path) -> None:
     no_cluster(tmp_path)
     holding = (
         "import sys; from pathlib import Path; from raftcore.storage.log_store import RocksLogStore\n"

@@ -16,7 +16,7 @@ from z4sql.testing.ports import free_ports
 
 
 @pytest.mark.long
-def test_a_cluster_that_runs_gets_something_to_see() -> None:
+def test_demo_creates_and_delivers_tasks_on_an_existing_cluster() -> None:
     """This is how the demo runs in containers, where it may start before the peers."""
     with TestCluster() as cluster:
         command = [sys.executable, "-m", "z4sql.cli.z4", "demo", "-t", cluster.address]
@@ -33,7 +33,7 @@ def test_a_cluster_that_runs_gets_something_to_see() -> None:
         assert demo.wait(30) == 0
 
 
-def test_what_is_for_peers_of_its_own_is_refused() -> None:
+def test_demo_rejects_local_cluster_options_when_a_target_is_given() -> None:
     answer = called("z4", "demo", "-t", f"127.0.0.1:{free_ports(1)[0]}", "--once")
     assert answer.returncode == 2
     assert "leave them out, or -t" in answer.stderr

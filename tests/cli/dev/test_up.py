@@ -20,7 +20,7 @@ def free(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(up, "taken", lambda _ports: [])
 
 
-def test_the_example_is_four_peers_of_which_one_reads() -> None:
+def test_example_file_defines_three_peers_and_a_reader() -> None:
     plan = up.read(EXAMPLE)
     assert list(plan.peers) == ["peer1", "peer2", "peer3", "analyst"]
     assert plan.peers["analyst"].settings == {
@@ -31,7 +31,7 @@ def test_the_example_is_four_peers_of_which_one_reads() -> None:
     assert (plan.peers["peer1"].ports.service, plan.peers["peer2"].ports.sql) == (6355, 3307)
 
 
-def test_what_stands_empty_is_not_there_and_a_tilde_is_the_home(tmp_path: Path) -> None:
+def test_empty_values_are_unset_and_a_tilde_expands_to_the_home_directory(tmp_path: Path) -> None:
     file = tmp_path / "cluster.yaml"
     for nothing in ("", "~", "null  # data"):
         file.write_text(f"data: {nothing}\npeers:\n  a: {nothing}\n")
@@ -63,7 +63,7 @@ def test_what_stands_empty_is_not_there_and_a_tilde_is_the_home(tmp_path: Path) 
         ("peers:\n  a b:\n", ":2: a b: must be 1 to 255 bytes of printable characters without spaces"),
     ],
 )
-def test_a_wrong_file_is_refused_by_line_and_field(
+def test_invalid_file_error_names_the_line_and_field(
     text: str, problem: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "cluster.yaml"
@@ -73,7 +73,7 @@ def test_a_wrong_file_is_refused_by_line_and_field(
     assert told.startswith(f"z4 up: {file}{problem}") and told.count("\n") == 1, told
 
 
-def test_a_port_that_somebody_has_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_port_in_use_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(up, "taken", lambda ports: [ports[0].sql])
     file = tmp_path / "cluster.yaml"
     file.write_text("peers:\n  a:\n")

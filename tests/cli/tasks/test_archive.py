@@ -15,7 +15,7 @@ from z4sql.cli.tasks import archive as command
 pytestmark = pytest.mark.fast
 
 
-async def test_each_round_begins_with_the_credentials_of_that_time(
+async def test_each_round_creates_a_new_destination_to_reload_credentials(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An object store client keeps its initial credentials, so each round needs a new client."""

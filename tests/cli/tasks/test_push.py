@@ -81,7 +81,9 @@ def ended(client: Client, task_id: str) -> str:
         return f"{problem.state}: {problem.last_error}"
 
 
-def test_each_task_is_posted_signed_and_settled_by_the_answer(cluster: TestCluster, tmp_path: Path) -> None:
+def test_push_signs_each_task_and_settles_it_by_the_http_response(
+    cluster: TestCluster, tmp_path: Path
+) -> None:
     client, file, (port,) = cluster.client, tmp_path / "secret", free_ports(1)
     client.namespaces.set("hooks", attempts_max=1, backoff_min_ms=10, backoff_max_ms=10)
     arguments = ["hooks", "--to", f"http://127.0.0.1:{port}/", "--secret-file", str(file)]
@@ -145,5 +147,5 @@ def test_each_task_is_posted_signed_and_settled_by_the_answer(cluster: TestClust
         ("soon", None),
     ],
 )
-def test_an_endpoint_may_say_when_to_come_again(header: str | None, after_s: float | None) -> None:
+def test_retry_after_header_is_parsed_as_seconds_or_a_date(header: str | None, after_s: float | None) -> None:
     assert retry_after_s(header, datetime(2026, 12, 23, 12, tzinfo=UTC)) == after_s

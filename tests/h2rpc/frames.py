@@ -1,4 +1,4 @@
-"""HTTP/2 frames as bytes, also such that no library would send (RFC 9113 §4.1, §6)."""
+"""Helpers to build and read raw HTTP/2 frames, including invalid ones (RFC 9113 §4.1, §6)."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ OPENING = PREFACE + frame(SETTINGS, 0, 0)
 
 
 def literal(name: bytes, value: bytes) -> bytes:
-    """A header field that no table remembers (RFC 7541 §6.2.2)."""
+    """Encode a header field as an HPACK literal without indexing (RFC 7541 §6.2.2)."""
     return b"\0" + _length(name) + name + _length(value) + value
 
 
 def _length(text: bytes) -> bytes:
-    """An integer of a 7-bit prefix (RFC 7541 §5.1)."""
+    """Encode the length of ``text`` as an HPACK integer with a 7-bit prefix (RFC 7541 §5.1)."""
     if len(text) < 127:
         return bytes((len(text),))
     rest, encoded = len(text) - 127, b"\x7f"
@@ -36,7 +36,7 @@ def _length(text: bytes) -> bytes:
 
 
 def request(path: bytes, *more: tuple[bytes, bytes]) -> bytes:
-    """The header block of a gRPC call."""
+    """Return the header block of a gRPC call to ``path``, with the extra fields in ``more``."""
     fields = (
         (b":method", b"POST"),
         (b":scheme", b"http"),
@@ -50,12 +50,12 @@ def request(path: bytes, *more: tuple[bytes, bytes]) -> bytes:
 
 
 def message(body: bytes) -> bytes:
-    """A gRPC message as it stands in DATA frames."""
+    """Return ``body`` as an uncompressed, length-prefixed gRPC message."""
     return struct.pack(">BI", 0, len(body)) + body
 
 
 class Conversation:
-    """A connection whose frames are read one by one."""
+    """A raw HTTP/2 client connection that reads one frame at a time."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -63,7 +63,11 @@ class Conversation:
         self.send = writer.write
 
     async def until(self, kind: int, containing: bytes = b"", timeout_s: float = 60.0) -> tuple[int, bytes]:
-        """Stream and payload of the next such frame; what comes before it is left out."""
+        """Skip to the next frame of type ``kind`` whose payload includes ``containing``.
+
+        Returns:
+            The frame's stream ID and payload.
+        """
         async with asyncio.timeout(timeout_s):
             while True:
                 head = await self._reader.readexactly(9)
@@ -78,7 +82,7 @@ class Conversation:
 
 @asynccontextmanager
 async def conversation(port: int) -> AsyncIterator[Conversation]:
-    """Begins with the preface and settings."""
+    """Open a connection to ``port``, and send the client preface and an empty SETTINGS frame."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(OPENING)
     try:
@@ -88,7 +92,11 @@ async def conversation(port: int) -> AsyncIterator[Conversation]:
 
 
 async def answer_to(port: int, data: bytes, timeout_s: float = 60.0) -> bytes:
-    """All that the server says until it hangs up. :raises TimeoutError: it does not."""
+    """Send ``data`` on a new connection, and return all bytes received until the server closes it.
+
+    Raises:
+        TimeoutError: If the server does not close the connection within ``timeout_s`` seconds.
+    """
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     said = b""
     try:

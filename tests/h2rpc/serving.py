@@ -1,4 +1,4 @@
-"""A listener in this process with a few methods, and grpcio's server with the same ones."""
+"""A gRPC test service, with helpers that serve it in-process on h2rpc or on grpcio."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from h2rpc.grpc_app import GrpcApp
 from h2rpc.listener import Listener, ListenerConfig
 
 SEEN: list[str] = []
-"""What handlers that go on for ever have to tell."""
+"""Start and stop events recorded by the long-running handlers."""
 
 
 async def echo(data: bytes, context: Any) -> bytes:
-    """Metadata x-* come back with the headers, and once more with the trailers."""
+    """Return the request, and echo its x-* metadata in both the headers and the trailers."""
     given = tuple(pair for pair in context.invocation_metadata() if pair[0].startswith("x-"))
     if given:
         await context.send_initial_metadata(given)
@@ -55,7 +55,7 @@ async def chat(_requests: object, context: Any) -> None:
 
 
 async def flood(_data: bytes, context: Any) -> None:
-    """Writes until its client goes away."""
+    """Stream 64 KiB messages until the client cancels or disconnects."""
     try:
         while True:
             await context.write(b"x" * 65_536)
@@ -73,7 +73,7 @@ async def twice(data: bytes, _context: Any) -> AsyncIterator[bytes]:
 
 
 async def ignore(_requests: object, _context: Any) -> None:
-    """Reads nothing of what comes."""
+    """Keep the call open for a minute without reading any request."""
     await asyncio.sleep(60)
 
 
@@ -97,7 +97,7 @@ HANDLERS = grpc.method_handlers_generic_handler(
 async def serving(
     config: ListenerConfig | None = None, tls: ssl.SSLContext | None = None
 ) -> AsyncIterator[Listener]:
-    """The methods, on a port of their own."""
+    """Serve the test service on an ephemeral port, and yield the listener."""
     application = GrpcApp()
     application.add_generic_rpc_handlers((HANDLERS,))
     listener = Listener(application, "127.0.0.1", 0, tls, config or ListenerConfig())
@@ -110,7 +110,7 @@ async def serving(
 
 @asynccontextmanager
 async def served_by(server: str) -> AsyncIterator[str]:
-    """The address of the same methods on "own" or "grpcio"."""
+    """Serve the test service on h2rpc ("own") or on "grpcio", and yield its address."""
     if server == "own":
         async with serving() as listener:
             yield f"127.0.0.1:{listener.port}"

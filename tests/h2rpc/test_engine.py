@@ -1,4 +1,4 @@
-"""What one connection may do in one turn of the loop."""
+"""Tests for the limits on the work that one connection does per event loop iteration."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from tests.h2rpc.frames import (
 pytestmark = pytest.mark.fast
 
 GET = b"\x82\x86\x84\x01\x09localhost"
-"""GET / with the fields of the static table (RFC 7541, appendix A)."""
+"""A header block for GET / that uses the HPACK static table (RFC 7541, appendix A)."""
 ANSWER = ((b":status", b"400"), (b"x", b"what is wrong"))
 
 
 class Requests:
-    """Counts what an engine tells."""
+    """An engine callback handler that counts requests and body bytes, and lists malformed streams."""
 
     def __init__(self) -> None:
         self.begun = self.data_bytes = 0
@@ -90,7 +90,7 @@ def test_bodies_are_read_in_large_parts() -> None:
     requests = Requests()
     engine = engine_of(requests)
     engine.widen()
-    engine.take()  # with the settings that allow so much
+    engine.take()  # Flush the SETTINGS frame that announces the larger windows.
     data = OPENING + frame(SETTINGS, ACK, 0) + frame(HEADERS, END_HEADERS, 1, request(b"/a"))
     data += frame(DATA, 0, 1, bytes(16_000)) * 60
     turns = 0

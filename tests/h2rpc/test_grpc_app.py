@@ -1,4 +1,4 @@
-"""gRPC's rules, as grpcio's client sees them: each test runs on our server and on grpcio's."""
+"""gRPC conformance tests that run grpcio's client against both h2rpc and grpcio's server."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ async def test_what_cannot_be_answered_has_a_status_of_its_own(channel: grpc.aio
 
 async def test_a_deadline_reaches_the_handler_and_ends_it(channel: grpc.aio.Channel) -> None:
     assert await method(channel, "Left")(b"") == b"None"
-    # On the wire a timeout has few digits, and is rounded up.
+    # The timeout is encoded with few digits and is rounded up.
     assert 0 < float(await method(channel, "Left")(b"", timeout=WAIT_S)) < 1.1 * WAIT_S
     assert (await refusal(method(channel, "Wait")(b"", timeout=0.1))).code() is StatusCode.DEADLINE_EXCEEDED
     await until("Wait ends")

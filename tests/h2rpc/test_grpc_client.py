@@ -1,4 +1,4 @@
-"""Calls of our own client, answered by a server that says exactly what a test wants."""
+"""Tests for the h2rpc gRPC client against scripted servers."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def test_answers_that_come_together_with_a_goodbye_all_arrive() -> None:
 def test_a_dial_that_is_cancelled_as_it_succeeds_leaves_nothing_behind(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """uvloop closes such a connection, and tells only who waited for it."""
+    """uvloop closes such a connection and notifies only the task that was waiting for it."""
     made: list[Http2Connection] = []
     connection_made = Http2Connection.connection_made
 

@@ -1,4 +1,4 @@
-"""Calls that are answered by callback: to their clients they are like all others."""
+"""Tests that callback-based unary calls behave like any other gRPC call for the client."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ WAIT_S = 20.0
 
 
 class Desk:
-    """Answers what is asked of it, or keeps the call."""
+    """A handler that echoes, rejects or holds a call, depending on the request."""
 
     def __init__(self) -> None:
         self.kept: list[UnaryCall] = []

@@ -1,4 +1,4 @@
-"""Messages out of the parts of a body, packed or not."""
+"""Tests for assembling and decompressing gRPC messages."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_what_is_too_large_or_cut_is_refused(size: int) -> None:
 
 
 async def test_no_more_wait_to_be_unpacked_than_have_their_turn_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each would be kept, and a flood would fill the memory."""
+    """Every queued message is held in memory, so an unbounded queue would allow a flood to exhaust it."""
     monkeypatch.setattr(grpc_messages, "_UNPACKING_S_MAX", 0.5)
     go_on = threading.Event()
 
@@ -69,7 +69,7 @@ async def test_no_more_wait_to_be_unpacked_than_have_their_turn_soon(monkeypatch
         Packed(packed, BYTES_MAX).unpack_soon()
     assert refused.value.code is StatusCode.RESOURCE_EXHAUSTED
     go_on.set()
-    # Both end while the loop is busy with something else: nobody waits any more when it goes on.
+    # Block the loop until both jobs finish, so that the queue is empty when it resumes.
     time.sleep(0.3)
     assert await first == await second == bytes(BYTES_MAX)
     assert await Packed(packed, BYTES_MAX).unpack_soon() == bytes(BYTES_MAX)

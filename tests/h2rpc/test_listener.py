@@ -1,4 +1,4 @@
-"""A port under clients that are slow, broken or hostile: each ends its own connection at most."""
+"""Tests that a slow, broken or hostile client affects only its own connection to a `Listener`."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ async def test_a_thousand_connections_keep_nobody_waiting(listener: Listener) ->
 
 
 async def test_the_oldest_strangers_give_way_and_nobody_else() -> None:
-    """Who shows no token is one, here."""
+    """In this test, a client is unauthenticated unless it sends the token."""
     config = ListenerConfig(
         is_known=lambda headers: (b"x-token", b"right") in headers, strangers_max=20, stranger_streams_max=3
     )
@@ -151,7 +151,7 @@ async def test_the_oldest_strangers_give_way_and_nobody_else() -> None:
 
 
 async def test_files_can_be_opened_however_many_connect(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Storage that cannot open one is lost."""
+    """Storage fails permanently if it cannot open a file, so connections must leave descriptors free."""
     async with serving() as listener:
         with tempfile.TemporaryFile() as file:
             room = file.fileno() + 60
@@ -200,7 +200,7 @@ async def test_thousands_of_calls_are_given_up_and_the_others_of_the_connection_
         for _ in range(20):
             await chat.write(b"after")
             assert await chat.read() == b"after"
-        # Whoever is told to leave connects anew for its next call.
+        # If the server had sent GOAWAY, the client would open a second connection for this call.
         assert await channel.unary_unary("/test.Service/Echo")(b"x", timeout=60) == b"x"
         assert listener.connections_count == 1
 
@@ -239,7 +239,7 @@ async def test_a_clean_stop_answers_what_came_before_the_client_knew() -> None:
 
 
 async def test_a_clean_stop_answers_requests_that_nobody_has_read_yet() -> None:
-    """Over HTTP/1.1 no client is told to ask anew."""
+    """HTTP/1.1 has no way to tell a client that it should retry."""
     listener = Listener(told, "127.0.0.1", 0)
     await listener.start()
     clients = []
@@ -270,7 +270,7 @@ async def test_calls_that_outlast_the_grace_end_with_unavailable() -> None:
 
 
 async def told(scope: Scope, receive: Receive, send: Send) -> None:
-    """Answers with what it is told of a request."""
+    """Respond with the request's properties and body, as the ASGI application sees them."""
     body = b""
     while (event := await receive())["type"] == "http.request":
         body += event["body"]
@@ -328,7 +328,7 @@ async def test_a_request_that_can_be_read_in_two_ways_is_refused(request_text: b
 
 
 async def dropped_after_s(port: int, beginning: bytes, more: bytes = b"") -> float:
-    """How long a client may send ``more``, a byte at a time, before it is hung up on."""
+    """Send ``beginning``, then ``more`` byte by byte, and return the seconds until disconnection."""
     loop = asyncio.get_running_loop()
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     began_s = loop.time()
@@ -349,7 +349,7 @@ async def dropped_after_s(port: int, beginning: bytes, more: bytes = b"") -> flo
 
 
 async def test_every_part_of_a_request_has_its_time() -> None:
-    """Beside a connection that says nothing, which is dropped at the same age."""
+    """Each timeout is compared with that of a connection that sends nothing."""
 
     async def application(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["path"] == "/unread":
@@ -391,7 +391,7 @@ async def test_every_part_of_a_request_has_its_time() -> None:
 
 @pytest.mark.parametrize("secured", [False, True], ids=["plain", "TLS"])
 async def test_who_takes_nothing_of_an_answer_is_hung_up_on(secured: bool, tmp_path: Path) -> None:
-    """Over HTTP/1.1; where all is written already, and where more is to come. Who is slow gets it whole."""
+    """This covers fully written and unfinished HTTP/1.1 responses. A slow reader gets the whole body."""
     server_tls = client_tls = None
     if secured:
         make_set(tmp_path, ["server"], ["localhost", "127.0.0.1"])
@@ -428,7 +428,7 @@ async def test_who_takes_nothing_of_an_answer_is_hung_up_on(secured: bool, tmp_p
 
 
 async def test_an_answer_amid_an_upload_reaches_who_closes_behind_it() -> None:
-    """As Python's urllib does: a server that hung up at once would reset the connection."""
+    """Python's urllib reads only after its upload, so an immediate close would reset the connection."""
 
     async def application(_scope: Scope, _receive: Receive, send: Send) -> None:
         await send({"type": "http.response.start", "status": 413, "headers": [(b"content-length", b"3")]})
@@ -446,8 +446,9 @@ async def test_an_answer_amid_an_upload_reaches_who_closes_behind_it() -> None:
 
 
 async def test_no_more_of_a_body_comes_than_is_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is appended to much that waits is copied with it, again and again."""
-    monkeypatch.setattr(http1, "_PART_BYTES", 70_000)  # more than uvicorn lets wait for the application
+    """Each append copies the whole unparsed buffer, so that buffer must stay small."""
+    # This exceeds what uvicorn buffers for the application.
+    monkeypatch.setattr(http1, "_PART_BYTES", 70_000)
     monkeypatch.setattr(read_scheduler, "_KNOWN_S", 1e-4)
     waiting_bytes: list[int] = []
 
@@ -467,7 +468,7 @@ async def test_no_more_of_a_body_comes_than_is_parsed(monkeypatch: pytest.Monkey
 
 
 async def test_requests_that_come_together_wait_for_a_turn_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Over HTTP/1.1; all are answered in their order, also behind one with a body."""
+    """Pipelined HTTP/1.1 requests get their responses in order, even after a request with a body."""
     parts: list[http1.Http1] = []
     read_part = http1.Http1.read_part
 
@@ -488,7 +489,7 @@ async def test_requests_that_come_together_wait_for_a_turn_each(monkeypatch: pyt
 
 
 class Pages:
-    """An application whose answers are large, or take long to make."""
+    """An ASGI application that sends large responses, after ``takes_s`` seconds of busy waiting."""
 
     SIZE = 100_000
 
@@ -515,7 +516,7 @@ def page(stream: int) -> bytes:
 
 
 def windows(size: int) -> bytes:
-    """What is taken of each stream, and of all."""
+    """Return frames that set the stream windows to ``size`` and add ``size`` to the connection window."""
     settings = frame(SETTINGS, 0, 0, struct.pack(">HI", 4, size))
     return settings + (frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", size)) if size else b"")
 
@@ -539,7 +540,7 @@ async def test_answers_that_nobody_takes_keep_the_next_requests_waiting() -> Non
 
 
 async def test_who_took_no_answer_for_longest_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    """When all that wait to be taken need more memory than is set."""
+    """This applies when the unsent responses of all connections together exceed the memory limit."""
     monkeypatch.setattr(connection, "UNSENT_ANSWERS_BYTES_MAX", 2 * Pages.SIZE)
     pages = Pages()
     listener = Listener(pages, "127.0.0.1", 0)
@@ -557,7 +558,7 @@ async def test_who_took_no_answer_for_longest_is_hung_up_on(monkeypatch: pytest.
 
 
 async def test_whose_body_nobody_has_read_for_longest_gives_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A call may wait for a minute while its client sends on."""
+    """A handler may wait for a minute without reading while its client keeps sending."""
     monkeypatch.setattr(asgi, "UNREAD_BYTES_MAX", 25_000)
     read, cancelled = asyncio.Event(), asyncio.Event()
 
@@ -588,7 +589,7 @@ async def test_whose_body_nobody_has_read_for_longest_gives_way(monkeypatch: pyt
 
 @pytest.mark.parametrize("path", [b"/answered", b"/given-up"])
 async def test_what_came_of_a_request_is_free_when_it_is_over(path: bytes) -> None:
-    """Python's collector of cycles comes late, and hundreds of megabytes may wait for it."""
+    """Requests must not rely on the cycle collector, which can leave hundreds of megabytes uncollected."""
     begun: asyncio.Queue[weakref.ref[object]] = asyncio.Queue()
 
     async def application(scope: Scope, receive: Receive, send: Send) -> None:
@@ -630,7 +631,7 @@ async def test_requests_that_take_long_begin_in_turns_of_their_own() -> None:
 
 
 async def test_whoever_has_a_token_goes_before_a_crowd_of_first_requests() -> None:
-    """Over either protocol, and however new the connection is."""
+    """This holds for HTTP/1.1 and HTTP/2, even on a new connection."""
     grpc_app = GrpcApp()
     grpc_app.add_generic_rpc_handlers((HANDLERS,))
     answered: list[str] = []
@@ -675,7 +676,7 @@ async def test_headers_have_a_limit_however_they_come() -> None:
 
 @pytest.mark.parametrize("is_known", [True, False])
 async def test_a_call_with_large_headers_leaves_the_others_of_its_connection_alone(is_known: bool) -> None:
-    """Some tokens have 20 kB."""
+    """Some authentication tokens are 20 kB long."""
     config = ListenerConfig(is_known=lambda _headers: is_known)
     async with (
         serving(config) as listener,
@@ -693,7 +694,7 @@ async def test_a_call_with_large_headers_leaves_the_others_of_its_connection_alo
 def test_a_client_that_is_gone_before_it_is_heard_leaves_nothing_behind(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """On the loop of a peer, which has no address of such a client."""
+    """Peers run on uvloop, which reports no remote address for such a client."""
     uvloop.run(resets())
     assert not caplog.records
 
@@ -743,7 +744,8 @@ async def test_the_certificate_of_a_client_reaches_the_application(tmp_path: Pat
             name = await certified_name(listener.port, context)
             assert name == ("" if mutual and not with_certificate else "client" if mutual else "None")
         async with asyncio.timeout(60):
-            while listener.connections_count:  # asyncio's own TLS cannot abort what is half closed
+            # asyncio's TLS transport cannot abort a half-closed connection.
+            while listener.connections_count:
                 await asyncio.sleep(0.01)
         await listener.stop(0)
 
@@ -767,7 +769,7 @@ async def test_a_stop_amid_a_handshake_leaves_nothing_behind(tmp_path: Path, wai
 
 
 async def certified_name(port: int, context: ssl.SSLContext) -> str:
-    """What the application hears of the client; empty when the handshake fails."""
+    """Return the client certificate name that the application sees, or "" if the handshake fails."""
     try:
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
         writer.write(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
@@ -782,7 +784,7 @@ async def certified_name(port: int, context: ssl.SSLContext) -> str:
 async def test_both_families_of_addresses_are_served(everywhere: str) -> None:
     listener = Listener(told, everywhere, 0)
     await listener.start()
-    # IPv6 may be there and switched off.
+    # IPv6 may be supported but disabled.
     has_ipv6 = socket.has_dualstack_ipv6() and " lo\n" in Path("/proc/net/if_inet6").read_text()
     families = (socket.AF_INET, socket.AF_INET6) if has_ipv6 else (socket.AF_INET,)
     for family in families:
@@ -812,7 +814,7 @@ async def test_a_body_that_is_held_back_until_it_is_wanted_is_asked_for() -> Non
 @pytest.mark.parametrize("value", [b"Bearer ", b" a", b"a\t", b"a\x01"])
 @pytest.mark.parametrize("table_bytes", [4_096, 0])
 async def test_a_malformed_header_is_answered_in_words(value: bytes, table_bytes: int) -> None:
-    """A shell sends `Bearer ` when its variable is empty."""
+    """A shell command sends `Bearer ` if its token variable is empty."""
     words = b"what is wrong, at length: " + b"x" * 200
     answer = ((b":status", b"401"), (b"content-type", b"application/grpc"), (b"grpc-message", words))
     async with serving(ListenerConfig(malformed=answer)) as listener, conversation(listener.port) as client:
@@ -829,7 +831,7 @@ async def test_a_malformed_header_is_answered_in_words(value: bytes, table_bytes
 
 
 async def test_an_answer_amid_a_request_is_read_before_the_request_is_given_up() -> None:
-    """curl, while it sends, loses an answer that a reset comes with."""
+    """While curl is still sending, it discards a response that arrives together with a reset."""
     async with (
         serving(ListenerConfig(limits=ConnectionLimits(ping_s=0.8))) as listener,
         conversation(listener.port) as client,

@@ -1,4 +1,4 @@
-"""However many callers there are, a turn of the loop reads for a bounded time, and newcomers go first."""
+"""Tests that `ReadScheduler` bounds the work per loop iteration and serves new clients first."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PART_S = 0.001
 
 
 class Clock:
-    """Goes on when somebody reads."""
+    """A fake clock that advances only when simulated work is done."""
 
     def __init__(self) -> None:
         self.now_s = 100.0
@@ -27,7 +27,7 @@ class Clock:
 
 
 class Caller:
-    """Has sent as much as takes ``parts`` to read."""
+    """A fake connection whose pending input takes ``parts`` steps of ``part_s`` seconds to read."""
 
     begins_requests = False
 
@@ -81,7 +81,7 @@ async def test_who_has_asked_for_little_goes_before_those_who_flood(clock: Clock
 
 
 async def test_a_newcomer_goes_before_all_who_had_a_request(clock: Clock) -> None:
-    """Also when they ask again after it came."""
+    """This holds even if the other clients submit requests again after the new client arrives."""
     shared = ReadScheduler()
     crowd = [Caller(clock, 1_000, is_known=False, part_s=read_scheduler.HTTP1_REQUEST_S) for _ in range(100)]
     for caller in crowd:
@@ -97,7 +97,7 @@ async def test_a_newcomer_goes_before_all_who_had_a_request(clock: Clock) -> Non
 
 
 async def test_connections_are_opened_beside_requests_and_by_turns_of_their_addresses(clock: Clock) -> None:
-    """A crowd from one address holds up neither those of others nor, by its requests, itself."""
+    """A flood from one address blocks neither other addresses nor, through its requests, its own accepts."""
     shared = ReadScheduler()
     for _ in range(300):
         shared.read(Caller(clock, 1_000, is_known=False))
@@ -132,7 +132,7 @@ async def test_strangers_leave_most_of_the_time_to_those_who_are_known(clock: Cl
 
 
 async def test_a_part_that_took_long_is_followed_by_turns_for_all_else(clock: Clock) -> None:
-    """A few kilobytes may unpack to many megabytes."""
+    """A few kilobytes of input can decompress to many megabytes."""
     shared = ReadScheduler()
     heavy = Caller(clock, 50, is_known=True, part_s=0.1)
     shared.read(heavy)
@@ -152,7 +152,7 @@ async def test_who_took_much_lately_waits_behind_newcomers_but_not_for_ever(cloc
     assert not shared.read(busy)
     turns = 0
     while busy.parts:
-        for _ in range(20):  # more than a turn has time for
+        for _ in range(20):  # This is more than one iteration has time for.
             shared.read(Caller(clock, 1, is_known=True))
         await asyncio.sleep(0)
         turns += 1
@@ -172,7 +172,7 @@ async def test_requests_that_take_long_hold_up_no_short_ones(clock: Clock) -> No
 
 
 async def longest_turn_s(clock: Clock, answering: Iterable[Awaitable[None]]) -> float:
-    """Of those that the loop needs until all have ended."""
+    """Run all the awaitables, and return the duration of the longest loop iteration in seconds."""
     tasks = [asyncio.ensure_future(each) for each in answering]
     longest_s = 0.0
     while not all(task.done() for task in tasks):
@@ -184,7 +184,7 @@ async def longest_turn_s(clock: Clock, answering: Iterable[Awaitable[None]]) -> 
 
 @pytest.mark.parametrize("is_known", [False, True])
 async def test_open_streams_take_no_more_of_a_turn_than_requests(clock: Clock, is_known: bool) -> None:
-    """One request may bring thousands of questions, each of which is a step of its answer, or of a part."""
+    """One stream can carry thousands of messages, each handled in a step of its handler or of a subtask."""
     shared = ReadScheduler()
 
     async def answer() -> None:
@@ -201,7 +201,7 @@ async def test_open_streams_take_no_more_of_a_turn_than_requests(clock: Clock, i
 
 
 async def test_steps_that_suddenly_take_long_are_not_taken_together(clock: Clock) -> None:
-    """What a caller's steps took lately says nothing of the next ones."""
+    """The duration of a caller's recent steps does not predict the duration of its next ones."""
     shared, share = ReadScheduler(), Share(is_known=True)
 
     async def answer() -> None:
@@ -213,7 +213,7 @@ async def test_steps_that_suddenly_take_long_are_not_taken_together(clock: Clock
 
 
 async def test_the_many_parts_of_one_call_hold_up_no_newcomer(clock: Clock) -> None:
-    """Also when all of them had come before."""
+    """This holds even if all the subtasks were queued before the new call."""
     shared, answered = ReadScheduler(), 0
 
     async def part() -> None:
@@ -236,7 +236,7 @@ async def test_the_many_parts_of_one_call_hold_up_no_newcomer(clock: Clock) -> N
 async def test_a_call_that_is_given_up_before_its_turn_ends_at_once(
     clock: Clock, is_ending: bool, told: int
 ) -> None:
-    """But when the server ends it, the application has to tell the client."""
+    """During a server shutdown, the handler must still run so that it can notify the client."""
     shared, seen = ReadScheduler(), []
     shared.is_ending = is_ending
 
@@ -259,7 +259,10 @@ async def test_a_call_that_is_given_up_before_its_turn_ends_at_once(
 
 
 async def test_an_open_stream_goes_on_beside_callers_who_connect_anew_for_each_request(clock: Clock) -> None:
-    """Each of them took next to nothing before. A consumer is to have no less than one of them, at least."""
+    """New connections have almost no recorded usage.
+
+    A consumer must still get a share comparable to one of them.
+    """
     shared, steps, requests = ReadScheduler(), 0, 0
 
     async def consume() -> None:
@@ -301,6 +304,6 @@ async def test_a_part_that_is_given_up_before_it_begins_leaves_no_warning(
     cancelled.cancel()
     await asyncio.gather(cancelled, return_exceptions=True)
     del cancelled
-    await asyncio.sleep(0)  # the loop lets go of it
+    await asyncio.sleep(0)  # Let the loop release its reference to the task.
     gc.collect()
     assert not [each for each in recwarn.list if "never_begun" in str(each.message)]

@@ -1,4 +1,4 @@
-"""Any host carries out commands and answers queries of any shard, also of one that it has not."""
+"""Tests that the bus lets any host propose to and query any shard, even without a local replica."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def test_every_host_speaks_for_every_shard(tmp_path: Path, monkeypatch: py
         assert await buses[2].query("totals", b"total", 20) == b"6"
         with pytest.raises(NotAccepted, match="no shard is called 'total': this host knows totals"):
             await buses[0].propose("total", b"2", 20)
-        # Each asks first whoever led last: that changes while they ask.
+        # Each bus tries the last known leader first. Change the leader while the proposals are in flight.
         asked = asyncio.gather(*(bus.propose(CHILD, b"1", 20) for bus in buses))
         await hand_over(hosts, hosts[0] if leads(hosts[1], CHILD) else hosts[1], CHILD)
         assert len(await asked) == 3

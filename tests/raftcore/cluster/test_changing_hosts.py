@@ -1,4 +1,4 @@
-"""Keys stay linearizable while every host of their shard is replaced by another one, the leaders included."""
+"""Tests that keys stay linearizable while every host of their shard is replaced, including leaders."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ KEYS = 8
 
 
 class Replaced:
-    """A cluster whose hosts are replaced, and clients that ask whichever host is there."""
+    """A cluster whose hosts can be added and removed, with clients that call a random current host."""
 
     def __init__(self, place: Path) -> None:
         self.place = place

@@ -1,4 +1,4 @@
-"""What hosts say of shards that only some have, taken together: who leads, has lost it, or is left out."""
+"""Tests for combining the hosts' replica reports to find leaders, lost replicas and stray replicas."""
 
 from __future__ import annotations
 

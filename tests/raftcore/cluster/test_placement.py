@@ -1,4 +1,4 @@
-"""Steps reach any desired state, whatever happens to hosts. They lose no majority, and end."""
+"""Tests that placement steps reach any desired state, preserve quorum and terminate."""
 
 from __future__ import annotations
 
@@ -36,13 +36,16 @@ pytestmark = pytest.mark.fast
 
 NAMES = ("a", "b", "c", "d", "e", "f", "g")
 FIRST, KEYS, SESSIONS = ShardId(1), ShardId(3), ShardId(4)
-"""All tasks; a shard that is everywhere, too; one that some hosts have."""
+"""Shard IDs: the task shard, another shard that every host has, and one that only some hosts have."""
 ZONES = (("a", "zone=1"), ("b", "zone=1"), ("c", "zone=2"), ("d", "zone=2"), ("e", "zone=3"))
 STEPS_MAX = 100
 
 
 def membership(voters: str, listeners: str = "", ids: int = 1) -> Membership:
-    """One host for each letter; ``ids``: another shard has others."""
+    """Return a membership with one host per letter of ``voters`` and ``listeners`` (the learners).
+
+    Node IDs start at ``ids``, so that different shards can use different IDs.
+    """
     members = tuple(
         Member(NodeId(ids + number), name, f"{name}:1")
         for number, name in enumerate(sorted(voters + listeners))
@@ -56,12 +59,12 @@ def voting(members: Membership) -> str:
 
 
 class Cluster:
-    """Carries out every step as it is given, and sees that each is a good one."""
+    """A model cluster that applies each planned step immediately and checks that the step is safe."""
 
     def __init__(self, voting: str, listeners: str = "", **desired: int) -> None:
         self.now = 0
         self.down: dict[str, int] = {}
-        """Since when."""
+        """The time at which each failed host went down, in microseconds."""
         self.desired = DesiredState(
             {name: DesiredHost() for name in voting + listeners}, **desired, shards={KEYS: DesiredShard()}
         )
@@ -80,18 +83,18 @@ class Cluster:
         return [member.name for member in self.observed.first.members]
 
     def look(self) -> None:
-        """Whoever leads knows who is there."""
+        """Update the observed state with the reachable hosts and their last contact times."""
         present = [name for name in self.names if name not in self.down]
         heard_us = {name: self.down.get(name, self.now) for name in self.names}
         self.observed = replace(self.observed, present=present, heard_us=heard_us)
 
     def spare(self, members: Membership) -> int:
-        """How many of the voters may fail before there is no majority; -1: there is none."""
+        """Return how many more voters can fail without losing quorum. It is negative if quorum is lost."""
         voters = voting(members)
         return len(voters) - sum(name in self.down for name in voters) - (len(voters) // 2 + 1)
 
     def settle(self) -> None:
-        """Take steps until there is none."""
+        """Apply planned steps until none remain, checking that each preserves fault tolerance."""
         for _ in range(STEPS_MAX):
             self.look()
             step = next_step(self.desired, self.observed, self.now)
@@ -119,14 +122,14 @@ class Cluster:
 
     @property
     def wanted_counts(self) -> dict[ShardId, int]:
-        """How many are to vote in each shard."""
+        """The desired number of voters for each shard."""
         counts = {FIRST: self.wanted_count, KEYS: self.wanted_count}
         if SESSIONS in self.desired.shards:
             counts[SESSIONS] = self.desired.shards[SESSIONS].copies
         return counts
 
     def check_copies(self) -> None:
-        """As many hosts that are there have the sessions as can and are wanted, and no other does."""
+        """Assert that the `SESSIONS` replicas are placed as desired, as far as the live hosts allow."""
         wanted, members = self.desired.shards[SESSIONS], self.observed.others[SESSIONS]
         hosts = {name: self.desired.hosts[name] for name in self.names}
         fit = {
@@ -147,7 +150,7 @@ class Cluster:
         assert wanted.readers & set(self.names) - set(self.down) - voters <= listening <= wanted.readers
 
     def check(self) -> None:
-        """The desired state is reached, as far as the hosts that are there allow."""
+        """Assert that the desired state is reached, as far as the live hosts allow."""
         if SESSIONS in self.desired.shards:
             self.check_copies()
         fit = {
@@ -164,10 +167,10 @@ class Cluster:
         assert voting(self.observed.others[KEYS]) == voting(self.observed.first)
         assert {each.name for each in self.observed.others[KEYS].members} == set(self.names)
 
-    # -- what happens
+    # -- events
 
     def fail(self, name: str) -> None:
-        """Unless nobody could lead then: there is nothing to decide."""
+        """Mark a host as down, unless a shard would lose quorum and no step could be planned."""
         if name in self.down:
             return
         self.down[name] = self.now
@@ -200,7 +203,7 @@ class Cluster:
             self._change_host(name, tags=frozenset({"reader"}))
 
     def join(self, name: str) -> None:
-        """As a listener; it is new, and says at once what it is."""
+        """Add a new host as a learner, and register it in the desired state immediately."""
         if name not in self.names and name not in self.down:
             self.observed = after(
                 AddReplica(FIRST, Member(NodeId(0), name, f"{name}:1"), False), self.observed
@@ -211,7 +214,10 @@ class Cluster:
         self.desired = replace(self.desired, voters=NAMES.index(name))
 
     def want_copies(self, name: str) -> None:
-        """Of the sessions, on some hosts."""
+        """Set the replica count of `SESSIONS` to the position of ``name`` in `NAMES`.
+
+        The count is at least 1, and at least the number of pinned replicas.
+        """
         former = self.desired.shards.get(SESSIONS, DesiredShard("sessions", 1))
         self._want(replace(former, copies=max(1, NAMES.index(name), len(former.voters))))
 
@@ -222,7 +228,7 @@ class Cluster:
             self._want(replace(former, copies=former.copies + 1, voters=voters, avoided=avoided))
 
     def want_no_copy_here(self, name: str) -> None:
-        """That is, not one that was placed by name."""
+        """If a `SESSIONS` replica is pinned to ``name``, unpin it and avoid that host."""
         former = self.desired.shards.get(SESSIONS, DesiredShard("sessions", 1))
         if name in former.voters:
             copies, voters = max(1, former.copies - 1), former.voters - {name}
@@ -286,7 +292,7 @@ def test_steps_reach_the_desired_state_and_end(
 
 
 def take_a_vote_before_another_host_has_one(patch: pytest.MonkeyPatch) -> None:
-    """NATS #8258: the only copies may be gone before the new ones are there."""
+    """Plant NATS #8258: demote a voter before its replacement is ready."""
     original = placement._Votes.__init__
 
     def init(self: placement._Votes, *given: object) -> None:
@@ -297,7 +303,7 @@ def take_a_vote_before_another_host_has_one(patch: pytest.MonkeyPatch) -> None:
 
 
 def spread_votes_for_the_least_gain(patch: pytest.MonkeyPatch) -> None:
-    """Cockroach #104292: whoever has less than another is given something, for ever."""
+    """Plant Cockroach #104292: keep moving votes for a negligible gain, so that steps never stop."""
     original = placement._Votes.steps
 
     def steps(self: placement._Votes) -> object:
@@ -309,7 +315,7 @@ def spread_votes_for_the_least_gain(patch: pytest.MonkeyPatch) -> None:
 
 
 def remove_a_copy_before_another_host_has_one(patch: pytest.MonkeyPatch) -> None:
-    """NATS #4420: the last copy goes first."""
+    """Plant NATS #4420: remove a replica before its replacement exists."""
     original = placement._Copies.steps
 
     def steps(self: placement._Copies) -> object:
@@ -321,7 +327,7 @@ def remove_a_copy_before_another_host_has_one(patch: pytest.MonkeyPatch) -> None
 
 
 def move_copies_for_the_least_gain(patch: pytest.MonkeyPatch) -> None:
-    """Cockroach #51867: a host that has fewer than another gets one, and then it has more."""
+    """Plant Cockroach #51867: keep adding replicas to hosts that have fewer, so that they oscillate."""
     original = placement._Copies.steps
 
     def steps(self: placement._Copies) -> object:
@@ -462,7 +468,7 @@ def test_copies_go_to_hosts_by_name_and_not_in_the_order_in_which_these_came() -
 
 @pytest.mark.parametrize("named", ["b", "c", "bc"])
 def test_fewer_copies_leave_those_that_were_placed_by_name(named: str) -> None:
-    """The one that leads is not: it would stay, and another one come and go for ever."""
+    """The leader is not pinned. If it kept its replica, another would be added and removed forever."""
     cluster = Cluster("abc")
     wanted = DesiredShard("sessions", 1)
     cluster.desired = replace(cluster.desired, shards={KEYS: DesiredShard(), SESSIONS: wanted})
@@ -476,7 +482,7 @@ def test_fewer_copies_leave_those_that_were_placed_by_name(named: str) -> None:
 
 @pytest.mark.parametrize("named", "abc")
 def test_who_gives_up_a_copy_is_the_host_that_was_named(named: str) -> None:
-    """Though it leads, or another one would do as well."""
+    """This holds even if the host is the leader, or if removing another replica would do equally well."""
     cluster = Cluster("abc")
     cluster.want_copies("c")
     cluster.settle()
@@ -519,7 +525,7 @@ def test_what_only_some_hosts_have_is_taken_over_before_one_of_them_goes() -> No
 
 
 def test_a_shard_that_nobody_named_stays_as_it_is_and_strays_end() -> None:
-    """The registry may be behind on the host that leads."""
+    """The leader's view of the registry may be out of date."""
     cluster = Cluster("abc")
     cluster.observed = replace(
         cluster.observed,

@@ -1,6 +1,6 @@
-"""The other shards have the hosts of the first one, whoever comes, goes, moves or loses its disk.
+"""Tests that the `Reconciler` keeps every shard's membership in line with the first shard.
 
-Votes and leadership go where the desired state has them.
+Hosts join, leave, change addresses and lose their disks. Voters and leadership must follow the desired state.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ async def reconciling(
     desired: Callable[[], DesiredState] = DesiredState,
     recorded: Callable[[], Mapping[ShardId, ShardPlace]] = dict,
 ):
-    """What the leader does, on every host."""
+    """Run a reconciler on every host, and yield them by host. Only the leader's takes action."""
     shards = {host: create_reconciler(host, desired, recorded) for host in hosts}
     tasks = [asyncio.create_task(each.run()) for each in shards.values()]
     try:
@@ -64,13 +64,13 @@ def voters(host: Host, shard: ShardId) -> set[str]:
 
 
 async def leader_of(hosts: Sequence[Host]) -> Host:
-    """Who leads both shards; on a busy machine that may change at any time."""
+    """Wait for a host that leads both shards and return it. Under load, it may lose that role at any time."""
     await until(lambda: any(leads(host, FIRST) and leads(host, CHILD) for host in hosts))
     return next(host for host in hosts if leads(host, FIRST) and leads(host, CHILD))
 
 
 async def let_go(name: str, hosts: Sequence[Host], shards: Mapping[Host, Reconciler]) -> None:
-    """Have a member removed from every shard."""
+    """Remove the member ``name`` from every shard."""
     await ask_leader(
         hosts,
         lambda leader: shards[leader].remove_member(name, 20),
@@ -110,7 +110,7 @@ async def test_a_removal_that_any_shard_would_not_outlive_changes_none(tmp_path:
         away, wanted = gone.config.name, other.config.name
         await gone.stop()
         there = [leader, other]
-        # It answered a moment ago.
+        # The stopped host responded a moment ago, but must not be counted as reachable.
         reason = f"without {wanted} there would be no majority, since {away} does not answer"
         with pytest.raises(MembershipError, match=reason):
             await ask_leader(there, lambda leader: shards[leader].remove_member(wanted, 10))
@@ -130,14 +130,14 @@ async def test_the_leader_of_the_first_shard_leads_the_others(tmp_path: Path) ->
 
 
 async def lead_all(hosts: Sequence[Host], heir: Host) -> None:
-    """Have a host lead the first shard until it leads the other one, too."""
+    """Transfer the first shard to ``heir``, repeatedly if needed, until it also leads `CHILD`."""
     while not leads(heir, CHILD):
         await hand_over(hosts, heir)
         await until(lambda: leads(heir, CHILD) or not leads(heir, FIRST))
 
 
 async def test_who_leads_the_first_shard_comes_to_lead_one_that_it_lacks(tmp_path: Path) -> None:
-    """Found by a simulated cluster: nobody else would add it, and without it nobody keeps the other shard."""
+    """Found by the simulator: no other host would add the replica, leaving that shard unmanaged."""
     async with cluster(tmp_path, 3) as hosts:
         leader = await create(hosts)
         heir = next(host for host in hosts if host is not leader)
@@ -184,13 +184,13 @@ async def test_a_host_that_moved_is_reached_and_written_down_in_every_shard(tmp_
 
 
 def addresses(host: Host, shard: ShardId) -> set[str]:
-    """Of the members, as the log has them."""
+    """Return the addresses of the shard's members according to this host's log."""
     status = host.status(shard)
     return set() if status is None else {member.address for member in status.membership.members}
 
 
 async def test_votes_and_leadership_go_where_they_are_desired(tmp_path: Path) -> None:
-    """Four hosts, of which three vote: one is emptied, one falls silent, and all come back."""
+    """Three of four hosts vote. One is drained, and later replaces a voter that becomes unreachable."""
     desired = DesiredState({f"peer{number}": DesiredHost() for number in range(1, 5)}, voters=3)
 
     def vote(*numbers: int) -> bool:
@@ -213,7 +213,7 @@ async def test_votes_and_leadership_go_where_they_are_desired(tmp_path: Path) ->
 
 @pytest.mark.long
 async def test_a_shard_has_its_copies_on_some_hosts_whatever_becomes_of_these(tmp_path: Path) -> None:
-    """Created, emptied, fallen silent, removed, deleted: what was written is there, from every host."""
+    """Writes survive as hosts are drained, stopped and removed. Finally, the shard is deleted."""
     sessions = ShardId(4)
     wanted = DesiredShard("sessions", copies=2)
     desired = DesiredState(
@@ -230,7 +230,7 @@ async def test_a_shard_has_its_copies_on_some_hosts_whatever_becomes_of_these(tm
         desired = replace(desired, hosts={**desired.hosts, **hosts}, shards={sessions: shard})
 
     def placed(voting: set[str], listening: set[str] = frozenset()) -> bool:
-        """The shard is led, these hosts have it, and nobody else does."""
+        """Return True if the shard has one leader and exactly these voters and learners have replicas."""
         led = [host for host in there() if leads(host, sessions)]
         having = {host.config.name for host in there() if host.status(sessions) is not None}
         return len(led) == 1 and voters(led[0], sessions) == voting and having == voting | listening
@@ -265,14 +265,14 @@ async def test_a_shard_has_its_copies_on_some_hosts_whatever_becomes_of_these(tm
         assert await buses[other].propose(sessions, b"1", 20) == b"5"
         want(DesiredShard("sessions", is_deleted=True))
         await until(lambda: all(host.status(sessions) is None for host in there()))
-        # Its files go a moment later. A host that was removed may keep them until it is added again.
+        # The files are deleted shortly afterward. A removed host may retain them until it is added again.
         away = {gone.config.name, place.config.name}
         await until(lambda: {each.parent.name for each in tmp_path.glob("*/state-4-*")} <= away)
 
 
 @pytest.mark.long
 async def test_a_new_leader_lets_nobody_go_whom_a_leaderless_shard_needs(tmp_path: Path) -> None:
-    """It has never seen that shard led, and those who founded it are not those who have it."""
+    """The new leader has never seen a leader of that shard, whose members have changed since its creation."""
     sessions = ShardId(4)
     calm = {f"peer{number}": DesiredHost() for number in range(1, 5)}
     desired = DesiredState(calm, shards={sessions: DesiredShard("sessions", copies=2)})
@@ -293,7 +293,7 @@ async def test_a_new_leader_lets_nobody_go_whom_a_leaderless_shard_needs(tmp_pat
         others = [host for host in hosts if host is not last]
         place = ShardPlace(silent, tuple(sorted((heir, silent))))
         recorded = {sessions: place}
-        # Whoever led before may not have forgotten yet what it saw.
+        # Wait until former leaders have discarded the placement that they observed.
         while shards[last].places().get(sessions) != place or any(shards[host].places() for host in others):
             await hand_over(hosts, last)
             await hand_over(hosts, last, sessions)
@@ -304,7 +304,7 @@ async def test_a_new_leader_lets_nobody_go_whom_a_leaderless_shard_needs(tmp_pat
             MembershipError, match=f"sessions has no leader, and would lose the vote of {heir}"
         ):
             await ask_leader(others, lambda leader: shards[leader].remove_member(heir, 20))
-        # If it leads, it hands over first.
+        # If the host to drain is the leader, it transfers leadership first.
         desired = replace(desired, hosts={**calm, heir: DesiredHost(is_draining=True)})
         planned = await ask_leader(others, lambda leader: shards[leader].plan())
         assert f"{heir} keeps its copy of sessions, which has no leader" in planned.obstacles

@@ -1,4 +1,4 @@
-"""What a cluster keeps of its hosts, and what another one that begins with its state takes over."""
+"""Tests for the host and shard records in the `Registry`, and for what a restored cluster inherits."""
 
 from __future__ import annotations
 

@@ -1,24 +1,28 @@
-"""Runs a golden script: commands to a few cores, and all that the cores do in answer, as text.
+"""An interpreter for golden scripts, which send commands to Raft cores and record their output.
 
-A script is blocks of a command, ``----``, and its output up to an empty line; ``#`` begins a remark::
+A script consists of blocks. Each block has a command, a ``----`` line, and the expected output up to the next
+empty line. A line that starts with ``#`` is a comment::
 
     add-nodes 3
     ----
     ok
 
-Clocks stand still until a command moves them, so nothing happens by itself. Most commands name a node first:
+Clocks advance only when a command moves them. Most commands take a node ID as their first argument:
 
-- ``configure FIELD=..``; ``add-nodes N``; ``add-node ID voters=.. [learners=..] [terms=..] [term=..]``
-  (``terms`` of the entries behind the membership)
-- ``campaign`` (its election timer is due); ``elect`` (and let it win; prints only the end); ``tick`` (a
-  heartbeat interval passes); ``elapse us=..`` (its clock moves, no timer fires); ``unreachable PEER``
-- ``propose DATA..``; ``read``; ``transfer to=..``
-- ``change-membership add-learner=NAME|promote=ID|remove=ID [based-on=..]``
-- ``ready`` (one turn); ``deliver-msgs`` and ``drop-msgs [from=..] [type=..]``; ``stabilize [ID..]`` (turns
-  and deliveries until nothing is left among these)
-- ``slow-disk on|off``; ``sync [writes=..]`` (the oldest of the unsynced); ``compact first=..``;
-  ``crash [keep=..]`` (how many unsynced writes survive); ``restart``
-- ``status``; ``log``; ``membership``; ``show``; ``in-flight``
+- ``configure FIELD=..`` and ``add-nodes N`` set up the cluster.
+- ``add-node ID voters=.. [learners=..] [terms=..] [term=..]`` adds one node. ``terms`` lists the terms of the
+  entries after the membership entry.
+- ``campaign`` fires the election timer. ``elect`` also runs the election and prints only the result.
+- ``tick`` advances by one heartbeat interval. ``elapse us=..`` advances the clock without firing timers.
+- ``unreachable PEER``, ``propose DATA..``, ``read`` and ``transfer to=..`` call the core.
+- ``change-membership add-learner=NAME|promote=ID|remove=ID [based-on=..]`` proposes a change.
+- ``ready`` processes the node's pending output.
+- ``deliver-msgs`` and ``drop-msgs [from=..] [type=..]`` deliver or drop the messages sent to the node.
+- ``stabilize [ID..]`` processes output and delivers messages until these nodes are idle.
+- ``slow-disk on|off`` controls whether writes wait for ``sync [writes=..]``, which syncs the oldest first.
+- ``compact first=..`` compacts the log.
+- ``crash [keep=..]`` stops the node, preserving ``keep`` unsynced writes. ``restart`` starts it again.
+- ``status``, ``log``, ``membership``, ``show`` and ``in-flight`` print the current state.
 """
 
 from __future__ import annotations
@@ -60,7 +64,7 @@ from tests.raftcore.golden.printing import (
 
 @dataclass(frozen=True)
 class Block:
-    """A command with what the script says it prints; ``remark`` are the lines above it."""
+    """A script command with its expected output. ``remark`` holds the comment lines above it."""
 
     remark: tuple[str, ...]
     command: str
@@ -88,7 +92,7 @@ def parse(text: str) -> list[Block]:
 
 
 def run(path: Path) -> str:
-    """The whole script again, with what its commands print now."""
+    """Run the script at ``path``, and return its text with the actual output of each command."""
     interaction = Interaction()
     parts = []
     for block in parse(path.read_text()):
@@ -98,21 +102,21 @@ def run(path: Path) -> str:
 
 
 class Interaction(Cluster):
-    """A cluster that does what a script says, and what has been printed since the last command."""
+    """A cluster that executes script commands and collects the output of each."""
 
     def __init__(self) -> None:
         super().__init__()
         self._lines: list[str] = []
 
     def send(self, messages: Iterable[Message]) -> None:
-        """Everything stays in flight until a script delivers or drops it."""
+        """Queue the messages until the script delivers or drops them."""
         self.network.extend(messages)
 
     def note(self, node: Node, text: str) -> None:
         self._lines.append(f"  {node.core.state.node}: {text}")
 
     def do(self, line: str) -> str:
-        """Carry out one command; returns what it prints."""
+        """Execute one script command and return its output."""
         self._lines = []
         name, *words = line.split()
         named = dict(word.split("=", 1) for word in words if "=" in word)
@@ -124,7 +128,7 @@ class Interaction(Cluster):
             self._lines.append(f"{type(error).__name__}: {error}")
         return "\n".join(self._lines) or "ok"
 
-    # Setting up
+    # Setup
 
     def _configure(self, plain: list[str], named: dict[str, str]) -> None:
         self.config = replace(self.config, **{name: int(value) for name, value in named.items()})  # type: ignore[arg-type]  # bool is an int
@@ -262,10 +266,10 @@ class Interaction(Cluster):
             node.core.step(message)
         self._turn(node)
 
-    # A node's turn
+    # Processing a node's output
 
     def _turn(self, node: Node) -> bool:
-        """Carry out readies until there are none; whether there were any."""
+        """Process each `Ready` until none remain, and return True if there was at least one."""
         busy = False
         while node.is_up and (ready := node.core.ready()) is not None:
             busy = True
@@ -295,7 +299,7 @@ class Interaction(Cluster):
     def _restart(self, plain: list[str], named: dict[str, str]) -> None:
         self._turn(self.restart(int(plain[0])))
 
-    # Looking
+    # Inspection
 
     def _status(self, plain: list[str], named: dict[str, str]) -> None:
         for peer, progress in self._node(plain).core.state.progress.items():

@@ -1,4 +1,4 @@
-"""How messages, entries and readies look in a golden script: short, with all that a rule looks at."""
+"""Compact text formats for the messages, entries and `Ready` values in golden scripts."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from raftcore.core.types import Entry, EntryKind, Membership, NodeId
 
 
 def entry_text(entry: Entry) -> str:
-    """``term/index content``"""
+    """Format an entry as ``term/index content``."""
     match entry.kind:
         case EntryKind.NOOP:
             content = "noop"
@@ -61,7 +61,7 @@ def message_text(message: Message) -> str:
 
 
 def ready_lines(ready: Ready) -> Iterator[str]:
-    """In the order in which a host handles it."""
+    """Yield one line for each item of ``ready``, in the order in which a host handles them."""
     if ready.role is not None:
         yield f"{ready.role.role.name} term={ready.role.term} leader={ready.role.leader}"
     if ready.membership is not None:

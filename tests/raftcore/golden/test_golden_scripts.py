@@ -1,4 +1,7 @@
-"""Every script prints what it says; ``GOLDEN_REWRITE=1`` in the environment writes what is printed now."""
+"""Tests that every golden script produces its recorded output.
+
+Set ``GOLDEN_REWRITE=1`` in the environment to overwrite the scripts with the current output.
+"""
 
 from __future__ import annotations
 

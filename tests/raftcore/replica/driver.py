@@ -1,4 +1,8 @@
-"""A hand-driven cluster of replicas: messages go at once unless cut, disks and appliers when told."""
+"""A manually driven cluster of `Replica` objects for tests.
+
+Messages are delivered immediately unless a node is cut off. The test controls the clock, and can pause each
+state machine.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ CONFIG = CoreConfig()
 
 
 class Driven:
-    """One replica, with its disk and its machine at hand."""
+    """A replica with an in-memory log store and a simple state machine."""
 
     def __init__(self, node: int, voters: list[int], limits: ReplicaLimits, config: CoreConfig) -> None:
         self.node = NodeId(node)
@@ -35,7 +39,7 @@ class Driven:
         self.snapshots_wanted = 0
 
     def apply(self) -> None:
-        """Apply everything handed out; a command's result is itself in upper case."""
+        """Apply all pending entries. The result of each command is the command in upper case."""
         entries, self.to_apply = self.to_apply, []
         if not entries:
             return
@@ -68,7 +72,7 @@ class Cluster:
         return self.nodes[node].replica
 
     def settle(self) -> None:
-        """Take turns until nobody has anything to do."""
+        """Run the replicas until none has work left."""
         busy = True
         while busy:
             busy = False
@@ -81,7 +85,7 @@ class Cluster:
                     driven.apply()
 
     def pass_time(self, us: int, *nodes: int) -> None:
-        """Time goes on, timers fire at ``nodes`` (default: everywhere)."""
+        """Advance the clock by ``us`` microseconds, fire timers on ``nodes`` (default: all), and settle."""
         self.now = Instant(self.now + us)
         for node, driven in self.nodes.items():
             driven.replica.observe(self.now)
@@ -119,7 +123,7 @@ class Cluster:
 
 
 class Calls:
-    """Collects how calls end; each at most once."""
+    """A collector of call outcomes, which asserts that each call completes at most once."""
 
     def __init__(self) -> None:
         self.outcomes: dict[object, object] = {}

@@ -1,4 +1,4 @@
-"""The apply cursor: in order, without gap or repetition, within its bound, from memory or from the log."""
+"""Tests that a replica hands out committed entries in order, exactly once and in bounded batches."""
 
 from __future__ import annotations
 

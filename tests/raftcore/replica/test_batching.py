@@ -1,4 +1,7 @@
-"""Commands become entries: alone at once, in groups under load, never beyond a bound."""
+"""Tests for how a replica packs commands into log entries.
+
+A single command is appended immediately. Under load, commands are grouped, within the configured limits.
+"""
 
 from __future__ import annotations
 

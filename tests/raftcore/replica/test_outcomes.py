@@ -1,4 +1,4 @@
-"""Every client call ends exactly once: with its result, as not accepted, or as unknown."""
+"""Tests that every call completes exactly once: with a result, a rejection or an unknown outcome."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ ELECTION_US = 1_200_000
 
 
 def cut_off_leader_with_a_proposal(limits: ReplicaLimits | None = None) -> tuple[Cluster, Calls]:
-    """1 leads but is cut off with ``in log`` in its log alone, and ``queued`` in its queue."""
+    """Return a cluster whose leader, replica 1, is isolated, and the collector of its call outcomes.
+
+    The command ``in log`` is only in the leader's log, and the command ``queued`` is still in its queue.
+    """
     cluster, calls = Cluster(3, limits or ReplicaLimits(rounds_in_flight_max=1)), Calls()
     cluster.elect(1)
     cluster.cut = {1}

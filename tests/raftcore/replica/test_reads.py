@@ -1,4 +1,4 @@
-"""Linearizable reads through a replica: confirmed, applied, bounded in time and number."""
+"""Tests for linearizable reads on a replica: confirmation, waiting for apply, timeouts and limits."""
 
 from __future__ import annotations
 

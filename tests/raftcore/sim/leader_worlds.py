@@ -1,4 +1,4 @@
-"""Worlds that go for the leaders: what random ones meet too rarely to tell a wrong rule from a right one."""
+"""Simulator scenarios that target leaders, for cases that random faults produce too rarely."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ _POLL_US = 200
 
 
 class LeadersStandStill(World):
-    """The leader stands still, or is cut off, until another leads; the old one is read when it wakes.
+    """A scenario that pauses or isolates the leader, and then reads from it after it may be deposed.
 
-    Whatever it answers then, a quorum must have confirmed. Answers to what it sent before it stood
-    still are waiting for it when it wakes.
+    Every read that it serves must be confirmed by a quorum. Replies to the messages that it sent before the
+    pause are still waiting when it resumes.
     """
 
     def choose(self, duration_us: int) -> Swarm:
-        """Three voters that read by quorum, on a quick network."""
+        """Return settings with three voters, quorum reads and a fast network."""
         chosen = swarm.choose(self.rng, duration_us)
         faults = swarm.Faults(
             delay_us=self.rng.choice((200, 1_000, 5_000)),
@@ -57,7 +57,7 @@ class LeadersStandStill(World):
             host.resume()
 
     def _keep_reading(self, host: SimHost) -> None:
-        """For as long as it takes itself for the leader."""
+        """Read from ``host`` periodically while it considers itself the leader."""
         if host.leads and not self._is_calm:
             if not host.paused:
                 self._read(host)
@@ -70,9 +70,10 @@ class LeadersStandStill(World):
 
 
 class LeadersChangeMembers(World):
-    """Whoever wins an election is asked at once to remove somebody, and loses sight of some of the others.
+    """A scenario in which each new leader is partitioned and immediately asked to remove a voter.
 
-    Two leaders in turn that change the same old membership: what an own commit before any change forbids.
+    This tests that successive leaders cannot both change the same old membership. A leader must commit an
+    entry of its own term before any change.
     """
 
     def __init__(self, seed: int, *, duration_us: int, host: type[SimHost] = SimHost) -> None:
@@ -80,7 +81,7 @@ class LeadersChangeMembers(World):
         self._asked: set[tuple[NodeId, Term]] = set()
 
     def choose(self, duration_us: int) -> Swarm:
-        """Four voters, and an operator who adds as many as are removed."""
+        """Return settings with four voters and frequent membership changes, which replace removed voters."""
         chosen = swarm.choose(self.rng, duration_us)
         faults = swarm.Faults(
             delay_us=1_000, sync_us=50, partition_interval_us=700_000, membership_interval_us=50_000
@@ -112,10 +113,10 @@ class LeadersChangeMembers(World):
 
 
 class CommandsPileUp(World):
-    """A disk and a state machine so slow that thousands of commands wait when the faults stop."""
+    """A scenario with a slow disk and state machine, so that thousands of commands are left queued."""
 
     def choose(self, duration_us: int) -> Swarm:
-        """One command a round, three voters, no other fault."""
+        """Return settings with one command per round, three voters and no other faults."""
         chosen = swarm.choose(self.rng, duration_us)
         limits = replace(
             chosen.limits, queued_commands_max=100_000, group_commands_max=1, rounds_in_flight_max=1

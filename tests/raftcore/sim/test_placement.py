@@ -1,4 +1,4 @@
-"""Hosts join, are drained and vote as desired, in two shards, whatever goes wrong meanwhile."""
+"""Simulation tests that voters and replicas reach the desired placement despite random faults."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_the_desired_state_is_reached_and_then_nothing_moves(first: int) -> None
 
 
 def test_a_copy_too_many_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever is to be emptied keeps what it has, though another host has it now."""
+    """In the planted bug, a drained host retains its replica after another host has taken over."""
     original = placement._Copies.steps
 
     def steps(self: placement._Copies) -> object:

@@ -1,4 +1,4 @@
-"""The checkers see what they should: each known bug of other Raft libraries, planted here, is caught."""
+"""Tests that the simulator detects planted bugs, including known bugs of other Raft libraries."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ SEEDS = 120
 
 
 class ForgetsItsVote(SimHost):
-    """PySyncObj keeps neither term nor vote; here only the vote is gone after a restart."""
+    """A host that loses its vote on restart. PySyncObj persists neither the term nor the vote."""
 
     def recover(self) -> Recovered:
         recovered = super().recover()
@@ -55,7 +55,7 @@ class ForgetsItsVote(SimHost):
 
 
 class AnswersBeforeTheSync(SimHost):
-    """No fsync before an acknowledgement or a vote."""
+    """A host that sends acknowledgments and votes before the fsync."""
 
     def await_sync(self, awaiting: AwaitedSync) -> None:
         self.send(awaiting.messages)
@@ -63,7 +63,7 @@ class AnswersBeforeTheSync(SimHost):
 
 
 class ReportsUnsyncedWrites(SimHost):
-    """The core is told that a write is durable when it is merely written."""
+    """A host that reports writes to the core as durable before they are synced."""
 
     def _release_persisted(self, replica: Replica) -> None:
         for awaiting in self._awaiting:
@@ -72,7 +72,7 @@ class ReportsUnsyncedWrites(SimHost):
 
 
 class SkipsAnEntry(SimHost):
-    """The apply loop loses an entry when it is busy."""
+    """A host whose apply loop skips an entry in a large batch."""
 
     def carry_out(self, turn) -> None:  # type: ignore[no-untyped-def]
         if len(turn.apply) > 3:
@@ -81,7 +81,7 @@ class SkipsAnEntry(SimHost):
 
 
 class AnswersThoughTheSyncFailed(SimHost):
-    """As if what was written were durable: nothing of it needs to be."""
+    """A host that sends its replies after a failed sync, although the writes may not be durable."""
 
     def _sync_failed(self) -> None:
         for awaiting in self._awaiting:
@@ -90,14 +90,14 @@ class AnswersThoughTheSyncFailed(SimHost):
 
 
 class ForgetsThatItInstalls(SimHost):
-    """No look at the marker after a crash between the new state and the new log."""
+    """A host that ignores the pending-install marker after a crash between the state and log updates."""
 
     def _finish_install(self) -> None:
         pass
 
 
 def commit_old_terms_by_counting(patch: pytest.MonkeyPatch) -> None:
-    """Thesis fig. 3.7; PySyncObj #169."""
+    """Commit entries of earlier terms by counting replicas (Raft thesis fig. 3.7, PySyncObj #169)."""
 
     def advance_commit(self: Leader) -> None:
         raft = self._raft
@@ -114,7 +114,7 @@ def commit_old_terms_by_counting(patch: pytest.MonkeyPatch) -> None:
 
 
 def count_the_leaders_unsynced_log(patch: pytest.MonkeyPatch) -> None:
-    """The leader's own vote for an entry before its disk has it, without a quorum elsewhere."""
+    """Count the leader's unsynced entries toward the commit quorum."""
 
     def advance_durable(self: RaftLog, index: Index) -> None:
         self.durable = self.last
@@ -123,7 +123,10 @@ def count_the_leaders_unsynced_log(patch: pytest.MonkeyPatch) -> None:
 
 
 def read_without_confirmation(patch: pytest.MonkeyPatch) -> None:
-    """A deposed leader answers from its old state; it waits for its own commit, and asks nobody."""
+    """Serve reads without a quorum check, so that a deposed leader returns stale state.
+
+    The leader still waits for a commit in its own term.
+    """
 
     def read(self: Leader, read: PendingRead) -> None:
         if self._has_committed():
@@ -135,7 +138,7 @@ def read_without_confirmation(patch: pytest.MonkeyPatch) -> None:
 
 
 def reused_read_position(patch: pytest.MonkeyPatch) -> None:
-    """etcd #20418: echoes of what left before the read came confirm it."""
+    """Let replies to messages sent before a read confirm that read (etcd #20418)."""
     original = ReadQueue.add
 
     def add(self: ReadQueue, read: PendingRead, commit: Index) -> None:
@@ -147,7 +150,7 @@ def reused_read_position(patch: pytest.MonkeyPatch) -> None:
 
 
 def reused_replica_id(patch: pytest.MonkeyPatch) -> None:
-    """The next free number is taken for a newcomer, though somebody had it who was removed."""
+    """Give a new member the next free ID, even if a removed member had it before."""
     original = Changer.__init__
 
     def init(self: Changer, current: Membership, index: Index) -> None:
@@ -157,7 +160,10 @@ def reused_replica_id(patch: pytest.MonkeyPatch) -> None:
 
 
 def change_before_own_commit(patch: pytest.MonkeyPatch) -> None:
-    """Ongaro's correction of the single-server change, raft-dev 2015, forgotten."""
+    """Allow a membership change before the leader has committed an entry of its own term.
+
+    This omits Ongaro's 2015 correction to single-server changes on raft-dev.
+    """
     original = Leader.change_membership
 
     def change_membership(self: Leader, change: ConfigChange, based_on: Index) -> EntryId:
@@ -169,7 +175,7 @@ def change_before_own_commit(patch: pytest.MonkeyPatch) -> None:
 
 
 def read_before_applied(patch: pytest.MonkeyPatch) -> None:
-    """The read index is confirmed, but not waited for."""
+    """Complete a read when its index is confirmed, without waiting until that index is applied."""
 
     def confirmed(self: ReadTable, id: int, index: Index) -> None:
         waiting = self._unconfirmed.pop(id, None)
@@ -180,7 +186,7 @@ def read_before_applied(patch: pytest.MonkeyPatch) -> None:
 
 
 def truncate_without_a_conflict(patch: pytest.MonkeyPatch) -> None:
-    """RaftOS #26, PySyncObj: whatever lies behind an old Append is erased."""
+    """Truncate the log on an old `Append` even without a conflict (RaftOS #26, PySyncObj)."""
 
     def merge(self: Follower, entries: Sequence[Entry]) -> None:
         raft = self._raft
@@ -195,7 +201,7 @@ def truncate_without_a_conflict(patch: pytest.MonkeyPatch) -> None:
 
 
 def count_votes_per_message(patch: pytest.MonkeyPatch) -> None:
-    """PySyncObj: a duplicated reply counts twice."""
+    """Count a duplicated vote reply twice, as PySyncObj does."""
     original = Candidate.step
     counts: dict[tuple[NodeId, Term], int] = {}
 
@@ -214,7 +220,7 @@ def count_votes_per_message(patch: pytest.MonkeyPatch) -> None:
 
 
 def commit_what_was_not_verified(patch: pytest.MonkeyPatch) -> None:
-    """WRaft #118: the leader's commit index is believed for entries that nobody compared."""
+    """Accept the leader's commit index for entries that the append did not verify (WRaft #118)."""
     original = Follower._on_append
 
     def append(self: Follower, message: Append) -> None:
@@ -227,12 +233,12 @@ def commit_what_was_not_verified(patch: pytest.MonkeyPatch) -> None:
 
 
 def vote_for_a_shorter_log(patch: pytest.MonkeyPatch) -> None:
-    """The election restriction, thesis §3.6.1, is not looked at."""
+    """Ignore the election restriction (Raft thesis §3.6.1)."""
     patch.setattr(RaftLog, "is_up_to_date", lambda self, last_index, last_term: True)
 
 
 def count_learners(patch: pytest.MonkeyPatch) -> None:
-    """A listener's copy is taken for a voter's."""
+    """Count learners toward the commit quorum."""
 
     def quorum_reached(membership: Membership, match: Mapping[NodeId, int]) -> int:
         everybody = membership.voters | membership.learners
@@ -243,7 +249,7 @@ def count_learners(patch: pytest.MonkeyPatch) -> None:
 
 
 def change_the_membership_while_a_change_is_pending(patch: pytest.MonkeyPatch) -> None:
-    """Two uncommitted changes may have majorities that do not meet. Thesis §4.1."""
+    """Allow two uncommitted membership changes, whose majorities may not overlap (Raft thesis §4.1)."""
 
     def change_membership(self: Leader, change: ConfigChange, based_on: Index) -> EntryId:
         raft = self._raft
@@ -254,7 +260,7 @@ def change_the_membership_while_a_change_is_pending(patch: pytest.MonkeyPatch) -
 
 
 def apply_before_durable(patch: pytest.MonkeyPatch) -> None:
-    """etcd #14370: committed elsewhere is taken for durable here."""
+    """Apply committed entries before they are durable locally (etcd #14370)."""
 
     def hand_out(self: RaftLog, bytes_max: int) -> Range | None:
         if self.handed_out >= self.commit:
@@ -267,7 +273,7 @@ def apply_before_durable(patch: pytest.MonkeyPatch) -> None:
 
 
 def read_before_the_first_own_commit(patch: pytest.MonkeyPatch) -> None:
-    """etcd #7331: a new leader does not know yet what is committed."""
+    """Let a new leader serve reads before it knows the commit index (etcd #7331)."""
 
     def read(self: Leader, read: PendingRead) -> None:
         self.reads.add(read, self._raft.log.commit)
@@ -276,7 +282,7 @@ def read_before_the_first_own_commit(patch: pytest.MonkeyPatch) -> None:
 
 
 def refuse_what_was_proposed(patch: pytest.MonkeyPatch) -> None:
-    """hashicorp/raft #561: losing leadership is taken for proof that the write is lost."""
+    """Report pending writes as rejected when leadership is lost (hashicorp/raft #561)."""
 
     def lose_leadership(self: PendingTable, leading_in: Term | None, now: int) -> None:
         if self._own and self._own[0].term != leading_in:
@@ -287,7 +293,7 @@ def refuse_what_was_proposed(patch: pytest.MonkeyPatch) -> None:
 
 
 def answer_by_index_alone(patch: pytest.MonkeyPatch) -> None:
-    """Whatever is applied at an index answers whoever proposed something there."""
+    """Match applied entries to proposals by index alone, ignoring the term."""
     original = PendingTable.decided
 
     def decided(
@@ -302,7 +308,7 @@ def answer_by_index_alone(patch: pytest.MonkeyPatch) -> None:
 
 
 def invite_blank_voters(patch: pytest.MonkeyPatch) -> None:
-    """TiKV #529: whoever is invited takes the members that it is told, and part in elections at once."""
+    """Give an invited replica the membership directly, so that it joins elections too early (TiKV #529)."""
 
     def invite(self: World, node: NodeId) -> None:
         self._add_host(node, self._membership)
@@ -312,14 +318,17 @@ def invite_blank_voters(patch: pytest.MonkeyPatch) -> None:
 
 
 class TakesDamageForATornWrite(SimHost):
-    """The log is not compared with its watermarks, so it simply ends earlier."""
+    """A host that does not check its log against the watermarks, so that lost entries go unnoticed."""
 
     def open_log(self) -> None:
         self.disk.opened()
 
 
 class RecordsWatermarksBeforeTheSync(SimHost):
-    """A torn write then looks like damage, and a power cut of all hosts would need an operator."""
+    """A host that records watermarks before the sync, so that a torn write looks like damage.
+
+    With this bug, a power failure on all hosts would require an operator.
+    """
 
     def crash(self) -> None:
         unsynced = self.store.watermarks()
@@ -364,7 +373,7 @@ def lose_the_vote_with_the_log(patch: pytest.MonkeyPatch) -> None:
 
 
 def trust_acknowledgements_of_lost_entries(patch: pytest.MonkeyPatch) -> None:
-    """The leader never resends entries below a follower's match index."""
+    """Prevent the leader from resending entries below a follower's match index."""
     patch.setattr(Progress, "forget_match", lambda self, next: None)
 
 
@@ -373,7 +382,7 @@ def apply_repaired_entries_twice(patch: pytest.MonkeyPatch) -> None:
 
 
 class LogsAreDamaged(World):
-    """Three or five voters whose logs are damaged often, in addition to the seed's other faults."""
+    """A scenario with three or five voters and frequent log damage, in addition to the seed's faults."""
 
     def choose(self, duration_us: int) -> Swarm:
         chosen = super().choose(duration_us)
@@ -394,7 +403,7 @@ class Planted:
     host: type[SimHost] = SimHost
     plant: Callable[[pytest.MonkeyPatch], None] | None = None
     first: int = 1
-    """The first seed to try: a rare bug need not be looked for where it is known not to show."""
+    """The first seed to try. For a rare bug, this skips seeds that are known not to trigger it."""
     world: type[World] = World
     duration_us: int = DURATION_US
 

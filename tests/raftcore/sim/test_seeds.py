@@ -1,4 +1,4 @@
-"""Random worlds with random faults: nothing breaks, and everything heals."""
+"""Simulation tests that a cluster stays safe under random faults and recovers afterward."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_every_seed_is_safe_and_converges(first: int) -> None:
 def test_whoever_has_taken_many_commands_is_given_the_time_to_work_them_off(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Found by a seed: the bound on liveness has to count what is queued, and what is not applied."""
+    """Found by the simulator: the liveness deadline must allow for queued and unapplied commands."""
     CommandsPileUp(3, duration_us=1_400_000).run()
     monkeypatch.setattr(world, "_QUEUED_COMMAND_US", 0)
     with pytest.raises(SimulationFailed, match="the cluster works again"):
@@ -44,14 +44,14 @@ def test_leaders_in_turn_change_one_membership_safely(seed: int) -> None:
 
 
 def test_every_world_changes_its_members_and_drops_its_log() -> None:
-    """Whatever else a seed leaves out: memberships and snapshots are part of each."""
+    """Every seed includes membership changes and compaction, regardless of which other faults it omits."""
     for seed in range(1, 101):
         faults = World(seed).swarm.faults
         assert faults.membership_interval_us and faults.compaction_interval_us, f"seed {seed}: {faults}"
 
 
 def test_the_worlds_are_eventful() -> None:
-    """A simulator that tries nothing finds nothing."""
+    """The simulator can find bugs only if its runs exercise many kinds of event."""
     summaries = [World(seed, duration_us=3_000_000).run() for seed in range(1, 31)]
 
     def total(name: str) -> int:
@@ -76,7 +76,7 @@ def test_the_same_seed_gives_the_same_trace(seed: int) -> None:
 
 
 def test_another_process_sees_the_same_world() -> None:
-    """Nothing depends on the hash seed of the interpreter."""
+    """The result must not depend on the interpreter's hash seed."""
     command = [sys.executable, "-m", "raftcore.sim", "--seed", "5", "--duration-ms", "1000"]
     outputs = []
     for hash_seed in ("1", "2"):

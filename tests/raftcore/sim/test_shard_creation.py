@@ -1,4 +1,8 @@
-"""A shard is created under every fault: its members begin alike, each once, and it works in the end."""
+"""Simulation tests for shard creation under faults.
+
+Every member must create its replica exactly once and from the same initial state, and the shard must
+eventually work.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +25,10 @@ DURATION_US = 2_000_000
 
 
 class SomebodyIsAway(ParentWorld):
-    """One voter is cut off while the shard is created, and finds only a snapshot from behind that."""
+    """A scenario in which one voter is isolated during the creation and catches up by a later snapshot."""
 
     def choose(self, duration_us: int) -> Swarm:
-        """Three voters, and hosts that keep little of their logs."""
+        """Return settings with three voters and frequent log compaction."""
         chosen = swarm.choose(self.rng, duration_us)
         faults = swarm.Faults(delay_us=300, sync_us=50, compaction_interval_us=5_000)
         return replace(chosen, voter_count=3, faults=faults, command_interval_us=5_000)
@@ -38,7 +42,7 @@ class SomebodyIsAway(ParentWorld):
 
 
 class HeedsTheEntryAlone(ParentHost):
-    """Nobody looks at what a snapshot has brought."""
+    """A buggy host that ignores new shards that it learns about from a snapshot."""
 
     _has_missed = False
 
@@ -52,21 +56,21 @@ class HeedsTheEntryAlone(ParentHost):
 
 
 class VotesBeforeItsReplicaIsDurable(ParentHost):
-    """The new replica takes part at once."""
+    """A buggy host whose new replica participates before it is durable."""
 
     def await_creation(self, written_count: int) -> None:
         self._parent_world.replica_created(self)
 
 
 class LetsMembersGoMeanwhile(ParentHost):
-    """The members that the command names are not kept until it is applied."""
+    """A buggy host that allows membership changes while a creation command is not yet applied."""
 
     def may_change_members(self) -> bool:
         return self.replica is not None and not self.machine.created_shards
 
 
 def forget_the_replica(patch: pytest.MonkeyPatch) -> None:
-    """Whoever finds the new shard in its state creates a replica, again and again."""
+    """Plant a bug in which a host creates a replica each time it finds the new shard in its state."""
     original = shard_creation.is_due
 
     def is_due(

@@ -1,7 +1,7 @@
-"""What every `LogStore` must do, as checks that a test runs against each implementation.
+"""Conformance checks that the tests run against every `LogStore` implementation.
 
-A check is given ``reopen``: without a store it opens an empty one; with a store it closes that one and opens
-it again with all that was synced.
+Each check receives a ``reopen`` function. Called with None, it opens an empty store. Called with a store, it
+closes that store and reopens it with all synced data.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _TAIL = 1 << 20
 
 
 def entries_in(lo: int, hi: int, term: int, size: int = 10) -> list[Entry]:
-    """Entries ``[lo, hi)`` of one term; their data names term and index."""
+    """Return entries ``[lo, hi)`` of one term, with the data "term/index" plus ``size`` padding bytes."""
     return [
         Entry(Term(term), Index(i), EntryKind.COMMANDS, b"%d/%d" % (term, i) + b"." * size)
         for i in range(lo, hi)

@@ -1,4 +1,4 @@
-"""Replacing a directory: whatever is cut off, the old or the new content is there afterwards."""
+"""Tests that a crash during a directory replacement leaves either the old or the new contents."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.fast
 
 
 class Cut(BaseException):
-    """The process ends here."""
+    """A simulated process crash."""
 
 
 def filled(path: Path, content: str) -> Path:

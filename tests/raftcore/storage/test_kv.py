@@ -1,4 +1,7 @@
-"""The typed store: ranges, batches, snapshots, and errors that never pass for an end of data."""
+"""Tests for `Store`: range scans, batches, snapshots and error reporting.
+
+A read error must never look like the end of the data.
+"""
 
 from __future__ import annotations
 
@@ -303,7 +306,7 @@ def test_a_store_can_be_reopened_once_those_who_walk_its_former_self_have_notice
 
 
 def test_a_flush_without_room_is_not_repeated_while_rocksdb_recovers(tmp_path: Path) -> None:
-    """It waits until no flush is under way: with one every second it would wait for ever."""
+    """RocksDB recovers only when no flush is running, so a flush every second would block it forever."""
     tried = 0
 
     def flush() -> None:

@@ -1,4 +1,4 @@
-"""The RocksDB log store: conformance, damage, and what is left after kill -9."""
+"""Tests for the RocksDB log store: conformance, corruption, full disks and recovery after kill -9."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def filled(path: Path) -> RocksLogStore:
 
 
 def damage(path: Path, prefix: bytes) -> None:
-    """Change one byte of the last value under ``prefix``, below RocksDB's own checksums."""
+    """Corrupt the last value under ``prefix`` by rewriting it, so that RocksDB's checksums stay valid."""
     raw = Store.open(path, wal=True)
     key, value = next(raw.scan(prefix, prefix + b"\xff" * 30, backwards=True))
     batch = Batch()
@@ -185,7 +185,7 @@ def test_the_space_of_compacted_entries_is_given_back(tmp_path: Path) -> None:
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts a small file system")
 def test_a_log_that_had_no_room_is_opened_anew_without_a_wait(tmp_path: Path) -> None:
-    """A close waits: RocksDB cannot flush, and sleeps for a second before it says so."""
+    """Closing would block, because RocksDB sleeps for a second before it reports that it cannot flush."""
     written: dict[bytes, bytes] = {}
 
     def write() -> None:
@@ -222,7 +222,7 @@ def test_a_store_that_ran_out_of_room_goes_on_with_all_that_was_written(tmp_path
                 refused = [(SHARD, NODE, write_of(entries_in(last + 1, last + 11, 1, size=100_000)))]
                 store.write(refused)
                 last += 10
-        # What a merge could not end gives its room back.
+        # A failed compaction frees its partial output, so fill the disk again.
         disk.fill()
         with pytest.raises(DiskFull):
             store.mend()
@@ -310,7 +310,7 @@ def test_kill_9_loses_nothing_synced_and_leaves_a_prefix(tmp_path: Path, lines: 
 def test_a_log_whose_room_somebody_else_took_is_away_and_comes_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is opened anew after a write that had no room, and may find none then."""
+    """The store is reopened after a write fails on a full disk, and the disk may be full again by then."""
     store = filled(tmp_path / "log")
     kept = store.entries(SHARD, NODE, Index(2), Index(20), 1 << 20)
     refused = [(SHARD, NODE, write_of(entries_in(20, 22, 2)))]

@@ -1,4 +1,4 @@
-"""What a crash leaves of a log in memory: a prefix of the batches that holds everything synced."""
+"""Tests that a `MemoryLogStore` crash leaves a prefix of the batches that includes all synced ones."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.fast
 
 
 def store_with_batches(count: int) -> MemoryLogStore:
-    """Batch n writes entry n + 1 behind the bootstrap's."""
+    """Return a bootstrapped store with ``count`` unsynced batches of one entry each, from index 2."""
     store = MemoryLogStore()
     store.bootstrap(SHARD, NODE, membership_of(1))
     for n in range(count):

@@ -1,4 +1,4 @@
-"""Tables in memory and in RocksDB: one map, whatever is committed, synced, reopened, or refused."""
+"""Tests that the in-memory and RocksDB tables behave alike across commits, reopens and stalls."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real log stores with damaged files: lost synced writes are detected, and torn writes are not."""
+"""Tests that watermarks detect lost synced writes in real log stores, and ignore torn writes."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ IDENTITY = HostIdentity("cluster", "peer1", REPLICAS)
 
 @dataclass
 class Crashed:
-    """The directory of a store whose process was killed, and what the store had synced."""
+    """A store's directory as a crash left it, with a record of what the store had synced."""
 
     path: Path
     synced: dict[ReplicaId, Recovered]
     recorded: list[Watermarks]
     """The watermarks after each sync."""
     wal_sizes: list[int]
-    """The size of the newest write-ahead log after each sync."""
+    """The size of the newest write-ahead log after each sync, in bytes."""
 
 
 def read_logs(store: RocksLogStore) -> dict[ReplicaId, Recovered]:
@@ -43,7 +43,7 @@ def read_logs(store: RocksLogStore) -> dict[ReplicaId, Recovered]:
 
 
 def write_randomly(store: RocksLogStore, rng: Random) -> None:
-    """Append, vote, commit, or replace uncommitted entries by fewer or more."""
+    """Make one random write: an append, a vote, a commit, or a replacement of uncommitted entries."""
     replica = rng.choice(REPLICAS)
     state, (_, last), _, _ = store.watermark(*replica)
     size = rng.choice((10, 10, 500, 20_000))

@@ -1,4 +1,4 @@
-"""Hosts authenticate each other on every call, even if an attacker has a certificate of the same CA."""
+"""Tests that hosts authenticate every call, even if an attacker has a certificate of the same CA."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Frames: what is decoded is what was encoded, and damaged or foreign bytes are refused whole."""
+"""Tests that frames survive a round trip, and that a corrupt or unknown frame is rejected entirely."""
 
 from __future__ import annotations
 

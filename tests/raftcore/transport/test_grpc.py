@@ -1,4 +1,4 @@
-"""Frames over gRPC on loopback: delivery, handshake, bounds, reconnecting."""
+"""Tests for the gRPC transport on loopback: delivery, handshakes, limits and reconnection."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from z4sql.testing.ports import free_address
 
 
 class Station:
-    """A receiver that keeps what it is told."""
+    """A transport receiver that records every callback."""
 
     def __init__(self, cluster_id: str, name: str) -> None:
         self.cluster_id = cluster_id
@@ -148,7 +148,7 @@ async def test_heartbeats_pass_appends() -> None:
 async def test_a_dead_peer_is_one_line_in_the_log_then_one_a_minute_and_one_when_it_is_back(
     monkeypatch: pytest.MonkeyPatch, refused: bool
 ) -> None:
-    """Also one that answers, and refuses each stream."""
+    """This also applies to a peer that is reachable but rejects every stream."""
     settings = {"backoff_first_s": 0.005, "backoff_max_s": 0.005}
     with capture_logs() as lines:
 
@@ -156,7 +156,7 @@ async def test_a_dead_peer_is_one_line_in_the_log_then_one_a_minute_and_one_when
             return [line["event"] for line in lines if line.get("address") == address]
 
         async def fail(count: int) -> None:
-            """Send to it until it was out of reach so many times more."""
+            """Send to the peer until it has been reported as unreachable ``count`` more times."""
             count += len(here.lost)
             while len(here.lost) < count:
                 for message in (heartbeat(1), append(1)):
@@ -260,7 +260,7 @@ async def test_a_server_that_is_no_peer_is_told_from_nobody() -> None:
 
 
 async def test_peers_on_the_server_and_client_of_grpcio_are_understood() -> None:
-    """As the first release has them."""
+    """The first release used grpcio's server and client."""
     frames: list[bytes] = []
 
     async def receive(_requests: object, context: Any) -> None:

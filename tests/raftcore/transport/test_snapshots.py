@@ -1,4 +1,4 @@
-"""Pulling a snapshot's files over loopback: any offset, damage, strangers, and messages that do not wait."""
+"""Tests for pulling snapshot files over loopback: offsets, corruption, access checks and timeouts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NODE = NodeId(7)
 
 
 class Offered:
-    """A snapshot called "a" of one file, "f"; ``gate`` holds its chunks back."""
+    """A source of snapshot "a" with one file, "f". Clearing ``gate`` pauses its chunks."""
 
     def __init__(self) -> None:
         self.ended: list[tuple[str, int, bool]] = []

@@ -1,4 +1,4 @@
-"""The port of a host and callers that are not of its cluster: what is read of them, what they may claim."""
+"""Tests for callers from outside a host's cluster: request size limits and membership claims."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def test_what_a_stranger_sends_is_not_taken_into_memory(method: str) -> No
                 await call
             codes = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.RESOURCE_EXHAUSTED)
             assert refused.value.code() in (*codes, grpc.StatusCode.INVALID_ARGUMENT)
-        # The sender is this process too, and copies it once.
+        # The client runs in this process too, and makes one copy of the request.
         assert most_memory_bytes() - before_bytes < 1.5 * LARGE
         assert not here.invitations
 

@@ -51,7 +51,7 @@ def test_lease_duration_is_rounded_up(lease: timedelta) -> None:
         ({"delay": timedelta(seconds=-1)}, InvalidTask, "delay"),
         ({"delay": 5}, TypeError, "delay"),
         ({"delay": timedelta(1), "deliver_at": datetime.now(UTC)}, ValueError, "give deliver_at or delay"),
-        ({"deliver_at": datetime(2030, 1, 1)}, ValueError, "deliver_at"),  # noqa: DTZ001 - that is the point
+        ({"deliver_at": datetime(2030, 1, 1)}, ValueError, "deliver_at"),  # noqa: DTZ001 - deliberately naive
         ({"deliver_at": "tomorrow"}, TypeError, "deliver_at"),
         ({"expire_at": 5}, TypeError, "expire_at"),
     ],

@@ -30,7 +30,7 @@ class _Odd(BaseException):
 class _Untold(Exception):
     """An exception whose `__str__` raises `SystemExit`."""
 
-    def __str__(self) -> str:  # noqa: PLE0307 - that is what is wrong with it
+    def __str__(self) -> str:  # noqa: PLE0307 - deliberately broken
         sys.exit("no text")
 
 
@@ -79,7 +79,7 @@ async def _exit_in_a_task() -> None:
     async def leave() -> None:
         sys.exit("in a task")
 
-    asyncio.create_task(leave())  # noqa: RUF006 - as careless as they come
+    asyncio.create_task(leave())  # noqa: RUF006 - deliberately not awaited
     await asyncio.sleep(0.1)
 
 

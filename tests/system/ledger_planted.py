@@ -139,7 +139,7 @@ def _sql() -> int:
     def acknowledged(data: bytes, token: int, stamp_us: int) -> tuple[bytes, int] | None:
         return None if next(calls) % 2 else true(data, token, stamp_us)
 
-    lifecycle.acknowledged = acknowledged  # type: ignore[attr-defined]  # where it is called
+    lifecycle.acknowledged = acknowledged  # type: ignore[attr-defined]  # patch the call site
     return sql_main(sys.argv[2:])
 
 

@@ -160,7 +160,7 @@ def _refused(
 ) -> grpc.StatusCode:
     with pytest.raises(grpc.RpcError) as refused:
         secured.call(peer, path, request, token)
-    code: grpc.StatusCode = refused.value.code()  # type: ignore[attr-defined]  # grpc carries no types
+    code: grpc.StatusCode = refused.value.code()  # type: ignore[attr-defined]  # grpc is untyped
     return code
 
 
@@ -454,7 +454,7 @@ def _rows_about(connection: pymysql.Connection, namespace: str) -> Counter[str]:
         if connection.user != b"operator":
             tables.remove("metrics")  # It requires the read role in all namespaces.
         for table in sorted(tables):
-            cursor.execute(f"SELECT * FROM {table}")  # noqa: S608 - a name that the server told
+            cursor.execute(f"SELECT * FROM {table}")  # noqa: S608 - the name comes from the server
             found[table] = sum(
                 any(namespace == value or f'"{namespace}"' in str(value) for value in row)
                 for row in cursor.fetchall()

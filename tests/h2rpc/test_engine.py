@@ -65,9 +65,7 @@ def engine_of(requests: Requests) -> Http2Engine:
     [(GET, b""), (b"\x82", b""), (request(b"/a"), message(b"x"))],
     ids=["plain", "malformed", "calls"],
 )
-def test_thousands_of_requests_at_once_are_read_in_many_turns(
-    block: bytes, body: bytes, arriving_bytes: int
-) -> None:
+def test_burst_of_requests_is_read_in_bounded_steps(block: bytes, body: bytes, arriving_bytes: int) -> None:
     requests = Requests()
     engine = engine_of(requests)
     data = OPENING + b"".join(
@@ -86,7 +84,7 @@ def test_thousands_of_requests_at_once_are_read_in_many_turns(
     assert requests.begun + len(requests.malformed) == 3_000
 
 
-def test_bodies_are_read_in_large_parts() -> None:
+def test_bodies_are_read_in_large_chunks() -> None:
     requests = Requests()
     engine = engine_of(requests)
     engine.widen()
@@ -101,7 +99,7 @@ def test_bodies_are_read_in_large_parts() -> None:
     assert turns <= 61
 
 
-def test_all_malformed_requests_of_a_turn_are_answered_at_once() -> None:
+def test_malformed_requests_get_their_responses_in_one_write() -> None:
     requests = Requests()
     engine = engine_of(requests)
     engine.receive(OPENING)
@@ -115,7 +113,7 @@ def test_all_malformed_requests_of_a_turn_are_answered_at_once() -> None:
     assert said == b"".join(frame(HEADERS, END_HEADERS | END_STREAM, one, block) for one in numbers)
 
 
-def test_wide_windows_have_no_more_copied_than_is_sent() -> None:
+def test_output_is_taken_in_bounded_chunks_when_windows_are_large() -> None:
     requests = Requests()
     engine = engine_of(requests)
     windows = frame(SETTINGS, 0, 0, b"\0\x04\x7f\xff\xff\xff") + frame(WINDOW_UPDATE, 0, 0, b"\x7f\0\0\0")

@@ -38,7 +38,7 @@ async def until(seen: str) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_metadata_go_both_ways(channel: grpc.aio.Channel) -> None:
+async def test_metadata_is_sent_in_both_directions(channel: grpc.aio.Channel) -> None:
     given = (("x-text", "a b"), ("x-bytes-bin", bytes(range(256))))
     call = method(channel, "Echo")(b"", metadata=given, timeout=WAIT_S)
     assert await call == b""
@@ -46,7 +46,7 @@ async def test_metadata_go_both_ways(channel: grpc.aio.Channel) -> None:
     assert tuple(await call.trailing_metadata()) == given
 
 
-async def test_large_and_compressed_messages_arrive_whole(channel: grpc.aio.Channel) -> None:
+async def test_large_and_compressed_messages_arrive_intact(channel: grpc.aio.Channel) -> None:
     large = bytes(range(256)) * 60_000
     assert await method(channel, "Echo")(large, timeout=WAIT_S) == large
     for compression in (grpc.Compression.Gzip, grpc.Compression.Deflate):
@@ -54,13 +54,17 @@ async def test_large_and_compressed_messages_arrive_whole(channel: grpc.aio.Chan
 
 
 @pytest.mark.parametrize("details", ["", "nothing here: 100 % sure, señor", "two\nlines"])
-async def test_a_status_has_its_words_and_details(channel: grpc.aio.Channel, details: str) -> None:
+async def test_error_status_carries_details_and_trailing_metadata(
+    channel: grpc.aio.Channel, details: str
+) -> None:
     refused = await refusal(method(channel, "Refuse")(details.encode(), timeout=WAIT_S))
     assert (refused.code(), refused.details()) == (StatusCode.NOT_FOUND, details)
     assert dict(refused.trailing_metadata())["x-why-bin"] == b"\0\xff"
 
 
-async def test_what_cannot_be_answered_has_a_status_of_its_own(channel: grpc.aio.Channel) -> None:
+async def test_unknown_failing_and_oversized_calls_get_distinct_status_codes(
+    channel: grpc.aio.Channel,
+) -> None:
     assert (await refusal(method(channel, "Nothing")(b""))).code() is StatusCode.UNIMPLEMENTED
     assert (await refusal(method(channel, "Fail")(b""))).code() is StatusCode.UNKNOWN
     too_large = b"x" * ((16 << 20) + 1)
@@ -68,7 +72,7 @@ async def test_what_cannot_be_answered_has_a_status_of_its_own(channel: grpc.aio
     assert await method(channel, "Echo")(b"and on") == b"and on"
 
 
-async def test_a_deadline_reaches_the_handler_and_ends_it(channel: grpc.aio.Channel) -> None:
+async def test_deadline_is_visible_to_the_handler_and_cancels_it(channel: grpc.aio.Channel) -> None:
     assert await method(channel, "Left")(b"") == b"None"
     # The timeout is encoded with few digits and is rounded up.
     assert 0 < float(await method(channel, "Left")(b"", timeout=WAIT_S)) < 1.1 * WAIT_S
@@ -76,7 +80,7 @@ async def test_a_deadline_reaches_the_handler_and_ends_it(channel: grpc.aio.Chan
     await until("Wait ends")
 
 
-async def test_a_client_that_cancels_ends_the_handler(channel: grpc.aio.Channel) -> None:
+async def test_client_cancellation_cancels_the_handler(channel: grpc.aio.Channel) -> None:
     call = method(channel, "Wait")(b"")
     await until("Wait begins")
     call.cancel()
@@ -87,7 +91,7 @@ async def test_a_client_that_cancels_ends_the_handler(channel: grpc.aio.Channel)
     await until("Flood ends")
 
 
-async def test_both_directions_of_a_stream_are_open_at_once(channel: grpc.aio.Channel) -> None:
+async def test_bidirectional_stream_interleaves_reads_and_writes(channel: grpc.aio.Channel) -> None:
     chat = channel.stream_stream("/test.Service/Chat")(timeout=WAIT_S)
     for data in (b"one", b"", b"three"):
         await chat.write(data)
@@ -97,13 +101,13 @@ async def test_both_directions_of_a_stream_are_open_at_once(channel: grpc.aio.Ch
     assert await chat.code() is StatusCode.OK
 
 
-async def test_streams_of_one_direction(channel: grpc.aio.Channel) -> None:
+async def test_client_streaming_and_server_streaming_calls_succeed(channel: grpc.aio.Channel) -> None:
     counted = channel.stream_unary("/test.Service/Count")(iter([b"ab", b"", b"c"]), timeout=WAIT_S)
     assert await counted == b"3"
     assert [each async for each in channel.unary_stream("/test.Service/Twice")(b"x")] == [b"x", b"x"]
 
 
-async def test_an_answer_that_nobody_reads_holds_up_no_other(channel: grpc.aio.Channel) -> None:
+async def test_unread_response_does_not_block_other_calls(channel: grpc.aio.Channel) -> None:
     floods = [channel.unary_stream("/test.Service/Flood")(b"") for _ in range(20)]
     for flood in floods:
         assert len(await flood.read()) == 65_536
@@ -112,7 +116,7 @@ async def test_an_answer_that_nobody_reads_holds_up_no_other(channel: grpc.aio.C
         flood.cancel()
 
 
-async def test_a_request_that_nobody_reads_holds_up_no_other(channel: grpc.aio.Channel) -> None:
+async def test_unread_request_does_not_block_other_calls(channel: grpc.aio.Channel) -> None:
     unread = [channel.stream_stream("/test.Service/Ignore")() for _ in range(20)]
     writing = [asyncio.ensure_future(call.write(b"x" * (1 << 20))) for call in unread]
     assert await method(channel, "Echo")(b"x" * (1 << 20), timeout=WAIT_S) == b"x" * (1 << 20)

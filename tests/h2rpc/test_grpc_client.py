@@ -25,7 +25,7 @@ from tests.h2rpc.frames import (
 pytestmark = pytest.mark.fast
 
 
-async def test_answers_that_come_together_with_a_goodbye_all_arrive() -> None:
+async def test_responses_that_arrive_together_with_goaway_are_delivered() -> None:
     def answer(stream: int) -> bytes:
         head = frame(HEADERS, END_HEADERS, stream, b"\x88" + literal(b"content-type", b"application/grpc"))
         status = frame(HEADERS, END_HEADERS | END_STREAM, stream, literal(b"grpc-status", b"0"))
@@ -56,7 +56,7 @@ async def test_answers_that_come_together_with_a_goodbye_all_arrive() -> None:
     assert not faults
 
 
-def test_a_dial_that_is_cancelled_as_it_succeeds_leaves_nothing_behind(
+def test_connect_canceled_just_as_it_succeeds_causes_no_later_errors(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """uvloop closes such a connection and notifies only the task that was waiting for it."""

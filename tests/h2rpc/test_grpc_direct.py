@@ -76,7 +76,7 @@ async def until_kept(desk: Desk) -> UnaryCall:
     return desk.kept.pop()
 
 
-async def test_answers_and_refusals_arrive(ask: grpc.aio.UnaryUnaryMultiCallable) -> None:
+async def test_responses_and_errors_reach_the_client(ask: grpc.aio.UnaryUnaryMultiCallable) -> None:
     assert await ask(b"") == b""
     assert await ask(b"x" * 900_000, compression=grpc.Compression.Gzip, timeout=WAIT_S) == b"x" * 900_000
     with pytest.raises(grpc.aio.AioRpcError) as refused:
@@ -88,7 +88,9 @@ async def test_answers_and_refusals_arrive(ask: grpc.aio.UnaryUnaryMultiCallable
     assert refused.value.code() is StatusCode.RESOURCE_EXHAUSTED
 
 
-async def test_an_answer_comes_later_or_too_late(ask: grpc.aio.UnaryUnaryMultiCallable, desk: Desk) -> None:
+async def test_deferred_response_is_delivered_unless_the_deadline_has_passed(
+    ask: grpc.aio.UnaryUnaryMultiCallable, desk: Desk
+) -> None:
     asking = asyncio.ensure_future(ask(b"keep"))
     (await until_kept(desk)).answer(b"later")
     assert await asking == b"later"
@@ -104,7 +106,7 @@ async def test_an_answer_comes_later_or_too_late(ask: grpc.aio.UnaryUnaryMultiCa
 
 
 @pytest.mark.parametrize("body", [b"answered at once", b"refuse"])
-async def test_a_call_that_comes_together_with_its_end_leaves_the_others_alone(
+async def test_call_reset_in_the_same_read_does_not_affect_other_calls(
     listener: Listener, desk: Desk, body: bytes
 ) -> None:
     def call(stream: int, body: bytes) -> bytes:
@@ -121,7 +123,7 @@ async def test_a_call_that_comes_together_with_its_end_leaves_the_others_alone(
         await client.until(DATA, b"kept")
 
 
-async def test_a_server_that_stops_ends_what_it_keeps(
+async def test_stopping_the_server_fails_pending_calls_with_unavailable(
     ask: grpc.aio.UnaryUnaryMultiCallable, desk: Desk, listener: Listener
 ) -> None:
     asking = asyncio.ensure_future(ask(b"keep"))
@@ -132,7 +134,7 @@ async def test_a_server_that_stops_ends_what_it_keeps(
     assert ended.value.code() is StatusCode.UNAVAILABLE
 
 
-async def test_whole_messages_whose_requests_never_end_take_no_more_memory_than_is_set(
+async def test_complete_messages_of_unfinished_requests_count_toward_the_memory_limit(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(grpc_messages, "INCOMPLETE_BYTES_MAX", 150_000)
@@ -147,7 +149,9 @@ async def test_whole_messages_whose_requests_never_end_take_no_more_memory_than_
         assert (await client.until(HEADERS))[0] == 5
 
 
-async def test_several_messages_are_refused_and_other_content_is_the_applications(listener: Listener) -> None:
+async def test_multiple_messages_are_rejected_and_non_grpc_requests_reach_the_application(
+    listener: Listener,
+) -> None:
     path = b"/test.Service/Ask"
     async with conversation(listener.port) as client:
         client.send(frame(HEADERS, END_HEADERS, 1, request(path)))
@@ -163,7 +167,7 @@ async def test_several_messages_are_refused_and_other_content_is_the_application
             assert (await client.until(DATA, path))[0] == 2 * stream + 3
 
 
-async def test_answers_that_nobody_takes_need_no_more_memory_than_is_set(
+async def test_oldest_unread_response_is_dropped_at_the_memory_limit(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "UNSENT_ANSWERS_BYTES_MAX", 15_000)

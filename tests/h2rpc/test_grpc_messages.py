@@ -34,7 +34,7 @@ def taken(packed: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("pack", [gzip.compress, zlib.compress])
-def test_packed_messages_of_all_sizes_come_out_whole(pack: Callable[[bytes], bytes]) -> None:
+def test_compressed_messages_of_all_sizes_are_decompressed_intact(pack: Callable[[bytes], bytes]) -> None:
     mixed = bytes(random.Random(7).choices(b"packs well", k=BYTES_MAX))
     for limit in (0, AT_ONCE_BYTES, BYTES_MAX):
         for size in range(max(0, limit - 2), min(limit + 3, BYTES_MAX + 1)):
@@ -43,7 +43,7 @@ def test_packed_messages_of_all_sizes_come_out_whole(pack: Callable[[bytes], byt
 
 
 @pytest.mark.parametrize("size", [0, 1_000, AT_ONCE_BYTES, BYTES_MAX, BYTES_MAX + 1, 20 * BYTES_MAX])
-def test_what_is_too_large_or_cut_is_refused(size: int) -> None:
+def test_oversized_or_truncated_compressed_message_is_rejected(size: int) -> None:
     packed = gzip.compress(bytes(size))
     with pytest.raises(CallEnded) as refused:
         taken(packed[:-9] if size <= BYTES_MAX else packed)
@@ -51,7 +51,9 @@ def test_what_is_too_large_or_cut_is_refused(size: int) -> None:
     assert refused.value.code is code
 
 
-async def test_no_more_wait_to_be_unpacked_than_have_their_turn_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_message_is_rejected_when_the_decompression_queue_is_too_slow(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Every queued message is held in memory, so an unbounded queue would allow a flood to exhaust it."""
     monkeypatch.setattr(grpc_messages, "_UNPACKING_S_MAX", 0.5)
     go_on = threading.Event()

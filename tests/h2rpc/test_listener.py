@@ -101,7 +101,7 @@ async def echoed(port: int, data: bytes = b"x") -> bytes:
 
 
 @pytest.mark.parametrize("attack", ATTACKS.values(), ids=ATTACKS)
-async def test_an_attack_ends_its_connection_and_no_other(listener: Listener, attack: bytes) -> None:
+async def test_attack_closes_only_its_own_connection(listener: Listener, attack: bytes) -> None:
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
     async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}", LOCAL) as channel:
         method = channel.unary_unary("/test.Service/Echo")
@@ -113,7 +113,7 @@ async def test_an_attack_ends_its_connection_and_no_other(listener: Listener, at
     assert (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10) - before < MEMORY_BYTES_MAX
 
 
-async def test_a_thousand_connections_keep_nobody_waiting(listener: Listener) -> None:
+async def test_thousand_open_connections_do_not_block_a_new_client(listener: Listener) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(4_096, hard), hard))
     opened = []
@@ -129,7 +129,7 @@ async def test_a_thousand_connections_keep_nobody_waiting(listener: Listener) ->
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-async def test_the_oldest_strangers_give_way_and_nobody_else() -> None:
+async def test_oldest_unauthenticated_connections_are_evicted_at_the_limit() -> None:
     """In this test, a client is unauthenticated unless it sends the token."""
     config = ListenerConfig(
         is_known=lambda headers: (b"x-token", b"right") in headers, strangers_max=20, stranger_streams_max=3
@@ -150,7 +150,7 @@ async def test_the_oldest_strangers_give_way_and_nobody_else() -> None:
             await known.until(DATA, b"still here")
 
 
-async def test_files_can_be_opened_however_many_connect(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connection_limit_leaves_file_descriptors_free(monkeypatch: pytest.MonkeyPatch) -> None:
     """Storage fails permanently if it cannot open a file, so connections must leave descriptors free."""
     async with serving() as listener:
         with tempfile.TemporaryFile() as file:
@@ -168,7 +168,7 @@ async def test_files_can_be_opened_however_many_connect(monkeypatch: pytest.Monk
         assert await echoed(listener.port) == b"x"
 
 
-async def test_what_resets_leave_unread_does_not_use_up_a_connection() -> None:
+async def test_unread_data_of_reset_streams_does_not_exhaust_the_connection_window() -> None:
     limits = ConnectionLimits(stream_unread_bytes_max=60_000, unread_bytes_max=100_000)
     async with serving(ListenerConfig(limits=limits)) as listener, conversation(listener.port) as client:
         for stream in range(1, 41, 2):
@@ -180,7 +180,7 @@ async def test_what_resets_leave_unread_does_not_use_up_a_connection() -> None:
         await client.until(DATA, b"still here")
 
 
-async def test_thousands_of_calls_are_given_up_and_the_others_of_the_connection_go_on(
+async def test_mass_cancellation_does_not_close_the_connection(
     listener: Listener,
 ) -> None:
     async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}", LOCAL) as channel:
@@ -205,7 +205,7 @@ async def test_thousands_of_calls_are_given_up_and_the_others_of_the_connection_
         assert listener.connections_count == 1
 
 
-async def test_messages_that_never_end_take_no_more_memory_than_is_set(
+async def test_incomplete_messages_are_evicted_at_the_memory_limit(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(grpc_messages, "INCOMPLETE_BYTES_MAX", 150_000)
@@ -219,7 +219,7 @@ async def test_messages_that_never_end_take_no_more_memory_than_is_set(
         assert await echoed(listener.port, bytes(140_000)) == bytes(140_000)
 
 
-async def test_a_clean_stop_answers_what_came_before_the_client_knew() -> None:
+async def test_graceful_stop_serves_requests_sent_before_the_client_saw_goaway() -> None:
     async with serving() as listener, conversation(listener.port) as client:
         client.send(header(1, request(b"/test.Service/Chat")) + frame(DATA, 0, 1, message(b"one")))
         await client.until(DATA, b"one")
@@ -238,7 +238,7 @@ async def test_a_clean_stop_answers_what_came_before_the_client_knew() -> None:
             await asyncio.open_connection("127.0.0.1", listener.port)
 
 
-async def test_a_clean_stop_answers_requests_that_nobody_has_read_yet() -> None:
+async def test_graceful_stop_serves_http1_requests_that_are_not_yet_read() -> None:
     """HTTP/1.1 has no way to tell a client that it should retry."""
     listener = Listener(told, "127.0.0.1", 0)
     await listener.start()
@@ -257,7 +257,7 @@ async def test_a_clean_stop_answers_requests_that_nobody_has_read_yet() -> None:
     silent.close()
 
 
-async def test_calls_that_outlast_the_grace_end_with_unavailable() -> None:
+async def test_calls_fail_with_unavailable_after_the_grace_period() -> None:
     async with (
         serving() as listener,
         grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}", LOCAL) as channel,
@@ -283,7 +283,7 @@ async def told(scope: Scope, receive: Receive, send: Send) -> None:
     await send({"type": "http.response.body", "body": repr(what).encode()})
 
 
-async def test_a_request_is_the_same_over_both_protocols() -> None:
+async def test_asgi_scope_is_the_same_for_http1_and_http2() -> None:
     listener = Listener(told, "127.0.0.1", 0)
     await listener.start()
     body = b'{"a": 1}'
@@ -313,7 +313,7 @@ async def test_a_request_is_the_same_over_both_protocols() -> None:
     ],
     ids=["two lengths", "lengths that differ", "endless headers", "no host", "a space", "no preface", "TLS"],
 )
-async def test_a_request_that_can_be_read_in_two_ways_is_refused(request_text: bytes) -> None:
+async def test_ambiguous_or_malformed_http1_request_is_rejected(request_text: bytes) -> None:
     reached: list[str] = []
 
     async def application(scope: Scope, _receive: Receive, _send: Send) -> None:
@@ -348,7 +348,7 @@ async def dropped_after_s(port: int, beginning: bytes, more: bytes = b"") -> flo
     return loop.time() - began_s
 
 
-async def test_every_part_of_a_request_has_its_time() -> None:
+async def test_every_phase_of_a_request_has_a_timeout() -> None:
     """Each timeout is compared with that of a connection that sends nothing."""
 
     async def application(scope: Scope, receive: Receive, send: Send) -> None:
@@ -390,7 +390,7 @@ async def test_every_part_of_a_request_has_its_time() -> None:
 
 
 @pytest.mark.parametrize("secured", [False, True], ids=["plain", "TLS"])
-async def test_who_takes_nothing_of_an_answer_is_hung_up_on(secured: bool, tmp_path: Path) -> None:
+async def test_client_is_disconnected_when_it_reads_none_of_a_response(secured: bool, tmp_path: Path) -> None:
     """This covers fully written and unfinished HTTP/1.1 responses. A slow reader gets the whole body."""
     server_tls = client_tls = None
     if secured:
@@ -427,7 +427,7 @@ async def test_who_takes_nothing_of_an_answer_is_hung_up_on(secured: bool, tmp_p
     await listener.stop(0)
 
 
-async def test_an_answer_amid_an_upload_reaches_who_closes_behind_it() -> None:
+async def test_early_response_reaches_a_client_that_is_still_uploading() -> None:
     """Python's urllib reads only after its upload, so an immediate close would reset the connection."""
 
     async def application(_scope: Scope, _receive: Receive, send: Send) -> None:
@@ -445,7 +445,7 @@ async def test_an_answer_amid_an_upload_reaches_who_closes_behind_it() -> None:
     await listener.stop(0)
 
 
-async def test_no_more_of_a_body_comes_than_is_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unparsed_body_buffer_stays_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each append copies the whole unparsed buffer, so that buffer must stay small."""
     # This exceeds what uvicorn buffers for the application.
     monkeypatch.setattr(http1, "_PART_BYTES", 70_000)
@@ -467,7 +467,7 @@ async def test_no_more_of_a_body_comes_than_is_parsed(monkeypatch: pytest.Monkey
     assert 0 < max(waiting_bytes) < 1 << 20
 
 
-async def test_requests_that_come_together_wait_for_a_turn_each(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pipelined_requests_are_scheduled_one_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Pipelined HTTP/1.1 requests get their responses in order, even after a request with a body."""
     parts: list[http1.Http1] = []
     read_part = http1.Http1.read_part
@@ -521,7 +521,7 @@ def windows(size: int) -> bytes:
     return settings + (frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", size)) if size else b"")
 
 
-async def test_answers_that_nobody_takes_keep_the_next_requests_waiting() -> None:
+async def test_unread_responses_apply_backpressure_to_new_requests() -> None:
     pages = Pages()
     limits = ConnectionLimits(unsent_answers_bytes_max=2 * Pages.SIZE)
     listener = Listener(pages, "127.0.0.1", 0, config=ListenerConfig(limits=limits))
@@ -539,7 +539,9 @@ async def test_answers_that_nobody_takes_keep_the_next_requests_waiting() -> Non
     await listener.stop(0)
 
 
-async def test_who_took_no_answer_for_longest_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slowest_reader_is_disconnected_when_send_buffers_are_full(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """This applies when the unsent responses of all connections together exceed the memory limit."""
     monkeypatch.setattr(connection, "UNSENT_ANSWERS_BYTES_MAX", 2 * Pages.SIZE)
     pages = Pages()
@@ -557,7 +559,9 @@ async def test_who_took_no_answer_for_longest_is_hung_up_on(monkeypatch: pytest.
     await listener.stop(0)
 
 
-async def test_whose_body_nobody_has_read_for_longest_gives_way(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stream_with_the_oldest_unread_body_is_reset_at_the_memory_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A handler may wait for a minute without reading while its client keeps sending."""
     monkeypatch.setattr(asgi, "UNREAD_BYTES_MAX", 25_000)
     read, cancelled = asyncio.Event(), asyncio.Event()
@@ -588,7 +592,7 @@ async def test_whose_body_nobody_has_read_for_longest_gives_way(monkeypatch: pyt
 
 
 @pytest.mark.parametrize("path", [b"/answered", b"/given-up"])
-async def test_what_came_of_a_request_is_free_when_it_is_over(path: bytes) -> None:
+async def test_finished_request_is_freed_without_garbage_collection(path: bytes) -> None:
     """Requests must not rely on the cycle collector, which can leave hundreds of megabytes uncollected."""
     begun: asyncio.Queue[weakref.ref[object]] = asyncio.Queue()
 
@@ -614,7 +618,7 @@ async def test_what_came_of_a_request_is_free_when_it_is_over(path: bytes) -> No
     await listener.stop(0)
 
 
-async def test_requests_that_take_long_begin_in_turns_of_their_own() -> None:
+async def test_slow_requests_start_in_separate_loop_iterations() -> None:
     pages = Pages(takes_s=0.01)
     listener = Listener(pages, "127.0.0.1", 0)
     await listener.start()
@@ -630,7 +634,7 @@ async def test_requests_that_take_long_begin_in_turns_of_their_own() -> None:
     await listener.stop(0)
 
 
-async def test_whoever_has_a_token_goes_before_a_crowd_of_first_requests() -> None:
+async def test_authenticated_requests_take_priority_over_an_unauthenticated_flood() -> None:
     """This holds for HTTP/1.1 and HTTP/2, even on a new connection."""
     grpc_app = GrpcApp()
     grpc_app.add_generic_rpc_handlers((HANDLERS,))
@@ -664,7 +668,7 @@ async def test_whoever_has_a_token_goes_before_a_crowd_of_first_requests() -> No
     await listener.stop(0)
 
 
-async def test_headers_have_a_limit_however_they_come() -> None:
+async def test_http1_header_size_is_limited() -> None:
     listener = Listener(told, "127.0.0.1", 0)
     await listener.start()
     for size, status in ((60_000, b"200"), (66_000, b"431"), (100_000, b"400")):
@@ -675,7 +679,7 @@ async def test_headers_have_a_limit_however_they_come() -> None:
 
 
 @pytest.mark.parametrize("is_known", [True, False])
-async def test_a_call_with_large_headers_leaves_the_others_of_its_connection_alone(is_known: bool) -> None:
+async def test_call_with_large_headers_does_not_affect_others_on_its_connection(is_known: bool) -> None:
     """Some authentication tokens are 20 kB long."""
     config = ListenerConfig(is_known=lambda _headers: is_known)
     async with (
@@ -691,7 +695,7 @@ async def test_a_call_with_large_headers_leaves_the_others_of_its_connection_alo
         assert await chat.read() == b"z"
 
 
-def test_a_client_that_is_gone_before_it_is_heard_leaves_nothing_behind(
+def test_immediate_client_reset_leaks_no_connection_and_logs_nothing(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Peers run on uvloop, which reports no remote address for such a client."""
@@ -712,7 +716,7 @@ async def resets() -> None:
                 await asyncio.sleep(0.01)
 
 
-async def test_a_stop_outlives_who_broke_the_protocol_and_reads_nothing() -> None:
+async def test_stop_closes_a_client_that_violates_the_protocol_and_does_not_read() -> None:
     async with serving() as listener:
         with socket.create_connection(("127.0.0.1", listener.port)) as client:
             client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
@@ -729,7 +733,7 @@ async def test_a_stop_outlives_who_broke_the_protocol_and_reads_nothing() -> Non
                     await asyncio.sleep(0.01)
 
 
-async def test_the_certificate_of_a_client_reaches_the_application(tmp_path: Path) -> None:
+async def test_client_certificate_reaches_the_application(tmp_path: Path) -> None:
     make_set(tmp_path, ["server", "client"], ["localhost", "127.0.0.1"])
     files = TlsFiles(tmp_path / "server.crt", tmp_path / "server.key", tmp_path / "ca.crt")
     for mutual in (False, True):
@@ -751,7 +755,7 @@ async def test_the_certificate_of_a_client_reaches_the_application(tmp_path: Pat
 
 
 @pytest.mark.parametrize("wait_s", [0.0, 0.3])
-async def test_a_stop_amid_a_handshake_leaves_nothing_behind(tmp_path: Path, wait_s: float) -> None:
+async def test_stop_during_tls_handshakes_closes_all_connections(tmp_path: Path, wait_s: float) -> None:
     make_set(tmp_path, ["server"], ["localhost"])
     files = TlsFiles(tmp_path / "server.crt", tmp_path / "server.key", tmp_path / "ca.crt")
     listener = Listener(told, "127.0.0.1", 0, server_context(files, alpn=ALPN))
@@ -781,7 +785,7 @@ async def certified_name(port: int, context: ssl.SSLContext) -> str:
 
 
 @pytest.mark.parametrize("everywhere", ["0.0.0.0", "localhost"])
-async def test_both_families_of_addresses_are_served(everywhere: str) -> None:
+async def test_ipv4_and_ipv6_are_both_served(everywhere: str) -> None:
     listener = Listener(told, everywhere, 0)
     await listener.start()
     # IPv6 may be supported but disabled.
@@ -796,7 +800,7 @@ async def test_both_families_of_addresses_are_served(everywhere: str) -> None:
     await listener.stop(0)
 
 
-async def test_a_body_that_is_held_back_until_it_is_wanted_is_asked_for() -> None:
+async def test_expect_100_continue_gets_an_interim_response() -> None:
     listener = Listener(told, "127.0.0.1", 0)
     await listener.start()
     async with conversation(listener.port) as client:
@@ -813,7 +817,7 @@ async def test_a_body_that_is_held_back_until_it_is_wanted_is_asked_for() -> Non
 
 @pytest.mark.parametrize("value", [b"Bearer ", b" a", b"a\t", b"a\x01"])
 @pytest.mark.parametrize("table_bytes", [4_096, 0])
-async def test_a_malformed_header_is_answered_in_words(value: bytes, table_bytes: int) -> None:
+async def test_malformed_header_gets_the_configured_error_response(value: bytes, table_bytes: int) -> None:
     """A shell command sends `Bearer ` if its token variable is empty."""
     words = b"what is wrong, at length: " + b"x" * 200
     answer = ((b":status", b"401"), (b"content-type", b"application/grpc"), (b"grpc-message", words))
@@ -830,7 +834,7 @@ async def test_a_malformed_header_is_answered_in_words(value: bytes, table_bytes
         await client.until(DATA, b"and on")
 
 
-async def test_an_answer_amid_a_request_is_read_before_the_request_is_given_up() -> None:
+async def test_early_response_is_sent_well_before_the_stream_reset() -> None:
     """While curl is still sending, it discards a response that arrives together with a reset."""
     async with (
         serving(ListenerConfig(limits=ConnectionLimits(ping_s=0.8))) as listener,
@@ -844,7 +848,7 @@ async def test_an_answer_amid_a_request_is_read_before_the_request_is_given_up()
         assert await client.until(RESET) == (1, b"\0\0\0\0")
 
 
-async def test_who_floods_and_reads_nothing_is_hung_up_on() -> None:
+async def test_flooding_client_that_does_not_read_is_disconnected() -> None:
     async with serving(ListenerConfig(limits=ConnectionLimits(ping_s=0.4))) as listener:
         with socket.create_connection(("127.0.0.1", listener.port)) as client:
             client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)

@@ -56,7 +56,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return clock
 
 
-async def test_a_crowd_takes_a_bounded_part_of_each_turn(clock: Clock) -> None:
+async def test_read_time_per_loop_iteration_is_bounded(clock: Clock) -> None:
     shared = ReadScheduler()
     crowd = [Caller(clock, 20, is_known=at % 2 == 0) for at in range(100)]
     for caller in crowd:
@@ -68,7 +68,7 @@ async def test_a_crowd_takes_a_bounded_part_of_each_turn(clock: Clock) -> None:
 
 
 @pytest.mark.parametrize("is_known", [False, True])
-async def test_who_has_asked_for_little_goes_before_those_who_flood(clock: Clock, is_known: bool) -> None:
+async def test_light_client_is_served_before_flooding_clients(clock: Clock, is_known: bool) -> None:
     shared = ReadScheduler()
     for _ in range(300):
         shared.read(Caller(clock, 1_000, is_known=is_known))
@@ -80,7 +80,7 @@ async def test_who_has_asked_for_little_goes_before_those_who_flood(clock: Clock
     assert not newcomer.parts
 
 
-async def test_a_newcomer_goes_before_all_who_had_a_request(clock: Clock) -> None:
+async def test_new_client_is_served_before_clients_with_earlier_requests(clock: Clock) -> None:
     """This holds even if the other clients submit requests again after the new client arrives."""
     shared = ReadScheduler()
     crowd = [Caller(clock, 1_000, is_known=False, part_s=read_scheduler.HTTP1_REQUEST_S) for _ in range(100)]
@@ -96,7 +96,7 @@ async def test_a_newcomer_goes_before_all_who_had_a_request(clock: Clock) -> Non
     assert not newcomer.parts
 
 
-async def test_connections_are_opened_beside_requests_and_by_turns_of_their_addresses(clock: Clock) -> None:
+async def test_new_connections_are_accepted_fairly_by_address_during_a_request_flood(clock: Clock) -> None:
     """A flood from one address blocks neither other addresses nor, through its requests, its own accepts."""
     shared = ReadScheduler()
     for _ in range(300):
@@ -117,7 +117,7 @@ async def test_connections_are_opened_beside_requests_and_by_turns_of_their_addr
     assert not late.parts
 
 
-async def test_strangers_leave_most_of_the_time_to_those_who_are_known(clock: Clock) -> None:
+async def test_authenticated_clients_get_most_of_the_read_time(clock: Clock) -> None:
     shared = ReadScheduler()
     strangers = [Caller(clock, 1_000, is_known=False) for _ in range(100)]
     known = [Caller(clock, 1_000, is_known=True) for _ in range(10)]
@@ -131,7 +131,7 @@ async def test_strangers_leave_most_of_the_time_to_those_who_are_known(clock: Cl
     assert taken_by_known > 2 * taken_by_strangers > 0
 
 
-async def test_a_part_that_took_long_is_followed_by_turns_for_all_else(clock: Clock) -> None:
+async def test_slow_read_is_followed_by_iterations_without_reads(clock: Clock) -> None:
     """A few kilobytes of input can decompress to many megabytes."""
     shared = ReadScheduler()
     heavy = Caller(clock, 50, is_known=True, part_s=0.1)
@@ -144,7 +144,7 @@ async def test_a_part_that_took_long_is_followed_by_turns_for_all_else(clock: Cl
     assert turns_without > 400
 
 
-async def test_who_took_much_lately_waits_behind_newcomers_but_not_for_ever(clock: Clock) -> None:
+async def test_heavy_client_waits_behind_new_clients_but_does_not_starve(clock: Clock) -> None:
     shared = ReadScheduler()
     busy = Caller(clock, 1, is_known=True)
     busy.share.taken_s = 0.1
@@ -160,7 +160,7 @@ async def test_who_took_much_lately_waits_behind_newcomers_but_not_for_ever(cloc
     assert turns > 50
 
 
-async def test_requests_that_take_long_hold_up_no_short_ones(clock: Clock) -> None:
+async def test_slow_request_starts_do_not_block_short_reads(clock: Clock) -> None:
     shared = ReadScheduler()
     for _ in range(100):
         page = Caller(clock, 1_000, is_known=True, part_s=0.1)
@@ -183,7 +183,7 @@ async def longest_turn_s(clock: Clock, answering: Iterable[Awaitable[None]]) -> 
 
 
 @pytest.mark.parametrize("is_known", [False, True])
-async def test_open_streams_take_no_more_of_a_turn_than_requests(clock: Clock, is_known: bool) -> None:
+async def test_open_streams_are_subject_to_the_per_iteration_time_limit(clock: Clock, is_known: bool) -> None:
     """One stream can carry thousands of messages, each handled in a step of its handler or of a subtask."""
     shared = ReadScheduler()
 
@@ -200,7 +200,7 @@ async def test_open_streams_take_no_more_of_a_turn_than_requests(clock: Clock, i
     assert await longest_turn_s(clock, crowd) < 0.015
 
 
-async def test_steps_that_suddenly_take_long_are_not_taken_together(clock: Clock) -> None:
+async def test_unexpectedly_slow_steps_do_not_run_in_one_iteration(clock: Clock) -> None:
     """The duration of a caller's recent steps does not predict the duration of its next ones."""
     shared, share = ReadScheduler(), Share(is_known=True)
 
@@ -212,7 +212,7 @@ async def test_steps_that_suddenly_take_long_are_not_taken_together(clock: Clock
     assert await longest_turn_s(clock, [Metered(shared, share, answer()) for _ in range(100)]) < 0.025
 
 
-async def test_the_many_parts_of_one_call_hold_up_no_newcomer(clock: Clock) -> None:
+async def test_many_subtasks_of_one_call_do_not_block_a_new_call(clock: Clock) -> None:
     """This holds even if all the subtasks were queued before the new call."""
     shared, answered = ReadScheduler(), 0
 
@@ -233,7 +233,7 @@ async def test_the_many_parts_of_one_call_hold_up_no_newcomer(clock: Clock) -> N
 
 
 @pytest.mark.parametrize(("is_ending", "told"), [(False, 1), (True, 3)])
-async def test_a_call_that_is_given_up_before_its_turn_ends_at_once(
+async def test_call_canceled_while_queued_does_not_start_unless_the_server_is_stopping(
     clock: Clock, is_ending: bool, told: int
 ) -> None:
     """During a server shutdown, the handler must still run so that it can notify the client."""
@@ -258,7 +258,7 @@ async def test_a_call_that_is_given_up_before_its_turn_ends_at_once(
     assert seen == ["cancelled"] * told
 
 
-async def test_an_open_stream_goes_on_beside_callers_who_connect_anew_for_each_request(clock: Clock) -> None:
+async def test_open_stream_is_not_starved_by_clients_that_reconnect_for_each_request(clock: Clock) -> None:
     """New connections have almost no recorded usage.
 
     A consumer must still get a share comparable to one of them.
@@ -294,7 +294,7 @@ async def test_an_open_stream_goes_on_beside_callers_who_connect_anew_for_each_r
     await asyncio.gather(consuming, *crowd, return_exceptions=True)
 
 
-async def test_a_part_that_is_given_up_before_it_begins_leaves_no_warning(
+async def test_subtask_canceled_before_it_starts_emits_no_warning(
     recwarn: pytest.WarningsRecorder,
 ) -> None:
     async def never_begun() -> None:

@@ -23,7 +23,7 @@ class Total(Parent):
         return self.table.get(data) or b""
 
 
-async def test_what_is_closed_takes_nothing_from_any_host(tmp_path: Path) -> None:
+async def test_closed_shard_rejects_proposals_from_every_host(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as hosts:
         buses = [Bus(host, closed=(ShardId(1),)) for host in hosts]
         for bus in buses:
@@ -32,7 +32,9 @@ async def test_what_is_closed_takes_nothing_from_any_host(tmp_path: Path) -> Non
         assert await total(hosts[1], ShardId(1)) is None
 
 
-async def test_every_host_speaks_for_every_shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_every_host_can_propose_to_and_query_every_shard(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Parent, "query", Total.query, raising=False)
     async with cluster(tmp_path, 3) as hosts:
         buses = [Bus(host, {"totals": CHILD}) for host in hosts]
@@ -59,7 +61,7 @@ async def test_every_host_speaks_for_every_shard(tmp_path: Path, monkeypatch: py
             await buses[0].propose(ShardId(9), b"1", 0.3)
 
 
-def test_the_example_runs() -> None:
+def test_bus_example_runs() -> None:
     ran = subprocess.run(
         [sys.executable, "examples/bus.py"], cwd=ROOT, capture_output=True, text=True, timeout=60, check=False
     )

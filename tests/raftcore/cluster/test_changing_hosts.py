@@ -93,7 +93,7 @@ class Replaced:
             await asyncio.sleep(0.005)
 
 
-async def test_keys_are_linearizable_while_their_shard_changes_all_its_hosts(tmp_path: Path) -> None:
+async def test_keys_stay_linearizable_while_all_hosts_of_their_shard_are_replaced(tmp_path: Path) -> None:
     cluster = Replaced(tmp_path)
     try:
         former = [await cluster.add(f"old{number}") for number in range(3)]

@@ -29,12 +29,12 @@ def led(term: int, index: int, membership: Membership, *, committed: bool = True
     return {SHARD: LedShard(term, index, committed, membership, frozenset({"b"}))}
 
 
-def test_what_a_host_says_is_read_as_it_was_meant() -> None:
+def test_host_replicas_encoding_round_trips() -> None:
     said = HostReplicas({SHARD: NodeId(7)}, led(3, 12, FIRST))
     assert HostReplicas.decode(said.encode()) == said
 
 
-def test_the_newest_leader_is_believed_and_who_is_left_out_or_lost_is_found() -> None:
+def test_gathered_uses_the_newest_leader_and_finds_stray_and_lost_replicas() -> None:
     answers = {
         "a": HostReplicas({SHARD: NodeId(1)}, led(2, 10, CREATED.membership)),
         "b": HostReplicas({SHARD: NodeId(2)}, led(5, 20, members(b=2, c=3, d=18))),
@@ -51,13 +51,13 @@ def test_the_newest_leader_is_believed_and_who_is_left_out_or_lost_is_found() ->
     assert gathered(unsettled, [CREATED], (), FIRST).strays == {SHARD: {}}
 
 
-def test_all_replicas_of_a_deleted_shard_are_left_out() -> None:
+def test_all_replicas_of_a_deleted_shard_are_strays() -> None:
     answers = {"a": HostReplicas({SHARD: NodeId(1)}, led(2, 10, CREATED.membership))}
     found = gathered(answers, [CREATED], {SHARD}, FIRST)
     assert (found.leaders, found.strays) == ({}, {SHARD: {"a": NodeId(1)}})
 
 
-async def test_a_step_is_refused_when_the_members_are_others_than_it_was_decided_on(tmp_path) -> None:
+async def test_step_is_rejected_when_the_membership_has_changed_since_planning(tmp_path) -> None:
     async with cluster(tmp_path, 3) as hosts:
         remote = {host: RemoteHosts(host) for host in hosts}
         leader = await create(hosts)

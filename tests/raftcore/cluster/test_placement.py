@@ -285,7 +285,7 @@ def live(history: list[tuple[Callable[[Cluster, str], None], str]]) -> None:
 
 
 @given(HISTORIES)
-def test_steps_reach_the_desired_state_and_end(
+def test_steps_reach_the_desired_state_and_terminate(
     history: list[tuple[Callable[[Cluster, str], None], str]],
 ) -> None:
     live(history)
@@ -348,7 +348,7 @@ def move_copies_for_the_least_gain(patch: pytest.MonkeyPatch) -> None:
         (spread_votes_for_the_least_gain, "there is no end of steps"),
     ],
 )
-def test_a_wrong_rule_is_caught(
+def test_planted_placement_bug_is_detected(
     plant: Callable[[pytest.MonkeyPatch], None], what: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     history = [(Cluster.want_voters, "d"), (Cluster.want_copies, "d"), (Cluster.drain, "b")]
@@ -358,7 +358,7 @@ def test_a_wrong_rule_is_caught(
         live(history)
 
 
-def test_nothing_moves_until_somebody_says_so() -> None:
+def test_unreachable_voter_keeps_its_vote_when_no_host_can_replace_it() -> None:
     cluster = Cluster("abcde")
     cluster.fail("e")
     cluster.wait("")
@@ -368,7 +368,7 @@ def test_nothing_moves_until_somebody_says_so() -> None:
     assert planned.obstacles == ("e is silent, and keeps its vote: no other host can take it over",)
 
 
-def test_a_silent_voter_is_replaced_when_its_time_is_over_and_that_is_told_before() -> None:
+def test_unreachable_voter_is_replaced_after_the_announced_delay() -> None:
     cluster = Cluster("abc", "d", voters=3)
     cluster.fail("b")
     cluster.now += REPLACE_AFTER_US - 60_000_000
@@ -385,7 +385,7 @@ def test_a_silent_voter_is_replaced_when_its_time_is_over_and_that_is_told_befor
     ]
 
 
-def test_votes_are_spread_over_zones() -> None:
+def test_voters_are_spread_across_zones() -> None:
     cluster = Cluster("ab", "cde", voters=3)
     hosts = {name: DesiredHost(frozenset({zone})) for name, zone in ZONES}
     cluster.desired = replace(cluster.desired, hosts=hosts)
@@ -398,7 +398,9 @@ def test_votes_are_spread_over_zones() -> None:
 
 @pytest.mark.parametrize("leave", [Cluster.drain, Cluster.fail])
 @pytest.mark.parametrize("name", "abc")
-def test_who_leaves_is_replaced_by_one_of_its_zone(leave: Callable[[Cluster, str], None], name: str) -> None:
+def test_departing_host_is_replaced_from_the_same_zone(
+    leave: Callable[[Cluster, str], None], name: str
+) -> None:
     zones = dict(zip("abcdef", "123123", strict=True))
     cluster = Cluster("abc", "def", voters=3)
     hosts = {each: DesiredHost(frozenset({f"zone={zone}"})) for each, zone in zones.items()}
@@ -412,7 +414,7 @@ def test_who_leaves_is_replaced_by_one_of_its_zone(leave: Callable[[Cluster, str
         assert {zones[each] for each in voting(members)} == set("123")
 
 
-def test_a_step_that_failed_holds_no_other_up() -> None:
+def test_failed_step_does_not_block_other_steps() -> None:
     cluster = Cluster("abc", "de", voters=3)
     cluster.drain("a")
     cluster.look()
@@ -424,7 +426,7 @@ def test_a_step_that_failed_holds_no_other_up() -> None:
     assert next_step(cluster.desired, observed, cluster.now) == MoveLeader("b")
 
 
-def test_copies_are_spread_and_replaced_and_go_where_they_are_wanted() -> None:
+def test_replicas_are_spread_replaced_and_placed_as_requested() -> None:
     cluster = Cluster("abc", "de", voters=3)
     hosts = {name: DesiredHost(frozenset({zone})) for name, zone in ZONES}
     cluster.desired = replace(cluster.desired, hosts=hosts)
@@ -444,7 +446,7 @@ def test_copies_are_spread_and_replaced_and_go_where_they_are_wanted() -> None:
     cluster.check()
 
 
-def test_a_copy_keeps_to_hosts_with_its_tags_and_that_it_cannot_is_told() -> None:
+def test_replicas_stay_on_tagged_hosts_and_a_shortfall_is_reported() -> None:
     cluster = Cluster("abc")
     cluster.desired = replace(
         cluster.desired,
@@ -457,7 +459,7 @@ def test_a_copy_keeps_to_hosts_with_its_tags_and_that_it_cannot_is_told() -> Non
     assert planned.obstacles == ("sessions has 1 of 2 copies: no other host can take one",)
 
 
-def test_copies_go_to_hosts_by_name_and_not_in_the_order_in_which_these_came() -> None:
+def test_replicas_are_assigned_in_host_name_order() -> None:
     cluster = Cluster("cba")
     cluster.desired = replace(
         cluster.desired, shards={KEYS: DesiredShard(), SESSIONS: DesiredShard("sessions", 2)}
@@ -467,7 +469,7 @@ def test_copies_go_to_hosts_by_name_and_not_in_the_order_in_which_these_came() -
 
 
 @pytest.mark.parametrize("named", ["b", "c", "bc"])
-def test_fewer_copies_leave_those_that_were_placed_by_name(named: str) -> None:
+def test_reducing_the_replica_count_keeps_pinned_replicas(named: str) -> None:
     """The leader is not pinned. If it kept its replica, another would be added and removed forever."""
     cluster = Cluster("abc")
     wanted = DesiredShard("sessions", 1)
@@ -481,7 +483,7 @@ def test_fewer_copies_leave_those_that_were_placed_by_name(named: str) -> None:
 
 
 @pytest.mark.parametrize("named", "abc")
-def test_who_gives_up_a_copy_is_the_host_that_was_named(named: str) -> None:
+def test_replica_is_removed_from_the_named_host(named: str) -> None:
     """This holds even if the host is the leader, or if removing another replica would do equally well."""
     cluster = Cluster("abc")
     cluster.want_copies("c")
@@ -492,7 +494,7 @@ def test_who_gives_up_a_copy_is_the_host_that_was_named(named: str) -> None:
     assert set(voting(cluster.observed.others[SESSIONS])) == set("abc") - {named}
 
 
-def test_that_a_copy_waits_for_a_silent_host_is_told() -> None:
+def test_plan_reports_replicas_that_wait_for_an_unreachable_host() -> None:
     cluster = Cluster("abc", "de")
     cluster.want_copies("b")
     for host, want in (("d", cluster.want_a_copy_here), ("e", cluster.want_a_reader_here)):
@@ -503,7 +505,7 @@ def test_that_a_copy_waits_for_a_silent_host_is_told() -> None:
     assert plan(cluster.desired, cluster.observed, cluster.now).obstacles == told
 
 
-def test_that_fewer_hosts_vote_than_were_asked_for_is_told() -> None:
+def test_plan_reports_when_there_are_fewer_voters_than_desired() -> None:
     cluster = Cluster("abc", voters=5)
     cluster.settle()
     assert plan(cluster.desired, cluster.observed, cluster.now).obstacles == (
@@ -511,7 +513,7 @@ def test_that_fewer_hosts_vote_than_were_asked_for_is_told() -> None:
     )
 
 
-def test_what_only_some_hosts_have_is_taken_over_before_one_of_them_goes() -> None:
+def test_sole_replica_is_moved_before_its_host_is_removed() -> None:
     cluster = Cluster("abc")
     cluster.want_copies("b")
     cluster.settle()
@@ -524,7 +526,7 @@ def test_what_only_some_hosts_have_is_taken_over_before_one_of_them_goes() -> No
     assert only not in voting(cluster.observed.others[SESSIONS])
 
 
-def test_a_shard_that_nobody_named_stays_as_it_is_and_strays_end() -> None:
+def test_unknown_shard_is_left_unchanged_and_stray_replicas_are_stopped() -> None:
     """The leader's view of the registry may be out of date."""
     cluster = Cluster("abc")
     cluster.observed = replace(

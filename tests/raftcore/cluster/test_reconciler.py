@@ -78,7 +78,7 @@ async def let_go(name: str, hosts: Sequence[Host], shards: Mapping[Host, Reconci
     )
 
 
-async def test_whoever_comes_and_goes_does_so_in_every_shard(tmp_path: Path) -> None:
+async def test_hosts_join_and_leave_every_shard(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as hosts:
         hosts.append(new := host_at(tmp_path, "peer3", free_address()))
         await new.start()
@@ -102,7 +102,7 @@ async def test_whoever_comes_and_goes_does_so_in_every_shard(tmp_path: Path) -> 
             await add_up_to(8, [last], CHILD)
 
 
-async def test_a_removal_that_any_shard_would_not_outlive_changes_none(tmp_path: Path) -> None:
+async def test_removal_changes_no_shard_when_any_shard_would_lose_quorum(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as hosts, reconciling(hosts) as shards:
         await until(lambda: all(host.status(CHILD) is not None for host in hosts))
         leader = await leader_of(hosts)
@@ -120,7 +120,7 @@ async def test_a_removal_that_any_shard_would_not_outlive_changes_none(tmp_path:
         await let_go(away, there, shards)
 
 
-async def test_the_leader_of_the_first_shard_leads_the_others(tmp_path: Path) -> None:
+async def test_leader_of_the_first_shard_also_leads_the_others(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as hosts, reconciling(hosts):
         former = await leader_of(hosts)
         heir, other = (host for host in hosts if host is not former)
@@ -136,7 +136,7 @@ async def lead_all(hosts: Sequence[Host], heir: Host) -> None:
         await until(lambda: leads(heir, CHILD) or not leads(heir, FIRST))
 
 
-async def test_who_leads_the_first_shard_comes_to_lead_one_that_it_lacks(tmp_path: Path) -> None:
+async def test_first_shard_leader_joins_and_leads_a_shard_it_has_no_replica_of(tmp_path: Path) -> None:
     """Found by the simulator: no other host would add the replica, leaving that shard unmanaged."""
     async with cluster(tmp_path, 3) as hosts:
         leader = await create(hosts)
@@ -155,7 +155,7 @@ async def test_who_leads_the_first_shard_comes_to_lead_one_that_it_lacks(tmp_pat
             assert voters(heir, CHILD) == {"peer1", "peer2", "peer3"}
 
 
-async def test_a_host_that_lost_its_disk_is_another_member_of_every_shard(tmp_path: Path) -> None:
+async def test_wiped_host_rejoins_every_shard_with_a_new_id(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as hosts, reconciling(hosts):
         await until(lambda: all(host.status(CHILD) is not None for host in hosts))
         await add_up_to(4, hosts, CHILD)
@@ -171,7 +171,7 @@ async def test_a_host_that_lost_its_disk_is_another_member_of_every_shard(tmp_pa
 
 
 @pytest.mark.long
-async def test_a_host_that_moved_is_reached_and_written_down_in_every_shard(tmp_path: Path) -> None:
+async def test_changed_host_address_is_recorded_in_every_shard(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as hosts, reconciling(hosts):
         await until(lambda: all(host.status(CHILD) is not None for host in hosts))
         await hosts[2].stop()
@@ -189,7 +189,7 @@ def addresses(host: Host, shard: ShardId) -> set[str]:
     return set() if status is None else {member.address for member in status.membership.members}
 
 
-async def test_votes_and_leadership_go_where_they_are_desired(tmp_path: Path) -> None:
+async def test_voters_and_leadership_follow_the_desired_state(tmp_path: Path) -> None:
     """Three of four hosts vote. One is drained, and later replaces a voter that becomes unreachable."""
     desired = DesiredState({f"peer{number}": DesiredHost() for number in range(1, 5)}, voters=3)
 
@@ -212,7 +212,7 @@ async def test_votes_and_leadership_go_where_they_are_desired(tmp_path: Path) ->
 
 
 @pytest.mark.long
-async def test_a_shard_has_its_copies_on_some_hosts_whatever_becomes_of_these(tmp_path: Path) -> None:
+async def test_partially_replicated_shard_follows_host_changes_and_keeps_its_data(tmp_path: Path) -> None:
     """Writes survive as hosts are drained, stopped and removed. Finally, the shard is deleted."""
     sessions = ShardId(4)
     wanted = DesiredShard("sessions", copies=2)
@@ -271,7 +271,7 @@ async def test_a_shard_has_its_copies_on_some_hosts_whatever_becomes_of_these(tm
 
 
 @pytest.mark.long
-async def test_a_new_leader_lets_nobody_go_whom_a_leaderless_shard_needs(tmp_path: Path) -> None:
+async def test_new_leader_does_not_remove_a_host_that_a_leaderless_shard_needs(tmp_path: Path) -> None:
     """The new leader has never seen a leader of that shard, whose members have changed since its creation."""
     sessions = ShardId(4)
     calm = {f"peer{number}": DesiredHost() for number in range(1, 5)}

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.fast
 SHARD = ShardId(1)
 
 
-async def test_hosts_and_the_desired_state_are_kept_and_strangers_and_a_new_cluster_forget(
+async def test_registry_stores_desired_state_and_drops_non_members_and_restored_hosts(
     tmp_path: Path,
 ) -> None:
     host = Host(config_of(tmp_path), lambda shard, node: KvShard.machine(tmp_path, shard, node))

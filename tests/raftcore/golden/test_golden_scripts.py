@@ -19,7 +19,7 @@ REWRITE = bool(os.environ.get("GOLDEN_REWRITE"))
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_script_prints_what_it_says(path: Path) -> None:
+def test_script_produces_its_recorded_output(path: Path) -> None:
     printed = run(path)
     if REWRITE:
         path.write_text(printed)
@@ -28,5 +28,5 @@ def test_script_prints_what_it_says(path: Path) -> None:
     )
 
 
-def test_there_are_scripts() -> None:
+def test_golden_scripts_are_discovered() -> None:
     assert len(SCRIPTS) >= 15

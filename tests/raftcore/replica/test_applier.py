@@ -21,7 +21,7 @@ def commands(cluster: Cluster, calls: Calls, count: int) -> list[bytes]:
     return made
 
 
-def test_every_replica_applies_everything_in_order() -> None:
+def test_every_replica_applies_all_commands_in_order() -> None:
     cluster, calls = Cluster(3), Calls()
     cluster.elect(1)
     made = commands(cluster, calls, 30)
@@ -30,7 +30,7 @@ def test_every_replica_applies_everything_in_order() -> None:
         assert driven.applied_commands == made
 
 
-def test_no_more_than_the_bound_is_with_the_machine() -> None:
+def test_entries_handed_to_the_state_machine_are_bounded_in_bytes() -> None:
     cluster, calls = Cluster(1, ReplicaLimits(apply_bytes_max=40)), Calls()
     cluster.elect(1)
     cluster.nodes[1].applies = False
@@ -43,7 +43,7 @@ def test_no_more_than_the_bound_is_with_the_machine() -> None:
     assert len(calls.outcomes) == 20
 
 
-def test_slices_may_come_back_one_by_one() -> None:
+def test_entries_can_be_reported_as_applied_one_at_a_time() -> None:
     cluster, calls = Cluster(1), Calls()
     cluster.elect(1)
     cluster.nodes[1].applies = False
@@ -54,7 +54,7 @@ def test_slices_may_come_back_one_by_one() -> None:
     assert list(calls.outcomes.values()) == [b"done"] * 5
 
 
-def test_entries_that_left_memory_are_loaded() -> None:
+def test_entries_evicted_from_memory_are_loaded_from_the_log() -> None:
     cluster, calls = Cluster(3, config=CoreConfig(tail_bytes_max=1)), Calls()
     cluster.elect(1)
     for driven in cluster.nodes.values():
@@ -69,7 +69,7 @@ def test_entries_that_left_memory_are_loaded() -> None:
         assert driven.applied_commands == made
 
 
-def test_results_must_match_the_commands() -> None:
+def test_result_count_must_match_the_command_count() -> None:
     cluster, calls = Cluster(1), Calls()
     cluster.elect(1)
     cluster.nodes[1].applies = False
@@ -79,7 +79,7 @@ def test_results_must_match_the_commands() -> None:
         cluster[1].applied(last, [(last, [b"one", b"two"])])
 
 
-def test_what_was_not_handed_out_cannot_come_back() -> None:
+def test_reporting_an_entry_that_was_not_handed_out_raises() -> None:
     cluster, calls = Cluster(1), Calls()
     cluster.elect(1)
     cluster.nodes[1].applies = False

@@ -15,7 +15,7 @@ from tests.raftcore.replica.driver import Calls, Cluster
 pytestmark = pytest.mark.fast
 
 
-def test_a_lone_command_goes_in_the_turn_that_brings_it() -> None:
+def test_single_command_is_appended_immediately() -> None:
     cluster, calls = Cluster(1), Calls()
     cluster.elect(1)
     before = cluster[1].core.state.last_index
@@ -25,7 +25,7 @@ def test_a_lone_command_goes_in_the_turn_that_brings_it() -> None:
     assert [entry.index for entry in turn.write.entries] == [before + 1]
 
 
-def test_commands_of_one_turn_share_one_entry() -> None:
+def test_commands_proposed_together_share_one_entry() -> None:
     cluster, calls = Cluster(3), Calls()
     cluster.elect(1)
     for n in range(100):
@@ -35,7 +35,7 @@ def test_commands_of_one_turn_share_one_entry() -> None:
     assert calls.outcomes == {n: b"C%d" % n for n in range(100)}
 
 
-def test_what_arrives_while_rounds_are_in_flight_forms_the_next_group() -> None:
+def test_commands_queued_behind_in_flight_rounds_form_the_next_group() -> None:
     cluster, calls = Cluster(3, ReplicaLimits(rounds_in_flight_max=2)), Calls()
     cluster.elect(1)
     cluster.cut = {2, 3}
@@ -51,7 +51,7 @@ def test_what_arrives_while_rounds_are_in_flight_forms_the_next_group() -> None:
     assert len(calls.outcomes) == 10
 
 
-def test_groups_keep_their_bounds_and_their_order() -> None:
+def test_groups_respect_their_limits_and_preserve_order() -> None:
     limits = ReplicaLimits(group_commands_max=3, group_bytes_max=10, rounds_in_flight_max=1)
     cluster, calls = Cluster(3, limits), Calls()
     cluster.elect(1)
@@ -63,7 +63,7 @@ def test_groups_keep_their_bounds_and_their_order() -> None:
     assert cluster.nodes[2].applied_commands == commands
 
 
-def test_the_queue_is_bounded_by_count_and_by_bytes() -> None:
+def test_queue_is_bounded_by_count_and_by_bytes() -> None:
     cluster, calls = Cluster(1, ReplicaLimits(queued_commands_max=2, queued_bytes_max=100)), Calls()
     cluster.elect(1)
     cluster[1].propose(b"a", calls.done("a"))
@@ -78,7 +78,7 @@ def test_the_queue_is_bounded_by_count_and_by_bytes() -> None:
     assert set(calls.outcomes) == {"a", "b", "larger than the bound, alone"}
 
 
-def test_a_command_beyond_the_limit_is_refused_at_once() -> None:
+def test_oversized_command_is_rejected_immediately() -> None:
     cluster, calls = Cluster(1, ReplicaLimits(command_bytes_max=10)), Calls()
     cluster.elect(1)
     with pytest.raises(PayloadTooLarge):
@@ -86,7 +86,7 @@ def test_a_command_beyond_the_limit_is_refused_at_once() -> None:
     assert calls.outcomes == {}
 
 
-def test_a_group_beyond_the_cores_limit_ends_with_an_error() -> None:
+def test_group_above_the_core_entry_limit_fails_with_payload_too_large() -> None:
     cluster, calls = Cluster(1, config=CoreConfig(entry_bytes_max=50)), Calls()
     cluster.elect(1)
     cluster[1].propose(b"x" * 60, calls.done("large"))
@@ -96,7 +96,7 @@ def test_a_group_beyond_the_cores_limit_ends_with_an_error() -> None:
     assert calls.kinds() == {"large": "PayloadTooLarge", "small": "bytes"}
 
 
-def test_the_cores_bound_on_uncommitted_bytes_holds_commands_back_without_losing_them() -> None:
+def test_uncommitted_byte_limit_delays_commands_without_losing_them() -> None:
     cluster, calls = Cluster(3, config=CoreConfig(uncommitted_bytes_max=100)), Calls()
     cluster.elect(1)
     cluster.cut = {2, 3}
@@ -110,7 +110,7 @@ def test_the_cores_bound_on_uncommitted_bytes_holds_commands_back_without_losing
     assert set(calls.kinds().values()) == {"bytes"} and len(calls.outcomes) == 4
 
 
-def test_a_slow_state_machine_holds_commands_back() -> None:
+def test_slow_state_machine_applies_backpressure() -> None:
     limits = ReplicaLimits(unapplied_bytes_max=100, queued_commands_max=3)
     cluster, calls = Cluster(1, limits), Calls()
     cluster.elect(1)
@@ -128,7 +128,7 @@ def test_a_slow_state_machine_holds_commands_back() -> None:
     assert len(calls.outcomes) == 5
 
 
-def test_a_follower_refuses_at_once_and_names_the_leader() -> None:
+def test_follower_rejects_proposals_and_names_the_leader() -> None:
     cluster, calls = Cluster(3), Calls()
     cluster.elect(1)
     with pytest.raises(NotLeader) as refusal:
@@ -136,7 +136,7 @@ def test_a_follower_refuses_at_once_and_names_the_leader() -> None:
     assert refusal.value.leader == 1
 
 
-def test_callers_may_call_again_from_their_callback() -> None:
+def test_callback_can_propose_another_command() -> None:
     cluster, calls = Cluster(1), Calls()
     cluster.elect(1)
 
@@ -154,7 +154,7 @@ def test_limits_are_validated() -> None:
         ReplicaLimits(group_bytes_max=0, reads_max=-1)
 
 
-def test_a_turn_without_work_is_none() -> None:
+def test_turn_returns_none_when_there_is_no_work() -> None:
     cluster = Cluster(1)
     cluster.elect(1)
     assert cluster[1].turn() is None

@@ -29,7 +29,7 @@ def cut_off_leader_with_a_proposal(limits: ReplicaLimits | None = None) -> tuple
     return cluster, calls
 
 
-def test_queued_commands_are_refused_when_leadership_is_lost_and_logged_ones_wait() -> None:
+def test_leadership_loss_rejects_queued_commands_and_keeps_logged_ones_pending() -> None:
     cluster, calls = cut_off_leader_with_a_proposal()
     cluster.pass_time(ELECTION_US, 1)
     assert cluster[1].core.state.role is not Role.LEADER
@@ -37,7 +37,7 @@ def test_queued_commands_are_refused_when_leadership_is_lost_and_logged_ones_wai
     assert cluster[1].status().pending_commands == 1
 
 
-def test_an_overwritten_entry_is_refused_once_another_is_applied_in_its_place() -> None:
+def test_overwritten_command_is_rejected_once_its_replacement_is_applied() -> None:
     cluster, calls = cut_off_leader_with_a_proposal()
     cluster.pass_time(ELECTION_US, 1)
     cluster.elect(2)
@@ -53,7 +53,7 @@ def test_an_overwritten_entry_is_refused_once_another_is_applied_in_its_place() 
     assert b"in log" not in cluster.nodes[1].applied_commands
 
 
-def test_an_entry_that_survives_a_lost_leadership_is_answered_with_its_result() -> None:
+def test_command_that_survives_a_leader_change_returns_its_result() -> None:
     cluster, calls = Cluster(3), Calls()
     cluster.elect(1)
     cluster.drops = lambda message: message.dst == 1
@@ -67,7 +67,7 @@ def test_an_entry_that_survives_a_lost_leadership_is_answered_with_its_result() 
     assert calls.outcomes == {"survives": b"SURVIVES"}
 
 
-def test_a_fate_that_stays_unknown_is_reported_within_the_bound() -> None:
+def test_undecided_command_reports_outcome_unknown_after_the_timeout() -> None:
     limits = ReplicaLimits(rounds_in_flight_max=1, undecided_wait_us=1_000_000)
     cluster, calls = cut_off_leader_with_a_proposal(limits)
     cluster.pass_time(ELECTION_US, 1)
@@ -82,7 +82,7 @@ def test_a_fate_that_stays_unknown_is_reported_within_the_bound() -> None:
     assert len(calls.outcomes) == 2
 
 
-def test_a_second_leadership_answers_for_itself_and_not_for_the_first() -> None:
+def test_reelected_leader_resolves_commands_of_each_term_separately() -> None:
     cluster, calls = cut_off_leader_with_a_proposal(
         ReplicaLimits(rounds_in_flight_max=1, undecided_wait_us=10**9)
     )
@@ -103,7 +103,7 @@ def test_a_second_leadership_answers_for_itself_and_not_for_the_first() -> None:
     assert calls.kinds()["in log"] == "NotLeader"
 
 
-def test_stopping_ends_every_call() -> None:
+def test_stop_completes_every_pending_call() -> None:
     cluster, calls = cut_off_leader_with_a_proposal()
     cluster[1].read(calls.done("arriving read"))
     cluster[1].turn()
@@ -123,7 +123,7 @@ def test_stopping_ends_every_call() -> None:
     assert len(calls.outcomes) == 4
 
 
-def test_a_snapshot_that_swallows_an_entry_leaves_its_fate_unknown() -> None:
+def test_command_covered_by_a_snapshot_has_an_unknown_outcome() -> None:
     cluster, calls = cut_off_leader_with_a_proposal()
     cluster.pass_time(ELECTION_US, 1)
     replica = cluster[1]
@@ -140,7 +140,7 @@ def test_a_snapshot_that_swallows_an_entry_leaves_its_fate_unknown() -> None:
     assert core.state.applied == 50
 
 
-def test_a_membership_change_is_answered_with_the_index_of_its_committed_entry() -> None:
+def test_membership_change_returns_the_index_of_its_committed_entry() -> None:
     cluster, calls = Cluster(3), Calls()
     cluster.elect(1)
     based_on = cluster[1].core.state.membership_index
@@ -158,7 +158,7 @@ def test_a_membership_change_is_answered_with_the_index_of_its_committed_entry()
     assert set(calls.outcomes) == {"add"}
 
 
-def test_commands_are_refused_while_leadership_moves() -> None:
+def test_commands_are_rejected_during_a_leadership_transfer() -> None:
     cluster, calls = Cluster(3), Calls()
     cluster.elect(1)
     cluster.cut = {2}
@@ -168,7 +168,7 @@ def test_commands_are_refused_while_leadership_moves() -> None:
     assert calls.kinds() == {"a": "TransferInProgress"}
 
 
-def test_status_shows_where_calls_wait() -> None:
+def test_status_reports_queued_and_pending_commands() -> None:
     cluster, calls = cut_off_leader_with_a_proposal()
     status = cluster[1].status()
     assert (status.queued_commands, status.pending_commands) == (1, 1)

@@ -12,7 +12,7 @@ from tests.raftcore.replica.driver import Calls, Cluster
 pytestmark = pytest.mark.fast
 
 
-def test_a_read_ends_with_an_index_that_is_applied_here() -> None:
+def test_read_completes_once_its_index_is_applied_locally() -> None:
     cluster, calls = Cluster(3), Calls()
     cluster.elect(1)
     cluster[1].propose(b"a", calls.done("a"))
@@ -27,7 +27,7 @@ def test_a_read_ends_with_an_index_that_is_applied_here() -> None:
     assert calls.outcomes["read"] == cluster[1].core.state.applied == cluster[1].core.state.commit
 
 
-def test_a_follower_reads_through_its_leader() -> None:
+def test_follower_reads_through_its_leader() -> None:
     cluster, calls = Cluster(3), Calls()
     cluster.elect(1)
     cluster[1].propose(b"a", calls.done("a"))
@@ -37,7 +37,7 @@ def test_a_follower_reads_through_its_leader() -> None:
     assert calls.outcomes["read"] == cluster[1].core.state.commit
 
 
-def test_reads_of_one_turn_share_one_confirmation() -> None:
+def test_concurrent_reads_share_one_confirmation() -> None:
     cluster, calls = Cluster(3), Calls()
     cluster.elect(1)
     asked = []
@@ -49,14 +49,14 @@ def test_reads_of_one_turn_share_one_confirmation() -> None:
     assert len(asked) == 1 and len(calls.outcomes) == 50
 
 
-def test_without_a_leader_a_read_fails() -> None:
+def test_read_fails_when_there_is_no_leader() -> None:
     cluster, calls = Cluster(3), Calls()
     cluster[1].read(calls.done("read"))
     cluster.settle()
     assert calls.kinds() == {"read": "NotLeader"}
 
 
-def test_a_cut_off_leader_confirms_nothing() -> None:
+def test_isolated_leader_confirms_no_reads() -> None:
     cluster, calls = Cluster(3), Calls()
     cluster.elect(1)
     cluster.cut = {1}
@@ -67,7 +67,7 @@ def test_a_cut_off_leader_confirms_nothing() -> None:
     assert calls.kinds() == {"read": "ReadFailed"}
 
 
-def test_a_read_whose_answer_is_lost_ends_in_time() -> None:
+def test_read_times_out_when_its_reply_is_lost() -> None:
     cluster, calls = Cluster(3, ReplicaLimits(undecided_wait_us=50_000)), Calls()
     cluster.elect(1)
     cluster.drops = lambda message: isinstance(message, ReadReply)

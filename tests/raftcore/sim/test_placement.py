@@ -21,14 +21,14 @@ SEEDS = 8 * int(os.environ.get("Z4_EXAMPLES_TIMES", "1"))
 
 
 @pytest.mark.parametrize("first", range(1, SEEDS + 1, 8))
-def test_the_desired_state_is_reached_and_then_nothing_moves(first: int) -> None:
+def test_placement_reaches_the_desired_state_and_stays_there(first: int) -> None:
     worlds = [PlacementWorld(seed, duration_us=DURATION_US) for seed in range(first, first + 8)]
     for world in worlds:
         world.run()
     assert sum(len(world.steps) for world in worlds) > 20
 
 
-def test_a_copy_too_many_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_detects_a_surplus_replica(monkeypatch: pytest.MonkeyPatch) -> None:
     """In the planted bug, a drained host retains its replica after another host has taken over."""
     original = placement._Copies.steps
 
@@ -41,7 +41,7 @@ def test_a_copy_too_many_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
             PlacementWorld(seed, duration_us=DURATION_US).run()
 
 
-def test_a_reader_that_votes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_detects_a_reader_that_votes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(placement, "READER", "another tag")
     with pytest.raises(SimulationFailed, match="no reader votes"):
         for seed in range(1, 20):
@@ -50,7 +50,7 @@ def test_a_reader_that_votes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("plant", [spread_votes_for_the_least_gain, move_copies_for_the_least_gain])
 @pytest.mark.long_after(1)
-def test_steps_without_an_end_are_caught(
+def test_simulation_detects_placement_steps_that_never_terminate(
     plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)

@@ -489,7 +489,7 @@ def test_planted_bug_is_caught(planted: Planted, monkeypatch: pytest.MonkeyPatch
     pytest.fail(f"{SEEDS} seeds did not notice: {planted.name}")
 
 
-def test_shrinking_leaves_the_faults_that_a_failure_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shrinking_reduces_the_faults_of_a_failing_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     truncate_without_a_conflict(monkeypatch)
     for seed in range(1, SEEDS):
         world = World(seed, duration_us=2_000_000)

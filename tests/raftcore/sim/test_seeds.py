@@ -23,7 +23,7 @@ def test_every_seed_is_safe_and_converges(first: int) -> None:
         World(seed).run()
 
 
-def test_whoever_has_taken_many_commands_is_given_the_time_to_work_them_off(
+def test_liveness_deadline_allows_time_for_queued_commands(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Found by the simulator: the liveness deadline must allow for queued and unapplied commands."""
@@ -34,23 +34,23 @@ def test_whoever_has_taken_many_commands_is_given_the_time_to_work_them_off(
 
 
 @pytest.mark.parametrize("seed", range(1, 7))
-def test_a_leader_that_wakes_reads_nothing_old(seed: int) -> None:
+def test_resumed_leader_serves_no_stale_reads(seed: int) -> None:
     assert LeadersStandStill(seed, duration_us=2_000_000).run().read_count > 20
 
 
 @pytest.mark.parametrize("seed", range(1, 7))
-def test_leaders_in_turn_change_one_membership_safely(seed: int) -> None:
+def test_successive_leaders_change_the_membership_safely(seed: int) -> None:
     assert LeadersChangeMembers(seed, duration_us=2_000_000).run().term > 2
 
 
-def test_every_world_changes_its_members_and_drops_its_log() -> None:
+def test_every_seed_enables_membership_changes_and_compaction() -> None:
     """Every seed includes membership changes and compaction, regardless of which other faults it omits."""
     for seed in range(1, 101):
         faults = World(seed).swarm.faults
         assert faults.membership_interval_us and faults.compaction_interval_us, f"seed {seed}: {faults}"
 
 
-def test_the_worlds_are_eventful() -> None:
+def test_simulations_exercise_many_kinds_of_event() -> None:
     """The simulator can find bugs only if its runs exercise many kinds of event."""
     summaries = [World(seed, duration_us=3_000_000).run() for seed in range(1, 31)]
 
@@ -68,14 +68,14 @@ def test_the_worlds_are_eventful() -> None:
 
 
 @pytest.mark.parametrize("seed", [2, 5, 11])
-def test_the_same_seed_gives_the_same_trace(seed: int) -> None:
+def test_same_seed_gives_the_same_trace(seed: int) -> None:
     def once() -> Summary:
         return World(seed, duration_us=2_000_000).run()
 
     assert once() == once()
 
 
-def test_another_process_sees_the_same_world() -> None:
+def test_trace_is_independent_of_the_hash_seed() -> None:
     """The result must not depend on the interpreter's hash seed."""
     command = [sys.executable, "-m", "raftcore.sim", "--seed", "5", "--duration-ms", "1000"]
     outputs = []
@@ -88,7 +88,7 @@ def test_another_process_sees_the_same_world() -> None:
     assert "trace_hash" in outputs[0]
 
 
-def test_a_long_run_uses_several_processes_and_says_where_to_go_on() -> None:
+def test_parallel_run_reports_each_seed_and_the_next_one_to_try() -> None:
     command = [sys.executable, "-m", "raftcore.sim", "--first", "7", "--seeds", "4", "--jobs", "2"]
     run = subprocess.run(
         [*command, "--duration-ms", "300"], capture_output=True, text=True, timeout=120, check=True
@@ -98,12 +98,12 @@ def test_a_long_run_uses_several_processes_and_says_where_to_go_on() -> None:
     assert lines[-1] == "4 seeds ran clean, failed: none; go on with --first 11"
 
 
-def test_different_seeds_differ() -> None:
+def test_different_seeds_give_different_traces() -> None:
     hashes = {World(seed, duration_us=500_000).run().trace_hash for seed in range(1, 9)}
     assert len(hashes) == 8
 
 
-def test_a_failure_says_how_to_replay_it() -> None:
+def test_failure_message_includes_the_replay_command() -> None:
     hurt = World(7, duration_us=1_000_000)
     hurt.schedule(900_000, lambda: demand(False, "something does not hold", fact=42))
     with pytest.raises(SimulationFailed) as failure:

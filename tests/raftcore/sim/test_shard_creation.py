@@ -83,12 +83,12 @@ def forget_the_replica(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("first", [1, 9])
 @pytest.mark.long_after(1)
-def test_a_shard_is_created_whatever_happens(first: int) -> None:
+def test_shard_is_created_despite_random_faults(first: int) -> None:
     for seed in range(first, first + 8):
         ParentWorld(seed, duration_us=DURATION_US).run()
 
 
-def test_who_was_away_gets_its_replica_by_a_snapshot() -> None:
+def test_isolated_host_creates_its_replica_from_a_snapshot() -> None:
     world = SomebodyIsAway(1, duration_us=DURATION_US)
     world.run()
     assert world.snapshot_count
@@ -103,7 +103,7 @@ def test_who_was_away_gets_its_replica_by_a_snapshot() -> None:
         (LetsMembersGoMeanwhile, ParentWorld, 21, "begins with the members that are there"),
     ],
 )
-def test_a_wrong_creation_is_caught(
+def test_simulation_detects_planted_shard_creation_bugs(
     host: type[ParentHost], world: type[ParentWorld], first: int, what: str
 ) -> None:
     for seed in range(first, first + 40):
@@ -117,7 +117,7 @@ def test_a_wrong_creation_is_caught(
     pytest.fail("no seed noticed")
 
 
-def test_a_second_replica_on_a_host_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_detects_a_second_replica_on_one_host(monkeypatch: pytest.MonkeyPatch) -> None:
     forget_the_replica(monkeypatch)
     with pytest.raises(SimulationFailed, match="the log of a new replica is empty"):
         for seed in range(1, 40):

@@ -26,7 +26,7 @@ def filled(path: Path, content: str) -> Path:
 
 
 @pytest.mark.parametrize("step", range(1, 9))
-def test_a_replacement_cut_off_at_any_step_leaves_the_old_or_the_new(
+def test_interrupted_replacement_leaves_the_old_or_the_new_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:
     target, source = filled(tmp_path / "state", "old"), filled(tmp_path / "snapshot", "new")
@@ -61,13 +61,13 @@ def test_a_replacement_cut_off_at_any_step_leaves_the_old_or_the_new(
     assert sorted(path.name for path in tmp_path.iterdir()) == ["state"]
 
 
-def test_a_directory_may_be_put_where_none_was(tmp_path: Path) -> None:
+def test_replace_directory_works_when_the_target_does_not_exist(tmp_path: Path) -> None:
     replace_directory(filled(tmp_path / "snapshot", "new"), tmp_path / "state")
     settle_directory(tmp_path / "state")
     assert (tmp_path / "state" / "file").read_text() == "new"
 
 
-def test_bytes_are_counted_below(tmp_path: Path) -> None:
+def test_directory_bytes_counts_files_recursively(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"x" * 10)
     (tmp_path / "b").mkdir()
     (tmp_path / "b" / "c").write_bytes(b"x" * 5)

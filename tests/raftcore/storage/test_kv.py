@@ -38,7 +38,7 @@ def put(store: Store, *keys: bytes) -> None:
     store.write(batch)
 
 
-def test_a_batch_is_applied_in_its_order(store: Store) -> None:
+def test_batch_operations_are_applied_in_order(store: Store) -> None:
     put(store, b"a", b"b", b"c", b"d")
     batch = Batch()
     batch.delete_range(b"a", b"c")
@@ -52,7 +52,7 @@ def test_a_batch_is_applied_in_its_order(store: Store) -> None:
     assert store.get_many([b"b", b"a"]) == [b"again", None]
 
 
-def test_a_written_batch_cannot_be_written_again(store: Store) -> None:
+def test_written_batch_cannot_be_reused(store: Store) -> None:
     batch = Batch()
     batch.put(b"a", b"1")
     store.write(batch)
@@ -70,7 +70,7 @@ def test_scans_are_half_open_in_both_directions(store: Store) -> None:
     assert list(store.keys(b"x", b"y", backwards=True)) == []
 
 
-def test_a_scan_can_be_taken_item_by_item_and_closed(store: Store) -> None:
+def test_scan_can_be_iterated_and_closed_early(store: Store) -> None:
     put(store, b"a", b"b", b"c")
     scan = store.scan(b"a", b"z")
     assert next(scan)[0] == b"a"
@@ -81,7 +81,7 @@ def test_a_scan_can_be_taken_item_by_item_and_closed(store: Store) -> None:
     assert list(keys) == []
 
 
-def test_a_snapshot_and_an_open_scan_do_not_see_later_writes(store: Store) -> None:
+def test_snapshot_and_open_scan_do_not_see_later_writes(store: Store) -> None:
     put(store, b"a")
     view = store.snapshot()
     scan = store.scan(b"", b"z")
@@ -112,7 +112,7 @@ def test_long_scans_see_every_row_while_memory_is_allocated(store: Store) -> Non
 
 
 @pytest.mark.parametrize("backwards", [False, True])
-def test_a_damaged_block_is_an_error_and_not_the_end_of_a_scan(tmp_path: Path, backwards: bool) -> None:
+def test_corrupt_block_raises_instead_of_ending_the_scan(tmp_path: Path, backwards: bool) -> None:
     path = tmp_path / "damaged"
     store = Store.open(path, wal=False)
     batch = Batch()
@@ -133,7 +133,7 @@ def test_a_damaged_block_is_an_error_and_not_the_end_of_a_scan(tmp_path: Path, b
     store.close()
 
 
-def test_a_checkpoint_opens_read_only_and_read_write(store: Store, tmp_path: Path) -> None:
+def test_checkpoint_opens_read_only_and_read_write(store: Store, tmp_path: Path) -> None:
     put(store, b"a", b"b")
     store.checkpoint(tmp_path / "copy")
     put(store, b"c")
@@ -146,14 +146,14 @@ def test_a_checkpoint_opens_read_only_and_read_write(store: Store, tmp_path: Pat
     copy.close()
 
 
-def test_a_store_opens_once_and_not_where_nothing_is(store: Store, tmp_path: Path) -> None:
+def test_open_fails_when_the_store_is_locked_or_missing(store: Store, tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="LOCK"):
         Store.open(store.path, wal=True)
     with pytest.raises(StorageError):
         Store.open(tmp_path / "nothing", wal=False, read_only=True)
 
 
-def test_a_store_is_reopened_with_the_options_given_and_not_those_it_was_made_with(tmp_path: Path) -> None:
+def test_reopened_store_uses_the_new_options(tmp_path: Path) -> None:
     for block_cache_bytes in (48 << 20, 24 << 20):
         options = StoreOptions(block_cache_bytes=block_cache_bytes)
         store = Store.open(tmp_path / "store", wal=True, options=options)
@@ -161,7 +161,7 @@ def test_a_store_is_reopened_with_the_options_given_and_not_those_it_was_made_wi
         store.close()
 
 
-def test_small_writes_all_over_the_keys_do_not_rewrite_what_is_stored(tmp_path: Path) -> None:
+def test_small_scattered_writes_do_not_rewrite_large_tables(tmp_path: Path) -> None:
     with closing(Store.open(tmp_path / "store", wal=False)) as store:
         batch = Batch()
         for number in range(40_000):
@@ -179,7 +179,7 @@ def test_small_writes_all_over_the_keys_do_not_rewrite_what_is_stored(tmp_path: 
         assert store.get(b"%08d" % 20_000) == b"value of %08d" % 20_000
 
 
-def test_deleted_rows_are_merged_away(tmp_path: Path) -> None:
+def test_deleted_rows_are_removed_by_compaction(tmp_path: Path) -> None:
     with closing(Store.open(tmp_path / "store", wal=False)) as store:
         for first in range(0, 40_000, 4_000):
             batch, deletion = Batch(), Batch()
@@ -201,7 +201,7 @@ def wait_for_merges(store: Store) -> None:
         time.sleep(0.002)
 
 
-def test_a_closed_store_refuses(tmp_path: Path) -> None:
+def test_closed_store_raises_storage_error(tmp_path: Path) -> None:
     store = Store.open(tmp_path / "store", wal=True, options=StoreOptions(compressed=False))
     store.close()
     store.close()
@@ -227,7 +227,7 @@ def _write_log(path: Path) -> Path:
     return copy
 
 
-def test_a_log_damaged_in_the_middle_refuses_to_open(tmp_path: Path) -> None:
+def test_open_fails_when_the_wal_is_corrupt_in_the_middle(tmp_path: Path) -> None:
     crashed = _write_log(tmp_path / "store")
     log = max(crashed.glob("*.log"), key=lambda file: file.stat().st_size)
     data = bytearray(log.read_bytes())
@@ -237,7 +237,7 @@ def test_a_log_damaged_in_the_middle_refuses_to_open(tmp_path: Path) -> None:
         Store.open(crashed, wal=True)
 
 
-def test_a_torn_tail_of_the_log_is_cut_off(tmp_path: Path) -> None:
+def test_torn_wal_tail_is_discarded(tmp_path: Path) -> None:
     crashed = _write_log(tmp_path / "store")
     log = max(crashed.glob("*.log"), key=lambda file: file.stat().st_size)
     log.write_bytes(log.read_bytes()[:-100])
@@ -257,11 +257,11 @@ def test_a_torn_tail_of_the_log_is_cut_off(tmp_path: Path) -> None:
         ("IO error: Input/output error", StorageError),
     ],
 )
-def test_rocksdb_errors_become_typed(text: str, kind: type[StorageError]) -> None:
+def test_rocksdb_errors_map_to_typed_exceptions(text: str, kind: type[StorageError]) -> None:
     assert type(storage_error(Exception(text))) is kind
 
 
-def test_a_store_that_another_process_has_open_says_so(tmp_path: Path) -> None:
+def test_open_reports_that_another_process_holds_the_store(tmp_path: Path) -> None:
     program = "import sys; from raftcore.storage.kv import Store; Store.open(sys.argv[1], wal=True)"
     with closing(Store.open(tmp_path / "store", wal=True)):
         words = [sys.executable, "-c", program, str(tmp_path / "store")]
@@ -270,7 +270,7 @@ def test_a_store_that_another_process_has_open_says_so(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("gone", ["*.sst", "CURRENT", "MANIFEST-*"])
-def test_a_file_that_is_gone_is_not_called_damaged(tmp_path: Path, gone: str) -> None:
+def test_missing_file_raises_data_lost(tmp_path: Path, gone: str) -> None:
     store = Store.open(tmp_path / "store", wal=False)
     batch = Batch()
     batch.put(b"key", b"value")
@@ -283,7 +283,7 @@ def test_a_file_that_is_gone_is_not_called_damaged(tmp_path: Path, gone: str) ->
         Store.open(tmp_path / "store", wal=False)
 
 
-def test_a_store_can_be_reopened_once_those_who_walk_its_former_self_have_noticed(tmp_path: Path) -> None:
+def test_reopen_waits_until_scans_of_the_closed_store_are_released(tmp_path: Path) -> None:
     store = Store.open(tmp_path / "store", wal=False)
     batch = Batch()
     for number in range(1_000):
@@ -305,7 +305,7 @@ def test_a_store_can_be_reopened_once_those_who_walk_its_former_self_have_notice
     opened.close()
 
 
-def test_a_flush_without_room_is_not_repeated_while_rocksdb_recovers(tmp_path: Path) -> None:
+def test_flush_is_not_retried_while_rocksdb_recovers_from_a_full_disk(tmp_path: Path) -> None:
     """RocksDB recovers only when no flush is running, so a flush every second would block it forever."""
     tried = 0
 
@@ -330,7 +330,7 @@ def test_a_flush_without_room_is_not_repeated_while_rocksdb_recovers(tmp_path: P
 
 @needs_root
 @pytest.mark.root
-def test_what_memory_has_room_for_is_written_while_the_disk_has_none(tmp_path: Path) -> None:
+def test_writes_that_fit_in_memory_succeed_while_the_disk_is_full(tmp_path: Path) -> None:
     with (
         SmallDisk(tmp_path / "disk", mebibytes=16) as disk,
         closing(Store.open(disk.path / "store", wal=False)) as store,

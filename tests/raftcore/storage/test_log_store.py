@@ -61,7 +61,7 @@ def damage(path: Path, prefix: bytes) -> None:
     raw.close()
 
 
-def test_a_damaged_entry_is_found_when_recovering_and_when_reading(tmp_path: Path) -> None:
+def test_corrupt_entry_is_detected_on_recovery_and_on_read(tmp_path: Path) -> None:
     filled(tmp_path / "log").close()
     damage(tmp_path / "log", b"L")
     store = RocksLogStore(tmp_path / "log")
@@ -73,7 +73,7 @@ def test_a_damaged_entry_is_found_when_recovering_and_when_reading(tmp_path: Pat
 
 
 @pytest.mark.parametrize("prefix", [b"H", b"B", b"C", b"I"])
-def test_damaged_promises_are_found(tmp_path: Path, prefix: bytes) -> None:
+def test_corrupt_metadata_record_is_detected(tmp_path: Path, prefix: bytes) -> None:
     from raftcore.storage.base import HostIdentity
 
     store = filled(tmp_path / "log")
@@ -87,7 +87,7 @@ def test_damaged_promises_are_found(tmp_path: Path, prefix: bytes) -> None:
     store.close()
 
 
-def test_what_another_version_wrote_is_not_called_damaged(tmp_path: Path) -> None:
+def test_data_of_another_version_raises_other_format(tmp_path: Path) -> None:
     membership = encode_membership(membership_of(1))
 
     def summed(value: bytes) -> bytes:
@@ -113,7 +113,7 @@ def test_what_another_version_wrote_is_not_called_damaged(tmp_path: Path) -> Non
         store.close()
 
 
-def test_a_missing_entry_is_found(tmp_path: Path) -> None:
+def test_missing_entry_raises_data_lost(tmp_path: Path) -> None:
     filled(tmp_path / "log").close()
     raw = Store.open(tmp_path / "log", wal=True)
     keys = list(raw.keys(b"L", b"M"))
@@ -129,7 +129,7 @@ def test_a_missing_entry_is_found(tmp_path: Path) -> None:
     store.close()
 
 
-def test_a_state_that_is_not_within_the_log_is_refused(tmp_path: Path) -> None:
+def test_applied_index_outside_the_log_raises_data_lost(tmp_path: Path) -> None:
     store = filled(tmp_path / "log")
     with pytest.raises(DataLost, match="applied 20"):
         store.recover(SHARD, NODE, Index(20), 1 << 20)
@@ -139,7 +139,7 @@ def test_a_state_that_is_not_within_the_log_is_refused(tmp_path: Path) -> None:
     store.close()
 
 
-def test_gaps_and_cuts_below_the_log_are_bugs(tmp_path: Path) -> None:
+def test_gaps_and_out_of_range_truncations_raise_invariant_violation(tmp_path: Path) -> None:
     store = filled(tmp_path / "log")
     with pytest.raises(InvariantViolation):
         store.write([(SHARD, NODE, write_of(entries_in(30, 31, 2)))])
@@ -152,7 +152,7 @@ def test_gaps_and_cuts_below_the_log_are_bugs(tmp_path: Path) -> None:
     store.close()
 
 
-def test_a_discarded_replica_leaves_nothing_and_its_neighbours_stay(tmp_path: Path) -> None:
+def test_discard_removes_only_the_given_replica(tmp_path: Path) -> None:
     store = filled(tmp_path / "log")
     store.bootstrap(ShardId(1), NodeId(2), membership_of(2))
     store.discard(SHARD, NODE)
@@ -161,7 +161,7 @@ def test_a_discarded_replica_leaves_nothing_and_its_neighbours_stay(tmp_path: Pa
     store.close()
 
 
-def test_the_space_of_compacted_entries_is_given_back(tmp_path: Path) -> None:
+def test_space_of_compacted_entries_is_reclaimed(tmp_path: Path) -> None:
     def table_bytes() -> int:
         return sum(file.stat().st_size for file in (tmp_path / "log").glob("*.sst"))
 
@@ -184,7 +184,7 @@ def test_the_space_of_compacted_entries_is_given_back(tmp_path: Path) -> None:
 
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts a small file system")
-def test_a_log_that_had_no_room_is_opened_anew_without_a_wait(tmp_path: Path) -> None:
+def test_store_reopens_without_delay_after_a_full_disk(tmp_path: Path) -> None:
     """Closing would block, because RocksDB sleeps for a second before it reports that it cannot flush."""
     written: dict[bytes, bytes] = {}
 
@@ -212,7 +212,7 @@ def test_a_log_that_had_no_room_is_opened_anew_without_a_wait(tmp_path: Path) ->
 
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts a small file system")
-def test_a_store_that_ran_out_of_room_goes_on_with_all_that_was_written(tmp_path: Path) -> None:
+def test_store_keeps_all_writes_and_resumes_after_a_full_disk(tmp_path: Path) -> None:
     with SmallDisk(tmp_path / "small", mebibytes=96) as disk:
         store = RocksLogStore(disk.path / "log")
         store.bootstrap(SHARD, NODE, membership_of(1))
@@ -243,7 +243,7 @@ def test_a_store_that_ran_out_of_room_goes_on_with_all_that_was_written(tmp_path
         store.close()
 
 
-def test_a_log_that_had_no_room_can_be_compacted_first_of_all(
+def test_compaction_can_be_the_first_write_after_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> None:
@@ -259,7 +259,7 @@ def test_a_log_that_had_no_room_can_be_compacted_first_of_all(
     store.close()
 
 
-def test_a_store_is_opened_by_one_process(tmp_path: Path) -> None:
+def test_store_cannot_be_opened_twice(tmp_path: Path) -> None:
     store = RocksLogStore(tmp_path / "log")
     with pytest.raises(StorageError):
         RocksLogStore(tmp_path / "log")
@@ -287,7 +287,7 @@ while True:
 
 
 @pytest.mark.parametrize("lines", [1, 7, 60])
-def test_kill_9_loses_nothing_synced_and_leaves_a_prefix(tmp_path: Path, lines: int) -> None:
+def test_kill_9_keeps_synced_entries_and_leaves_a_log_prefix(tmp_path: Path, lines: int) -> None:
     path = tmp_path / "log"
     with subprocess.Popen(
         [sys.executable, "-c", WRITER, str(path)], stdout=subprocess.PIPE, text=True
@@ -307,7 +307,7 @@ def test_kill_9_loses_nothing_synced_and_leaves_a_prefix(tmp_path: Path, lines: 
     store.close()
 
 
-def test_a_log_whose_room_somebody_else_took_is_away_and_comes_back(
+def test_store_recovers_after_reopening_fails_on_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The store is reopened after a write fails on a full disk, and the disk may be full again by then."""

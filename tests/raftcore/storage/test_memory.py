@@ -22,7 +22,7 @@ def store_with_batches(count: int) -> MemoryLogStore:
 
 
 @pytest.mark.parametrize("kept", range(6))
-def test_a_crash_leaves_the_batches_that_were_kept(kept: int) -> None:
+def test_crash_keeps_the_given_number_of_batches(kept: int) -> None:
     store = store_with_batches(5)
     store.crash(kept)
     assert store.recover(SHARD, NODE, Index(0), 1 << 20).last_index == 1 + kept
@@ -39,7 +39,7 @@ def test_synced_batches_survive_any_crash() -> None:
     assert store.image(SHARD, NODE).last_index == 4
 
 
-def test_a_sync_covers_what_was_written_when_it_began() -> None:
+def test_sync_covers_only_batches_written_before_it_started() -> None:
     store = store_with_batches(2)
     began = store.written_count
     store.write([(SHARD, NODE, write_of(entries_in(4, 5, 1)))])
@@ -48,7 +48,7 @@ def test_a_sync_covers_what_was_written_when_it_began() -> None:
     assert store.image(SHARD, NODE).last_index == 4
 
 
-def test_a_truncation_that_was_not_synced_is_undone_by_a_crash() -> None:
+def test_crash_undoes_an_unsynced_truncation() -> None:
     store = store_with_batches(3)
     store.sync()
     store.write([(SHARD, NODE, write_of(entries_in(2, 3, 2), truncate_from=2))])
@@ -57,7 +57,7 @@ def test_a_truncation_that_was_not_synced_is_undone_by_a_crash() -> None:
     assert store.image(SHARD, NODE).last_index == 4
 
 
-def test_an_installed_snapshot_replaces_the_log_and_is_durable() -> None:
+def test_installed_snapshot_replaces_the_log_and_is_durable() -> None:
     store = store_with_batches(3)
     store.write([(SHARD, NODE, write_of(hard_state=HardState(Term(5), NodeId(2), Index(2))))])
     meta = SnapshotMeta(Index(40), Term(5), membership_of(1, 2, 3), Index(30))
@@ -69,7 +69,7 @@ def test_an_installed_snapshot_replaces_the_log_and_is_durable() -> None:
     assert recovered.hard_state == HardState(Term(5), NodeId(2), Index(40))
 
 
-def test_a_snapshot_that_the_log_has_keeps_what_follows() -> None:
+def test_snapshot_that_matches_the_log_keeps_later_entries() -> None:
     store = store_with_batches(5)
     store.install(SHARD, NODE, SnapshotMeta(Index(3), Term(1), membership_of(1), Index(1)))
     image = store.image(SHARD, NODE)
@@ -77,7 +77,7 @@ def test_a_snapshot_that_the_log_has_keeps_what_follows() -> None:
     assert image.membership_at(5) == (1, membership_of(1))
 
 
-def test_a_state_outside_of_the_log_is_corrupt() -> None:
+def test_applied_index_outside_the_memory_log_raises_data_lost() -> None:
     store = store_with_batches(3)
     with pytest.raises(DataLost):
         store.recover(SHARD, NODE, Index(9), 1 << 20)

@@ -33,7 +33,7 @@ WHOLE = (b"", b"\xff")
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
 @settings(max_examples=20, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(steps=STEPS)
-def test_a_table_is_a_sorted_map(kind: type[RocksTable], steps, tmp_path_factory) -> None:
+def test_table_behaves_like_a_sorted_map(kind: type[RocksTable], steps, tmp_path_factory) -> None:
     directory = tmp_path_factory.mktemp("table") / "state"
     table, rows = kind(directory), {}
     table.open()
@@ -66,7 +66,7 @@ def test_a_table_is_a_sorted_map(kind: type[RocksTable], steps, tmp_path_factory
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
 @pytest.mark.parametrize("other", KINDS.values(), ids=KINDS)
-def test_a_checkpoint_of_either_kind_is_installed_in_either(
+def test_checkpoint_is_portable_between_table_types(
     kind: type[RocksTable], other: type[RocksTable], tmp_path: Path
 ) -> None:
     source, target = kind(tmp_path / "source"), other(tmp_path / "target")
@@ -90,7 +90,7 @@ def refuse(*_: object) -> None:
     raise Stalled("not now")
 
 
-def test_what_rocksdb_refuses_for_now_is_forgotten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rocks_table_discards_a_stalled_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     table = RocksTable(tmp_path)
     table.open()
     table.put(b"k", b"1")
@@ -102,7 +102,7 @@ def test_what_rocksdb_refuses_for_now_is_forgotten(tmp_path: Path, monkeypatch: 
     table.close()
 
 
-def test_what_a_store_refuses_for_now_stays_in_memory_and_is_durable_with_the_next_sync(
+def test_memory_table_keeps_rows_after_a_stalled_sync_and_persists_them_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     table = MemoryTable(tmp_path)
@@ -122,7 +122,7 @@ def test_what_a_store_refuses_for_now_stays_in_memory_and_is_durable_with_the_ne
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
-def test_what_was_deleted_gives_its_space_back(kind: type[RocksTable], tmp_path: Path) -> None:
+def test_space_of_deleted_rows_is_reclaimed(kind: type[RocksTable], tmp_path: Path) -> None:
     table = kind(tmp_path / "state")
     table.open()
     table.mend()

@@ -64,18 +64,18 @@ messages = st.one_of(
 
 
 @given(messages)
-def test_every_message_survives_the_wire(message: Message) -> None:
+def test_every_message_type_round_trips(message: Message) -> None:
     assert decode_frame(encode_frame([message])) == [message]
 
 
 @given(st.lists(messages, max_size=6))
-def test_a_frame_keeps_its_messages_in_order(batch: list[Message]) -> None:
+def test_frame_preserves_message_order(batch: list[Message]) -> None:
     assert decode_frame(encode_frame(batch)) == batch
 
 
 @examples(200)
 @given(st.lists(messages, min_size=1, max_size=3), st.data())
-def test_a_flipped_bit_never_passes(batch: list[Message], data: st.DataObject) -> None:
+def test_frame_with_a_flipped_bit_is_rejected(batch: list[Message], data: st.DataObject) -> None:
     frame = bytearray(encode_frame(batch))
     bit = data.draw(st.integers(0, len(frame) * 8 - 1))
     frame[bit // 8] ^= 1 << bit % 8
@@ -84,7 +84,7 @@ def test_a_flipped_bit_never_passes(batch: list[Message], data: st.DataObject) -
 
 
 @given(st.lists(messages, min_size=1, max_size=3), st.data())
-def test_a_cut_frame_never_passes(batch: list[Message], data: st.DataObject) -> None:
+def test_truncated_or_extended_frame_is_rejected(batch: list[Message], data: st.DataObject) -> None:
     frame = encode_frame(batch)
     with pytest.raises(BadFrame):
         decode_frame(frame[: data.draw(st.integers(0, len(frame) - 1))])
@@ -93,12 +93,12 @@ def test_a_cut_frame_never_passes(batch: list[Message], data: st.DataObject) -> 
 
 
 @given(st.binary(max_size=100))
-def test_random_bytes_are_refused(data: bytes) -> None:
+def test_random_bytes_are_rejected(data: bytes) -> None:
     with pytest.raises(BadFrame):
         decode_frame(data)
 
 
-def test_an_unknown_version_and_an_unknown_type_are_refused() -> None:
+def test_unknown_version_or_message_type_is_rejected() -> None:
     frame = bytearray(encode_frame([TimeoutNow(1, 2, 3, 4)]))
     frame[16] = 200
     struct.pack_into("<I", frame, 12, crc32(frame[16:]))
@@ -109,7 +109,7 @@ def test_an_unknown_version_and_an_unknown_type_are_refused() -> None:
         decode_frame(bytes(frame))
 
 
-def test_an_entry_is_encoded_once_and_decoded_with_its_bytes() -> None:
+def test_entry_caches_its_encoding() -> None:
     entry = Entry(3, 7, EntryKind.COMMANDS, b"data")
     encoded = encode_entry(entry)
     assert encode_entry(entry) is encoded
@@ -120,7 +120,7 @@ def test_an_entry_is_encoded_once_and_decoded_with_its_bytes() -> None:
     assert append.entries[0].encoded == encoded
 
 
-def test_an_entry_of_an_unknown_kind_is_refused() -> None:
+def test_entry_of_an_unknown_kind_is_rejected() -> None:
     class Later(int):
         pass
 
@@ -129,7 +129,7 @@ def test_an_entry_of_an_unknown_kind_is_refused() -> None:
         decode_entry(encoded)
 
 
-def test_entries_that_reach_beyond_the_data_are_refused() -> None:
+def test_entries_that_extend_past_the_data_are_rejected() -> None:
     encoded = encode_entry(Entry(3, 7, EntryKind.NOOP, b""))
     assert decode_entries(memoryview(encoded), 0, 1)[1] == len(encoded)
     with pytest.raises(BadFrame):

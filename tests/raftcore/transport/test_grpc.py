@@ -104,7 +104,7 @@ async def test_messages_arrive_in_order_with_their_source() -> None:
         assert there.callers == {"peer1": address1}
 
 
-async def test_one_flush_makes_one_frame() -> None:
+async def test_one_flush_sends_one_frame() -> None:
     async with station("c", "peer1") as (one, _, _), station("c", "peer2") as (two, there, address):
         for index in range(1, 101):
             one.send(address, append(index))
@@ -113,7 +113,7 @@ async def test_one_flush_makes_one_frame() -> None:
         assert two.counts.frames_received == 1
 
 
-async def test_what_is_not_urgent_waits_for_company_but_not_for_long() -> None:
+async def test_non_urgent_message_lingers_briefly_to_share_a_frame() -> None:
     async with (
         station("c", "peer1", linger_s=0.5) as (one, _, _),
         station("c", "peer2") as (two, there, address),
@@ -133,7 +133,7 @@ async def test_what_is_not_urgent_waits_for_company_but_not_for_long() -> None:
         await until(lambda: len(there.received) == 4)
 
 
-async def test_heartbeats_pass_appends() -> None:
+async def test_heartbeats_overtake_appends() -> None:
     async with station("c", "peer1") as (one, _, _), station("c", "peer2") as (_, there, address):
         for index in range(1, 31):
             one.send(address, append(index, size=1 << 20))
@@ -145,7 +145,7 @@ async def test_heartbeats_pass_appends() -> None:
 
 
 @pytest.mark.parametrize("refused", [False, True])
-async def test_a_dead_peer_is_one_line_in_the_log_then_one_a_minute_and_one_when_it_is_back(
+async def test_lost_peer_is_logged_once_then_periodically_and_when_it_returns(
     monkeypatch: pytest.MonkeyPatch, refused: bool
 ) -> None:
     """This also applies to a peer that is reachable but rejects every stream."""
@@ -184,7 +184,7 @@ async def test_a_dead_peer_is_one_line_in_the_log_then_one_a_minute_and_one_when
                 assert there.received and told() == [*again, "peer_back"]
 
 
-async def test_another_cluster_is_refused_and_counted() -> None:
+async def test_stream_from_another_cluster_is_rejected_and_counted() -> None:
     async with (
         station("ours", "peer1") as (one, here, _),
         station("theirs", "peer2") as (two, there, address),
@@ -196,7 +196,7 @@ async def test_another_cluster_is_refused_and_counted() -> None:
         assert not there.received
 
 
-async def test_a_fresh_host_takes_messages_only_after_it_is_invited() -> None:
+async def test_new_host_accepts_messages_only_after_an_invitation() -> None:
     async with station("c", "peer1") as (one, here, _), station("", "peer2") as (_, there, address):
         assert await one.hello(address, 5) == HostInfo("peer2", "")
         one.send(address, heartbeat(1))
@@ -215,7 +215,7 @@ async def test_a_fresh_host_takes_messages_only_after_it_is_invited() -> None:
         await until(arrived)
 
 
-async def test_only_hosts_of_the_cluster_are_told_the_time() -> None:
+async def test_time_request_from_another_cluster_is_rejected() -> None:
     async with station("c", "peer1") as (one, here, _), station("c", "peer2") as (_, _, address):
         assert await one.ask_time(address, lambda: b"now?", 5) == b"?won"
         with pytest.raises(Unreachable, match="INVALID_ARGUMENT"):
@@ -225,13 +225,13 @@ async def test_only_hosts_of_the_cluster_are_told_the_time() -> None:
             await one.ask_time(address, lambda: b"now?", 5)
 
 
-async def test_a_host_of_another_cluster_refuses_an_invitation() -> None:
+async def test_host_of_another_cluster_rejects_an_invitation() -> None:
     async with station("c", "peer1") as (one, _, _), station("other", "peer2") as (_, _, address):
         with pytest.raises(PeerRefused, match="of cluster other"):
             await one.invite(address, Invitation("c", 1, 9, "peer2"), 5)
 
 
-async def test_nobody_at_an_address_is_said_within_the_deadline() -> None:
+async def test_unreachable_address_is_reported_within_the_timeout() -> None:
     async with station("c", "peer1") as (one, here, _):
         nowhere = free_address()
         with pytest.raises(Unreachable, match=nowhere):
@@ -243,13 +243,13 @@ async def test_nobody_at_an_address_is_said_within_the_deadline() -> None:
 
 
 @pytest.mark.parametrize("said", ["", "x", "host:port", "127.0.0.1:99999999", f"{'a' * 300}:1", "\0:1"])
-async def test_what_a_caller_said_may_be_no_address(said: str) -> None:
+async def test_malformed_address_raises_unreachable(said: str) -> None:
     async with station("c", "peer1") as (one, _, _):
         with pytest.raises(Unreachable):
             await one.hello(said, 0.3)
 
 
-async def test_a_server_that_is_no_peer_is_told_from_nobody() -> None:
+async def test_non_peer_server_is_distinguished_from_an_unreachable_address() -> None:
     server = grpc.aio.server()
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
@@ -259,7 +259,7 @@ async def test_a_server_that_is_no_peer_is_told_from_nobody() -> None:
     await server.stop(None)
 
 
-async def test_peers_on_the_server_and_client_of_grpcio_are_understood() -> None:
+async def test_transport_interoperates_with_grpcio() -> None:
     """The first release used grpcio's server and client."""
     frames: list[bytes] = []
 
@@ -285,7 +285,7 @@ async def test_peers_on_the_server_and_client_of_grpcio_are_understood() -> None
     await server.stop(None)
 
 
-async def test_a_full_outbox_drops_and_says_so() -> None:
+async def test_full_outbox_drops_messages_and_reports_the_peer_unreachable() -> None:
     settings = {"outbox_bytes_max": 1 << 20}
     async with station("c", "peer1", **settings) as (one, here, _), station("c", "peer2") as (_, _, address):
         for index in range(1, 30):
@@ -294,7 +294,7 @@ async def test_a_full_outbox_drops_and_says_so() -> None:
         assert here.lost == [address] * 19
 
 
-async def test_a_peer_that_comes_back_is_reached_again() -> None:
+async def test_restarted_peer_is_reconnected() -> None:
     address = free_address()
     async with station("c", "peer1") as (one, here, _):
         async with station("c", "peer2", address) as (_, there, _):
@@ -329,7 +329,7 @@ async def test_connections_to_former_peers_are_closed() -> None:
         await until(lambda: len(asyncio.all_tasks()) < before)
 
 
-async def test_a_damaged_frame_ends_its_stream_and_is_counted() -> None:
+async def test_corrupt_frame_closes_its_stream_and_is_counted() -> None:
     async with station("c", "peer1") as (one, _, _), station("c", "peer2") as (two, there, address):
         async with grpc.aio.insecure_channel(address) as channel:
             call = channel.stream_stream(f"/{SERVICE}/Bulk")(metadata=one.metadata(address))
@@ -340,7 +340,7 @@ async def test_a_damaged_frame_ends_its_stream_and_is_counted() -> None:
         assert not there.received
 
 
-async def test_an_address_in_use_cannot_be_listened_on() -> None:
+async def test_start_fails_when_the_address_is_in_use() -> None:
     async with station("c", "peer1") as (_, _, address):
         with pytest.raises(OSError, match=address):
             async with station("c", "peer2", address):

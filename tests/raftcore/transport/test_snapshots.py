@@ -42,7 +42,7 @@ class Offered:
         self.ended.append((id, node, ok))
 
 
-async def test_a_file_is_pulled_from_any_offset_on() -> None:
+async def test_file_can_be_pulled_from_any_offset() -> None:
     async with station("c", "a") as (source, _, address), station("c", "b") as (puller, _, _):
         offered = Offered()
         source.serve_snapshots(offered)
@@ -55,7 +55,7 @@ async def test_a_file_is_pulled_from_any_offset_on() -> None:
         assert offered.ended == [("a", 7, True)]
 
 
-async def test_what_is_not_offered_or_not_asked_by_a_member_is_refused() -> None:
+async def test_pull_is_rejected_for_unknown_files_and_other_clusters() -> None:
     async with station("c", "a") as (source, _, address), station("other", "b") as (stranger, _, _):
         source.serve_snapshots(Offered())
         async with stranger.pull(address) as pull:
@@ -72,7 +72,7 @@ async def test_what_is_not_offered_or_not_asked_by_a_member_is_refused() -> None
                     pass
 
 
-async def test_a_source_that_falls_silent_or_dies_is_given_up() -> None:
+async def test_pull_fails_when_the_source_stalls_or_stops() -> None:
     async with station("c", "b", silence_s=0.3) as (puller, _, _):
         async with station("c", "a") as (source, _, address):
             offered = Offered()
@@ -87,7 +87,7 @@ async def test_a_source_that_falls_silent_or_dies_is_given_up() -> None:
                 await pull.manifest("a", NODE)
 
 
-async def test_a_damaged_chunk_ends_the_pull(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_corrupt_chunk_fails_the_pull(monkeypatch: pytest.MonkeyPatch) -> None:
     encode = snapshot_stream.encode_chunk
     monkeypatch.setattr(snapshot_stream, "encode_chunk", lambda data: encode(data)[:-1] + b"?")
     async with station("c", "a") as (source, _, address), station("c", "b") as (puller, _, _):
@@ -98,7 +98,7 @@ async def test_a_damaged_chunk_ends_the_pull(monkeypatch: pytest.MonkeyPatch) ->
                     pass
 
 
-async def test_messages_do_not_wait_for_a_file_that_is_not_read() -> None:
+async def test_unread_snapshot_stream_does_not_block_raft_messages() -> None:
     async with station("c", "a") as (source, _, address), station("c", "b") as (puller, receiver, back):
         source.serve_snapshots(Offered())
         async with puller.pull(address) as pull:

@@ -29,7 +29,7 @@ def most_memory_bytes() -> int:
 
 
 @pytest.mark.parametrize("method", ["Hello", "Join", "SnapshotManifest", "SnapshotPulled"])
-async def test_what_a_stranger_sends_is_not_taken_into_memory(method: str) -> None:
+async def test_large_request_from_outside_the_cluster_is_not_buffered(method: str) -> None:
     async with station("c", "peer1") as (_, here, address), dialled(address) as channel:
         request = bytes(LARGE)
         before_bytes = most_memory_bytes()
@@ -46,7 +46,7 @@ async def test_what_a_stranger_sends_is_not_taken_into_memory(method: str) -> No
         assert not here.invitations
 
 
-async def test_an_invitation_is_small_and_comes_soon(monkeypatch) -> None:
+async def test_invitation_is_limited_in_size_and_time(monkeypatch) -> None:
     monkeypatch.setattr("raftcore.transport.grpc_transport._REQUEST_TIMEOUT_S", 1.0)
     async with station("", "peer1") as (_, here, address), dialled(address) as channel:
         join = channel.unary_unary(f"/{SERVICE}/Join")
@@ -61,7 +61,7 @@ async def test_an_invitation_is_small_and_comes_soon(monkeypatch) -> None:
         assert await slow.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_a_message_beyond_the_limit_ends_its_stream_and_the_largest_does_not() -> None:
+async def test_oversized_message_closes_its_stream_but_the_maximum_size_is_accepted() -> None:
     limits = {"frame_bytes_max": 1 << 20, "message_bytes_max": 2 << 20}
     async with (
         station("c", "peer1", **limits) as (one, here, _),
@@ -84,7 +84,7 @@ def arrives(one, there, address: str) -> bool:
     return any(message.entries[-1].index == 4 for message, _ in there.received)
 
 
-async def test_a_host_is_told_when_another_cluster_counts_on_its_name() -> None:
+async def test_host_is_notified_when_another_cluster_claims_its_name() -> None:
     async with station("c", "peer1") as (one, here, source):
         for cluster, name, claims in (("d", "peer2", 1), ("", "peer2", 1), ("d", "peer3", 0)):
             async with station(cluster, name) as (_, there, address):
@@ -97,7 +97,7 @@ async def test_a_host_is_told_when_another_cluster_counts_on_its_name() -> None:
                 here.lost.clear()
 
 
-async def test_a_host_is_not_told_of_callers_that_expect_nobody() -> None:
+async def test_host_gets_no_claim_when_the_caller_expects_no_name() -> None:
     async with station("c", "peer1") as (one, here, _), station("d", "peer2") as (_, there, address):
         one.send(address, heartbeat(1))
         one.flush()

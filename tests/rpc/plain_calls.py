@@ -1,4 +1,4 @@
-"""Plain gRPC calls for tests: one message there, one back, as any generated client would."""
+"""Helpers that make unary gRPC calls in the same way as a generated client."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from z4sql.rpc.limits import MAX_BATCH_TASKS
 
 
 def call(channel: grpc.Channel, method: str, request: Message | bytes) -> bytes:
-    """The encoded answer of ``method``, without its ``/z4.``."""
+    """Call ``method``, named without the ``/z4.`` prefix, and return the encoded response."""
     data = request if isinstance(request, bytes) else request.SerializeToString()
     answer: bytes = channel.unary_unary(f"/z4.{method}")(data, timeout=60)
     return answer

@@ -1,4 +1,4 @@
-"""The guard of the service port: tokens, passwords, roles and scopes."""
+"""Tests for authentication and authorization on the service port: tokens, passwords, roles and scopes."""
 
 from __future__ import annotations
 
@@ -210,7 +210,7 @@ _STREAM = "/z4.Collection/GetTaskStream"
 
 
 def test_no_form_of_a_subscription_gets_past_the_guard(file: Path) -> None:
-    """What the method reads of a first message is what the guard looked at, whatever else is in it."""
+    """The guard checks the same namespace that the handler reads, whatever else the message contains."""
     guard = Guard(AccessBook(file))
     plain = pb.StreamTasksRequest(request_id="r", namespace="other").SerializeToString()
     garbage = b"\x7a\x01\xff"
@@ -242,7 +242,7 @@ _SCOPED = [
 
 @pytest.mark.parametrize("path", _SCOPED)
 def test_what_cannot_be_read_is_let_in_nowhere(tmp_path: Path, path: str) -> None:
-    """The guard refuses it: no method may see what nobody looked at."""
+    """The guard rejects the request, because a handler must never receive one that was not checked."""
     file = tmp_path / "access.toml"
     replace_file(file, CONTENT.replace('"produce", "consume"', '"operate"'))
     for data in (b"\xff", b"\x0a\x05\xff", b"\x12\xff"):
@@ -265,7 +265,7 @@ def test_rights_that_are_taken_away_end_what_goes_on(file: Path, monkeypatch: py
     consuming.check(pb.ConsumeRequest(start=start).SerializeToString())
 
     def after(content: str) -> list[str]:
-        """How each of them ends when the file is this."""
+        """Replace the access file with ``content``, and return the resulting status code of each stream."""
         version = guard.version
         replace_file(file, content)
         assert guard.version != version
@@ -309,7 +309,7 @@ def _message(number: int, inner: bytes) -> bytes:
 
 @pytest.mark.parametrize("is_direct", [False, True])
 async def test_who_has_no_token_is_refused_before_its_message_is_there(file: Path, is_direct: bool) -> None:
-    """Else it could fill the memory that all messages share."""
+    """Otherwise an unauthenticated client could fill the memory that all messages share."""
     methods = Methods(Guard(AccessBook(file)))
 
     def begin(data: bytes, _headers: CallHeaders, answer: Answer) -> None:
@@ -325,7 +325,7 @@ async def test_who_has_no_token_is_refused_before_its_message_is_there(file: Pat
     async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}") as channel:
         call = channel.stream_unary(_CREATE)(timeout=60)
         if is_direct:
-            await call.write(data)  # and does not say that this was all
+            await call.write(data)  # The request stream is deliberately left open.
         assert await call.code() is StatusCode.UNAUTHENTICATED
         call = channel.stream_unary(_CREATE)(timeout=60, metadata=(("authorization", f"Bearer {TOKEN}"),))
         await call.write(data)
@@ -338,7 +338,7 @@ async def test_who_has_no_token_is_refused_before_its_message_is_there(file: Pat
 async def test_who_has_no_token_has_nothing_unpacked(
     file: Path, is_direct: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Some kilobytes would keep the loop busy with as many megabytes."""
+    """A few compressed kilobytes could block the event loop while they expand to megabytes."""
     methods = Methods(Guard(AccessBook(file)))
     methods.unary_direct(_CREATE, lambda data, _headers, answer: answer(data))
     services, application = Services(methods), GrpcApp(admit=admission(methods))
@@ -399,7 +399,7 @@ async def test_a_password_gives_a_token_that_ends_with_it(
         with pytest.raises(CallError) as refused:
             await guard.sign_in(said, _CLIENT)
         assert refused.value.code is StatusCode.UNAUTHENTICATED
-    # A password opens nothing but this: no call is made with it.
+    # A password is valid only for logging in, and cannot authenticate other calls.
     with pytest.raises(CallError):
         guard.authenticate(basic("grafana", "secret"), _CLIENT)
     replace_file(

@@ -1,4 +1,4 @@
-"""How a refused call says what is wrong, over gRPC and as JSON."""
+"""Tests for how errors are reported over gRPC and as JSON."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What clients are promised whichever of three peers they ask: large tasks, clear refusals, true counts."""
+"""Tests that leaders and followers handle large tasks, errors and metrics in the same way."""
 
 from __future__ import annotations
 
@@ -28,12 +28,15 @@ T = TypeVar("T")
 FAR = 4_000_000_000
 LARGE = 1 << 20
 ELECTING = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
-"""How an election ends creates: without a request id nobody else may repeat them."""
+"""The status codes of a create that an election interrupts.
+
+Without a request ID, only the client can decide whether to retry.
+"""
 _names = count()
 
 
 class Peers:
-    """Three peers, one of which leads, with a channel to each of two."""
+    """A cluster of three peers, with channels to the leader and to one follower."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         by_address = {peer.service_address: peer for peer in cluster.peers}
@@ -60,7 +63,7 @@ class Peers:
         return self._channels[self.at(role).name]
 
     def counted(self, role: str) -> dict[tuple[str, str], int]:
-        """Tasks created through a peer, by method and namespace."""
+        """Return the number of tasks created through a peer, by method and namespace."""
         url = f"http://127.0.0.1:{self.at(role).ports.metrics}/metrics"
         with urllib.request.urlopen(url, timeout=60) as answer:  # noqa: S310 - our own peer
             text = answer.read().decode()
@@ -97,7 +100,7 @@ def task(namespace: str, **fields: object) -> pb.CreateTaskRequest:
 
 
 def term(channel: grpc.Channel) -> int:
-    """That of the leader, once the peer knows one."""
+    """Wait until the peer knows a leader, and return the current term."""
 
     def told() -> int:
         info = pb.ClusterInfo.FromString(call(channel, "Admin/GetClusterInfo", b""))
@@ -107,12 +110,15 @@ def term(channel: grpc.Channel) -> int:
 
 
 def wait_for_election(channel: grpc.Channel, since: int, problem: str) -> None:
-    """A busy machine may bring one at any time. Without one nothing excuses the ``problem``."""
+    """Wait for a term after ``since``, and fail with ``problem`` if there is none.
+
+    A busy machine can cause an election at any time, and only an election justifies the failed call.
+    """
     wait_for(lambda: term(channel) > since, 15, f"an election, which alone may end a create so: {problem}")
 
 
 def again(channel: grpc.Channel, method: str, request: Message | bytes, tries: int = 10) -> bytes:
-    """As `call`, and once more whenever an election ended it, as a careful client does."""
+    """Make a call like `call`, and retry it if an election interrupted it."""
     since = term(channel)
     try:
         return call(channel, method, request)
@@ -134,7 +140,7 @@ def batch(channel: grpc.Channel, request: pb.CreateTasksRequest | bytes) -> pb.C
 def streamed(
     channel: grpc.Channel, requests: list[pb.CreateTaskRequest], tries: int = 10
 ) -> list[pb.TaskStreamResponse]:
-    """The answers; those that an election ended are asked for once more, as by `again`."""
+    """Create tasks on a stream and return the responses. Retry items that an election interrupted."""
     stream, since = channel.stream_stream("/z4.Collection/CreateTaskStream"), term(channel)
     sent = iter([request.SerializeToString() for request in requests])
     answers = [pb.TaskStreamResponse.FromString(answer) for answer in stream(sent, timeout=60)]
@@ -159,7 +165,7 @@ def all_at_once(count: int, work: Callable[[int], T]) -> list[T]:
 
 
 def refusal(error: grpc.RpcError) -> tuple[StatusCode, str, str]:
-    """Code, reason and field."""
+    """Return the status code, reason and field of an error."""
     info, bad = ErrorInfo(), BadRequest()
     status = rpc_status.from_call(error)
     for detail in status.details if status else ():
@@ -188,7 +194,7 @@ def test_tasks_of_the_largest_size_are_created_many_at_once(
                 await asyncio.gather(*(client.create(namespace, payload=payload) for _ in range(number)))
 
         asyncio.run(create_all())
-    # What one peer created another one lists a moment later.
+    # A task created through one peer may take a moment to be listed by another.
     wait_for(lambda: stored(peers.channel("leader"), namespace) == number, 10, "all are listed")
 
 
@@ -215,7 +221,7 @@ def test_a_task_that_is_too_large_has_no_other_refused(peers: Peers, namespace: 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_metadata_that_grows_in_the_log_is_no_obstacle(peers: Peers, namespace: str, role: str) -> None:
-    """A control character is six bytes of JSON: what fits on the way is too large for one command."""
+    """A control character takes six bytes in JSON, so a batch can fit one message but not one command."""
     request = task(namespace, metadata={"k": "\x01" * 2700}, payload=b"x" * 6000)
     answers = streamed(peers.channel(role), [request] * 600)
     assert {(one.status, one.message) for one in answers} == {(0, "")}
@@ -250,7 +256,7 @@ def test_refusals_carry_reason_and_field_by_every_way(peers: Peers, namespace: s
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_a_batch_that_is_encoded_anew_is_the_same_batch(peers: Peers, namespace: str, role: str) -> None:
-    """Other languages write maps in any order, and another one each time."""
+    """Protobuf libraries in other languages may encode a map in a different order each time."""
 
     def field(number: int, data: bytes) -> bytes:
         assert len(data) < 128
@@ -333,7 +339,7 @@ def test_created_tasks_are_counted_one_by_one(peers: Peers, namespace: str, role
 
 
 def test_keys_are_written_read_and_watched_at_any_peer(peers: Peers, namespace: str) -> None:
-    """The peer that leads the tasks leads the keys, and the others pass writes on."""
+    """The leader of the task shard also leads the key store, and the other peers forward writes to it."""
     at, elsewhere = peers.channel("follower"), peers.channel("leader")
     watching = elsewhere.stream_stream("/z4.KeyValue/WatchKeys")
     told = watching(iter([pb.WatchKeysRequest(prefix=namespace).SerializeToString()]), timeout=60)

@@ -1,4 +1,4 @@
-"""A write that a leader may have carried out never ends with "nothing was done"."""
+"""Tests that a write that the leader may have applied is never reported as "nothing was done"."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Lead = Callable[[bytes], Awaitable[bytes]]
 
 @dataclass
 class Known:
-    """A `Leadership` as a test wants it: the leader is somewhere, or here, or nowhere."""
+    """A fake `Leadership` whose leader is remote, local or unknown."""
 
     address: str = ""
     local: bool = False
@@ -51,10 +51,10 @@ class Known:
 
 
 async def hanging_up() -> asyncio.Server:
-    """A peer that takes a call and is gone."""
+    """Start a server that accepts a call and then closes the connection."""
 
     async def take(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # The settings of HTTP/2, empty; the call follows the client's own ones.
+        # Send an empty HTTP/2 SETTINGS frame. The client sends its call after its own settings.
         writer.write(b"\0\0\0\4\0\0\0\0\0")
         while b"z4.Collection" not in await reader.read(1 << 16):
             pass
@@ -115,7 +115,7 @@ def test_creates_without_a_leader_are_not_done() -> None:
 
 
 async def test_a_create_whose_caller_heard_that_nothing_was_done_is_never_sent() -> None:
-    """It waited for a leader longer than its caller did; the others that waited are created."""
+    """The caller gives up while there is no leader. The other waiting creates are still sent."""
     sent: list[str] = []
     ended: list[object] = []
 
@@ -189,7 +189,7 @@ def test_a_change_of_a_range_may_take_the_leader_longer_than_other_calls(
 
 
 def test_a_stream_that_its_leader_ends_while_more_is_said_is_no_defect() -> None:
-    """gRPC says INTERNAL when a write fails, and forgets what the leader said: it can only be tried again."""
+    """If a write fails, gRPC reports INTERNAL and drops the leader's status, so the client must retry."""
 
     class Talking(LocalCall):
         async def read(self) -> bytes:
@@ -222,7 +222,7 @@ def test_a_stream_that_its_leader_ends_while_more_is_said_is_no_defect() -> None
 @pytest.mark.parametrize("steps", [0, 1, 3])
 def test_a_change_of_a_range_that_breaks_off_tells_how_many_were_changed(steps: int) -> None:
     class Breaking:
-        """Carries some steps out, then leads no more."""
+        """A fake forwarding layer that applies ``steps`` commands and then loses leadership."""
 
         left = steps
 

@@ -1,4 +1,4 @@
-"""Connections that say nothing, or begin and never go on, are dropped and keep nobody else waiting."""
+"""Tests that idle or stalled connections are closed and do not delay other clients."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from z4sql.rpc.methods import Methods
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS = b"\x00\x00\x00\x04\x00\x00\x00\x00\x00"
 HALF_HEADERS = b"\x00\x00\x20\x01\x00\x00\x00\x00\x01\x82"
-"""A HEADERS frame of 32 bytes, of which one comes."""
+"""A HEADERS frame that declares 32 bytes but contains only one."""
 BEGINNINGS = {
     "nothing": b"",
     "half a preface": PREFACE[:11],
@@ -34,7 +34,7 @@ HANDSHAKE_MS = 300
 PING_MS = 300
 CONNECTIONS_MAX = 40
 BUSY_S = 30.0
-"""What a busy machine may add."""
+"""The extra time allowed for a busy machine, in seconds."""
 
 
 PATIENCE = ListenerConfig(patience_s=HANDSHAKE_MS / 1000, limits=ConnectionLimits(ping_s=PING_MS / 1000))
@@ -42,7 +42,7 @@ PATIENCE = ListenerConfig(patience_s=HANDSHAKE_MS / 1000, limits=ConnectionLimit
 
 @asynccontextmanager
 async def served(config: ListenerConfig) -> AsyncIterator[int]:
-    """The port of a server that has no methods but those of health."""
+    """Run a server that has only the standard services, such as health, and yield its port."""
     services = Services(Methods())
     application = GrpcApp()
     services.add_to(application)
@@ -67,7 +67,7 @@ def opened(port: int, beginning: bytes) -> socket.socket:
 
 
 async def is_dropped(connection: socket.socket) -> bool:
-    """Whether the server closed it; what it sends before that is of no interest."""
+    """Return whether the server closes the connection in time. Any data that it sends is discarded."""
     loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout(HANDSHAKE_MS / 1000 + 2 * PING_MS / 1000 + BUSY_S):
@@ -81,10 +81,10 @@ async def is_dropped(connection: socket.socket) -> bool:
 
 
 async def answer_s(port: int) -> float:
-    """How long a call on a new connection takes.
+    """Return the duration, in seconds, of a successful call on a new connection.
 
-    It is tried until it is answered: a server drops who is slow, and callers until it has seen that others
-    are gone.
+    The call is retried until it succeeds. The server drops slow clients, and it also rejects new ones until
+    it has noticed that other connections have closed.
     """
     options = (("grpc.use_local_subchannel_pool", 1),)
     async with asyncio.timeout(BUSY_S):
@@ -132,7 +132,7 @@ async def test_connections_above_the_cap_are_dropped_at_once() -> None:
             await asyncio.wait(
                 [one for one in dropped if not one.done()], return_when=asyncio.FIRST_COMPLETED
             )
-        # A loop that still reads a closed socket takes the next one with its number for it.
+        # Cancel the reads first, or the event loop would confuse a new socket that reuses a descriptor.
         for one in dropped:
             one.cancel()
         await asyncio.gather(*dropped, return_exceptions=True)

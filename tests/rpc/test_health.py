@@ -1,4 +1,4 @@
-"""grpc.health.v1, to whoever asks or watches."""
+"""Tests for the grpc.health.v1 service."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SERVING, NOT_SERVING = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERV
 
 
 class Watcher:
-    """Reads what it is told, unless it is ``stuck``."""
+    """A Watch client that records each status. If ``is_stuck`` is set, it blocks after the first."""
 
     def __init__(self, service: HealthService, *, is_stuck: bool = False) -> None:
         self.told: list[int] = []

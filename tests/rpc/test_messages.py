@@ -1,4 +1,4 @@
-"""Requests from their bytes."""
+"""Tests for decoding requests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A delivery is on the wire what the message of its task would be."""
+"""Tests that hand-encoded deliveries decode to the same protobuf messages as their tasks."""
 
 from __future__ import annotations
 

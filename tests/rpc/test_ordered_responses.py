@@ -1,4 +1,4 @@
-"""Streams of creates: how much of them is under way at once. And calls that wait for a task."""
+"""Tests for the in-flight limits of create streams, and for the polling rate of calls that wait."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.fast
 
 
 class Creator:
-    """As much of one as a stream asks: it keeps what comes until it is told to answer."""
+    """A fake creator that holds each create in ``kept`` until the test completes it."""
 
     def __init__(self) -> None:
         self.kept: list[Any] = []
@@ -37,7 +37,7 @@ class Creator:
 
 
 class Sender:
-    """A client that sends without end, or until it has sent ``left``."""
+    """A client that sends ``left`` create requests, which by default is practically unlimited."""
 
     def __init__(self, namespace: str, left: int = 1_000_000, payload: bytes = b"") -> None:
         self._item = pb.CreateTaskRequest(namespace=namespace, payload=payload).SerializeToString()
@@ -46,7 +46,7 @@ class Sender:
 
     async def read(self) -> object:
         self._left -= 1
-        if self._left % 16 == 0:  # as servers do, for the sake of other streams
+        if self._left % 16 == 0:  # Yield to other streams periodically, as the server does.
             await asyncio.sleep(0)
         return self._item if self._left >= 0 else grpc.aio.EOF
 
@@ -64,7 +64,7 @@ def creator() -> Creator:
 
 @pytest.fixture
 def begin(creator: Creator) -> Begin:
-    """Begins a stream of creates."""
+    """Return a function that starts a create stream for a sender."""
     creates = TaskCreates(
         creator,  # type: ignore[arg-type]
         lambda *_: None,
@@ -81,7 +81,7 @@ async def settled() -> None:
 
 
 async def test_all_have_the_same_part_of_what_may_be_under_way(creator: Creator, begin: Begin) -> None:
-    """And a stream alone has all of it: it waits for no more rounds than it must."""
+    """A single stream gets the whole window, so that it needs as few commit rounds as possible."""
     streams = [begin(Sender("0"))]
     await settled()
     assert creator.count("0") == STREAMS_WINDOW
@@ -134,14 +134,14 @@ async def test_streams_that_flood_leave_room_for_others_however_many_they_are(
 
 
 class Batches:
-    """A creator whose answers come at once, and are as large as the requests."""
+    """A fake creator that responds immediately, with responses as large as the requests."""
 
     async def create_batch(self, data: bytes, _timeout_s: float) -> BatchAnswer:
         return BatchAnswer(data, {})
 
 
 class Idler(Sender):
-    """Sends, and takes no answer."""
+    """A client that sends requests but never reads a response."""
 
     async def write(self, answer: bytes) -> None:
         await super().write(answer)
@@ -149,7 +149,7 @@ class Idler(Sender):
 
 
 async def test_streams_of_batches_have_one_memory_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who takes no answers gives way to the others, unless it is next to nothing that it holds."""
+    """Streams that do not read are closed to free memory for others, unless they hold very little."""
     monkeypatch.setattr(create_tasks, "CREATES_BYTES_MAX", 2_000_000)
     batches = TaskCreates(
         Batches(),  # type: ignore[arg-type]

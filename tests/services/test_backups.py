@@ -1,4 +1,4 @@
-"""A backup over the API, and who reads it."""
+"""Tests for streaming a backup to a client."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.fast
 
 
 class Idle:
-    """A client that reads nothing."""
+    """A client that never reads."""
 
     async def write(self, _: bytes) -> None:
         await asyncio.Event().wait()

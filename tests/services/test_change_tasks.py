@@ -1,4 +1,4 @@
-"""Listing and changing tasks, and settings of namespaces, through the gRPC services of a real peer."""
+"""Tests for listing and changing tasks and namespace settings through the gRPC API of a real peer."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def change_many(channel: grpc.Channel, namespace: str, kind: str, **fields: obje
 
 
 def listed(channel: grpc.Channel, namespace: str, **fields: object) -> list[pb.Task]:
-    """Every page."""
+    """Return the tasks of all pages of a listing."""
     tasks: list[pb.Task] = []
     request = pb.ListTasksRequest(namespace=namespace, **fields)  # type: ignore[arg-type]
     while True:
@@ -78,7 +78,7 @@ def listed(channel: grpc.Channel, namespace: str, **fields: object) -> list[pb.T
 
 
 def refused(channel: grpc.Channel, method: str, request: object) -> tuple[StatusCode, str, str, str]:
-    """(code, message, reason, field)"""
+    """Make a call that must fail, and return its status code, message, reason and field."""
     with pytest.raises(grpc.RpcError) as error:
         call(channel, method, request)
     status = rpc_status.from_call(error.value)
@@ -196,7 +196,7 @@ def test_the_answer_of_a_create_carries_the_etag_for_the_first_change(
 
 
 def test_the_answer_of_a_repeated_create_has_no_etag(channel: grpc.Channel, namespace: str) -> None:
-    """The task may have gone on since the first answer: who wants to change it reads it."""
+    """The task may have changed since the first response, so the client must read it to get an etag."""
     request = pb.CreateTaskRequest(namespace=namespace, tts_seconds=600, request_id="r")
     first, again = (
         pb.CreateTaskResponse.FromString(call(channel, "Collection/CreateTask", request)).task
@@ -321,7 +321,7 @@ def test_f20_reading_settings_makes_no_namespace(channel: grpc.Channel, namespac
 
 @pytest.mark.parametrize("name", ["a\x01b", "\n\x06legacy \x1e", "tab\t", "\x7f", "\x85"])
 def test_no_namespace_with_control_characters_comes_into_being(channel: grpc.Channel, name: str) -> None:
-    """A message of another shape, read as ours, may look like such a name."""
+    """A message of another type that is decoded as this one can produce such a name."""
     for method, request in (
         ("Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace=name, attempts_max=3)),
         ("Collection/CreateTask", pb.CreateTaskRequest(namespace=name)),
@@ -333,7 +333,7 @@ def test_no_namespace_with_control_characters_comes_into_being(channel: grpc.Cha
 
 
 def test_a_task_that_comes_too_late_is_created_and_expires(channel: grpc.Channel, namespace: str) -> None:
-    """Whether it comes too late is for no clock to judge twice: a retry has the outcome of the first try."""
+    """Validation must not depend on the clock, so that a retry has the same result as the first call."""
     (task_id,) = create_many(channel, namespace, 1, expire_at={"seconds": 100})
     wait_for(lambda: get(channel, namespace, task_id).state == "expired", 10, "it expires")
     contradiction = pb.CreateTaskRequest(

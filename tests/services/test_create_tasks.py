@@ -1,4 +1,4 @@
-"""The gRPC services of a real peer: promises to clients of both generations, and clear refusals."""
+"""Tests for creating tasks through a real peer: compatibility with the original API, and errors."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def field(number: int, data: bytes) -> bytes:
 
 
 def test_bytes_of_the_first_generation_create_and_read_a_task(channel: grpc.Channel) -> None:
-    """Field numbers by hand: request_id 1, namespace 2, metadata 3, payload 4, deliver_at 5."""
+    """The fields are encoded by hand: request_id 1, namespace 2, metadata 3, payload 4, deliver_at 5."""
     stamp = bytes([1 << 3]) + b"\x80\xa0\xa5\xe1\x0c" + bytes([2 << 3]) + b"\xc0\x84\x3d"
     request = (
         field(1, b"first-generation")
@@ -106,7 +106,7 @@ def test_limits_are_inclusive(channel: grpc.Channel) -> None:
 
 
 def test_an_archive_that_would_spoil_every_list_of_namespaces_is_refused(channel: grpc.Channel) -> None:
-    """All who list namespaces are told where each is archived, and until when."""
+    """ListNamespaces returns each archive's location and position, so a bad value would break it."""
     create(channel)
 
     def set_archive(**said: object) -> pb.Archive:
@@ -190,7 +190,7 @@ def test_a_stream_answers_in_order_and_outlives_bad_items(channel: grpc.Channel)
     for at, data in enumerate(answers):
         response = pb.TaskStreamResponse.FromString(data)
         assert (response.status != 0) == (at in bad), (at, response)
-        # What is no message at all has no request id.
+        # An item that cannot be decoded has no request ID.
         assert response.request_id == ("" if at == 1_000 else f"s{at}")
         if at not in bad:
             assert response.task.payload == struct.pack("<I", at)

@@ -1,4 +1,4 @@
-"""Keys and values at the service port: gRPC, JSON, plain HTTP, events, the client and `z4t kv`, one store."""
+"""Tests for the key-value store through gRPC, JSON, REST, events, the Python client and `z4t kv`."""
 
 from __future__ import annotations
 
@@ -163,7 +163,7 @@ def test_foreign_pages_and_get_change_nothing(port: int) -> None:
 
 
 class Events:
-    """Server-sent events, read as a browser does."""
+    """A client that reads server-sent events as a browser does."""
 
     def __init__(self, port: int, path: str, last_id: str = "") -> None:
         self._connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
@@ -173,7 +173,7 @@ class Events:
         self.last_id = last_id
 
     def take(self) -> tuple[str, dict[str, object]]:
-        """The next event."""
+        """Read the next event and return its type and data."""
         kind, data = "", ""
         while True:
             name, _, value = self._answer.readline().decode().rstrip("\n").partition(": ")
@@ -213,7 +213,7 @@ def test_a_browser_that_was_cut_off_anywhere_misses_nothing(port: int, client: C
 
 
 def test_who_followed_a_former_store_of_that_name_is_told_the_state(port: int) -> None:
-    """Its place in the log of the one means nothing in that of the other."""
+    """A position in the old store's log has no meaning in the log of the new one."""
     watched = "/v1/watch?shard=anew"
     last_id, index = "", 0
     for _ in range(2):
@@ -254,7 +254,7 @@ def test_a_batch_is_done_whole_or_not_at_all(port: int, client: Client) -> None:
 def test_a_name_that_is_no_text_does_not_come_in_through_the_bus(
     port: int, client: Client, command: kv.Command
 ) -> None:
-    """Whoever lists keys would get an error from then on."""
+    """A key that is not valid UTF-8 would make every later listing fail."""
     command.request_id = b"bus"
     asked = {"shard": "keys", "data": b64encode(command.SerializeToString()).decode()}
     refused = ask(port, "/z4.Admin/ProposeToShard", asked)
@@ -323,7 +323,7 @@ def test_the_verbs_end_with_their_exit_codes(peer: PeerProcess) -> None:
 
 
 async def test_a_watch_that_is_passed_on_to_a_dead_peer_ends_as_unavailable() -> None:
-    """Once the channel knows that nobody is there, the call is over before the request is written."""
+    """Once the channel knows that the peer is down, the call fails before the request is written."""
     (dead,) = free_port_numbers(1)
     async with Dialer().dial(f"127.0.0.1:{dead}") as channel:
         stores = cast(KeyStores, SimpleNamespace(others=lambda _shard: [channel]))

@@ -1,4 +1,4 @@
-"""A peer that does not reach the leader of a key-value store reaches it by way of others."""
+"""Tests that a peer that cannot reach a key-value store's leader forwards through another peer."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ REQUEST = pb.SetKeyRequest(key="k", value=b"v").SerializeToString()
 
 
 class Cluster:
-    """Three peers with a copy each; the first one has heard no leader for ``silence_us``."""
+    """Three peers with one replica each. The first has had no leader contact for ``silence_us``."""
 
     def __init__(self, silence_us: int) -> None:
         self.written: list[bytes] = []
@@ -98,7 +98,7 @@ async def test_a_write_goes_by_way_of_a_peer_that_reaches_the_leader() -> None:
 
 
 async def test_nobody_is_asked_amid_an_election() -> None:
-    """Else all calls that wait for its end would go from peer to peer."""
+    """Otherwise every call that waits for the election would be relayed between peers."""
     cluster = Cluster(silence_us=1_000_000)
     with pytest.raises(CallError) as refused:
         await cluster.peers["cut off"].set(REQUEST, LocalCall((), 0.2))

@@ -1,4 +1,4 @@
-"""A peer that may lack what was acknowledged a moment ago never says that it is not there."""
+"""Tests that a peer that may be lagging never reports recently acknowledged data as not found."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Find = Callable[[bytes, Context], Awaitable[bytes]]
 
 
 class Follower:
-    """As much of a `Host` as reads ask: ``catches_up`` brings what the leader has, or says why not."""
+    """A fake `Host` whose read barrier calls ``catches_up`` to apply missing entries or raise an error."""
 
     def __init__(self, machine: TaskMachine) -> None:
         self.machine = machine
@@ -49,7 +49,7 @@ def follower(tmp_path: Path) -> Iterator[Follower]:
 
 
 def finds(follower: Follower) -> dict[str, tuple[Find, bytes]]:
-    """What is asked for by a name or an id, and a request for what is nowhere."""
+    """Return each handler that looks up by name or ID, with a request for a nonexistent item."""
     forwarding = Forwarding(cast("Host", follower), None)  # type: ignore[arg-type]  # nothing is passed on
     reader = TaskReader(follower.machine.store)
     context = build_context(forwarding=forwarding, reader=reader, now_us=NOW_US)
@@ -64,7 +64,7 @@ def finds(follower: Follower) -> dict[str, tuple[Find, bytes]]:
 
 @pytest.mark.parametrize("kind", ["task", "schedule", "namespace"])
 async def test_nothing_is_missing_while_nobody_can_say_so(follower: Follower, kind: str) -> None:
-    """Amid an election, or cut off from the leader."""
+    """This happens during an election or when the peer is partitioned from the leader."""
     find, request = finds(follower)[kind]
 
     async def refusal() -> StatusCode:

@@ -46,7 +46,7 @@ def file(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("method", ["ListKeys", "WatchKeys"])
-def test_keys_are_listed_for_who_may_see_all_that_begin_so(file: Path, method: str) -> None:
+def test_listing_keys_requires_read_access_to_whole_prefix(file: Path, method: str) -> None:
     file.write_text(CONTENT.replace('"produce", "consume"', '"read"'))
     guard = Guard(AccessBook(file))
     for prefix in ("welcome_", "welcome_emails"):
@@ -168,7 +168,7 @@ def test_calls_need_a_token_a_role_and_the_namespace(
     assert refused.value.code is code
 
 
-def test_who_operates_does_all_but_members_within_the_grant(tmp_path: Path) -> None:
+def test_operate_role_allows_granted_namespaces_but_not_cluster_administration(tmp_path: Path) -> None:
     path = tmp_path / "access.toml"
     team = f'roles = ["operate"]\nnamespaces = ["mail_*"]\ntokens = ["{token_hash(TOKEN).hex()}"]\n'
     path.write_text("[users.team]\n" + team)
@@ -189,7 +189,7 @@ def test_who_operates_does_all_but_members_within_the_grant(tmp_path: Path) -> N
             _call(guard, f"/z4.Admin/{method}")
 
 
-def test_a_reader_of_some_namespaces_sees_who_consumes_those_only(tmp_path: Path) -> None:
+def test_scoped_reader_lists_consumers_only_in_granted_namespaces(tmp_path: Path) -> None:
     path = tmp_path / "access.toml"
     hashed = token_hash(TOKEN).hex()
     path.write_text(f'[users.some]\nroles = ["read"]\nnamespaces = ["billing"]\ntokens = ["{hashed}"]\n')
@@ -209,7 +209,7 @@ def test_a_reader_of_some_namespaces_sees_who_consumes_those_only(tmp_path: Path
 _STREAM = "/z4.Collection/GetTaskStream"
 
 
-def test_no_form_of_a_subscription_gets_past_the_guard(file: Path) -> None:
+def test_no_encoding_of_subscription_bypasses_authorization(file: Path) -> None:
     """The guard checks the same namespace that the handler reads, whatever else the message contains."""
     guard = Guard(AccessBook(file))
     plain = pb.StreamTasksRequest(request_id="r", namespace="other").SerializeToString()
@@ -225,7 +225,7 @@ def test_no_form_of_a_subscription_gets_past_the_guard(file: Path) -> None:
             _call(guard, _STREAM, nothing)
 
 
-def test_acknowledgements_of_a_subscription_need_no_look(file: Path) -> None:
+def test_acks_on_authorized_subscription_are_accepted(file: Path) -> None:
     guard = Guard(AccessBook(file))
     admitted = guard.admit(_STREAM, [("authorization", f"Bearer {TOKEN}")], _CLIENT)
     assert admitted is not None
@@ -241,7 +241,7 @@ _SCOPED = [
 
 
 @pytest.mark.parametrize("path", _SCOPED)
-def test_what_cannot_be_read_is_let_in_nowhere(tmp_path: Path, path: str) -> None:
+def test_undecodable_request_is_rejected_by_every_scoped_method(tmp_path: Path, path: str) -> None:
     """The guard rejects the request, because a handler must never receive one that was not checked."""
     file = tmp_path / "access.toml"
     replace_file(file, CONTENT.replace('"produce", "consume"', '"operate"'))
@@ -251,7 +251,7 @@ def test_what_cannot_be_read_is_let_in_nowhere(tmp_path: Path, path: str) -> Non
         assert refused.value.code is StatusCode.INVALID_ARGUMENT
 
 
-def test_rights_that_are_taken_away_end_what_goes_on(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_revoking_permissions_terminates_open_streams(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("z4sql.access.users._POLL_S", 0.0)
     guard = Guard(AccessBook(file))
     said = [("authorization", f"Bearer {TOKEN}")]
@@ -286,7 +286,7 @@ def test_rights_that_are_taken_away_end_what_goes_on(file: Path, monkeypatch: py
 
 
 @given(st.binary(max_size=40) | st.binary(max_size=30).map(lambda inner: _message(1, inner)))
-def test_what_a_subscription_names_is_what_the_guard_sees(data: bytes) -> None:
+def test_guard_checks_the_namespace_that_subscription_uses(data: bytes) -> None:
     try:
         namespace, _ = subscription_of(data)
     except CallError:
@@ -308,7 +308,7 @@ def _message(number: int, inner: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("is_direct", [False, True])
-async def test_who_has_no_token_is_refused_before_its_message_is_there(file: Path, is_direct: bool) -> None:
+async def test_unauthenticated_call_is_rejected_before_body_is_received(file: Path, is_direct: bool) -> None:
     """Otherwise an unauthenticated client could fill the memory that all messages share."""
     methods = Methods(Guard(AccessBook(file)))
 
@@ -335,7 +335,7 @@ async def test_who_has_no_token_is_refused_before_its_message_is_there(file: Pat
 
 
 @pytest.mark.parametrize("is_direct", [False, True])
-async def test_who_has_no_token_has_nothing_unpacked(
+async def test_unauthenticated_request_is_not_decompressed(
     file: Path, is_direct: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A few compressed kilobytes could block the event loop while they expand to megabytes."""
@@ -363,7 +363,7 @@ async def test_who_has_no_token_has_nothing_unpacked(
     await listener.stop(0)
 
 
-def test_only_peers_may_say_that_a_call_was_passed_on(file: Path) -> None:
+def test_only_peers_may_mark_a_call_as_forwarded(file: Path) -> None:
     guard = Guard(AccessBook(file))
     with pytest.raises(CallError) as refused:
         guard.admit(_CREATE, [(FORWARDED, "1"), ("authorization", f"Bearer {TOKEN}")], _CLIENT)
@@ -371,7 +371,7 @@ def test_only_peers_may_say_that_a_call_was_passed_on(file: Path) -> None:
     assert guard.admit(_CREATE, [(FORWARDED, "1"), ("authorization", "Bearer between peers")], _CLIENT)
 
 
-def test_a_namespace_in_the_metadata_is_looked_at_too(file: Path) -> None:
+def test_namespace_in_metadata_is_authorized(file: Path) -> None:
     guard = Guard(AccessBook(file))
     _call(guard, "/z4.Queue/Pull", queue="billing")
     with pytest.raises(CallError):
@@ -382,7 +382,7 @@ def basic(name: str, password: str) -> list[tuple[str, str]]:
     return [("authorization", "Basic " + b64encode(f"{name}:{password}".encode()).decode())]
 
 
-async def test_a_password_gives_a_token_that_ends_with_it(
+async def test_login_token_is_invalidated_by_password_change_or_expiry(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     book = AccessBook(file)

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("retry_ms", [1, 999, 1000, 61_500])
-def test_a_pause_of_any_length_is_told(retry_ms: int) -> None:
+def test_retry_delay_of_any_length_is_encoded_correctly(retry_ms: int) -> None:
     error = CallError(StatusCode.UNAVAILABLE, "not now", retry_ms=retry_ms)
     told = RetryInfo()
     assert error.as_message().details[1].Unpack(told)
@@ -30,7 +30,7 @@ def test_a_pause_of_any_length_is_told(retry_ms: int) -> None:
     assert error_response(error).status_code == 503
 
 
-def test_a_removed_peer_says_so_as_json() -> None:
+def test_removed_peer_error_is_rendered_as_json() -> None:
     answer = error_response(removed("this peer was removed"))
     said = json.loads(bytes(answer.body))
     assert (answer.status_code, said["code"], said["reason"]) == (503, "unavailable", "REMOVED")
@@ -38,7 +38,7 @@ def test_a_removed_peer_says_so_as_json() -> None:
 
 
 @pytest.mark.parametrize("letter", ["x", '"', "é", "界", "\ud800"])
-def test_an_error_that_quotes_a_request_fits_into_the_trailers_that_clients_take(letter: str) -> None:
+def test_error_that_quotes_large_request_fits_in_trailers(letter: str) -> None:
     error = invalid("states", f"{letter * 100_000!r} is none of scheduled, done")
     status = error.to_status()
     fields = status_fields(CallEnded(status.code, status.details, status.trailing_metadata))
@@ -47,7 +47,7 @@ def test_an_error_that_quotes_a_request_fits_into_the_trailers_that_clients_take
     assert status.details.endswith(" is none of scheduled, done")
 
 
-def test_who_is_let_in_is_not_told_that_the_peers_do_not_know_each_other() -> None:
+def test_peer_authentication_failure_is_reported_to_client_as_unavailable() -> None:
     refused = grpc.aio.AioRpcError(
         StatusCode.UNAUTHENTICATED, grpc.aio.Metadata(), grpc.aio.Metadata(), token_required().message
     )
@@ -56,7 +56,7 @@ def test_who_is_let_in_is_not_told_that_the_peers_do_not_know_each_other() -> No
     assert told.message.startswith("peer_token: ")
 
 
-async def test_a_request_that_names_what_cannot_be_is_no_defect() -> None:
+async def test_invalid_task_in_handler_becomes_invalid_argument() -> None:
     async def read(_data: bytes, _context: object) -> bytes:
         raise InvalidTask("namespace", "is required")
 
@@ -75,7 +75,7 @@ async def test_a_request_that_names_what_cannot_be_is_no_defect() -> None:
         (NotLeader(), "nothing was done, retry"),
     ],
 )
-async def test_a_peer_that_stops_or_has_its_state_replaced_while_it_is_read_has_no_defect(
+async def test_read_during_shutdown_or_state_replacement_returns_unavailable(
     problem: RaftError, told: str
 ) -> None:
     async def read(_data: bytes, _context: object) -> bytes:

@@ -177,7 +177,7 @@ def refusal(error: grpc.RpcError) -> tuple[StatusCode, str, str]:
 @pytest.mark.parametrize("role", [pytest.param("leader", marks=pytest.mark.long), "follower"])
 @pytest.mark.parametrize("how", ["calls", "stream", "client"])
 @pytest.mark.long_after(1)
-def test_tasks_of_the_largest_size_are_created_many_at_once(
+def test_maximum_size_tasks_can_be_created_concurrently(
     peers: Peers, namespace: str, role: str, how: str
 ) -> None:
     channel, number = peers.channel(role), 24
@@ -198,7 +198,7 @@ def test_tasks_of_the_largest_size_are_created_many_at_once(
     wait_for(lambda: stored(peers.channel("leader"), namespace) == number, 10, "all are listed")
 
 
-def test_a_batch_of_any_size_is_created_by_the_client(peers: Peers, namespace: str) -> None:
+def test_client_creates_batch_larger_than_one_message(peers: Peers, namespace: str) -> None:
     async def create_many() -> None:
         async with AsyncClient(peers.follower.service_address, timeout_s=30) as client:
             tasks = [NewTask(namespace, payload=b"x" * LARGE)] * 20
@@ -211,7 +211,7 @@ def test_a_batch_of_any_size_is_created_by_the_client(peers: Peers, namespace: s
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_a_task_that_is_too_large_has_no_other_refused(peers: Peers, namespace: str, role: str) -> None:
+def test_oversized_task_does_not_fail_other_stream_items(peers: Peers, namespace: str, role: str) -> None:
     fitting = task(namespace, payload=b"x" * LARGE)
     too_large = task(namespace, payload=b"x" * (15 << 20))
     answers = streamed(peers.channel(role), [fitting, too_large, fitting, fitting])
@@ -220,7 +220,9 @@ def test_a_task_that_is_too_large_has_no_other_refused(peers: Peers, namespace: 
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_metadata_that_grows_in_the_log_is_no_obstacle(peers: Peers, namespace: str, role: str) -> None:
+def test_stream_succeeds_when_json_escaping_inflates_metadata(
+    peers: Peers, namespace: str, role: str
+) -> None:
     """A control character takes six bytes in JSON, so a batch can fit one message but not one command."""
     request = task(namespace, metadata={"k": "\x01" * 2700}, payload=b"x" * 6000)
     answers = streamed(peers.channel(role), [request] * 600)
@@ -228,7 +230,9 @@ def test_metadata_that_grows_in_the_log_is_no_obstacle(peers: Peers, namespace: 
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_refusals_carry_reason_and_field_by_every_way(peers: Peers, namespace: str, role: str) -> None:
+def test_errors_include_reason_and_field_for_unary_stream_and_batch(
+    peers: Peers, namespace: str, role: str
+) -> None:
     channel = peers.channel(role)
     create(channel, task(namespace, request_id="once", payload=b"1"))
     for request, expected in (
@@ -255,7 +259,7 @@ def test_refusals_carry_reason_and_field_by_every_way(peers: Peers, namespace: s
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_a_batch_that_is_encoded_anew_is_the_same_batch(peers: Peers, namespace: str, role: str) -> None:
+def test_retried_batch_matches_when_map_order_differs(peers: Peers, namespace: str, role: str) -> None:
     """Protobuf libraries in other languages may encode a map in a different order each time."""
 
     def field(number: int, data: bytes) -> bytes:
@@ -273,7 +277,7 @@ def test_a_batch_that_is_encoded_anew_is_the_same_batch(peers: Peers, namespace:
     assert batch(channel, encoded("yx")).results == first
 
 
-def test_a_batch_sent_again_when_a_task_expired_has_the_first_ids(peers: Peers, namespace: str) -> None:
+def test_retried_batch_returns_original_ids_after_task_expired(peers: Peers, namespace: str) -> None:
     soon = task(namespace, tts_seconds=1)
     soon.ClearField("tts_seconds")
     soon.ClearField("deliver_at")
@@ -293,7 +297,7 @@ def test_a_batch_sent_again_when_a_task_expired_has_the_first_ids(peers: Peers, 
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_a_created_task_has_the_etag_that_a_read_gives(peers: Peers, namespace: str, role: str) -> None:
+def test_create_returns_same_etag_as_read(peers: Peers, namespace: str, role: str) -> None:
     channel = peers.channel(role)
     made = [
         create(channel, one)
@@ -310,7 +314,7 @@ def test_a_created_task_has_the_etag_that_a_read_gives(peers: Peers, namespace: 
         assert one.etag and one.etag == stored.etag
 
 
-def test_a_task_is_found_at_once_wherever_it_is_asked_for(peers: Peers, namespace: str) -> None:
+def test_new_task_is_immediately_readable_on_follower(peers: Peers, namespace: str) -> None:
     for _ in range(50):
         made = create(peers.channel("leader"), task(namespace))
         request = pb.GetTaskRequest(namespace=namespace, task_id=made.id)
@@ -319,7 +323,7 @@ def test_a_task_is_found_at_once_wherever_it_is_asked_for(peers: Peers, namespac
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_created_tasks_are_counted_one_by_one(peers: Peers, namespace: str, role: str) -> None:
+def test_metrics_count_each_created_task_of_a_batch(peers: Peers, namespace: str, role: str) -> None:
     channel = peers.channel(role)
     other = f"{namespace}other"
     bad = task(namespace, metadata={"k": "v" * (16 << 10)})

@@ -102,19 +102,21 @@ async def send(known: Known, lead: Lead, *, tried: bool = False) -> CallError:
         (lost, False, StatusCode.DEADLINE_EXCEEDED),
     ],
 )
-def test_creates_carried_out_here(lead: Lead, tried: bool, code: StatusCode) -> None:
+def test_local_create_reports_unknown_outcome_only_if_it_may_have_applied(
+    lead: Lead, tried: bool, code: StatusCode
+) -> None:
     error = asyncio.run(send(Known(local=True), lead, tried=tried))
     assert error.code is code
     assert (error.reason == OUTCOME_UNKNOWN) == (code is StatusCode.DEADLINE_EXCEEDED)
 
 
-def test_creates_without_a_leader_are_not_done() -> None:
+def test_create_fails_as_unavailable_when_leader_is_unreachable() -> None:
     assert asyncio.run(send(Known(), never)).code is StatusCode.UNAVAILABLE
     nobody = Known("127.0.0.1:1")
     assert asyncio.run(send(nobody, never)).code is StatusCode.UNAVAILABLE, "nobody listens there"
 
 
-async def test_a_create_whose_caller_heard_that_nothing_was_done_is_never_sent() -> None:
+async def test_withdrawn_create_is_never_sent() -> None:
     """The caller gives up while there is no leader. The other waiting creates are still sent."""
     sent: list[str] = []
     ended: list[object] = []
@@ -140,7 +142,7 @@ async def test_a_create_whose_caller_heard_that_nothing_was_done_is_never_sent()
     assert not waiting[0].withdraw(), "what was sent may be done"
 
 
-def test_creates_on_a_connection_that_breaks_may_be_done() -> None:
+def test_create_outcome_is_unknown_when_connection_breaks() -> None:
     async def run() -> CallError:
         server = await hanging_up()
         async with server:
@@ -150,7 +152,7 @@ def test_creates_on_a_connection_that_breaks_may_be_done() -> None:
     assert (error.code, error.reason) == (StatusCode.DEADLINE_EXCEEDED, OUTCOME_UNKNOWN), error.message
 
 
-def test_changes_on_a_connection_that_breaks_may_be_done() -> None:
+def test_change_outcome_is_unknown_when_connection_breaks() -> None:
     async def run() -> None:
         server = await hanging_up()
         async with server:
@@ -163,7 +165,7 @@ def test_changes_on_a_connection_that_breaks_may_be_done() -> None:
     asyncio.run(run())
 
 
-def test_a_change_of_a_range_may_take_the_leader_longer_than_other_calls(
+def test_forwarded_range_change_has_longer_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("z4sql.rpc.forwarding.TIMEOUT_S", 0.05)
@@ -188,7 +190,7 @@ def test_a_change_of_a_range_may_take_the_leader_longer_than_other_calls(
     asyncio.run(run())
 
 
-def test_a_stream_that_its_leader_ends_while_more_is_said_is_no_defect() -> None:
+def test_forwarded_stream_is_unavailable_when_leader_aborts_during_write() -> None:
     """If a write fails, gRPC reports INTERNAL and drops the leader's status, so the client must retry."""
 
     class Talking(LocalCall):
@@ -220,7 +222,7 @@ def test_a_stream_that_its_leader_ends_while_more_is_said_is_no_defect() -> None
 
 
 @pytest.mark.parametrize("steps", [0, 1, 3])
-def test_a_change_of_a_range_that_breaks_off_tells_how_many_were_changed(steps: int) -> None:
+def test_interrupted_range_change_reports_number_of_changed_tasks(steps: int) -> None:
     class Breaking:
         """A fake forwarding layer that applies ``steps`` commands and then loses leadership."""
 

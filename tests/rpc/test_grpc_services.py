@@ -102,7 +102,7 @@ async def answer_s(port: int) -> float:
 
 
 @pytest.mark.parametrize("beginning", BEGINNINGS.values(), ids=BEGINNINGS)
-async def test_a_connection_that_never_goes_on_is_dropped(port: int, beginning: bytes) -> None:
+async def test_stalled_connection_is_closed(port: int, beginning: bytes) -> None:
     connection = opened(port, beginning)
     try:
         assert await is_dropped(connection)
@@ -110,7 +110,7 @@ async def test_a_connection_that_never_goes_on_is_dropped(port: int, beginning: 
         connection.close()
 
 
-async def test_silent_connections_keep_nobody_waiting_and_are_all_dropped(port: int) -> None:
+async def test_idle_connections_delay_no_calls_and_are_all_closed(port: int) -> None:
     beginnings = list(BEGINNINGS.values())
     silent = [opened(port, beginnings[at % len(beginnings)]) for at in range(CONNECTIONS_MAX // 2)]
     try:
@@ -123,7 +123,7 @@ async def test_silent_connections_keep_nobody_waiting_and_are_all_dropped(port: 
             connection.close()
 
 
-async def test_connections_above_the_cap_are_dropped_at_once() -> None:
+async def test_connections_above_the_limit_are_closed_immediately() -> None:
     async with served(ListenerConfig(connections_max=CONNECTIONS_MAX)) as port:
         strangers = [opened(port, b"") for _ in range(4 * CONNECTIONS_MAX)]
         dropped = [asyncio.ensure_future(is_dropped(connection)) for connection in strangers]

@@ -28,7 +28,7 @@ class Watcher:
             await asyncio.Event().wait()
 
 
-async def test_thousands_of_watchers_are_told_some_at_a_time_and_none_holds_up_another() -> None:
+async def test_watchers_are_notified_in_batches_despite_a_stalled_watcher() -> None:
     service = HealthService(["a"])
     watchers = [Watcher(service, is_stuck=at == 0) for at in range(2_000)]
     await asyncio.sleep(0)

@@ -12,7 +12,7 @@ from z4sql.rpc.messages import parse, varint
 pytestmark = pytest.mark.fast
 
 
-def test_the_largest_batch_is_read() -> None:
+def test_largest_valid_batch_is_decoded() -> None:
     task = pb.CreateTaskRequest(namespace="a", payload=b"x" * 200, tts_ms=5)
     task.metadata.update({str(number): "value" for number in range(64)})
     task.deliver_at.FromMilliseconds(1_234_567_890_123)
@@ -31,9 +31,7 @@ def test_the_largest_batch_is_read() -> None:
     ],
     ids=["empty tasks", "texts", "unknown numbers", "4 bytes", "8 bytes"],
 )
-def test_a_request_of_more_fields_than_any_needs_is_refused_before_it_is_read(
-    kind: type[Message], field: bytes
-) -> None:
+def test_request_with_too_many_fields_is_rejected_before_decoding(kind: type[Message], field: bytes) -> None:
     """Sixteen thousand compressed bytes can hold eight million empty tasks."""
     with pytest.raises(CallError, match="split it"):
         parse(kind, field * 600_000)
@@ -58,6 +56,6 @@ def test_nested_fields_are_counted_before_decoding(kind: type[Message], tags: by
 
 
 @pytest.mark.parametrize("end", [b"\xff" * 1_200_000, b"\x12", b"\x12\x7f"])
-def test_what_is_no_message_is_refused_for_that(end: bytes) -> None:
+def test_malformed_message_is_reported_as_invalid(end: bytes) -> None:
     with pytest.raises(CallError, match="not a valid"):
         parse(pb.CreateTasksRequest, b"\x12\x00" * 15_000 + b"\x0a\x7f" + b"x" * 127 + end)

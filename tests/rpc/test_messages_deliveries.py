@@ -25,7 +25,7 @@ def deliveries(draw: st.DrawFn) -> Delivery:
 
 
 @given(st.lists(deliveries(), max_size=4), st.lists(TOKENS, max_size=4))
-def test_a_response_holds_the_messages_of_its_tasks(found: list[Delivery], done: list[int]) -> None:
+def test_encoded_deliveries_match_protobuf_messages(found: list[Delivery], done: list[int]) -> None:
     expected = pb.ConsumeResponse()
     for one in found:
         task = Task.from_record(one.place, one.record, one.payload)

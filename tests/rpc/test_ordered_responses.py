@@ -80,7 +80,7 @@ async def settled() -> None:
         await asyncio.sleep(0)
 
 
-async def test_all_have_the_same_part_of_what_may_be_under_way(creator: Creator, begin: Begin) -> None:
+async def test_streams_share_in_flight_window_fairly(creator: Creator, begin: Begin) -> None:
     """A single stream gets the whole window, so that it needs as few commit rounds as possible."""
     streams = [begin(Sender("0"))]
     await settled()
@@ -100,7 +100,7 @@ async def test_all_have_the_same_part_of_what_may_be_under_way(creator: Creator,
     await asyncio.gather(*streams, return_exceptions=True)
 
 
-async def test_of_large_tasks_only_a_few_are_under_way(creator: Creator, begin: Begin) -> None:
+async def test_few_large_tasks_are_in_flight_per_stream(creator: Creator, begin: Begin) -> None:
     stream = begin(Sender("large", payload=bytes(1 << 20)))
     await settled()
     assert creator.count("large") == STREAM_SHARE
@@ -108,7 +108,7 @@ async def test_of_large_tasks_only_a_few_are_under_way(creator: Creator, begin: 
     await asyncio.gather(stream, return_exceptions=True)
 
 
-async def test_streams_that_flood_leave_room_for_others_however_many_they_are(
+async def test_new_stream_makes_progress_despite_many_flooding_streams(
     creator: Creator, begin: Begin
 ) -> None:
     first = begin(Sender("first"))
@@ -148,7 +148,7 @@ class Idler(Sender):
         await asyncio.Event().wait()
 
 
-async def test_streams_of_batches_have_one_memory_together(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_batch_streams_share_one_memory_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Streams that do not read are closed to free memory for others, unless they hold very little."""
     monkeypatch.setattr(create_tasks, "CREATES_BYTES_MAX", 2_000_000)
     batches = TaskCreates(
@@ -187,7 +187,7 @@ async def test_streams_of_batches_have_one_memory_together(monkeypatch: pytest.M
     await asyncio.gather(small, *streams, return_exceptions=True)
 
 
-def test_however_many_wait_for_tasks_they_look_at_them_at_a_bounded_rate() -> None:
+def test_total_polling_rate_is_bounded_for_many_waiters() -> None:
     assert pause_s(0.0, 1) == 0.01
     assert pause_s(2.0, 1) == pytest.approx(0.2)
     assert pause_s(50.0, 1) == 1.0

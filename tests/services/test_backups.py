@@ -20,7 +20,7 @@ class Idle:
         await asyncio.Event().wait()
 
 
-async def test_who_reads_nothing_is_given_up_as_the_copy_takes_room(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_backup_is_aborted_when_client_stops_reading(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backups, "_UNREAD_S", 0.01)
     client: Any = Idle()
     with pytest.raises(CallError, match="nothing of the backup was read"):

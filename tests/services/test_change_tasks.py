@@ -109,7 +109,7 @@ def test_pages_of_large_payloads_stay_within_a_message(channel: grpc.Channel, na
     assert not any(task.payload for task in listed(channel, namespace))
 
 
-def test_a_reschedule_keeps_the_id_and_decides_when(channel: grpc.Channel, namespace: str) -> None:
+def test_reschedule_changes_delivery_time_and_preserves_id(channel: grpc.Channel, namespace: str) -> None:
     (task_id,) = create_many(channel, namespace, 1, tts_seconds=600)
     with ConsumeCall(channel, namespace, credit=1) as consumer:
         request = asked(namespace, task_id, "reschedule")
@@ -134,7 +134,7 @@ def test_an_update_is_guarded_by_its_etag(channel: grpc.Channel, namespace: str)
     assert (code, reason) == (StatusCode.FAILED_PRECONDITION, "WRONG_ETAG") and "etag" in message
 
 
-def test_a_repeated_change_with_its_request_id_is_done_once(channel: grpc.Channel, namespace: str) -> None:
+def test_retried_change_is_applied_once_with_request_id(channel: grpc.Channel, namespace: str) -> None:
     (task_id,) = create_many(channel, namespace, 1, tts_seconds=600)
     first = change(channel, asked(namespace, task_id, "cancel", request_id=f"{namespace}-cancel"))
     assert first.state == "canceled"
@@ -163,7 +163,7 @@ def test_settings_with_a_request_id_are_set_once(channel: grpc.Channel, namespac
     assert (code, reason, field) == (StatusCode.ALREADY_EXISTS, "REQUEST_ID_REUSED", "request_id")
 
 
-def test_the_answer_of_a_create_carries_the_etag_for_the_first_change(
+def test_create_response_has_etag_that_is_valid_for_first_change(
     channel: grpc.Channel, namespace: str
 ) -> None:
     soon = int(time.time()) + 600
@@ -195,7 +195,7 @@ def test_the_answer_of_a_create_carries_the_etag_for_the_first_change(
     assert refused(channel, "Collection/ChangeTask", request)[2] == "WRONG_ETAG"
 
 
-def test_the_answer_of_a_repeated_create_has_no_etag(channel: grpc.Channel, namespace: str) -> None:
+def test_retried_create_response_has_no_etag(channel: grpc.Channel, namespace: str) -> None:
     """The task may have changed since the first response, so the client must read it to get an etag."""
     request = pb.CreateTaskRequest(namespace=namespace, tts_seconds=600, request_id="r")
     first, again = (
@@ -224,7 +224,7 @@ def test_the_answer_of_a_repeated_create_has_no_etag(channel: grpc.Channel, name
         ({"change": "redrive"}, StatusCode.FAILED_PRECONDITION, "state"),
     ],
 )
-def test_what_is_wrong_with_a_change_is_named(
+def test_invalid_change_reports_code_and_field(
     channel: grpc.Channel, namespace: str, fields: dict[str, str], code: StatusCode, field: str
 ) -> None:
     (task_id,) = create_many(channel, namespace, 1, tts_seconds=600)
@@ -246,7 +246,7 @@ def test_a_dry_run_counts_and_changes_nothing(channel: grpc.Channel, namespace: 
         consumer.wait(2_300, timeout_s=20)
 
 
-def test_only_named_tasks_change_and_none_that_went_another_way(
+def test_change_by_ids_affects_only_listed_tasks_in_matching_state(
     channel: grpc.Channel, namespace: str
 ) -> None:
     ids = create_many(channel, namespace, 600, tts_seconds=600)
@@ -263,7 +263,9 @@ def test_only_named_tasks_change_and_none_that_went_another_way(
     assert change_many(channel, namespace, "redrive", task_ids=[ids[0]]) == 1
 
 
-def test_f19_a_purge_under_load_ends_and_new_tasks_flow(channel: grpc.Channel, namespace: str) -> None:
+def test_f19_purge_under_load_completes_and_new_tasks_are_delivered(
+    channel: grpc.Channel, namespace: str
+) -> None:
     stopping = threading.Event()
     made: list[str] = []
 
@@ -299,7 +301,7 @@ def test_f19_a_purge_under_load_ends_and_new_tasks_flow(channel: grpc.Channel, n
         ({"change": "purge", "task_ids": ["0" * 26], "to": {"seconds": 1}}, "task_ids"),
     ],
 )
-def test_what_is_wrong_with_a_change_of_a_range_is_named(
+def test_invalid_range_change_reports_its_field(
     channel: grpc.Channel, namespace: str, fields: dict[str, object], field: str
 ) -> None:
     request = pb.ChangeTasksRequest(**({"namespace": namespace} | fields))  # type: ignore[arg-type]
@@ -307,7 +309,7 @@ def test_what_is_wrong_with_a_change_of_a_range_is_named(
     assert (found[0], found[3]) == (StatusCode.INVALID_ARGUMENT, field)
 
 
-def test_f20_reading_settings_makes_no_namespace(channel: grpc.Channel, namespace: str) -> None:
+def test_f20_reading_settings_does_not_create_namespace(channel: grpc.Channel, namespace: str) -> None:
     request = pb.GetNamespaceRequest(namespace=namespace)
     assert refused(channel, "Admin/GetNamespace", request)[0] is StatusCode.NOT_FOUND
     with ConsumeCall(channel, namespace, credit=1) as consumer:
@@ -320,7 +322,7 @@ def test_f20_reading_settings_makes_no_namespace(channel: grpc.Channel, namespac
 
 
 @pytest.mark.parametrize("name", ["a\x01b", "\n\x06legacy \x1e", "tab\t", "\x7f", "\x85"])
-def test_no_namespace_with_control_characters_comes_into_being(channel: grpc.Channel, name: str) -> None:
+def test_namespace_with_control_characters_is_rejected(channel: grpc.Channel, name: str) -> None:
     """A message of another type that is decoded as this one can produce such a name."""
     for method, request in (
         ("Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace=name, attempts_max=3)),
@@ -332,7 +334,7 @@ def test_no_namespace_with_control_characters_comes_into_being(channel: grpc.Cha
     assert not listed(channel, name)
 
 
-def test_a_task_that_comes_too_late_is_created_and_expires(channel: grpc.Channel, namespace: str) -> None:
+def test_task_with_past_expiry_is_created_and_then_expires(channel: grpc.Channel, namespace: str) -> None:
     """Validation must not depend on the clock, so that a retry has the same result as the first call."""
     (task_id,) = create_many(channel, namespace, 1, expire_at={"seconds": 100})
     wait_for(lambda: get(channel, namespace, task_id).state == "expired", 10, "it expires")
@@ -344,7 +346,7 @@ def test_a_task_that_comes_too_late_is_created_and_expires(channel: grpc.Channel
 
 
 @pytest.mark.parametrize("nanos", [-1, 1_000_000_000])
-def test_nanoseconds_out_of_range_are_named(channel: grpc.Channel, namespace: str, nanos: int) -> None:
+def test_out_of_range_nanoseconds_are_rejected(channel: grpc.Channel, namespace: str, nanos: int) -> None:
     for name in ("deliver_at", "expire_at"):
         request = pb.CreateTaskRequest(namespace=namespace)
         getattr(request, name).nanos = nanos
@@ -357,7 +359,7 @@ def test_nanoseconds_out_of_range_are_named(channel: grpc.Channel, namespace: st
     assert code is StatusCode.INVALID_ARGUMENT and "nanos" in message
 
 
-def test_f20_settings_out_of_their_limits_are_refused(channel: grpc.Channel, namespace: str) -> None:
+def test_f20_out_of_range_settings_are_rejected(channel: grpc.Channel, namespace: str) -> None:
     for fields in ({"ack_deadline_seconds": 0}, {"backoff_multiplier": 0.5}, {"attempts_max": 0}):
         request = pb.UpdateNamespaceRequest(namespace=namespace, **fields)  # type: ignore[arg-type]
         found = refused(channel, "Admin/UpdateNamespace", request)
@@ -366,7 +368,7 @@ def test_f20_settings_out_of_their_limits_are_refused(channel: grpc.Channel, nam
     assert refused(channel, "Admin/UpdateNamespace", both)[0] is StatusCode.INVALID_ARGUMENT
 
 
-def test_namespaces_come_in_pages(channel: grpc.Channel) -> None:
+def test_namespace_listing_is_paginated(channel: grpc.Channel) -> None:
     names = [f"page-{at:03d}" for at in range(25)]
     for name in names:
         create_many(channel, name, 1, tts_seconds=600)

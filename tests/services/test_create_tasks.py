@@ -37,7 +37,7 @@ def field(number: int, data: bytes) -> bytes:
     return bytes([number << 3 | 2, len(data)]) + data
 
 
-def test_bytes_of_the_first_generation_create_and_read_a_task(channel: grpc.Channel) -> None:
+def test_original_api_encoding_creates_and_reads_a_task(channel: grpc.Channel) -> None:
     """The fields are encoded by hand: request_id 1, namespace 2, metadata 3, payload 4, deliver_at 5."""
     stamp = bytes([1 << 3]) + b"\x80\xa0\xa5\xe1\x0c" + bytes([2 << 3]) + b"\xc0\x84\x3d"
     request = (
@@ -71,7 +71,7 @@ def test_bytes_of_the_first_generation_create_and_read_a_task(channel: grpc.Chan
         ({"request_id": "r" * 256}, "request_id"),
     ],
 )
-def test_what_is_wrong_with_a_task_is_named(
+def test_invalid_task_reports_its_field(
     channel: grpc.Channel, request_fields: dict[str, object], named: str
 ) -> None:
     with pytest.raises(grpc.RpcError) as refused:
@@ -86,7 +86,7 @@ def test_what_is_wrong_with_a_task_is_named(
 
 
 @pytest.mark.parametrize("seconds", [-1, 253_402_300_800])
-def test_times_outside_the_years_1970_to_9999_are_refused(channel: grpc.Channel, seconds: int) -> None:
+def test_times_outside_years_1970_to_9999_are_rejected(channel: grpc.Channel, seconds: int) -> None:
     request = Request(namespace="api")
     request.deliver_at.seconds = seconds
     with pytest.raises(grpc.RpcError) as refused:
@@ -105,7 +105,7 @@ def test_limits_are_inclusive(channel: grpc.Channel) -> None:
     assert stored.payload == largest.payload and stored.metadata == largest.metadata
 
 
-def test_an_archive_that_would_spoil_every_list_of_namespaces_is_refused(channel: grpc.Channel) -> None:
+def test_archive_with_invalid_position_or_oversized_field_is_rejected(channel: grpc.Channel) -> None:
     """ListNamespaces returns each archive's location and position, so a bad value would break it."""
     create(channel)
 
@@ -137,14 +137,14 @@ def test_an_archive_that_would_spoil_every_list_of_namespaces_is_refused(channel
 
 
 @pytest.mark.parametrize("method", ["CreateTask", "CreateTasks", "GetTask"])
-def test_bytes_that_are_no_message_are_refused_without_internals(channel: grpc.Channel, method: str) -> None:
+def test_malformed_request_is_rejected_without_exposing_internals(channel: grpc.Channel, method: str) -> None:
     with pytest.raises(grpc.RpcError) as refused:
         call(channel, f"Collection/{method}", b"\x0a\xff\xff\xff\xff\x0f")
     assert refused.value.code() is StatusCode.INVALID_ARGUMENT
     assert "Decode" not in refused.value.details() and "Traceback" not in refused.value.details()
 
 
-def test_a_request_id_gives_the_same_task_and_refuses_another_content(channel: grpc.Channel) -> None:
+def test_request_id_returns_same_task_and_rejects_different_content(channel: grpc.Channel) -> None:
     first = create(channel, request_id="once", payload=b"a", tts_seconds=60)
     assert create(channel, request_id="once", payload=b"a", tts_seconds=60).id == first.id
     with pytest.raises(grpc.RpcError) as refused:
@@ -152,7 +152,7 @@ def test_a_request_id_gives_the_same_task_and_refuses_another_content(channel: g
     assert refused.value.code() is StatusCode.ALREADY_EXISTS and first.id in refused.value.details()
 
 
-def test_tts_wins_over_deliver_at_and_neither_means_now(channel: grpc.Channel) -> None:
+def test_tts_overrides_deliver_at_and_default_is_now(channel: grpc.Channel) -> None:
     now = create(channel).deliver_at.seconds
     request = Request(namespace="api", tts_seconds=1000)
     request.deliver_at.seconds = 1
@@ -160,7 +160,7 @@ def test_tts_wins_over_deliver_at_and_neither_means_now(channel: grpc.Channel) -
     assert 999 <= both.deliver_at.seconds - now <= 1010
 
 
-def test_a_batch_has_a_result_for_each_item_and_can_be_sent_again(channel: grpc.Channel) -> None:
+def test_batch_returns_result_per_item_and_can_be_retried(channel: grpc.Channel) -> None:
     items = [Request(namespace="batch", tts_seconds=30) for _ in range(20)]
     items[7] = Request(namespace="")
     batch = pb.CreateTasksRequest(request_id="batch-1", tasks=items)
@@ -172,7 +172,7 @@ def test_a_batch_has_a_result_for_each_item_and_can_be_sent_again(channel: grpc.
     assert len({result.task_id for result in first.results}) == 20
 
 
-def test_a_stream_answers_in_order_and_outlives_bad_items(channel: grpc.Channel) -> None:
+def test_stream_responds_in_order_and_survives_invalid_items(channel: grpc.Channel) -> None:
     bad = {100, 1_000, 1_999}
 
     def items() -> Iterator[bytes]:
@@ -202,13 +202,15 @@ def test_a_stream_answers_in_order_and_outlives_bad_items(channel: grpc.Channel)
 @pytest.mark.parametrize(
     ("task_id", "code"), [("0" * 26, StatusCode.NOT_FOUND), ("zz", StatusCode.INVALID_ARGUMENT)]
 )
-def test_a_task_that_is_not_there(channel: grpc.Channel, task_id: str, code: StatusCode) -> None:
+def test_get_task_fails_when_id_is_unknown_or_malformed(
+    channel: grpc.Channel, task_id: str, code: StatusCode
+) -> None:
     with pytest.raises(grpc.RpcError) as refused:
         call(channel, "Collection/GetTask", pb.GetTaskRequest(namespace="api", task_id=task_id))
     assert refused.value.code() is code
 
 
-def test_health_and_reflection_answer(channel: grpc.Channel) -> None:
+def test_health_and_reflection_services_respond(channel: grpc.Channel) -> None:
     for service in ("", "z4.Collection", "z4.Admin"):
         request = health_pb2.HealthCheckRequest(service=service).SerializeToString()
         answer = channel.unary_unary("/grpc.health.v1.Health/Check")(request, timeout=60)
@@ -222,7 +224,7 @@ def test_health_and_reflection_answer(channel: grpc.Channel) -> None:
     assert b"not found" in next(listing(iter([field(4, b"z4.Collection.Nothing")]), timeout=60)).lower()
 
 
-def test_cluster_info_has_the_first_generation_s_fields(channel: grpc.Channel) -> None:
+def test_cluster_info_has_original_api_fields(channel: grpc.Channel) -> None:
     info = pb.ClusterInfo.FromString(call(channel, "Admin/GetClusterInfo", b""))
     assert info.server_id == info.members[0].id == "peer1"
     assert info.leader_address == info.members[0].address

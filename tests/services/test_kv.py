@@ -57,7 +57,7 @@ def put(port: int, key: str, content: object, headers: dict[str, str] | None = N
     return ask(port, f"/v1/kv/{key}", content, headers, method="PUT")
 
 
-def test_what_one_door_stores_the_others_tell(port: int, client: Client) -> None:
+def test_key_written_through_one_api_is_readable_through_others(port: int, client: Client) -> None:
     assert put(port, "doors/http", {"value": "über"}).status == 200
     assert put(port, "doors/raw%20key", b"\xff\x00", RAW).status == 200
     asked = {"key": "doors/json", "value_text": "1"}
@@ -80,7 +80,7 @@ def test_what_one_door_stores_the_others_tell(port: int, client: Client) -> None
     assert ask(port, "/z4.KeyValue/GetKey", {"key": "doors/http"}).content["valueText"] == "über"
 
 
-def test_a_version_that_is_expected_decides_who_was_first(port: int, client: Client) -> None:
+def test_conditional_write_requires_expected_version(port: int, client: Client) -> None:
     assert put(port, "first", {"value": "a"}, {"if-match": "0"}).status == 200
     assert put(port, "first", {"value": "b"}, {"if-none-match": "*"}).status == 412
     for query, content, headers in (("ttl_ms=1000", {"value": "b"}, None), ("ttl=1000", b"b", RAW)):
@@ -128,7 +128,7 @@ def test_a_version_that_is_expected_decides_who_was_first(port: int, client: Cli
     ],
     ids=count(),
 )
-def test_what_is_wrong_with_a_request_is_named(port: int, content, headers, field) -> None:
+def test_invalid_put_reports_its_field(port: int, content, headers, field) -> None:
     answer = put(port, "wrong", content, headers)
     assert answer.status in (400, 415)
     assert answer.content.get("field") == field
@@ -146,14 +146,14 @@ def test_what_is_wrong_with_a_request_is_named(port: int, content, headers, fiel
     ],
     ids=["limit", "event", "from", "unknown"],
 )
-def test_what_is_wrong_with_a_question_is_named(
+def test_invalid_query_parameter_or_header_reports_its_field(
     port: int, path: str, headers: dict[str, str], field: str
 ) -> None:
     answer = ask(port, path, headers=headers)
     assert (answer.status, answer.content.get("field")) == (400, field)
 
 
-def test_foreign_pages_and_get_change_nothing(port: int) -> None:
+def test_cross_origin_and_post_requests_do_not_change_keys(port: int) -> None:
     for headers in ({"origin": "https://evil.example"}, {"sec-fetch-site": "cross-site"}):
         for method in ("PUT", "DELETE"):
             answer = ask(port, "/v1/kv/foreign", {"value": "1"}, headers, method=method)
@@ -191,7 +191,7 @@ class Events:
         self._connection.close()
 
 
-def test_a_browser_that_was_cut_off_anywhere_misses_nothing(port: int, client: Client) -> None:
+def test_event_stream_resumes_without_gaps_after_disconnect(port: int, client: Client) -> None:
     client.keys.set("events/a", "1")
     events = Events(port, "/v1/watch?prefix=events/")
     assert [events.take()[0] for _ in range(3)] == ["begin", "set", "ready"]
@@ -212,7 +212,7 @@ def test_a_browser_that_was_cut_off_anywhere_misses_nothing(port: int, client: C
     assert ask(port, "/v1/watch", headers={"last-event-id": "x"}).content["field"] == "last-event-id"
 
 
-def test_who_followed_a_former_store_of_that_name_is_told_the_state(port: int) -> None:
+def test_watcher_receives_full_state_when_store_was_recreated(port: int) -> None:
     """A position in the old store's log has no meaning in the log of the new one."""
     watched = "/v1/watch?shard=anew"
     last_id, index = "", 0
@@ -229,7 +229,7 @@ def test_who_followed_a_former_store_of_that_name_is_told_the_state(port: int) -
         assert ask(port, "/z4.Admin/DeleteShard", {"name": "anew"}).status == 200
 
 
-def test_a_batch_is_done_whole_or_not_at_all(port: int, client: Client) -> None:
+def test_batch_write_is_atomic(port: int, client: Client) -> None:
     client.keys.write({"batch/a": "1", "batch/b": "1"})
     with pytest.raises(PreconditionFailed, match=r"conditions\[0\]: the key 'batch/b' has version"):
         client.keys.write({"batch/a": "2", "batch/c": "2"}, expected_versions={"batch/b": 0})
@@ -251,9 +251,7 @@ def test_a_batch_is_done_whole_or_not_at_all(port: int, client: Client) -> None:
         kv.Command(lease=kv.Lease(name=b"\xff", ttl_ms=1000)),
     ],
 )
-def test_a_name_that_is_no_text_does_not_come_in_through_the_bus(
-    port: int, client: Client, command: kv.Command
-) -> None:
+def test_raw_proposal_with_non_utf8_name_is_rejected(port: int, client: Client, command: kv.Command) -> None:
     """A key that is not valid UTF-8 would make every later listing fail."""
     command.request_id = b"bus"
     asked = {"shard": "keys", "data": b64encode(command.SerializeToString()).decode()}
@@ -262,7 +260,7 @@ def test_a_name_that_is_no_text_does_not_come_in_through_the_bus(
     assert not [*client.keys.list("bus/")]
 
 
-async def test_a_mirror_follows_and_keys_end_with_their_lease(peer: PeerProcess) -> None:
+async def test_mirror_tracks_changes_and_keys_are_deleted_with_their_lease(peer: PeerProcess) -> None:
     async with AsyncClient(peer.service_address) as client:
         await client.keys.set("mirror/before", "1")
         changes: list[tuple[str, bytes | None]] = []
@@ -281,7 +279,7 @@ async def test_a_mirror_follows_and_keys_end_with_their_lease(peer: PeerProcess)
             await client.keys.keep_lease("l", timedelta(0))
 
 
-def test_blocking_code_keeps_leases_and_follows_too(client: Client) -> None:
+def test_sync_client_supports_leases_and_mirrors(client: Client) -> None:
     with client.keys.mirror("blocking/") as mirror:
         with client.keys.lease(ttl=timedelta(seconds=5)) as lease:
             client.keys.set("blocking/a", "1", lease=lease.name)
@@ -289,7 +287,7 @@ def test_blocking_code_keeps_leases_and_follows_too(client: Client) -> None:
         wait_for(lambda: not mirror, 10, "its end")
 
 
-def test_what_was_written_together_is_read_together_in_any_thread(client: Client) -> None:
+def test_mirror_applies_batch_atomically_for_other_threads(client: Client) -> None:
     names = [f"together/{number}" for number in range(300)]
 
     def write() -> None:
@@ -303,7 +301,7 @@ def test_what_was_written_together_is_read_together_in_any_thread(client: Client
         writing.result()
 
 
-def test_the_verbs_end_with_their_exit_codes(peer: PeerProcess) -> None:
+def test_kv_commands_return_expected_output_and_exit_codes(peer: PeerProcess) -> None:
     def run(*words: str, given: bytes = b"") -> tuple[int, bytes]:
         done = called("z4t", "-t", peer.service_address, "kv", *words, given=given)
         assert bool(done.stderr) is (done.returncode > 1), done.stderr
@@ -322,7 +320,7 @@ def test_the_verbs_end_with_their_exit_codes(peer: PeerProcess) -> None:
     assert run("watch", "verbs/", "--count", "1") == (0, "set verbs/b \ufffd\n".encode())
 
 
-async def test_a_watch_that_is_passed_on_to_a_dead_peer_ends_as_unavailable() -> None:
+async def test_watch_forwarded_to_dead_peer_fails_as_unavailable() -> None:
     """Once the channel knows that the peer is down, the call fails before the request is written."""
     (dead,) = free_port_numbers(1)
     async with Dialer().dial(f"127.0.0.1:{dead}") as channel:
@@ -334,7 +332,7 @@ async def test_a_watch_that_is_passed_on_to_a_dead_peer_ends_as_unavailable() ->
             assert refused.value.code is grpc.StatusCode.UNAVAILABLE
 
 
-def test_changes_are_passed_on_as_they_are_stored() -> None:
+def test_stored_changes_are_wire_compatible_with_watch_response() -> None:
     for ours, theirs in ((pb.WatchKeysResponse, kv.Changes), (pb.KeyChange, kv.Change)):
         fields = {field.number: field.name for field in ours.DESCRIPTOR.fields if field.name != "store"}
         assert fields == {field.number: field.name for field in theirs.DESCRIPTOR.fields}

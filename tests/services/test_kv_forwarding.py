@@ -89,7 +89,7 @@ def _error(code: StatusCode, details: str) -> grpc.aio.AioRpcError:
     return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details)
 
 
-async def test_a_write_goes_by_way_of_a_peer_that_reaches_the_leader() -> None:
+async def test_write_is_relayed_through_peer_that_reaches_leader() -> None:
     cluster = Cluster(silence_us=10_000_000)
     answer = await cluster.peers["cut off"].set(REQUEST, LocalCall((), 10))
     assert pb.KeysWritten.FromString(answer).version == 7
@@ -97,7 +97,7 @@ async def test_a_write_goes_by_way_of_a_peer_that_reaches_the_leader() -> None:
     assert cluster.asked[-2:] == [("cut off", "between"), ("between", "leader")]
 
 
-async def test_nobody_is_asked_amid_an_election() -> None:
+async def test_write_is_not_relayed_during_election() -> None:
     """Otherwise every call that waits for the election would be relayed between peers."""
     cluster = Cluster(silence_us=1_000_000)
     with pytest.raises(CallError) as refused:

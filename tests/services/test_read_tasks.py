@@ -63,7 +63,9 @@ def finds(follower: Follower) -> dict[str, tuple[Find, bytes]]:
 
 
 @pytest.mark.parametrize("kind", ["task", "schedule", "namespace"])
-async def test_nothing_is_missing_while_nobody_can_say_so(follower: Follower, kind: str) -> None:
+async def test_lookup_is_unavailable_instead_of_not_found_without_leader(
+    follower: Follower, kind: str
+) -> None:
     """This happens during an election or when the peer is partitioned from the leader."""
     find, request = finds(follower)[kind]
 
@@ -83,7 +85,7 @@ async def test_nothing_is_missing_while_nobody_can_say_so(follower: Follower, ki
     assert await refusal() is StatusCode.NOT_FOUND
 
 
-async def test_what_the_leader_has_already_is_waited_for(follower: Follower) -> None:
+async def test_lookup_waits_for_follower_to_catch_up(follower: Follower) -> None:
     find, request = finds(follower)["namespace"]
     follower.catches_up = lambda: add_tasks(follower.machine, [NewTask("mail", {}, b"", NOW_US)])
     found = pb.Namespace.FromString(await find(request, LocalCall((), 10)))

@@ -1,4 +1,4 @@
-"""A consumer: its credit, what it holds, and what waits to be sent to it."""
+"""Tracks one consumer on the leader: its credit, its leases and the tasks waiting to be sent to it."""
 
 from __future__ import annotations
 
@@ -18,48 +18,53 @@ from z4sql.tasks.record import State, payload_within, read_header, task_id_of
 LEASE_MS_MIN: Final = 100
 LEASE_MS_MAX: Final = 7 * 86_400_000
 CREDIT_MAX: Final = 10_000
-"""Tasks that one consumer may hold at most: what it asks beyond is not counted."""
+"""The maximum number of tasks that one consumer may hold. Credit beyond this number is ignored."""
 NAMESPACES_MAX: Final = 100
-"""That one consumer names; a pattern may mean more."""
+"""The maximum number of names and patterns in one subscription. A pattern may match more namespaces."""
 SILENT_S_MAX: Final = 600.0
-"""For so long the leader extends the lease of a consumer that is connected and says nothing of it."""
+"""How long the leader renews a lease for a connected consumer that does not renew it, in seconds."""
 _LOOKS_PER_LEASE: Final = 10
-"""For the second half of a lease: its consumer has extended it by then, unless it was held up."""
+"""The number of checks per lease duration, which are made during the second half of a lease.
+
+A consumer that is not stalled has extended the lease by then.
+"""
 _KEEP_S_MIN: Final = 0.02
 _UNREAD_S: Final = 1.0
-"""A consumer that was sent a task, and says nothing for so long, is held up."""
+"""The time after which a consumer counts as stalled if it has not responded to a task, in seconds."""
 
 
 class Closing(IntEnum):
-    """Why a consumer was told to go."""
+    """The reason why the leader closed a consumer."""
 
     MOVED = 0
-    """This peer leads no more; leases live on, and the next leader takes acknowledgements for them."""
+    """This peer is no longer the leader. Leases remain valid, and the next leader accepts their acks."""
     STOPPING = 1
     TAKEN_OVER = 2
-    """A newer stream of the same session has begun."""
+    """A newer stream of the same session has replaced this one."""
 
 
 class Claim(NamedTuple):
-    """What a consumer says when it connects, so that its leases outlive its streams."""
+    """The session state that a consumer sends when it connects, so that its leases outlive its streams."""
 
     session: bytes = b""
-    """Names the consumer on all its streams. Empty: its leases end with the stream."""
+    """The ID that identifies the consumer across streams. If it is empty, leases end with the stream."""
     stream: int = 0
-    """Counts them."""
+    """The sequence number of this stream within the session."""
     held: frozenset[int] = frozenset()
-    """Tokens of the leases that it has."""
+    """The tokens of the leases that the client still holds."""
     by_calls: bool = False
-    """A stream is one plain call: its leases last until their time is over, also without a session."""
+    """True if the consumer uses unary calls. Its leases then last until they expire, even without a
+    session.
+    """
     says_begun: bool = False
-    """It says of each task when it begins with it."""
+    """True if the consumer reports when it starts working on each task."""
 
 
 NO_SESSION: Final = Claim()
 
 
 class Delivery(NamedTuple):
-    """A leased task on its way to its consumer, as it is stored: where, its record, its payload."""
+    """A leased task that is ready to be sent, with its stored key, record and payload."""
 
     task_id: str
     place: bytes
@@ -74,9 +79,10 @@ class Delivery(NamedTuple):
 
 
 class Subscription:
-    """The namespaces whose tasks a consumer takes: named, or all that begin as a pattern such as ``mail.*``.
+    """The namespaces from which a consumer receives tasks, given as names or patterns such as ``mail.*``.
 
-    Iterates over those that are there; ``in`` tells of all that may come.
+    Iteration yields the explicit names and the matches known so far. The ``in`` operator also accepts
+    matching namespaces that do not exist yet.
     """
 
     __slots__ = ("_beginnings", "_names", "patterns", "scope")
@@ -103,14 +109,14 @@ class Subscription:
         return (wanted,) if wanted in self._names or wanted in self.patterns else ()
 
     def take_in(self, namespace: str) -> bool:
-        """A namespace is there that a pattern may mean; whether one does, and nobody told of it before."""
+        """Add a namespace if it matches one of the patterns, and return True if it was newly added."""
         is_new = namespace not in self._names and namespace.startswith(self._beginnings)
         if is_new:
             self._names[namespace] = None
         return is_new
 
     def take_all(self, known: Subscription) -> None:
-        """As `take_in` of each that ``known`` has, whose patterns are the same."""
+        """Add all namespaces from ``known``, which must have the same patterns."""
         self._names |= known._names
 
 
@@ -175,22 +181,22 @@ class Consumer:
         self.claim = claim
         self.credit = 0
         self.credit_most = 0
-        """The most that it had at once."""
+        """The highest credit that the consumer has had."""
         self.leasing = 0
-        """Commands that lease tasks to it and are on their way through the log."""
+        """The number of lease commands for this consumer that are in flight."""
         self.draining = False
         self.closed = False
         self.is_silent = False
-        """A lease of it ended without a word, and none came since: others go before it."""
+        """True if the consumer missed a deadline and has not responded since. Others are served first."""
         self._heard_s = asyncio.get_running_loop().time()
-        """When it said something last."""
+        """The event loop time of the last message from the consumer."""
         self._keeping: asyncio.TimerHandle | None = None
-        """Until the next lease of what it has begun is extended."""
+        """The timer for the next check of its leases, which may extend them automatically."""
         self.held: dict[int, TaskLease] = {}
         self.turn = 0
-        """When it was last chosen, among those who wait for the same tasks."""
+        """The round in which it last received tasks, for round-robin among the consumers of a queue."""
         self.served = dict.fromkeys(self.namespaces, 0)
-        """How many tasks it had from each namespace, so that they take turns."""
+        """The number of tasks received from each namespace, used to divide its credit fairly."""
         self._context = context
         self._leases = leases
         self._owner = owner
@@ -198,10 +204,10 @@ class Consumer:
         self._loop = asyncio.get_running_loop()
         self._ready: deque[TaskLease] = deque()
         self._works_on = False
-        """Its plain call is over, and it has leases."""
+        """True if its unary call has returned and it still holds leases."""
 
     def add_credit(self, count: int) -> None:
-        """Take ``count`` more tasks."""
+        """Allow ``count`` more tasks to be leased to this consumer, subject to `CREDIT_MAX`."""
         self.credit = min(self.credit + count, CREDIT_MAX - min(len(self.held), CREDIT_MAX))
         self.credit_most = max(self.credit_most, self.credit)
         if self.wants:
@@ -209,11 +215,11 @@ class Consumer:
 
     @property
     def wants(self) -> int:
-        """How many tasks may be leased to it now."""
+        """The number of tasks that may be leased to this consumer now."""
         return 0 if self.draining or self.closed else self.credit
 
     def hold(self, leases: list[TaskLease]) -> None:
-        """These are its now, and wait to be taken."""
+        """Assign new leases to this consumer, queue them for `take`, and notify the listener."""
         for lease in leases:
             self.held[lease.token] = lease
         self._ready.extend(leases)
@@ -221,12 +227,21 @@ class Consumer:
 
     @property
     def has_ready(self) -> bool:
+        """True if leased tasks are waiting for `take`."""
         return bool(self._ready)
 
     def take(self, count_max: int, bytes_max: int) -> list[Delivery]:
-        """The next deliveries, read as they are stored now; leases that ended meanwhile are left out.
+        """Remove and return the next deliveries to send, with their current records.
 
-        Ends behind the task whose payload reaches ``bytes_max``. Empty when there is nothing to send.
+        Leases that have ended in the meantime are skipped, and their credit is restored.
+
+        Args:
+            count_max: The maximum number of deliveries.
+            bytes_max: The limit for the total payload size. The task that reaches it is the last one
+                returned.
+
+        Returns:
+            The deliveries, or an empty list if there is nothing to send.
         """
         ready = self._ready
         taken: list[Delivery] = []
@@ -251,9 +266,9 @@ class Consumer:
         return taken
 
     def _read(self, leases: Sequence[TaskLease], bytes_max: int) -> list[Delivery | None]:
-        """The tasks as they are now; None for those whose lease is over.
+        """Return a delivery for each lease, or None for a lease that has ended.
 
-        Ends behind the task whose payload reaches ``bytes_max``.
+        The list ends with the task at which the total payload size reaches ``bytes_max``.
         """
         context = self._context
         now_us = context.builder.stamp_us()
@@ -269,7 +284,8 @@ class Consumer:
                 delivery = self._delivery(lease, record)
             found.append(delivery)
             if delivery is None:
-                # It ended before it was sent; or by what was done to its task, then this changes nothing.
+                # The lease expired before it was sent, so release it. If it ended because the task was
+                # changed, the release has no effect.
                 if lease in self._leases and not lease.settling:
                     self._leases.give_back(lease)
                 continue
@@ -280,7 +296,7 @@ class Consumer:
         return found
 
     def _delivery(self, lease: TaskLease, record: bytes) -> Delivery | None:
-        """None when the record's lease is another."""
+        """Mark a lease as sent and return its delivery, or return None if the record no longer has it."""
         header, place = read_header(record), lease.place
         if header.state != State.LEASED or header.lease_token != lease.token:
             return None
@@ -305,13 +321,19 @@ class Consumer:
         error: str = "",
         result: bytes = b"",
     ) -> None:
-        """Say how the lease ``token`` ends, or that it shall last longer (EXTEND).
+        """Settle the lease ``token``, or extend it if ``kind`` is EXTEND.
 
-        ``done`` is called when that is durable, or refused because the lease had ended. ``delay_ms`` None:
-        the namespace's backoff. ``lease_ms`` 0: the lease's first length. ``result``: of an ACK.
+        The token is sufficient proof of ownership. A consumer can therefore also settle leases that were
+        granted to other consumers or by earlier leaders, as long as they are in its namespaces.
 
-        Also leases of other consumers of its namespaces, and of earlier leaders, can be settled: whoever has
-        the token has the task.
+        Args:
+            token: The lease token.
+            kind: The operation to apply.
+            done: Called when the change is durable, or when it is rejected because the lease has ended.
+            delay_ms: The delay before the next attempt. If it is None, the namespace's backoff applies.
+            lease_ms: The new lease duration for EXTEND. If it is 0, the original duration applies.
+            error: The error message to record.
+            result: The result to store for an ACK.
         """
         self._hear()
         if kind is SettleKind.EXTEND and (lease := self.held.get(token)) is not None:
@@ -328,15 +350,19 @@ class Consumer:
         )
 
     def acknowledge(self, tokens: Sequence[int], done: Callable[[int, SettleOutcome], None]) -> None:
-        """As `settle` with ACK for each of ``tokens``, faster; ``done`` is called with each of them."""
+        """Acknowledge several leases, and call ``done`` with the token and outcome of each.
+
+        This is faster than calling `settle` for each token.
+        """
         self._hear()
         self._leases.acknowledge(self, tokens, done)
 
     def begin(self, tokens: Sequence[int]) -> None:
-        """It is at work on the tasks of these leases. They last when it is connected and falls silent.
+        """Record that the consumer has started working on the tasks with these lease tokens.
 
-        It may be unable to extend them: code that keeps Python's interpreter lock stops all else in its
-        process, but not gRPC's own threads, which answer the connection's pings.
+        While the consumer is connected, the leader extends these leases for up to `SILENT_S_MAX` if the
+        consumer does not. It may be unable to, because code that holds Python's GIL blocks the rest of its
+        process. gRPC's own threads still respond to pings, so the connection stays open.
         """
         self._hear()
         for token in tokens:
@@ -344,7 +370,7 @@ class Consumer:
                 lease.begun, lease.heard_s = True, self._heard_s
                 half_us = lease.until_us - lease.length_us // 2
                 if half_us <= self._context.builder.stamp_us() and not lease.settling:
-                    # It was held up until now, and may be again.
+                    # Half of the lease has passed, so the consumer was stalled and may stall again.
                     self._extend(lease)
                 self._keep_before(half_us)
 
@@ -355,7 +381,7 @@ class Consumer:
         self.is_silent, self._heard_s = False, self._loop.time()
 
     def _keep_before(self, at_us: int) -> None:
-        """Look after the leases at ``at_us``, or earlier."""
+        """Schedule `_keep` to run at the cluster time ``at_us``, unless it is already scheduled earlier."""
         wait_s = max((at_us - self._context.builder.stamp_us()) / 1e6, _KEEP_S_MIN)
         if self._keeping is not None:
             if self._keeping.when() <= self._loop.time() + wait_s:
@@ -364,9 +390,9 @@ class Consumer:
         self._keeping = self._loop.call_later(wait_s, self._keep)
 
     def _keep(self) -> None:
-        """Extend the leases of what it has begun, if it is silent and half of their time is over.
+        """Extend the leases of started tasks that are half expired, if the consumer is unresponsive.
 
-        Others go before it while it leaves unread what it was sent.
+        Also mark the consumer as stalled if it has not responded to tasks that it was sent.
         """
         self._keeping = None
         now_s = self._loop.time()
@@ -395,7 +421,7 @@ class Consumer:
             self._keeping.cancel()
 
     def forget(self, lease: TaskLease) -> None:
-        """The lease is over."""
+        """Remove a lease that has ended from this consumer."""
         self.held.pop(lease.token, None)
         lease.consumer = None
         if self._works_on and not self.held:
@@ -403,23 +429,28 @@ class Consumer:
             self._owner.on_left(self, ())
 
     def missed(self, lease: TaskLease) -> None:
-        """The lease ended without a word of the consumer."""
+        """Handle a lease that ended without being settled: mark the consumer as stalled and notify it."""
         self.is_silent = True
         if lease.sent and not self.closed:
             self._listener.on_lost(lease)
 
     def keep(self, lease: TaskLease) -> None:
-        """It has this one from an earlier stream."""
+        """Adopt a lease that the client holds from an earlier stream of its session."""
         lease.consumer, lease.sent_s = self, self._loop.time()
         self.held[lease.token] = lease
 
     def leave(self, *, broken: bool = False) -> None:
-        """Give back at once what is not settled.
+        """Close the consumer, and immediately release its unsettled leases.
 
-        What was not sent is as if it had never been leased. For what was sent the attempt counts, unless the
-        consumer says that it leaves, and had not begun with it: a task that makes its consumers fall over
-        must not be tried for ever. ``broken``: the consumer did not say that it left. With a session it may
-        come back, and be at work on what it was sent; after a plain call it is.
+        A task that was not sent does not use up an attempt. A task that was sent does, unless the consumer
+        left cleanly and is known not to have started it. This prevents a task that crashes its consumers from
+        being retried forever.
+
+        Leases of sent tasks are retained if the client may still be working on them. That is the case after a
+        unary call, and after a broken stream with a session.
+
+        Args:
+            broken: True if the stream ended without a clean shutdown by the client.
         """
         if not self.closed:
             self.closed = True
@@ -431,7 +462,7 @@ class Consumer:
                     kept.append(lease)
                 elif not lease.settling:
                     if lease.begun is False and not broken:
-                        # Nobody has tried.
+                        # The task was never started, so the attempt does not count.
                         lease.sent = False
                     self._leases.give_back(lease)
             self.held.clear()
@@ -445,12 +476,15 @@ class Consumer:
         self._ready.clear()
 
     def taken_over(self) -> None:
-        """The consumer has connected again."""
+        """Close this consumer because its client has reconnected on a newer stream."""
         self.leave(broken=True)
         self._listener.on_closed(Closing.TAKEN_OVER)
 
     def close(self, why: Closing) -> None:
-        """Leadership ended: leases live on in the replicated state until their time is over."""
+        """Close the consumer because the leadership has ended.
+
+        Its leases remain valid in the replicated state until they expire.
+        """
         if not self.closed:
             self.closed = True
             self._keep_no_more()
@@ -460,4 +494,4 @@ class Consumer:
 
 
 def _ignored(_: Settled) -> None:
-    """A lease that could not be extended has ended, and is forgotten for that."""
+    """Ignore the result of an automatic extension. If it fails, `LeaseTable` drops the ended lease."""

@@ -61,7 +61,7 @@ class DiskStatus(Protocol):
 
 
 class DeliveryObserver(Protocol):
-    """What is counted. ``namespace`` is its text."""
+    """Receives delivery metrics. Namespaces are passed as plain strings, without a length prefix."""
 
     def delivered(self, lateness_s: Sequence[float], again: int) -> None: ...
 
@@ -115,7 +115,13 @@ class DeliveryContext:
         self.ended = False
 
     def propose(self, command: bytes, done: Applied) -> None:
-        """Through the log; ``done`` is not called any more after the end. :raises NotAccepted:"""
+        """Propose a command to the Raft log, and call ``done`` with its result.
+
+        ``done`` is not called after the leadership has ended.
+
+        Raises:
+            NotAccepted: If the log rejects the command.
+        """
 
         def applied(result: bytes | RaftError) -> None:
             if self.ended:
@@ -128,13 +134,14 @@ class DeliveryContext:
         self.log.propose(command, applied)
 
     def clock_us(self, count_us: int) -> int:
-        """What the cluster's clock shows at ``count_us``."""
+        """Convert the monotonic cluster time ``count_us`` to wall-clock time, using the current offset."""
         return count_us + self.state.clock().offset_us
 
     def settings(self, namespace: str) -> NamespaceSettings:
+        """Return the settings of a namespace, or the defaults if it does not exist."""
         return self.reader.settings(namespace) or NamespaceSettings()
 
 
 def namespace_of(place: bytes) -> str:
-    """The namespace of the task at a place."""
+    """Return the namespace in a task key."""
     return place[1:-SUFFIX_BYTES].decode()

@@ -1,9 +1,11 @@
-"""Delivers due tasks to consumers while this peer leads.
+"""Delivers due tasks to consumers while this peer is the leader.
 
-A due task goes from its namespace's queue (`z4sql.delivery.due_queue`) through the log, which leases it
-(`z4sql.delivery.leases`), to a consumer (`z4sql.delivery.consumer`), and its acknowledgement through the log
-again. `z4sql.delivery.scheduler` makes the tasks of schedules, `z4sql.delivery.sessions` keeps leases for
-consumers whose stream broke, and `z4sql.delivery.retention` ends what nobody asks for any more.
+The queue of a namespace (`z4sql.delivery.due_queue`) finds a due task and leases it through the Raft log
+(`z4sql.delivery.leases`). The task is then sent to a consumer (`z4sql.delivery.consumer`), whose
+acknowledgment is also written to the log.
+
+`z4sql.delivery.scheduler` creates the tasks of schedules, `z4sql.delivery.sessions` preserves leases when a
+stream breaks, and `z4sql.delivery.retention` expires leases and tasks and deletes old tasks.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ _log = structlog.get_logger()
 
 
 class NotLeading(Exception):
-    """This peer does not deliver now: it does not lead, or is not ready to."""
+    """Delivery is not running on this peer, because it is not the leader or is not ready yet."""
 
 
 class Dispatcher:
@@ -86,11 +88,11 @@ class Dispatcher:
         self._restart: asyncio.TimerHandle | None = None
         self._closed = False
         self.time_slice = TimeSlice()
-        """For what streams do when they have something to send."""
+        """The time budget per loop iteration that all streams share for sending tasks."""
 
     @property
     def consumers(self) -> list[Consumer]:
-        """Those that are connected here now, or at work between two plain calls; none while another leads."""
+        """The consumers that are connected or hold leases between unary calls. It is empty on a follower."""
         leadership = self._leadership
         return [] if leadership is None else [*leadership.queues.consumers, *leadership.between_calls]
 
@@ -100,20 +102,20 @@ class Dispatcher:
 
     @property
     def credits_count(self) -> int:
-        """How many more tasks the consumers take that are here now."""
+        """The total number of additional tasks that the current consumers can accept."""
         return sum(consumer.wants for consumer in self.consumers)
 
     def oldest_leases(self, count_max: int) -> list[TaskLease]:
-        """What is leased now, as far as this leader knows, in the order in which it was leased."""
+        """Return up to ``count_max`` of the leases that this leader tracks, oldest first."""
         return [] if self._leadership is None else self._leadership.leases.oldest(count_max)
 
     @property
     def leases_count(self) -> int:
-        """Leases of the consumers that are here now."""
+        """The number of leases that this leader tracks, or 0 on a follower."""
         return 0 if self._leadership is None else len(self._leadership.leases)
 
     async def sessions_found(self) -> None:
-        """Wait until consumers that have a session can be registered."""
+        """Wait until sessions have been recovered from the log, so that their consumers can register."""
         while self._leadership is not None and not self._leadership.sessions.found.is_set():
             await self._leadership.sessions.found.wait()
 
@@ -152,7 +154,10 @@ class Dispatcher:
         return consumer
 
     def applied(self, entries: Sequence[Entry]) -> None:
-        """Entries were applied here. Never raises: the log's host takes that for a broken state."""
+        """Handle newly applied entries, and start delivery if this peer is now ready to lead.
+
+        This never raises, because the Raft host would treat an exception as a corrupt state.
+        """
         try:
             if self._leadership is not None:
                 self._leadership.applied(entries)
@@ -162,15 +167,15 @@ class Dispatcher:
             self._failed(error)
 
     def role_changed(self) -> None:
-        """Role, term or leader changed."""
+        """Start or stop delivery after a change of the Raft role, term or leader."""
         if self._leadership is not None and not self._leader.leads:
             self._end(Closing.MOVED)
         self._start_when_leading()
 
     async def hand_back(self) -> None:
-        """Before leadership is handed over: lease nothing any more, and give back what was not sent.
+        """Prepare for a leadership transfer: stop leasing, and release the tasks that were not sent yet.
 
-        Streams go on until leadership ends: what is acknowledged meanwhile is done.
+        Streams stay open until the leadership ends, and acknowledgments still take effect until then.
         """
         leadership = self._leadership
         if leadership is None:
@@ -182,7 +187,7 @@ class Dispatcher:
             _log.warning("leases_not_given_back")
 
     async def close(self) -> None:
-        """Before this peer stops: as `hand_back`, and end every stream."""
+        """Prepare for shutdown: release unsent tasks as `hand_back` does, and close all consumers."""
         self._closed = True
         await self.hand_back()
         self._end(Closing.STOPPING)
@@ -203,16 +208,20 @@ class Dispatcher:
             _log.info("delivery_ended", why=why.name.lower())
 
     def _failed(self, error: Exception) -> None:
-        """A defect in here must not bring the peer down: the state knows all that is needed to start anew."""
+        """Log an unexpected exception and restart delivery after a delay.
+
+        A bug in delivery must not stop the peer. The replicated state has everything that is needed to
+        restart.
+        """
         _log.exception("delivery_failed", exc_info=error)
         self._end(Closing.MOVED)
         self._restart = asyncio.get_running_loop().call_later(_RESTART_S, self._start_when_leading)
 
 
 class _Leadership:
-    """What runs while this peer leads, and ends with its leadership.
+    """The delivery components that run for the duration of one leadership.
 
-    Nothing in it is needed to know what is true: leases, attempts and times are in the replicated state.
+    None of their state is authoritative. Leases, attempts and due times are in the replicated state.
     """
 
     def __init__(self, context: DeliveryContext) -> None:
@@ -225,7 +234,7 @@ class _Leadership:
         self._retention = Retention(context, self.leases, self.queues)
         self._clock_steps = context.state.clock()
         self.between_calls: set[Consumer] = set()
-        """They made a plain call, and have leases."""
+        """The consumers whose unary call has returned and that still hold leases."""
         self._retention.start()
         self._scheduler = Scheduler(context)
         self._scheduler.start()
@@ -252,14 +261,14 @@ class _Leadership:
         self.sessions.left(consumer, leases)
 
     async def hand_back(self) -> None:
-        """Lease nothing any more, and give back what no consumer has seen; ends when that is applied."""
+        """Stop leasing, release the tasks that were not sent, and wait until the releases are applied."""
         self.context.draining = True
         self.leases.give_back_unsent()
         await self.queues.idle()
         await self.leases.settled()
 
     def stop(self, why: Closing) -> None:
-        """Consumers are told why."""
+        """Stop all components, and close every consumer with the reason ``why``."""
         if self.context.ended:
             return
         self.context.ended = True
@@ -273,10 +282,11 @@ class _Leadership:
 
 
 class TimeSlice:
-    """A slice of every turn of the loop for work that many may want to do at once.
+    """Limits the time that concurrent coroutines spend on their work in one event loop iteration.
 
-    ``async with time_slice:`` around a piece of work without an await in it. Five hundred consumers that
-    wake in one turn would keep heartbeats waiting for all of their work together.
+    Use ``async with time_slice:`` around a block that contains no await. Once the time is used up, further
+    blocks wait for a later iteration. Without this limit, 500 consumers that wake up together would delay
+    Raft heartbeats until all of them had finished.
     """
 
     def __init__(self, slice_s: float = SLICE_S) -> None:
@@ -310,7 +320,7 @@ class TimeSlice:
             asyncio.get_running_loop().call_soon(self._renewed)
 
     def _renewed(self) -> None:
-        """The next turn of the loop has come."""
+        """Reset the time budget for a new loop iteration, and wake the next waiter."""
         self._renewing = False
         self._left_s = self._slice_s
         self._wake_next()

@@ -1,4 +1,4 @@
-"""The queue of due tasks of each namespace: notices what becomes due, and leases it to consumers."""
+"""The per-namespace queues that find due tasks and lease them to consumers."""
 
 from __future__ import annotations
 
@@ -39,15 +39,18 @@ from z4sql.tasks.record import FLAG_BY_CLOCK, State, read_header
 TAKES_PER_ROUND_MAX: Final = 256
 ROUNDS_IN_FLIGHT_MAX: Final = 3
 ROUND_SPACING_S: Final = 0.005
-"""While a small round is on its way the next one gathers what comes to be due: the log costs by the round."""
+"""The delay after a partial round of leases that is still in flight, in seconds.
+
+It lets the next round collect more due tasks, because the cost of the Raft log is mostly per command.
+"""
 SLEEP_S_MAX: Final = 60.0
 _SLEEP_S_MIN: Final = 0.0005
 _BUSY_PAUSE_S: Final = 0.02
 _SLICE_S: Final = 0.004
-"""How long queues are looked after before the loop may do something else."""
+"""The time for running queues in one loop iteration, in seconds."""
 MARKS_MAX: Final = 4096
 _PATTERNS_MAX: Final = 8
-"""Lists of patterns for which the namespaces that they mean are remembered."""
+"""The number of pattern lists whose matching namespaces are cached."""
 JOINS_PER_ITERATION: Final = 1_000
 """The number of times that a consumer is added to a queue in one loop iteration."""
 _LEAVES_PER_JOIN: Final = 8
@@ -59,36 +62,36 @@ _COMMANDS = int(EntryKind.COMMANDS)
 
 
 class DueQueues:
-    """The queue of each namespace that has consumers, or had some in this leadership."""
+    """The due queues of all namespaces that have had consumers during this leadership."""
 
     def __init__(self, context: DeliveryContext, leases: LeaseTable) -> None:
         self.context = context
         self.leases = leases
         self.consumers: dict[Consumer, None] = {}
-        """In the order in which they came, so that a replay is one."""
+        """The registered consumers, in registration order so that simulations are reproducible."""
         self._by_pattern: dict[Consumer, None] = {}
-        """Those of them who take tasks of namespaces that are yet to come."""
+        """The consumers that subscribe to patterns, which can match namespaces that are created later."""
         self._known: dict[tuple[str, ...], Subscription] = {}
-        """By patterns, the namespaces that are there: plain calls ask for the same ones again and again."""
+        """The existing namespaces that match each list of patterns. Unary calls repeat the same lists."""
         self._idle: dict[Consumer, None] = {}
-        """Those who have not wanted a task yet, and stand in no queue: some only settle leases."""
+        """Consumers that have not requested a task yet and are in no queue. Some only settle leases."""
         self._offered: set[bytes] = set()
-        """Namespaces, as in keys, that were already offered to all consumers with patterns."""
+        """The length-prefixed namespaces that were already offered to all consumers with patterns."""
         self._joins = Pacer(JOINS_PER_ITERATION)
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, DueQueue] = {}
         self._by_part: dict[bytes, DueQueue] = {}
-        """By the namespace as it stands in keys."""
+        """The queues by length-prefixed namespace."""
         self._scheduled: deque[DueQueue] = deque()
         self._running = False
         self._round_over = asyncio.Event()
         self.rounds_count = 0
-        """Commands that lease tasks, of all queues."""
+        """The number of lease commands that all queues together have proposed."""
         self.held_back: dict[DueQueue, None] = {}
-        """Queues that wait until fewer of their tasks are leased."""
+        """The queues that are blocked by their namespace's concurrency limit."""
 
     def register(self, consumer: Consumer) -> None:
-        """Deliver to ``consumer`` as it gives credit."""
+        """Register a consumer. It joins the queues of its namespaces when it first has credit."""
         self.consumers[consumer] = None
         if patterns := consumer.namespaces.patterns:
             self._by_pattern[consumer] = None
@@ -138,7 +141,7 @@ class DueQueues:
                     queue.look()
 
     def remove(self, consumer: Consumer) -> None:
-        """Deliver nothing more to it."""
+        """Unregister a consumer and remove it from all queues."""
         self.consumers.pop(consumer, None)
         self._by_pattern.pop(consumer, None)
         if consumer in self._idle:
@@ -163,7 +166,7 @@ class DueQueues:
             queue.stop()
 
     def look_for(self, consumer: Consumer) -> None:
-        """It wants tasks now."""
+        """Run the queues of a consumer that has gained credit, and add it to them if necessary."""
         if self.context.ended or consumer.closed:
             return
         queues = self._queues
@@ -183,10 +186,10 @@ class DueQueues:
                 queue.look()
 
     def share(self, queue: DueQueue, consumer: Consumer) -> int:
-        """How much of a consumer's credit ``queue`` may take now, while others of its namespaces are in line.
+        """Return how much of a consumer's credit ``queue`` may use while other queues are waiting to run.
 
-        Each is to have given it as many tasks as the others in the end. Who had nothing to give catches up by
-        no more than the consumer takes at once.
+        The goal is that all of the consumer's namespaces deliver the same number of tasks to it. A namespace
+        that was empty for a while catches up by at most the consumer's highest credit.
         """
         wants, served = consumer.wants, consumer.served
         waiting = islice(self._scheduled, _MAX_COMPARED_QUEUES)
@@ -202,17 +205,22 @@ class DueQueues:
             others.pop()
 
     def look_at_all(self) -> None:
-        """The count took a step: what seemed far may be due."""
+        """Schedule all queues to run, because a jump in cluster time may have made tasks due."""
         for queue in self._queues.values():
             queue.look()
 
     def start_anew(self) -> None:
-        """The clock was set: what waits for it stands elsewhere."""
+        """Reset all queues, because a clock change has moved the tasks scheduled in wall-clock time."""
         for queue in self._queues.values():
             queue.start_anew()
 
     def applied(self, entries: Iterable[Entry]) -> Arrivals | None:
-        """Wake the queues for which something changed; None when there are none, and nobody looked."""
+        """Wake the queues that newly applied entries affect.
+
+        Returns:
+            The insertions into the due index, or None if the entries were not examined because there are no
+            queues or pattern consumers.
+        """
         if not self._queues and not self._by_pattern:
             self._known.clear()
             self.context.due.times_arrived(None, b"")
@@ -222,7 +230,7 @@ class DueQueues:
             full.look()
         found = arrivals(entries, self.context.reader, self.context.state.clock())
         if found.settings:
-            self._known.clear()  # Some may be gone.
+            self._known.clear()  # Namespaces may have been deleted.
         if self._by_pattern or self._known:
             self._offer([part for part in found.found if part not in self._offered])
         for part, cursor in found.times.items():
@@ -249,19 +257,19 @@ class DueQueues:
             self._join_soon(consumer, namespaces)
 
     def levels_arrived(self, levels: Mapping[bytes, bytes]) -> None:
-        """Something came to stand under these levels of the due index, behind a cursor each."""
+        """Handle insertions into priority levels. ``levels`` maps each level to a cursor before them."""
         for level, cursor in levels.items():
             queue = self._by_part.get(namespace_of_level(level))
             if queue is not None and level[-1] != EXPIRING:
                 queue.arrived(cursor, ())
 
     def read_levels_anew(self, namespace: str) -> None:
-        """Whatever stands under a level and was overlooked is found again."""
+        """Rescan the priority levels of a namespace from the start, to find any tasks that were missed."""
         if namespace in self._queues:
             self._queues[namespace].read_levels_anew()
 
     def make_up_for_missed(self, namespace: str, dues: Sequence[Due]) -> int:
-        """Find due tasks again that stand in front of their queue's cursor; how many there were."""
+        """Rewind a namespace's queue to the tasks in ``dues`` that it skipped, and return their number."""
         queue = self._queues.get(namespace)
         if queue is None:
             return 0
@@ -271,22 +279,22 @@ class DueQueues:
         return len(missed)
 
     def cursor_of(self, namespace: str) -> bytes | None:
-        """What is due in front of it is dealt with."""
+        """Return the cursor before which a namespace's due tasks have been handled, or None if unknown."""
         queue = self._queues.get(namespace)
         return None if queue is None else queue.cursor
 
     async def idle(self) -> None:
-        """Wait until no lease is on its way through the log."""
+        """Wait until no lease command is in flight."""
         while not self.context.ended and any(queue.leasing for queue in self._queues.values()):
             self._round_over.clear()
             await self._round_over.wait()
 
     def round_over(self) -> None:
-        """A command of some queue was applied, or never will be."""
+        """Record that a lease command has been applied or has failed, which wakes `idle`."""
         self._round_over.set()
 
     def schedule(self, queue: DueQueue) -> None:
-        """Look after ``queue`` soon, in its turn."""
+        """Schedule ``queue`` to run soon, after the queues that are already waiting."""
         if queue.scheduled or self.context.ended:
             return
         queue.scheduled = True
@@ -296,7 +304,7 @@ class DueQueues:
             self._loop.call_soon(self._run)
 
     def _run(self) -> None:
-        """Look after the queues whose turn it is, for a slice of time."""
+        """Run the scheduled queues in order, for at most `_SLICE_S` in this loop iteration."""
         self._running = False
         until_s = self._loop.time() + _SLICE_S
         try:
@@ -315,22 +323,22 @@ class DueQueues:
 
 
 class DueQueue:
-    """Leases the due tasks of one namespace, in order of time, to all who want them.
+    """Leases the due tasks of one namespace to its consumers, in order of due time.
 
-    The cursor stands behind what was chosen. It goes forward with every choice, so that the next batch is
-    chosen while the former is still on its way through the log, and never walks over what was delivered; it
-    goes back only when something came to stand in front of it (`arrivals`).
+    The cursor is after the last selected task and advances with every selection. The next batch can therefore
+    be selected while the previous one is in flight, and scans never pass over the entries of delivered tasks.
+    The cursor moves back only when an entry is inserted before it (see `arrivals`).
     """
 
     def __init__(self, queues: DueQueues, namespace: str) -> None:
         self.namespace = namespace
         self.consumers: dict[Consumer, None] = {}
-        """In the order in which they came."""
+        """The consumers of this namespace, in the order in which they joined."""
         self.cursor: bytes | None = None
         self.scheduled = False
-        """Whether it stands in the line of queues to look after."""
+        """True if the queue is waiting to be run by `DueQueues`."""
         self.latest_round = 0
-        """The number of the last command that leased some of its tasks, among those of all queues."""
+        """The value of `DueQueues.rounds_count` after this queue's most recent lease command."""
         self._queues = queues
         self._context = queues.context
         self._leases = queues.leases
@@ -339,18 +347,20 @@ class DueQueue:
         self._loop = asyncio.get_running_loop()
         self._settings: NamespaceSettings | None = None
         self._choosing: dict[bytes, int] = {}
-        """Places, and times of the attempt, in commands that are not applied yet."""
+        """The attempt times of the tasks in lease commands that are in flight, by task key."""
         self._next_start_us = 0
-        """When the rate of the whole namespace allows one more start, beside those on their way."""
+        """The time at which the namespace's rate limit allows the next start, counting leases in flight."""
         self._asleep_before: bytes | None = None
-        """Asleep until what stands behind this cursor is due; None: awake, or nobody wants anything."""
+        """While the queue sleeps, the cursor at its wake-up time. None if it is awake or there is no
+        credit.
+        """
         self._rounds = 0
         self._next_round_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._turn = 0
         self._next_due = NextDue(queues.context.due, self._name)
         self._levels: Levels | None = None
-        """None: to be read when somebody wants tasks. A pattern may mean thousands of namespaces at once."""
+        """The priority levels, loaded on first use because a pattern may match thousands of namespaces."""
 
     def settings(self) -> NamespaceSettings:
         if self._settings is None:
@@ -362,7 +372,7 @@ class DueQueue:
         self.look()
 
     def start_anew(self) -> None:
-        """Something may have come to stand anywhere."""
+        """Reset all cursors and rescan the due index from the start."""
         self.cursor = self._asleep_before = None
         self._next_due = NextDue(self._context.due, self._name)
         self.read_levels_anew()
@@ -372,11 +382,14 @@ class DueQueue:
         self.look()
 
     def arrived(self, cursor: bytes, times: Iterable[bytes]) -> None:
-        """Something came to stand behind ``cursor``, at ``times`` as keys have them."""
+        """Handle new entries in the due index after ``cursor``, and wake the queue if necessary.
+
+        ``times`` holds their due times, in key encoding.
+        """
         if not cursor[0]:
             if self._levels is not None:
                 self._levels.arrived(cursor)
-            # As a cursor of the namespace itself.
+            # Convert the cursor of a level to a cursor of the namespace itself.
             cursor = self._part + cursor[2 + len(self._part) :]
         elif self.cursor is not None and cursor < self.cursor:
             self.cursor = cursor
@@ -388,7 +401,7 @@ class DueQueue:
             self.look()
 
     def missed(self, due: Due) -> bool:
-        """Whether ``due`` stands in front of the cursor, and not because its lease is on its way."""
+        """Return True if the cursor has passed ``due`` although no lease for it is in flight."""
         return (
             self.cursor is not None
             and due.cursor < self.cursor
@@ -397,19 +410,20 @@ class DueQueue:
 
     @property
     def asleep(self) -> bool:
-        """Whether nothing is due that could be leased; it wakes by itself."""
+        """True if no task can be leased yet. The queue wakes automatically when one becomes due."""
         return self._asleep_before is not None
 
     @property
     def leasing(self) -> bool:
-        """Whether leases are on their way through the log."""
+        """True if lease commands are in flight."""
         return self._rounds > 0
 
     def look(self) -> None:
-        """Look for due tasks soon."""
+        """Schedule the queue to check for due tasks soon."""
         self._queues.schedule(self)
 
     def stop(self) -> None:
+        """Cancel the wake-up timer."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -512,7 +526,7 @@ class DueQueue:
         return takes, cursor, has_more
 
     def _room(self, settings: NamespaceSettings, now_us: int) -> int:
-        """How many more tasks the limits of the whole namespace allow now. Looks again when none."""
+        """Return how many more tasks the namespace's limits allow. If none, arrange to run again later."""
         limits = Limits.of(settings.running_max, settings.starts_per_second)
         if limits.interval_us:
             stored = Lane(self._part, b"", self._context.store.get(LANE + self._part)).next_start_us
@@ -528,7 +542,7 @@ class DueQueue:
         return room
 
     def _look_again(self, takes: Iterable[Due]) -> None:
-        """These were not leased: they are found again where they stand."""
+        """Rewind the cursors to tasks that were selected but not leased, so that they are found again."""
         for take in takes:
             self.arrived(take.cursor[:-1], ())
 
@@ -537,7 +551,11 @@ class DueQueue:
         self._timer = self._loop.call_later(min(max(delay_s, _SLEEP_S_MIN), SLEEP_S_MAX), self.look)
 
     def _propose(self, wanting: Mapping[Consumer, int], takes: list[Due]) -> bool:
-        """Lease ``takes`` to consumers who want so many, by a command each; False when none was accepted."""
+        """Divide ``takes`` among the consumers, and propose one lease command for each consumer.
+
+        ``wanting`` holds the maximum number of tasks for each consumer. Return False if the log accepted no
+        command.
+        """
         at = 0
         for consumer, count in self._shares(wanting, len(takes)):
             share = takes[at : at + count]
@@ -550,7 +568,10 @@ class DueQueue:
         return True
 
     def _shares(self, wanting: Mapping[Consumer, int], count: int) -> list[tuple[Consumer, int]]:
-        """Equal shares, but nobody more than it wants; where there is not one for each, to the idlest."""
+        """Divide ``count`` tasks evenly among consumers, without exceeding any consumer's maximum.
+
+        If there are fewer tasks than consumers, the consumers with the fewest leases receive one each.
+        """
         self._turn += 1
         if count < len(wanting):
             idlest = nsmallest(count, wanting, key=lambda consumer: (len(consumer.held), consumer.turn))
@@ -579,10 +600,10 @@ class DueQueue:
             for take in takes:
                 self._choosing.pop(take.place, None)
             if context.state.clock() is not steps:
-                # The clock was set: tasks that wait for a time of it have other keys in the index now.
+                # The clock has changed, which moved the tasks that are scheduled in wall-clock time.
                 self.start_anew()
             until = time_bytes(lease_until_us)
-            # The log may have been so slow that the leases are over: they stand in front of the cursor then.
+            # If the commit was slow, the leases may already have expired and be indexed before the cursor.
             self.arrived(namespace_part(self._name) + until, (until,))
             self.look()
             if isinstance(result, bytes):
@@ -637,7 +658,7 @@ class DueQueue:
             consumer.hold(leases)
         if len(leases) < len(takes):
             consumer.add_credit(len(takes) - len(leases))
-            # Refused because it expired on its way, or by a limit: it still stands where it stood.
+            # A task that expired in flight or was rejected by a limit is still indexed, so find it again.
             stands = self.settings().has_limits
             refused = (take for take, token in zip(takes, tokens, strict=True) if not token)
             self._look_again(
@@ -646,12 +667,12 @@ class DueQueue:
 
 
 class NextDue:
-    """When the next task of a namespace will be due, without a look at all that lies between.
+    """Finds the next due time of a namespace without repeatedly scanning deleted index entries.
 
-    An acknowledged lease leaves a tombstone in the due index, where the lease would have ended: minutes
-    ahead, as many as were delivered in those minutes. To step over one costs a microsecond, in every look.
-    So each is stepped over once: what was found is remembered, and what came to stand in front of it is told
-    of. ``namespace`` is its UTF-8.
+    Each acknowledged lease leaves a tombstone in the due index at its deadline, which is usually minutes
+    ahead. There are as many as tasks were delivered in those minutes, and every scan would spend a
+    microsecond on each. This class skips each tombstone only once. It remembers how far it has scanned, and
+    the caller reports insertions into that range with `note`. ``namespace`` is UTF-8 without a length prefix.
     """
 
     def __init__(self, due: DueReader, namespace: bytes) -> None:
@@ -659,12 +680,14 @@ class NextDue:
         self._namespace = namespace
         self._part = namespace_part(namespace)
         self._beyond = b""
-        """A cursor: whatever stands in front of it, and comes to be due in the future, does so at a mark."""
+        """The cursor at the end of the scanned range. The future due times before it are all in
+        ``_marks``.
+        """
         self._marks: list[bytes] = []
-        """A heap of times, as keys have them; at some of them nothing is due any more."""
+        """A min-heap of due times in key encoding. Some may belong to tasks that no longer exist."""
 
     def note(self, times: Iterable[bytes]) -> None:
-        """Something came to stand in the due index at each of these times, as keys have them."""
+        """Record that entries were inserted into the due index at ``times``, which are in key encoding."""
         for at in times:
             if self._part + at < self._beyond:
                 heappush(self._marks, at)
@@ -673,9 +696,10 @@ class NextDue:
             self._marks.clear()
 
     def next_us(self, now_us: int, cursor: bytes) -> int | None:
-        """When something behind ``cursor`` may be due: never too late, and seldom in vain.
+        """Return the time at which the next task after ``cursor`` may be due, or None if there is none.
 
-        All that is due at ``now_us`` stands in front of the cursor. None: nothing is there.
+        The result is never too late, and is occasionally too early. All tasks that are due at ``now_us`` must
+        be before the cursor.
         """
         marks, now = self._marks, time_bytes(now_us)
         while marks and marks[0] <= now:
@@ -690,7 +714,7 @@ class NextDue:
 
 @dataclass(slots=True)
 class Arrival:
-    """What came to stand in one namespace's due index: behind ``cursor``, at ``times``, as keys have them."""
+    """The insertions into one namespace's due index: a cursor before them, and their encoded times."""
 
     cursor: bytes
     times: set[bytes]
@@ -698,16 +722,16 @@ class Arrival:
 
 @dataclass(slots=True)
 class Arrivals:
-    """Namespaces are as they stand in keys, with their length."""
+    """The due index insertions and settings changes of applied entries, by length-prefixed namespace."""
 
     found: dict[bytes, Arrival] = field(default_factory=dict)
     settings: dict[bytes, None] = field(default_factory=dict)
-    """Namespaces whose settings were changed."""
+    """The namespaces and patterns whose settings were changed or deleted."""
     times: dict[bytes, bytes] = field(default_factory=dict)
-    """The least cursor of what waits for a time of the clock."""
+    """For each namespace, the lowest cursor of the insertions that are scheduled in wall-clock time."""
 
     def note(self, namespace: bytes, cursor: bytes, times: set[bytes], *, by_clock: bool = False) -> None:
-        """``by_clock``: some of it waits for a time of the clock."""
+        """Record insertions after ``cursor``. Set ``by_clock`` if any is scheduled in wall-clock time."""
         if by_clock:
             self.times[namespace] = min(self.times.get(namespace, cursor), cursor)
         known = self.found.get(namespace)
@@ -719,12 +743,14 @@ class Arrivals:
 
 
 def arrivals(entries: Iterable[Entry], reader: TaskReader, clock: ClockSteps = NEVER_SET) -> Arrivals:
-    """What came to stand in the due index when ``entries`` were applied, and where, by the count.
+    """Return the positions, in monotonic time, at which ``entries`` inserted tasks into the due index.
 
-    Whatever is applied in front of a queue's cursor has to be noticed: a task for the past, or one whose
-    command was stamped before the cursor moved on. All commands of a leadership are read here once more;
-    that costs a creation a tenth of a microsecond. ``reader`` and ``clock``: as they are now; who has cursors
-    begins anew when the clock is set.
+    A queue must learn of every insertion before its cursor, such as a task created for a past time or a
+    command that was stamped before the cursor advanced. The leader therefore decodes every applied command a
+    second time here, which costs about 0.1 microseconds per created task.
+
+    ``reader`` and ``clock`` reflect the current state. Callers must reset their cursors when the clock
+    changes.
     """
     found = Arrivals()
     for entry in entries:
@@ -760,10 +786,11 @@ def _command(command: pb.Command, index: int, found: Arrivals, reader: TaskReade
 
 
 def _created(create: pb.CreateTasks, index: int, found: Arrivals, clock: ClockSteps) -> None:
-    """Creations: a new task stands at deliver_at twice (when it is due, and in its place), then its sequence.
+    """Record the due index insertions of a create command in ``found``.
 
-    The sequence is at least the entry's first: tasks for the same instant are found without a walk over their
-    predecessors. Only what replaces a task under a unique key goes on under an older one.
+    A new task's index key holds its due time, its deliver_at and its sequence number. The cursor includes the
+    entry's first sequence number, so a scan skips earlier tasks with the same time. The exception is a
+    command with unique keys, because a replacing task inherits an older sequence number.
     """
     places = create.places
     if not places:
@@ -800,7 +827,8 @@ def _settled(settle: pb.Settle, found: Arrivals, reader: TaskReader, clock: Cloc
             _came_back(place, at_us, found)
     for place, record in zip(released, reader.records_at(released), strict=True):
         if record is not None:
-            # It waits for what it waited for, and the clock may have been set since the command was made.
+            # Use the record's original due time, because the clock may have changed since the command was
+            # built.
             header = read_header(record)
             by_clock = bool(header.flags & FLAG_BY_CLOCK)
             at_us = header.next_attempt_at_us - by_clock * clock.offset_us
@@ -808,6 +836,6 @@ def _settled(settle: pb.Settle, found: Arrivals, reader: TaskReader, clock: Cloc
 
 
 def _came_back(place: bytes, at_us: int, found: Arrivals, *, by_clock: bool = False) -> None:
-    # A key without its last byte sorts before the whole key, so that a scan behind it finds that.
+    # Dropping the last byte gives a cursor that sorts just before the key, so a scan includes the key.
     cursor = index_key(b"", place, at_us)[:-1]
     found.note(place[:-SUFFIX_BYTES], cursor, {time_bytes(at_us)}, by_clock=by_clock)

@@ -1,8 +1,8 @@
-"""Leases: who has which task until when, and how that ends.
+"""Tracks leases on the leader, and proposes their settlement, extension and expiry.
 
-The truth is in the replicated state. What is here in memory is for speed: a new leader starts with an empty
-table, and finds what its predecessor left in the due index (`LeaseTable.leasable`) and in the log
-(`LeaseLog`).
+The replicated state is authoritative, and the in-memory table only makes lookups fast. A new leader starts
+with an empty table. It finds the leases of earlier leaders in the due index (`LeaseTable.leasable`) and in
+the log (`LeaseLog`).
 """
 
 from __future__ import annotations
@@ -44,44 +44,47 @@ from z4sql.tasks.record import FLAG_BY_CLOCK, Record, State, task_id_of, token_o
 
 _BUSY_PAUSE_S: Final = 0.1
 _ENDING_S_MAX: Final = 30.0
-"""How long the end of a lease or of a task may be on its way through the log, before it is taken for lost."""
+"""How long a release or an expiry may be in flight before it is considered lost, in seconds."""
 
 ITEMS_PER_COMMAND_MAX: Final = 500
 COMMANDS_IN_FLIGHT_MAX: Final = 4
 SPACING_S: Final = 0.005
-"""While one command is on its way the next one gathers what comes: the log costs by the command."""
+"""The delay after a partial settle command that is still in flight, in seconds.
+
+It lets the next command collect more items, because the cost of the Raft log is mostly per command.
+"""
 _RETRY_S: Final = 0.02
 RETURNS_PER_ITERATION: Final = 1_000
-"""The number of leases that are given back in one loop iteration."""
+"""The number of leases that are released in one loop iteration."""
 
 Done = Callable[[Settlement, SettleOutcome], None]
 
 _ENTRIES_KEPT: Final = 256
 _READS_MAX: Final = 500
 _READS_PER_SECOND: Final = 200
-"""Tokens can be invented, and each may cost a read of the log: their number is bounded."""
+"""The rate limit for log reads, because clients can forge tokens and each one may cause a read."""
 
 
 class LeaseHolder(Protocol):
-    """Who holds leases: a `z4sql.delivery.consumer.Consumer`."""
+    """The holder of leases. `z4sql.delivery.consumer.Consumer` implements it."""
 
     @property
     def namespaces(self) -> Container[str]:
-        """Those whose leases it may settle."""
+        """The namespaces whose leases this holder may settle."""
         ...
 
     def forget(self, lease: TaskLease) -> None:
-        """The lease is over."""
+        """Remove a lease that has ended."""
         ...
 
     def missed(self, lease: TaskLease) -> None:
-        """Its time was over before the consumer said anything of it."""
+        """Handle a lease that ended before the consumer settled it."""
         ...
 
 
 @dataclass(slots=True)
 class TaskLease:
-    """A task that a consumer has. Microseconds, UTC."""
+    """The leader's in-memory record of one lease. Times ending in ``_us`` are monotonic unless noted."""
 
     place: bytes
     token: int
@@ -89,29 +92,29 @@ class TaskLease:
     until_us: int
     length_us: int
     consumer: LeaseHolder | None
-    """None: of an earlier leadership, or of a consumer that left."""
+    """The holder, or None if the lease is from an earlier leadership or its consumer has left."""
     at_time_us: int | None = None
-    """The time of the clock that its task waited for, if it did."""
+    """The task's due time in wall-clock time if it was scheduled that way, otherwise None."""
     attempts: int = 0
-    """Known when it was sent."""
+    """The task's attempt count, which is set when the task is sent."""
     task_id: str = ""
     sent_s: float = 0.0
-    """When it was sent, by the loop's clock."""
+    """The event loop time at which the task was sent."""
     sent: bool = False
     settling: bool = False
     begun: bool | None = None
-    """Whether its consumer is at work on the task: the lease lasts then while that is connected.
+    """True if the consumer has started the task, or None if it does not report starts.
 
-    None: the consumer does not say when it begins.
+    The leader extends the lease of a started task while the consumer is connected.
     """
     heard_s: float = 0.0
-    """When it said last that it is at work on the task, by the loop's clock."""
+    """The event loop time at which the consumer last reported that it is working on the task."""
     acknowledged: bool = False
-    """Its task was done when the lease was found in the log: it can only be acknowledged once more."""
+    """True if the task was already done when the lease was found in the log. Only a repeated ack applies."""
 
 
 class Settled(NamedTuple):
-    """How what was said of a lease ended; ``lease_until_us`` after an extension."""
+    """The result of settling a lease. After an extension, ``lease_until_us`` is the wall-clock deadline."""
 
     token: int
     outcome: SettleOutcome
@@ -119,7 +122,7 @@ class Settled(NamedTuple):
 
 
 class LeaseTable:
-    """The leases that this leader gave, by token; and the way to end, prolong or give back any."""
+    """The leases that this leader tracks, by token, with operations to settle, extend and release them."""
 
     def __init__(self, context: DeliveryContext) -> None:
         self._context = context
@@ -130,9 +133,9 @@ class LeaseTable:
         self._returns = Pacer(RETURNS_PER_ITERATION)
         self._acked_s: list[float] = []
         self._expiring: dict[bytes, int] = {}
-        """Places and times of what expired and is not in a command yet."""
+        """The attempt times of expired tasks that are not in a command yet, by task key."""
         self._ending: dict[tuple[bytes, int], float] = {}
-        """Since when the end of what is due (its place and time) is on its way: a lease's, or a task's."""
+        """The event loop time at which each in-flight release or expiry started, by task key and due time."""
 
     def __len__(self) -> int:
         return len(self._leases)
@@ -141,11 +144,11 @@ class LeaseTable:
         return self._leases.get(lease.token) is lease
 
     def oldest(self, count_max: int) -> list[TaskLease]:
-        """In the order in which they were given."""
+        """Return up to ``count_max`` leases, in the order in which they were added."""
         return list(islice(self._leases.values(), count_max))
 
     def add(self, leases: Sequence[TaskLease]) -> None:
-        """The log gave them."""
+        """Track leases that have been committed to the Raft log."""
         self._leases.update((lease.token, lease) for lease in leases)
 
     def stop(self) -> None:
@@ -153,7 +156,10 @@ class LeaseTable:
         self._leases.clear()
 
     def leasable(self, dues: Sequence[Due], settings: NamespaceSettings, now: ClusterMoment) -> list[Due]:
-        """Those of ``dues`` that can be leased. Leases that ran out and tasks that expired are ended."""
+        """Return the entries of ``dues`` that can be leased.
+
+        As a side effect, propose the expiry of timed-out leases and of tasks that are past their expire_at.
+        """
         takes = []
         for due in dues:
             expired = due.expire_at_us is not None and due.expire_at_us <= now.clock_us
@@ -168,14 +174,14 @@ class LeaseTable:
         return takes
 
     def is_ending(self, due: Due) -> bool:
-        """Whether its end is on its way."""
+        """Return True if a command that releases or expires this due entry is in flight."""
         begun_s = self._ending.get((due.place, due.next_attempt_at_us))
         return begun_s is not None and self._loop.time() - begun_s < _ENDING_S_MAX
 
     def acknowledge(
         self, consumer: LeaseHolder, tokens: Sequence[int], done: Callable[[int, SettleOutcome], None]
     ) -> None:
-        """See `z4sql.delivery.consumer.Consumer.acknowledge`."""
+        """Acknowledge several leases. See `z4sql.delivery.consumer.Consumer.acknowledge`."""
 
         def ended(item: Settlement, outcome: SettleOutcome) -> None:
             lease = self._leases.pop(item.token, None)
@@ -211,9 +217,9 @@ class LeaseTable:
         error: str = "",
         result: bytes = b"",
     ) -> None:
-        """See `z4sql.delivery.consumer.Consumer.settle`.
+        """Settle or extend a lease. See `z4sql.delivery.consumer.Consumer.settle` for the arguments.
 
-        Tokens are easy to guess: only leases of ``namespaces`` can be settled.
+        Tokens are easy to guess, so a lease outside ``namespaces`` is reported as stale.
         """
         lease = self._leases.get(token) or self._log.find(token)
         over = lease is not None and lease.acknowledged and kind is not SettleKind.ACK
@@ -253,7 +259,7 @@ class LeaseTable:
         self._settlements.add(Settlement(lease.place, token, kind, at_us, error, result), ended)
 
     def give_back(self, lease: TaskLease) -> None:
-        """Its consumer will not settle it. An attempt counts if the task was sent."""
+        """Release a lease that its consumer will not settle. The attempt counts if the task was sent."""
         self._forget(lease)
         self._returns.submit(partial(self._return_task, lease))
 
@@ -270,49 +276,52 @@ class LeaseTable:
         self._settlements.add(Settlement(lease.place, lease.token, kind, at_us, error), ended)
 
     def _due_again_us(self, lease: TaskLease) -> int:
-        """When the task is due once it is given back, by the count."""
+        """Return the monotonic time at which a task is due after its lease is released."""
         if lease.at_time_us is None:
             return lease.due_us
         return lease.at_time_us - self._context.state.clock().offset_us
 
     def give_back_unsent(self) -> None:
-        """What no consumer has seen; the rest stays."""
+        """Release all leases whose tasks have not been sent to a consumer."""
         for lease in list(self._leases.values()):
             if not lease.sent and not lease.settling:
                 self.give_back(lease)
 
     async def settled(self) -> None:
-        """Wait until no settlement is on its way."""
+        """Wait until no release or settlement is pending."""
         await self._returns.wait_until_idle()
         await self._settlements.drained()
 
     def forget_lost(self, ended_before_us: int) -> None:
-        """Leases whose tasks were canceled or removed: they come up nowhere."""
+        """Drop the leases whose deadline is before ``ended_before_us``.
+
+        If a leased task is canceled or removed, its lease leaves the due index and is never found as expired.
+        """
         for lease in [lease for lease in self._leases.values() if lease.until_us < ended_before_us]:
             if not lease.settling:
                 self._lose(lease)
 
     def survey(self) -> None:
-        """Tell how long acknowledgements took since the last time."""
+        """Report the latencies of the acknowledgments since the last call to the metrics observer."""
         if self._acked_s:
             took_s, self._acked_s = self._acked_s, []
             self._context.observer.acknowledged(took_s)
 
     def _lose(self, lease: TaskLease) -> None:
-        """It ended without a word of its consumer."""
+        """Drop a lease that ended without being settled, and notify its consumer."""
         consumer = lease.consumer
         if self._forget(lease) and consumer is not None:
             consumer.missed(lease)
 
     def _forget(self, lease: TaskLease) -> bool:
-        """Whether it was known."""
+        """Remove a lease from the table and from its consumer, and return True if it was in the table."""
         known = self._leases.pop(lease.token, None) is not None
         if lease.consumer is not None:
             lease.consumer.forget(lease)
         return known
 
     def _begin_to_end(self, place: bytes, due_us: int) -> Done:
-        """The end of what is due then is on its way; what is returned is called when it has come."""
+        """Mark a due entry as having a settlement in flight, and return the callback that clears the mark."""
         key = (place, due_us)
         self._ending[key] = self._loop.time()
 
@@ -322,14 +331,16 @@ class LeaseTable:
         return ended
 
     def _run_out(self, due: Due, settings: NamespaceSettings, now_us: int) -> None:
-        """The time of a lease is over."""
+        """Handle an expired lease by proposing to retry its task, or to mark it dead if no attempts
+        remain.
+        """
         task = self._context.reader.task_at(due.place, with_payload=False)
         if task is None or task.lease_token != due.lease_token:
             return
         token = due.lease_token
         known = self._leases.get(token)
         if known is not None and (not known.sent or known.begun is False) and not known.settling:
-            # The log was slow, or its consumer: nobody has tried.
+            # The log or the consumer was slow and the task never started, so the attempt does not count.
             consumer, known.sent = known.consumer, False
             self.give_back(known)
             if consumer is not None:
@@ -348,7 +359,7 @@ class LeaseTable:
         self._settlements.add(Settlement(due.place, token, kind, now_us), ended)
 
     def _expire(self, due: Due) -> None:
-        """The task must not be delivered any more."""
+        """Add a task that is past its expire_at to the next `Retire` command."""
         if not self._expiring:
             self._loop.call_soon(self._retire_expiring)
         self._expiring[due.place] = due.next_attempt_at_us
@@ -364,7 +375,11 @@ class LeaseTable:
                 return
 
     def _retire(self, some: list[tuple[bytes, int]]) -> None:
-        """Places and times of one namespace. :raises NotAccepted:"""
+        """Propose the expiry of tasks in one namespace, given as pairs of task key and attempt time.
+
+        Raises:
+            NotAccepted: If the log rejects the command.
+        """
         context = self._context
 
         def retired(result: bytes | RaftError) -> None:
@@ -380,9 +395,9 @@ class LeaseTable:
 
 
 class SettlementBatcher:
-    """Settlements of all consumers: what comes in one turn of the loop is one command.
+    """Combines the settlements that all consumers submit in one loop iteration into one command.
 
-    Every item is answered once, unless leadership ends before: then none is any more.
+    Each item's callback is called once. After the leadership has ended, no more callbacks are called.
     """
 
     def __init__(
@@ -401,7 +416,7 @@ class SettlementBatcher:
         self._drained.set()
 
     def add(self, item: Settlement, done: Done) -> None:
-        """Settle; ``done`` is called when it is applied, not from here."""
+        """Queue a settlement. ``done`` is called after it is applied, and never from within this call."""
         self._waiting.append((item, done))
         self._drained.clear()
         self._schedule()
@@ -412,7 +427,7 @@ class SettlementBatcher:
         self._drained.set()
 
     async def drained(self) -> None:
-        """Wait until nothing is on its way."""
+        """Wait until no settlement is queued or in flight."""
         await self._drained.wait()
 
     def _schedule(self) -> None:
@@ -443,7 +458,11 @@ class SettlementBatcher:
             self._next_s = self._loop.time() + spacing_s
 
     def _put_back(self, batch: list[tuple[Settlement, Done]]) -> None:
-        """In no log. Whoever is told that leadership went stops this; after a failed transfer it did not."""
+        """Requeue a batch that the log did not accept, and retry it after a delay.
+
+        If the leadership was lost, `stop` cancels the retry. After a failed transfer, this peer is still the
+        leader.
+        """
         self._waiting.extendleft(reversed(batch))
         if not self._scheduled:
             self._scheduled = True
@@ -472,18 +491,18 @@ class SettlementBatcher:
 
 
 class _Given(NamedTuple):
-    """A lease as its entry gave it: of which task, and until when."""
+    """The task key and the original deadline of a lease, as recorded in its log entry."""
 
     place: bytes
     until_us: int
 
 
 class LeaseLog:
-    """Finds leases that nobody here knows by their tokens, so that a finished task is not done twice.
+    """Looks up unknown lease tokens in the Raft log, so that a completed task is not run twice.
 
-    A token holds the index of the entry that gave the lease, and the log still holds that entry: it names
-    the places. Consumers that were at work when leadership moved thus settle with the new leader what they
-    hold; and whoever acknowledges once more, because the answer was lost, hears that it was done.
+    A token contains the index of the entry that granted the lease, and that entry has the task keys.
+    Consumers can therefore settle their leases with a new leader after a failover. A consumer that repeats an
+    acknowledgment because the response was lost also learns that it succeeded.
     """
 
     def __init__(self, log: ReplicatedLog, state: ReplicatedState, reader: TaskReader) -> None:
@@ -494,10 +513,13 @@ class LeaseLog:
         self._reads_left = float(_READS_MAX)
         self._read_s = self._loop.time()
         self._known: OrderedDict[int, dict[int, _Given]] = OrderedDict()
-        """By entry: its leases that lasted, or had been acknowledged, when it was read."""
+        """For each recently read entry, its leases that were active or acknowledged at that time."""
 
     def find(self, token: int) -> TaskLease | None:
-        """The lease ``token`` as it stands; None when it ended otherwise than by an acknowledgement."""
+        """Return the active or acknowledged lease with this token, or None.
+
+        The result is also None if the entry has been compacted or if the rate limit for log reads is reached.
+        """
         index = token >> SEQUENCE_BITS
         if not 0 < index <= self._state.applied_index():
             return None
@@ -543,7 +565,7 @@ _SESSION_TAG: Final = pb.Lease(session=b"s").SerializeToString()[:-2]
 
 
 def leases_of_sessions(entry: Entry, reader: TaskReader) -> Iterator[tuple[pb.Lease, list[TaskLease]]]:
-    """Commands of an applied entry that leased tasks to sessions, and those of their leases that last."""
+    """Yield each lease command of an applied entry that has a session, with its still active leases."""
     if entry.kind is not EntryKind.COMMANDS or _SESSION_TAG not in entry.data:
         return
     for data in decode_group(entry.data):
@@ -557,7 +579,7 @@ def leases_of_sessions(entry: Entry, reader: TaskReader) -> Iterator[tuple[pb.Le
 
 
 def _still_under(command: pb.Lease, index: Index, reader: TaskReader) -> Iterator[tuple[bytes, bytes]]:
-    """Places and records of tasks whose newest lease is that of ``command``, in the entry ``index``."""
+    """Yield the key and record of each task of ``command`` whose latest lease is from entry ``index``."""
     for place, record in zip(command.places, reader.records_at(command.places), strict=True):
         if record is not None and token_of(record) >> SEQUENCE_BITS == index:
             yield place, record

@@ -1,8 +1,8 @@
-"""Which of a namespace's waiting tasks goes next, where some have a priority, a group or a limit key.
+"""Selects the next tasks of a namespace in which tasks have priorities, groups or limit keys.
 
-What may start stands under levels of the due index (`z4sql.tasks.lanes`). The leader remembers a cursor for
-each level, and nothing for each lane. Who waits behind the head of a lane is only looked for when consumers
-want more than stands there.
+Tasks that may start are stored in levels of the due index (`z4sql.tasks.lanes`). The leader holds one cursor
+per level and no state per lane. It reads the tasks after the head of a lane only if consumers have credit for
+more tasks than the levels contain.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from z4sql.tasks.record import NONE, STATE_AT, State, order_of, waits_for
 
 NEVER_US: Final = (1 << 63) - 2
 LOWER_EVERY: Final = 10
-"""Of so many starts one goes to a lower priority."""
+"""One in this many starts goes to a lower priority, which prevents starvation."""
 _READ_AT_ONCE: Final = 64
 _SCHEDULED: Final = int(State.SCHEDULED)
 _Candidate = tuple[int, Due]
@@ -32,9 +32,9 @@ _Candidate = tuple[int, Due]
 
 
 class Level:
-    """What stands under one level, read some at a time.
+    """A buffered reader for one level of the due index.
 
-    The cursor goes forward as it is read, and back when something comes to stand in front of it.
+    The cursor advances as entries are read, and moves back when an entry is inserted before it.
     """
 
     def __init__(self, due: DueReader, part: bytes) -> None:
@@ -43,10 +43,13 @@ class Level:
         self._cursor: bytes | None = None
         self._ahead: deque[bytes] = deque()
         self._wake_us = 0
-        """Nothing more is due before."""
+        """The time before which no unread entry is due."""
 
     def first(self, now_us: int) -> bytes | None:
-        """The cursor of the next that is due, until it is taken. What it names may have gone since."""
+        """Return the cursor of the next due entry without consuming it, or None if none is due.
+
+        The entry may have been deleted since it was read.
+        """
         if not self._ahead and self._wake_us <= now_us:
             found = self._due.standing(self._part, after=self._cursor, until_us=now_us, limit=_READ_AT_ONCE)
             self._ahead.extend(found)
@@ -59,13 +62,14 @@ class Level:
         return self._ahead[0] if self._ahead else None
 
     def take(self) -> bytes:
-        """What `first` told; the next one is first then."""
+        """Consume and return the cursor that `first` returned."""
         return self._ahead.popleft()
 
     def arrived(self, cursor: bytes) -> None:
-        """Something came to stand behind ``cursor``."""
+        """Handle new entries in this level after ``cursor``."""
         if self._cursor is not None and cursor < self._cursor:
-            # A key without its last byte sorts before the whole key, so that a scan behind it finds that.
+            # Dropping the last byte gives a cursor that sorts just before the key, so a scan includes the
+            # key.
             self._cursor = min([cursor, *(first[:-1] for first in list(self._ahead)[:1])])
             self._ahead.clear()
         at = len(self._part)
@@ -73,12 +77,12 @@ class Level:
 
     @property
     def wake_us(self) -> int:
-        """Nothing is due before; some time of the past when something may be."""
+        """The time before which no entry is due. It is in the past if one may be due now."""
         return 0 if self._ahead else self._wake_us
 
 
 class Levels:
-    """The levels of one namespace; ``part`` is its name as it stands in keys."""
+    """Selects due tasks from all priority levels of the length-prefixed namespace ``part``."""
 
     def __init__(self, store: Store, due: DueReader, part: bytes) -> None:
         self._store = store
@@ -88,13 +92,13 @@ class Levels:
         used = range(1, LEVELS) if due.has_levels(part, LEVELS) else ()
         self._levels = {number: Level(due, level_part(part, number)) for number in used}
         self.wake_us = 0 if used else NEVER_US
-        """Nothing is due before under any of them."""
+        """The time before which no entry is due in any level."""
         self._turn = 0
         self._former: dict[int, int] = {}
-        """Of each priority, whether tasks with or without a lane went last."""
+        """For each priority, the level that was served last: tasks without a lane, or heads of lanes."""
 
     def arrived(self, cursor: bytes) -> None:
-        """Something came to stand behind a cursor of one of the levels."""
+        """Handle new entries after ``cursor``, in the level that the cursor belongs to."""
         number = cursor[1 + len(self._part)]
         if number not in self._levels:
             self._levels[number] = Level(self._due, level_part(self._part, number))
@@ -109,10 +113,17 @@ class Levels:
         settings: NamespaceSettings,
         leasing: Container[bytes],
     ) -> tuple[list[Due], int]:
-        """At most ``limit`` tasks in the order of their priorities, and how many of ``plain`` are among them.
+        """Select up to ``limit`` due tasks in priority order.
 
-        ``plain``: due tasks without priority and lane, the first ones. ``leasing``: places of tasks that are
-        on their way to consumers.
+        Args:
+            plain: The first due tasks that have neither a priority nor a lane.
+            limit: The maximum number of tasks to select.
+            now: The current time.
+            settings: The settings of the namespace.
+            leasing: The keys of tasks whose leases are in flight. They are skipped.
+
+        Returns:
+            The selected tasks, and the number of tasks from ``plain`` that are among them.
         """
         order: list[Due | bytes] = []
         used = 0
@@ -139,7 +150,7 @@ class Levels:
             for one in order
             if isinstance(one, Due) or one in found
         )
-        # One that stood elsewhere a moment ago may have been found twice.
+        # A task that recently moved within the index may have been found twice.
         takes = [*{due.place: due for due in chosen}.values()]
         if len(self._levels) > 1 or len(takes) < limit:
             positions = {due.place: position for position, due in enumerate(takes)}
@@ -152,9 +163,9 @@ class Levels:
         return takes, used
 
     def _next(self, waiting: set[int]) -> int:
-        """The level whose turn it is: the highest priority's, or now and then that of a lower one.
+        """Return the level to serve next: that of the highest priority, or occasionally a lower one.
 
-        Within a priority tasks without a lane, and heads of lanes, take turns.
+        Within one priority, tasks without a lane alternate with heads of lanes.
         """
         self._turn += 1
         if len(waiting) == 1:
@@ -173,7 +184,10 @@ class Levels:
     def _read(
         self, cursors: Sequence[bytes], now: ClusterMoment, leasing: Container[bytes]
     ) -> dict[bytes, tuple[Due, bytes]]:
-        """What stands there as it is now, and its record, without what went or is on its way."""
+        """Return the due entry and the current record for each cursor.
+
+        Tasks that are no longer scheduled or whose leases are in flight are omitted.
+        """
         places = [self._part + cursor[-SUFFIX_BYTES:] for cursor in cursors]
         records = zip(cursors, places, self._reader.records_at(places), strict=True)
         return {
@@ -185,10 +199,11 @@ class Levels:
     def _under_keys(
         self, heads: Iterable[tuple[Due, bytes]], count: int, now: ClusterMoment, settings: NamespaceSettings
     ) -> Iterator[list[Due]]:
-        """By limit key at most ``count`` tasks behind these heads: equal shares, as far as limits go.
+        """Yield, for the limit key of each head, further tasks that may start, up to ``count`` in total.
 
-        Where a key has several heads, they are among them, in the order in which all should start: the log
-        may have room for the first ones alone.
+        The keys receive equal shares as far as their limits allow. If a key has several heads, they are
+        included in its list. The list is in the desired start order, because the state machine may admit only
+        its first tasks.
         """
         lanes: defaultdict[bytes, dict[bytes, _Candidate]] = defaultdict(dict)
         for due, record in heads:
@@ -201,7 +216,7 @@ class Levels:
             if count > 0:
                 lane = Lane(self._part, name, self._store.get(LANE + self._part + name))
                 room = lane.limits(settings).room(lane.running, lane.next_start_us, now.count_us)
-                # Those of lower priorities give way.
+                # Heads of lower priorities yield their capacity, so they are not subtracted.
                 room -= sum(priority == highest for priority, _ in known)
                 places = [
                     self._part + suffix
@@ -214,7 +229,7 @@ class Levels:
             yield [due for _, due in (_in_turn(known + fresh) if len(known) > 1 else fresh)]
 
     def _waiting(self, lane: Lane, now: ClusterMoment, known: Container[bytes], count: int) -> list[bytes]:
-        """The suffixes of the first due tasks of a limit key beside those ``known``."""
+        """Return the 16-byte key suffixes of a lane's first ``count`` due tasks that are not in ``known``."""
         found: list[bytes] = []
         for queue, head in sorted(lane.heads.items()):
             if len(found) >= count:
@@ -231,10 +246,10 @@ class Levels:
 
 
 def _in_turn(candidates: list[_Candidate]) -> list[_Candidate]:
-    """Tasks of a limit key by priority, but that of ten starts one goes to a lower one.
+    """Sort the tasks of a limit key by priority, but give one start in ten to a lower priority.
 
-    Chance tells which: a count of turns would fall in step with those of the keys. It is taken from where the
-    last one stands, which is another place each time that the key has room again.
+    The position is pseudorandom, because a counter would synchronize with the rotation among keys. It is
+    derived from the last task's cursor, which differs each time the key regains capacity.
     """
     ordered = sorted(candidates, key=lambda candidate: candidate[0], reverse=True)
     lower = [candidate for candidate in ordered if candidate[0] < ordered[0][0]]
@@ -246,7 +261,7 @@ def _in_turn(candidates: list[_Candidate]) -> list[_Candidate]:
 
 
 def _due(place: bytes, record: bytes, stands: bytes, now: ClusterMoment) -> Due:
-    """A task that waits with a priority or in a lane; ``stands``: the cursor of what led to it."""
+    """Return the due entry of a task with a priority or a lane, which was found through cursor ``stands``."""
     at_us, by_clock, expire_at_us = waits_for(record)
     ahead_us = now.clock_us - now.count_us if by_clock else None
     return Due(place, at_us, 0, None if expire_at_us == NONE else expire_at_us, ahead_us, stands)

@@ -1,6 +1,7 @@
-"""Ends leases that ran out, expires tasks, and deletes finished ones when their retention is over.
+"""Expires leases and tasks, and deletes finished tasks when their retention period ends.
 
-Goes round all namespaces, a bounded step at a time, and rests at least `_REST` times as long as it worked.
+A background loop visits all namespaces in bounded steps. After each pass, it sleeps at least `_REST` times as
+long as it worked.
 """
 
 from __future__ import annotations
@@ -35,15 +36,21 @@ _LANES_PER_STEP: Final = 256
 _END: Final = bytes([NAMESPACE[0] + 1])
 _LEASE_GRACE_US: Final = 10_000_000
 _STEP_S: Final = 0.05
-"""So much the count runs ahead of the loop's clock when the machine slept, or somebody moves it."""
+"""The drift between cluster time and event loop time that counts as a jump, in seconds.
+
+A jump occurs if the machine was suspended or the cluster time was adjusted.
+"""
 _CHECK_S: Final = 60.0
 _ARCHIVE_LATE_S: Final = 60
-"""So much beyond its retention a task may lie before anybody is told."""
+"""How long an archive may delay deletion past the retention period before a warning, in seconds."""
 _SURVEY_S: Final = 2.0
 _MISSED_AFTER_US: Final = 2_000_000
 _RECENT_US: Final = 600_000_000
 _PIECE_US: Final = 4_000_000
-"""What was delivered long ago has left nothing behind; what was delivered lately is walked by such pieces."""
+"""The time span that `Retention._check` scans in one step, in microseconds.
+
+Only recent deliveries leave tombstones, so everything older than `_RECENT_US` is scanned in a single step.
+"""
 
 _log = structlog.get_logger()
 
@@ -56,16 +63,18 @@ class Retention:
         self._leases = leases
         self._queues = queues
         self._positions: dict[str, bytes | None] = {}
-        """Where the walk of a namespace's due tasks goes on."""
+        """For each namespace, the cursor at which the scan of its due tasks resumes."""
         self._floors: dict[bytes, bytes] = {}
-        """Where it begins when its queue does not know: not with what was delivered before, and is gone.
+        """For each length-prefixed namespace, the cursor at which a scan starts if its queue has none.
 
-        By namespace, as it stands in keys.
+        It skips the deleted entries of tasks that were already delivered.
         """
         self._expiring: dict[bytes, Level] = {}
-        """What waits with a priority or in a lane, by its expire_at. By namespace, as it stands in keys."""
+        """For each length-prefixed namespace, the expiry index of its tasks that have a priority or a
+        lane.
+        """
         self._key_limits: dict[bytes, tuple[int | None, float | None]] = {}
-        """What each namespace said of its limit keys when its lanes were last put right."""
+        """Each namespace's default limits for limit keys at the time its lanes were last refreshed."""
         self._loop = asyncio.get_running_loop()
         self._checked_s = self._loop.time()
         self._surveyed_s = self._checked_s
@@ -80,13 +89,13 @@ class Retention:
             self._sweeping.cancel()
 
     def start_anew(self) -> None:
-        """The clock was set: cursors have lost their meaning."""
+        """Discard all cursors, because a clock change has invalidated them."""
         self._positions.clear()
         self._floors.clear()
         self._expiring.clear()
 
     def arrived(self, found: Arrivals | None) -> None:
-        """What came to stand in the due index; None: something may have come anywhere."""
+        """Move the scan start back to cover new due index entries. None means that they may be anywhere."""
         if found is None:
             self._floors.clear()
             return
@@ -95,14 +104,14 @@ class Retention:
                 self._floors[part] = arrival.cursor
 
     def levels_arrived(self, levels: Mapping[bytes, bytes]) -> None:
-        """Something came to stand under these levels of the due index, behind a cursor each."""
+        """Handle insertions into expiry levels. ``levels`` maps each level to a cursor before them."""
         for level, cursor in levels.items():
             part = namespace_of_level(level)
             if level[-1] == EXPIRING and part in self._expiring:
                 self._expiring[part].arrived(cursor)
 
     def _from(self, name: str) -> bytes | None:
-        """A cursor in front of all that is due in a namespace."""
+        """Return a cursor before all due tasks of a namespace, or None to scan from the start."""
         return self._queues.cursor_of(name) or self._floors.get(namespace_part(name.encode()))
 
     async def _sweep(self) -> None:
@@ -167,7 +176,7 @@ class Retention:
                     break
 
     async def _namespace(self, name: str, settings: NamespaceSettings) -> None:
-        """A bounded piece of work for one namespace."""
+        """Do a bounded amount of expiry and deletion for one namespace."""
         for _ in range(_STEPS_PER_ROUND):
             begun_s = self._loop.time()
             more = self._step(name, settings)
@@ -180,7 +189,7 @@ class Retention:
                 break
 
     def _step(self, name: str, settings: NamespaceSettings) -> bool:
-        """Look at some due tasks; whether there are more."""
+        """Check the next due entries for expired leases and tasks, and return True if more may remain."""
         context = self._context
         now_us = context.builder.stamp_us()
         begun = name not in self._positions
@@ -197,7 +206,9 @@ class Retention:
         return True
 
     def _expire_waiting(self, name: str, settings: NamespaceSettings) -> None:
-        """End some tasks that are past their expire_at, though it is not their turn."""
+        """Expire a batch of tasks that are past their expire_at while they wait in a lane or priority
+        level.
+        """
         context, part = self._context, namespace_part(name.encode())
         now_us = context.builder.stamp_us()
         now = ClusterMoment(now_us, context.clock_us(now_us))
@@ -210,7 +221,7 @@ class Retention:
         self._leases.leasable([Due(place, now.clock_us, 0, now.clock_us) for place in over], settings, now)
 
     async def _check_lanes(self, part: bytes, settings: NamespaceSettings) -> None:
-        """Lanes whose limits changed show what may start now; what is left of idle ones is forgotten."""
+        """Reindex the lanes whose limits have changed, and delete the leftover state of idle lanes."""
         context = self._context
         after, ended = b"", False
         while not ended:
@@ -223,13 +234,13 @@ class Retention:
             after = lanes[-1].name if lanes else b""
             self._worked_s += self._loop.time() - begun_s
             if wrong and await self._carry_out(context.commands.refresh_lanes(wrong)) is None:
-                # Tried again in the next round.
+                # Dropping the remembered limits makes the next pass retry.
                 del self._key_limits[part]
                 return
             await asyncio.sleep(0)
 
     async def _carry_out(self, command: bytes) -> bytes | None:
-        """The result of a command; None when it was not accepted, or nobody knows."""
+        """Propose a command and return its result, or None if it was rejected or its outcome is unknown."""
         applied: asyncio.Future[bytes | None] = self._loop.create_future()
 
         def done(result: bytes | RaftError) -> None:
@@ -243,7 +254,7 @@ class Retention:
         return await applied
 
     def _check_archive(self, name: str, settings: NamespaceSettings) -> None:
-        """Say what is kept for longer than was asked, because it is not archived."""
+        """Log a warning if tasks are retained past their retention period because they are not archived."""
         context, part = self._context, namespace_part(name.encode())
         if (archive := archive_of(context.store, part)) is None:
             return
@@ -255,9 +266,9 @@ class Retention:
             _log.warning("retention_waits_for_archive", namespace=name, location=archive.location)
 
     async def _check(self, name: str) -> None:
-        """Whether a queue overlooked what is due: that would be a defect, and is made up for.
+        """Check whether a queue has skipped due tasks, which would be a bug, and log and recover them.
 
-        A piece at a time: where much was delivered lately, a walk over what is left of it takes long.
+        The scan runs in steps, because the tombstones of many recent deliveries make it slow.
         """
         context = self._context
         self._queues.read_levels_anew(name)
@@ -278,7 +289,9 @@ class Retention:
             await asyncio.sleep(0)
 
     def _survey(self, name: str, settings: NamespaceSettings) -> None:
-        """Tell what the namespace holds. A pause is no reason to worry about what waits."""
+        """Report a namespace's task counts and the age of its oldest due task, which is 0 while it is
+        paused.
+        """
         context = self._context
         begun_s = self._loop.time()
         now_us = context.builder.stamp_us()
@@ -295,7 +308,7 @@ class Retention:
         self._worked_s += self._loop.time() - begun_s
 
     async def _forget_finished(self, name: str, settings: NamespaceSettings) -> bool:
-        """Forget some finished tasks whose retention is over; whether there may be more."""
+        """Delete a batch of finished tasks whose retention has ended, and return True if more may remain."""
         context = self._context
         begun_s = self._loop.time()
         until_us = context.builder.stamp_us() - settings.retention_seconds * 1_000_000

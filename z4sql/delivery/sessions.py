@@ -26,11 +26,14 @@ from z4sql.delivery.context import DeliveryContext, namespace_of
 from z4sql.delivery.leases import LeaseTable, TaskLease, leases_of_sessions
 
 RETURN_S: Final = 3.0
-"""For a consumer whose stream broke to connect again."""
+"""How long a consumer has to reconnect after its stream breaks, in seconds."""
 RETURN_TO_LEADER_S: Final = 30.0
-"""For one to find a new leader. If the machine of the former one went silent, only keepalives tell."""
+"""How long a consumer has to reconnect to a new leader, in seconds.
+
+This is longer because a client detects an unreachable leader only through keepalives.
+"""
 ENTRIES_MAX: Final = 10_000
-"""How far back the log is read: what was on its way to a consumer was leased lately."""
+"""The number of log entries that a new leader scans for sessions. Undelivered leases are always recent."""
 _READ_BYTES: Final = 128 << 10
 """The size of the entries that are read in one loop iteration. They can hold 3,000 leases."""
 
@@ -44,11 +47,11 @@ class SessionTakenOver(Exception):
 @dataclass(slots=True)
 class _Session:
     stream: int
-    """The number of its newest stream."""
+    """The sequence number of the session's newest stream."""
     consumer: Consumer | None = None
-    """None: it is away."""
+    """The connected consumer, or None while it is disconnected."""
     leases: list[TaskLease] = field(default_factory=list)
-    """Of a consumer that is away: what it may be at work on."""
+    """The leases that a disconnected consumer may still be working on."""
     timer: asyncio.TimerHandle | None = None
     by_calls: bool = False
 
@@ -58,7 +61,7 @@ class Sessions:
 
     def __init__(self, context: DeliveryContext, leases: LeaseTable) -> None:
         self.found = asyncio.Event()
-        """It is known what earlier leaders gave to whom; or leadership is over."""
+        """Set once the sessions of earlier leaders have been recovered, or the leadership has ended."""
         self._context = context
         self._leases = leases
         self._loop = asyncio.get_running_loop()
@@ -105,17 +108,17 @@ class Sessions:
         sessions[scope] = _Session(claim.stream, consumer, by_calls=claim.by_calls)
         for lease in leases:
             if lease.consumer is not None:
-                # Of its last plain call.
+                # The lease still belongs to the session's previous unary call.
                 lease.consumer.forget(lease)
             if lease.token in claim.held:
                 consumer.keep(lease)
             else:
-                # Nobody has tried: it was lost on its way.
+                # The client never received the task, so the attempt does not count.
                 lease.sent = False
                 self._leases.give_back(lease)
 
     def left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
-        """``consumer`` is away, and may come back for ``leases``."""
+        """Retain ``leases`` for a disconnected consumer's session, and start its reconnection timeout."""
         name, scope = consumer.claim.session, consumer.namespaces.scope
         session = self._sessions.get(name, {}).get(scope)
         if session is not None and session.consumer is consumer:
@@ -141,7 +144,7 @@ class Sessions:
         return [lease for lease in session.leases if lease in self._leases and not lease.settling]
 
     async def _find(self) -> None:
-        """Take over what earlier leaders gave to sessions."""
+        """Recover the sessions and leases of earlier leaders from the recent log."""
         context = self._context
         end = context.state.applied_index() + 1
         try:
@@ -149,7 +152,7 @@ class Sessions:
             while (
                 entries := context.log.entries(Index(max(end - back, 1)), _READ_BYTES)
             ) is None and back > 1:
-                # Compacted away: perhaps a part is left.
+                # The start of the range was compacted, so try a shorter range.
                 back //= 2
             while entries and entries[0].index < end:
                 for entry in entries:
@@ -157,7 +160,7 @@ class Sessions:
                 await asyncio.sleep(0)
                 entries = context.log.entries(Index(entries[-1].index + 1), _READ_BYTES)
         except RaftError as error:
-            # They last until their time is over.
+            # Leases that were not recovered remain valid until they expire.
             _log.warning("leases_not_found", reason=f"{type(error).__name__}: {error}")
         except Exception as error:
             context.failed(error)

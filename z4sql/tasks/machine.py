@@ -270,7 +270,7 @@ class TaskMachine:
         return index
 
     def mend(self) -> None:
-        """Recover the store after a write error. See `Store.mend`."""
+        """Reopen the store after the disk was full. See `Store.mend`."""
         self.store.mend()
 
     def reclaim(self) -> bool:

@@ -1,9 +1,18 @@
-"""``python -m raftcore.kv``: a node, and every call that a node answers.
+"""``python -m raftcore.kv``: run a key-value node, or send requests to a cluster.
 
-Exit codes: 0 done; 1 the key is not there or the comparison failed; 2 wrong usage, or a value out of range;
-3 nothing was done, try again; 4 it may or may not be done; 5 refused: the message says why; 6 the node or its
-disk failed; 130 interrupted. Errors are one line on standard error. Keys and values are bytes; a value of
-``-`` is read from standard input.
+Exit codes::
+
+    0    success
+    1    the key or lease was not found, or a condition failed
+    2    invalid usage, or a value out of range
+    3    the cluster is unavailable; nothing was changed, so it is safe to retry
+    4    the outcome is unknown
+    5    the request was rejected; the message gives the reason
+    6    the node or its disk failed
+    130  interrupted
+
+Errors are printed as one line on standard error. Keys and values are bytes. A value of ``-`` is read from
+standard input.
 """
 
 from __future__ import annotations
@@ -41,7 +50,7 @@ _CODES: dict[type[Exception], int] = {
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run one command; its exit code."""
+    """Run one command and return its exit code."""
     options = _parser().parse_args(arguments)
     try:
         return uvloop.run(_serve(options) if options.command == "serve" else _call(options))
@@ -132,12 +141,15 @@ def _told(result: pb.WriteResult) -> int:
 
 
 def _print(message: Message) -> None:
-    """A message as one line of JSON."""
+    """Print a protobuf message as one line of JSON."""
     print(json.dumps(message, default=_plain), flush=True)
 
 
 def _plain(value: object) -> object:
-    """Bytes that are no text become lone surrogates, which ``os.fsencode`` turns back."""
+    """Convert a message, bytes or a repeated field to a value that JSON can encode.
+
+    Bytes that are not valid text become lone surrogates, which ``os.fsencode`` converts back.
+    """
     match value:
         case Message():
             return {field.name: getattr(value, field.name) for field in value.DESCRIPTOR.fields}

@@ -1,4 +1,4 @@
-"""A client that finds the leader, and repeats a write under its request id until the outcome is known."""
+"""A key-value client that finds the leader and retries writes idempotently with a request ID."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.min_reconnect_backoff_ms", 500),
     ("grpc.max_reconnect_backoff_ms", 500),
-    # A node that vanished without a word is noticed by whoever watches it.
+    # Keepalives let a watch detect a node that disappeared without closing the connection.
     ("grpc.keepalive_time_ms", 5_000),
     ("grpc.keepalive_timeout_ms", 3_000),
     ("grpc.http2.ping_timeout_ms", 3_000),
@@ -29,14 +29,19 @@ _OPTIONS = (
 )
 _PAUSE_S = 0.05
 _ATTEMPT_S_MIN = 0.1
-"""A shorter attempt would do no more than make the outcome unknown."""
+"""The minimum time for a retry, in seconds. A shorter attempt would only make the outcome unknown."""
 
 
 class KvClient:
-    """Calls a cluster through any of its ``endpoints`` (host:port).
+    """An asynchronous client for a key-value cluster.
 
-    A call ends within ``timeout_s``; one node gets ``attempt_s`` of it before another is asked. Every call
-    raises `KvError` when nothing was done, and `OutcomeUnknown` when nobody can tell.
+    A failed call raises `KvError` if nothing was changed, or `OutcomeUnknown` if the change may have been
+    applied.
+
+    Args:
+        endpoints: The addresses (host:port) of one or more nodes.
+        timeout_s: The total time for one call, including retries.
+        attempt_s: How long to wait for one node before trying another.
     """
 
     def __init__(self, endpoints: Sequence[str], timeout_s: float = 10.0, attempt_s: float = 2.0) -> None:
@@ -69,11 +74,20 @@ class KvClient:
         expected_version: int | None = None,
         request_id: bytes = b"",
     ) -> pb.WriteResult:
-        """Set the key; if something is expected, only when the key has it (version 0: there is no key).
+        """Set a key, optionally only if it has an expected value or version.
 
-        It ends after ``ttl_ms``, or with ``lease``.
+        Args:
+            key: The key.
+            value: The new value.
+            ttl_ms: The time after which the key expires, or 0 for no expiry.
+            lease: The name of a lease. The key is deleted when that lease ends.
+            expected_value: If given, the key is set only if it has this value.
+            expected_version: If given, the key is set only if it has this version. 0 means that it must not
+                exist.
+            request_id: An idempotency key. Pass the same one to retry a call whose outcome was unknown.
 
-        Give ``request_id`` to repeat, in another call, a write whose outcome is unknown.
+        Returns:
+            The result, whose ``done`` field is False if the condition failed or the lease does not exist.
         """
         wanted = pb.Set(
             key=key,
@@ -86,7 +100,7 @@ class KvClient:
         return await self._write(pb.Command(set=wanted, request_id=request_id))
 
     async def delete(self, key: bytes, *, request_id: bytes = b"") -> pb.WriteResult:
-        """``done`` tells whether the key was there."""
+        """Delete a key. The result's ``done`` field is True if the key existed."""
         return await self._write(pb.Command(delete=pb.Delete(key=key), request_id=request_id))
 
     async def write_all(
@@ -96,7 +110,7 @@ class KvClient:
         *,
         request_id: bytes = b"",
     ) -> pb.WriteResult:
-        """All ``operations``, if all ``conditions`` hold; otherwise none."""
+        """Apply all ``operations`` atomically if all ``conditions`` hold, and otherwise apply none."""
         batch = pb.Batch(conditions=conditions)
         for each in operations:
             batch.operations.add(**{"set" if isinstance(each, pb.Set) else "delete": each})
@@ -111,39 +125,45 @@ class KvClient:
         return (await self._write(pb.Command(lease=pb.Lease(name=name, ttl_ms=ttl_ms)))).version
 
     async def end_lease(self, name: bytes) -> bool:
-        """End the lease, and its keys with it; whether it was there."""
+        """Revoke a lease and delete its keys. Return True if the lease existed."""
         return (await self._write(pb.Command(end_lease=pb.EndLease(name=name)))).done
 
     async def get(self, key: bytes, *, stale: bool = False) -> pb.Item | None:
-        """The key's item; None when there is none. ``stale`` may answer what was true earlier."""
+        """Return the item for a key, or None. With ``stale``, the result may be out of date."""
         answer = await self._call(pb.Request(get=pb.Get(key=key, stale=stale)))
         return next(iter(answer.items.items), None)
 
     async def scan(self, prefix: bytes, limit: int, after: bytes = b"", *, stale: bool = False) -> pb.Items:
-        """Up to ``limit`` items whose keys begin with ``prefix`` and come after ``after``."""
+        """Return up to ``limit`` items whose keys start with ``prefix`` and sort after ``after``."""
         scan = pb.Scan(prefix=prefix, limit=limit, after=after, stale=stale)
         return (await self._call(pb.Request(scan=scan))).items
 
     async def info(self, endpoint: str) -> pb.Info:
-        """The node at ``endpoint`` as it sees itself. :raises Unavailable: it does not answer."""
+        """Return the Raft status and the membership as seen by the node at ``endpoint``.
+
+        Raises:
+            Unavailable: If the node does not respond.
+        """
         try:
             return (await self._attempt(endpoint, pb.Request(info=pb.AskInfo()), self._timeout_s)).info
         except grpc.aio.AioRpcError as error:
             raise Unavailable(f"{endpoint}: {error.details()}") from None
 
     async def change(self, action: str, name: str = "", address: str = "") -> None:
-        """Change the membership or move leadership, see `ChangeMembers`.
+        """Change the membership or transfer leadership. See `ChangeMembers` for the actions.
 
-        Not repeated once a node may have acted unheard, as it may mean another thing then.
+        The request is not retried if a node may already have applied it, because a repetition could have a
+        different effect.
         """
         change = pb.ChangeMembers(action=action, name=name, address=address)
         await self._call(pb.Request(change=change))
 
     async def watch(self, prefix: bytes = b"", from_index: int = 0) -> AsyncIterator[pb.Change]:
-        """The state, then every change, each once and in order, from whichever node is up.
+        """Yield the current keys with ``prefix``, and then every change exactly once and in order.
 
-        With ``from_index`` without the state, unless changes that old are gone. For what begins and ends the
-        state see `Change`.
+        The watch reconnects to another node automatically. If ``from_index`` is given, it starts with the
+        changes from that log index and omits the current keys, unless those changes are no longer retained.
+        See `Change` for the markers before and after the current keys.
         """
         while True:
             call = self._channel(self._address).unary_stream(
@@ -156,7 +176,7 @@ class KvClient:
                     changes = self._checked(answer).changes
                     for change in changes.changes:
                         if change.kind == "begin":
-                            # A state that breaks off is told from its beginning again.
+                            # If the stream breaks during the initial listing, restart the listing.
                             from_index = 0
                         yield change
                     if changes.index:
@@ -172,7 +192,7 @@ class KvClient:
         return (await self._call(pb.Request(write=command))).result
 
     async def _call(self, request: pb.Request) -> pb.Answer:
-        """Ask one node after the other until there is an answer."""
+        """Send a request to one node after another until one responds or the timeout expires."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._timeout_s
         changes_members = request.HasField("change")
@@ -221,12 +241,12 @@ class KvClient:
         return self._channels[address]
 
     def _turn_away(self) -> None:
-        """Ask another endpoint next."""
+        """Switch to another endpoint for the next attempt."""
         known = self._address in self._endpoints
         at = self._endpoints.index(self._address) + 1 if known else secrets.randbelow(len(self._endpoints))
         self._address = self._endpoints[at % len(self._endpoints)]
 
 
 def _never_left(error: grpc.aio.AioRpcError) -> bool:
-    """Whether the call surely never reached a node: there was no connection to send it over."""
+    """Return True if the request certainly did not reach a node, because no connection was established."""
     return error.code() is grpc.StatusCode.UNAVAILABLE and "failed to connect" in (error.details() or "")

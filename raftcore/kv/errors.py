@@ -1,15 +1,15 @@
-"""What can go wrong with a call, and what the caller may assume then.
+"""The errors of the key-value service, and what the caller may assume after each.
 
 ::
 
     RaftError
     ├── KvError
-    │   ├── BadRequest    a field is out of range, and named: retrying cannot help
-    │   ├── NotTheLeader  nothing was done: ask `address` (empty when nobody is known)
-    │   ├── Unavailable   nothing was done: retry
-    │   ├── Full          nothing was done: the store takes only deletions
-    │   └── Refused       the membership is as it was: the message says why
-    └── OutcomeUnknown    (raftcore.core.errors) it may or may not be done: retry with the same request id
+    │   ├── BadRequest    the named field is invalid; a retry cannot succeed
+    │   ├── NotTheLeader  nothing was changed; retry at `address` (empty if no leader is known)
+    │   ├── Unavailable   nothing was changed; it is safe to retry
+    │   ├── Full          nothing was changed; the store accepts only deletions
+    │   └── Refused       the membership was not changed; the message gives the reason
+    └── OutcomeUnknown    (raftcore.core.errors) may have been applied; retry with the same request ID
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftcore.kv._pb import kv_pb2 as pb
 
 
 class KvError(RaftError):
-    """Anything that this service reports to its caller beside `OutcomeUnknown`; made of one string."""
+    """The base class of this service's errors, other than `OutcomeUnknown`. It takes one string argument."""
 
 
 class BadRequest(KvError):
@@ -29,6 +29,7 @@ class BadRequest(KvError):
 class NotTheLeader(KvError):
     @property
     def address(self) -> str:
+        """The leader's address, or an empty string if no leader is known."""
         return str(self.args[0])
 
     def __str__(self) -> str:
@@ -53,7 +54,7 @@ _SENT = {
 
 
 def failure(error: RaftError) -> pb.Failure:
-    """An error as it is sent. What is none of ours leaves the outcome unknown."""
+    """Convert an exception to a `Failure` message. Unrecognized types are sent as `OutcomeUnknown`."""
     kind = type(error).__name__
     if kind not in _SENT:
         return pb.Failure(kind=OutcomeUnknown.__name__, detail=str(error))
@@ -61,5 +62,5 @@ def failure(error: RaftError) -> pb.Failure:
 
 
 def error_of(sent: pb.Failure) -> RaftError:
-    """The error that was sent."""
+    """Convert a received `Failure` message back to an exception."""
     return _SENT.get(sent.kind, KvError)(sent.detail)

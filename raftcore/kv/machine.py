@@ -1,19 +1,19 @@
-"""The replicated machine: the same log makes the same keys, versions and results on every replica.
+"""The key-value state machine, which produces the same keys, versions and results on every replica.
 
-Nothing here asks a clock or a random number. Time is the newest stamp that a leader put into a command. A key
-or lease whose time is over is there until a `Sweep` has removed it: the log alone says what has ended.
+It never reads a clock or uses randomness. Its time is the newest stamp that a leader put into a command. An
+expired key or lease exists until a `Sweep` command removes it, so expiry depends only on the log.
 
-Rows of the table, by their first byte::
+The first byte of a row's key determines its kind::
 
     k key                 an `Item`
-    x expiry key          nothing: keys with a time of their own, in the order in which they end
+    x expiry key          empty: keys that have a TTL, in order of expiry
     l name                a `KeptLease`
-    e expiry name         nothing: leases in the order in which they end
-    m number key          nothing: the keys of each lease
-    d number              nothing: leases that have ended, with keys that are still to be removed
-    c version             a `Change`: what watches read; the oldest are dropped
-    r request id          the `WriteResult` of a write
-    q number              request ids in the order in which they came; the oldest are dropped
+    e expiry name         empty: leases in order of expiry
+    m number key          empty: the keys of each lease
+    d number              empty: ended leases whose keys are not all removed yet
+    c version             a `Change`, for watches; the oldest are evicted
+    r request ID          the `WriteResult` of a write
+    q number              request IDs in order of arrival; the oldest are evicted
     p                     the `Position`
 """
 
@@ -31,9 +31,12 @@ from raftcore import Index, RocksTable, TableMachine
 from raftcore.kv._pb import kv_pb2 as pb
 
 ANSWER_BYTES_MAX = 2 << 20
-"""How many bytes of keys and values one answer holds, to one item or entry: gRPC's clients take 4 MiB."""
+"""The size at which a response is cut off after the current item or entry, in bytes.
+
+gRPC clients accept messages of up to 4 MiB by default.
+"""
 SWEEP_LIMIT = 1_000
-"""Keys that one command removes at most because they ended: the log never waits long for it."""
+"""The maximum number of expired keys that one command removes, so that it cannot stall the log."""
 MAX_READ_BYTES = 64 << 20
 """The size of the stored keys and values that one command reads, once `Command.bound_reads` is in effect."""
 _BYTES_PER_DROPPED_CHANGE = 2 << 10
@@ -45,17 +48,17 @@ _LATEST_US = (1 << 64) - 1
 
 @dataclass(frozen=True)
 class HistoryBounds:
-    """How much is remembered. It decides what commands do: it must be the same on every replica."""
+    """Limits on the retained history. They affect command results, so they must match on all replicas."""
 
     requests: int = 100_000
-    """A write is recognised as a retry while fewer writes than this came between."""
+    """The number of recent writes whose request IDs are retained to detect retries."""
     changes: int = 100_000
     changes_bytes: int = 64 << 20
-    """How far back a watch can begin: so many changes, and no more bytes."""
+    """The maximum total size of the changes retained for watches. ``changes`` limits their number."""
 
 
 class KvMachine(TableMachine):
-    """Keys in a table; reads are of the applied index."""
+    """The state machine that stores keys and leases in a table. Reads reflect the applied index."""
 
     def __init__(self, table: RocksTable, bounds: HistoryBounds = HistoryBounds()) -> None:
         super().__init__(table)
@@ -64,9 +67,11 @@ class KvMachine(TableMachine):
         self._read_budget_bytes = math.inf
         """The size of the stored keys and values that the current command may still read."""
         self._swept_us = 0
-        """Nothing that is to end by then is left. Without it scans would pass by all that was renewed."""
+        """The time up to which all expiries are processed. Scans start here to skip tombstones of
+        renewals.
+        """
 
-    # -- what raftcore calls
+    # -- Methods that raftcore calls
 
     def load(self) -> Index:
         self._at = pb.Position.FromString(self.table.get(b"p") or b"")
@@ -78,7 +83,10 @@ class KvMachine(TableMachine):
 
     @property
     def is_blank(self) -> bool:
-        """Whether no command was ever applied, the same on every replica: some have written no state yet."""
+        """True if no command has been applied.
+
+        All replicas agree, even those that have not saved a state yet.
+        """
         return not (self._at.version or self._at.clock_us)
 
     def save(self) -> None:
@@ -86,7 +94,7 @@ class KvMachine(TableMachine):
         self.table.put(b"p", self._at.SerializeToString())
 
     def estimate_cost_us(self, data: bytes) -> int:
-        """See `raftcore.host.machine.CostedMachine`."""
+        """Return the estimated time to apply a command. See `raftcore.host.machine.CostedMachine`."""
         command = pb.Command.FromString(data)
         match command.WhichOneof("operation"):
             case "batch":
@@ -97,7 +105,11 @@ class KvMachine(TableMachine):
                 return _KEY_COST_US
 
     def command(self, data: bytes) -> bytes:
-        """An encoded `Command`'s encoded `WriteResult`. :raises DecodeError: the log is damaged: halt."""
+        """Apply an encoded `Command` and return its encoded `WriteResult`.
+
+        Raises:
+            DecodeError: If the log is corrupt. The replica must halt.
+        """
         command = pb.Command.FromString(data)
         self._at.clock_us = max(self._at.clock_us, command.stamp_us)
         if command.bound_reads:
@@ -127,21 +139,21 @@ class KvMachine(TableMachine):
         known.ClearField("checksum")
         return known.SerializeToString()
 
-    # -- what readers call
+    # -- Reads
 
     @property
     def clock_us(self) -> int:
-        """The newest stamp applied."""
+        """The newest command stamp that was applied, in microseconds."""
         return self._at.clock_us
 
     @property
     def first_index(self) -> int:
-        """The least index from which no change is dropped."""
+        """The lowest log index from which all changes are still retained."""
         return self._at.dropped_index + 1
 
     @property
     def size_bytes(self) -> int:
-        """Of all keys and values."""
+        """The total size of all keys and values."""
         return self._at.items_bytes
 
     def get(self, key: bytes) -> pb.Item | None:
@@ -149,9 +161,9 @@ class KvMachine(TableMachine):
         return None if row is None else pb.Item.FromString(row)
 
     def scan(self, prefix: bytes, limit: int, after: bytes = b"") -> pb.Items:
-        """Up to ``limit`` items of keys that begin with ``prefix`` and come after ``after``.
+        """Return up to ``limit`` items whose keys start with ``prefix`` and sort after ``after``.
 
-        Fewer, with ``more``, when they reach `ANSWER_BYTES_MAX`.
+        The result also ends at `ANSWER_BYTES_MAX`. Its ``more`` field is set if further items exist.
         """
         lo = b"k" + max(prefix, after + b"\0" if after else b"")
         found = pb.Items(index=self.applied)
@@ -165,15 +177,15 @@ class KvMachine(TableMachine):
         return found
 
     def changes(self, from_index: int, limit: int) -> pb.Changes | None:
-        """Changes of whole entries from ``from_index`` on.
+        """Return the changes from the log index ``from_index`` on, or None if some were evicted.
 
-        They end with the entry in which they reach ``limit`` or `ANSWER_BYTES_MAX`.
-        None when some of them are dropped: `first_index` tells where changes begin.
+        The changes of one entry are never split. The result ends with the entry that reaches ``limit``
+        changes or `ANSWER_BYTES_MAX`. `first_index` is the oldest index that can be requested.
         """
         if from_index < self.first_index:
             return None
         kept = range(self._at.dropped_version + 1, self._at.version + 1)
-        # Most ask for the newest: look for the place from the end, in steps that double.
+        # Most callers request recent changes, so search backward from the end in doubling steps.
         reach = 1
         while reach < len(kept) and self._change(kept[-reach]).index >= from_index:
             reach *= 2
@@ -192,11 +204,11 @@ class KvMachine(TableMachine):
         return found
 
     def is_due(self, clock_us: int) -> bool:
-        """Whether there is something that a sweep would remove when the clock is ``clock_us``."""
+        """Return True if a sweep at the time ``clock_us`` would remove a key or a lease."""
         ended = (self._over(b"x", clock_us), self._over(b"e", clock_us), self.table.scan(b"d", b"e"))
         return any(next(rows, None) is not None for rows in ended)
 
-    # -- commands
+    # -- Commands
 
     def _operate(self, command: pb.Command) -> pb.WriteResult:
         result = pb.WriteResult(done=True, index=self.applied)
@@ -261,13 +273,15 @@ class KvMachine(TableMachine):
             yield key, item
 
     def _has_lease(self, wanted: pb.Set, result: pb.WriteResult) -> bool:
-        """Whether the lease is there that ``wanted`` may name; otherwise ``result`` says so."""
+        """Return True if ``wanted`` names no lease or an existing one. Otherwise, mark ``result`` as
+        failed.
+        """
         if wanted.lease and self.table.get(b"l" + wanted.lease) is None:
             result.done, result.missing_lease = False, wanted.lease
         return result.done
 
     def _put(self, wanted: pb.Set, former: pb.Item | None) -> int:
-        """Store the key, which has been ``former``; its version."""
+        """Store a key in place of its previous item ``former``, and return its new version."""
         self._forget(former)
         item = pb.Item(
             key=wanted.key, value=wanted.value, version=self._note("set", wanted.key, wanted.value)
@@ -290,7 +304,7 @@ class KvMachine(TableMachine):
             self._note(kind, item.key, b"")
 
     def _forget(self, former: pb.Item | None) -> None:
-        """What is known of a key beside its own row."""
+        """Remove an item from the size total and from the expiry and lease indexes."""
         if former is None:
             return
         self._at.items_bytes -= _size(former)
@@ -299,22 +313,22 @@ class KvMachine(TableMachine):
         elif former.lease:
             self.table.delete(_numbered(b"m", former.lease_number) + former.key)
 
-    # -- what ends
+    # -- Expiry and leases
 
     def _ends_us(self, ttl_ms: int) -> int:
         return min(self.clock_us + ttl_ms * 1000, _LATEST_US)
 
     def _over(self, kind: bytes, clock_us: int) -> Iterator[tuple[bytes, bytes]]:
-        """Rows of what is over at ``clock_us``, in the order in which it ends."""
+        """Return the rows of the expiry index ``kind`` that have expired at ``clock_us``, oldest first."""
         lo, hi = self._swept_us, min(clock_us + 1, _LATEST_US)
         return self.table.scan(_numbered(kind, lo), _numbered(kind, hi))
 
     def _kept(self, name: bytes) -> pb.KeptLease:
-        """The lease, or one without a number."""
+        """Return the lease with this name. Its number is 0 if it does not exist."""
         return pb.KeptLease.FromString(self.table.get(b"l" + name) or b"")
 
     def _keep(self, wanted: pb.Lease) -> int:
-        """Begin the lease or keep it; its number."""
+        """Create or renew a lease, and return its number."""
         lease = self._kept(wanted.name)
         if lease.number:
             self.table.delete(_numbered(b"e", lease.expiry_us) + wanted.name)
@@ -327,7 +341,7 @@ class KvMachine(TableMachine):
         return lease.number
 
     def _end(self, name: bytes) -> bool:
-        """End the lease, and mark its keys as to be removed; whether it was there."""
+        """Revoke a lease and mark its keys for removal. Return True if the lease existed."""
         lease = self._kept(name)
         if lease.number:
             self.table.delete(_numbered(b"e", lease.expiry_us) + name)
@@ -336,7 +350,7 @@ class KvMachine(TableMachine):
         return bool(lease.number)
 
     def _sweep(self, limit: int) -> None:
-        """Remove up to ``limit`` keys whose time is over."""
+        """Revoke up to ``limit`` expired leases, and remove up to ``limit`` expired keys."""
         keys = [row[9:] for row, _ in islice(self._over(b"x", self.clock_us), limit)]
         for _, item in self._read_within_budget(keys):
             self._remove(item, "expire")
@@ -348,7 +362,7 @@ class KvMachine(TableMachine):
         self._remove_ended(limit - len(keys))
 
     def _remove_ended(self, limit: int) -> None:
-        """Remove up to ``limit`` keys of leases that have ended."""
+        """Remove up to ``limit`` keys that belong to expired or revoked leases."""
         for ended in [row for row, _ in islice(self.table.scan(b"d", b"e"), limit)]:
             lo = b"m" + ended[1:]
             keys = [row[9:] for row, _ in islice(self.table.scan(lo, _behind(lo)), limit)]
@@ -359,7 +373,7 @@ class KvMachine(TableMachine):
                 return
             self.table.delete(ended)
 
-    # -- what is remembered for a while
+    # -- Bounded history of requests and changes
 
     def _find_result(self, request_id: bytes) -> pb.WriteResult | None:
         row = self.table.get(b"r" + request_id)
@@ -376,7 +390,7 @@ class KvMachine(TableMachine):
             table.delete(oldest)
 
     def _note(self, kind: str, key: bytes, value: bytes) -> int:
-        """Remember a change, and drop the oldest; its version."""
+        """Append a change to the history, evict old changes if necessary, and return the new version."""
         at = self._at
         at.version += 1
         change = pb.Change(index=self.applied, version=at.version, kind=kind, key=key, value=value)
@@ -413,7 +427,10 @@ def _scoped_request_id(command: pb.Command) -> bytes:
 
 
 def _holds(wanted: pb.Set | pb.Delete | pb.Condition, found: pb.Item | None, result: pb.WriteResult) -> bool:
-    """Whether the key is as ``wanted`` expects it; otherwise ``result`` says what it is."""
+    """Return True if ``found`` has the expected value or version.
+
+    Otherwise, mark ``result`` as failed and store the key's actual version in it.
+    """
     version = 0 if found is None else found.version
     if wanted.HasField("expected_version"):
         holds = version == wanted.expected_version
@@ -431,11 +448,11 @@ def _size(item: pb.Item) -> int:
 
 
 def _numbered(kind: bytes, number: int) -> bytes:
-    """A row's key, in the order of the numbers."""
+    """Return a row key of the given kind that sorts in order of ``number``."""
     return kind + number.to_bytes(8, "big")
 
 
 def _behind(prefix: bytes) -> bytes:
-    """The least key behind all that begin with ``prefix``, which does not begin with 0xff."""
+    """Return the smallest key after all keys with this prefix. The prefix must not start with 0xff."""
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes((stripped[-1] + 1,))

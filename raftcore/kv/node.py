@@ -1,6 +1,6 @@
-"""One node of a store that runs by itself: a raftcore host with its `KvShard`, and what clients ask of it.
+"""A standalone key-value node, which combines a raftcore host, a `KvShard` and a gRPC service.
 
-Clients come to the address that members know of each other, so who is not the leader can say where it is.
+Clients use the same address as the other members, so a follower can redirect them to the leader.
 """
 
 from __future__ import annotations
@@ -20,12 +20,14 @@ from raftcore.kv.shard import STORE_BYTES_MAX, KvShard
 
 
 class KvNode:
-    """Answers requests; every method belongs to the loop that started it."""
+    """A node that serves key-value requests. Call all methods on the event loop that started it."""
 
     def __init__(
         self, config: raft.HostConfig, *, in_memory: bool = False, bytes_max: int = STORE_BYTES_MAX
     ) -> None:
-        """States lie beside ``config.data_dir``. For ``bytes_max`` see `KvShard`."""
+        """Create a node whose state is stored next to ``config.data_dir``. See `KvShard` for
+        ``bytes_max``.
+        """
         directory, table = config.data_dir.parent, raft.MemoryTable if in_memory else raft.RocksTable
         self.host = raft.Host(
             replace(config, services=(service(self),)),
@@ -34,7 +36,12 @@ class KvNode:
         self.store = KvShard(self.host, bytes_max=bytes_max)
 
     async def start(self, bootstrap: bool) -> None:
-        """:raises StorageError: :raises OSError: as `Host.start`."""
+        """Start the host and the store. If ``bootstrap`` is set, a new node forms a new cluster.
+
+        Raises:
+            StorageError: If `Host.start` cannot open the stored data.
+            OSError: If an operating system call in `Host.start` fails.
+        """
         await self.host.start(bootstrap)
         self.store.start()
 
@@ -55,7 +62,12 @@ class KvNode:
             )
 
     async def answer(self, request: pb.Request, timeout_s: float) -> pb.Answer:
-        """Do what a client asks. :raises KvError: :raises OutcomeUnknown: see `raftcore.kv.errors`."""
+        """Execute a client's request and return the response.
+
+        Raises:
+            KvError: If the request failed and nothing was changed. See `raftcore.kv.errors`.
+            OutcomeUnknown: If the request may or may not have been applied.
+        """
         match request.WhichOneof("request"):
             case "write":
                 return pb.Answer(result=await self.store.write(request.write, timeout_s))
@@ -115,11 +127,14 @@ _TIMEOUT_S = 5.0
 
 
 def service(node: KvNode) -> Any:
-    """`kv.proto`'s two methods, for a gRPC server. An error is an answer, not a gRPC status."""
+    """Return the gRPC handler for the two methods in `kv.proto`.
+
+    Errors are returned in the response message instead of as a gRPC status.
+    """
 
     async def call(request: pb.Request, context: Any) -> pb.Answer:
         remaining_s = context.time_remaining()
-        # An answer that says what failed is to arrive before the caller gives up.
+        # Time out early, so that the error response arrives before the client's deadline.
         timeout_s = _TIMEOUT_S if remaining_s is None else 0.9 * remaining_s
         try:
             node.check_cluster(request.cluster_id)

@@ -1,6 +1,6 @@
-"""A replicated key-value store, as one of the shards of a host: writes, linearizable reads, watches.
+"""Runs a key-value store as one shard of a host, with writes, linearizable reads and watches.
 
-Writes go through the leader's log. Reads wait for the host's barrier, so that any member answers them.
+Writes go through the leader's log. Reads wait for the host's read barrier, so any member can serve them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ KEY_BYTES_MAX = 1 << 10
 VALUE_BYTES_MAX = 1 << 20
 BATCH_MAX = 1_000
 BATCH_BYTES_MAX = 8 << 20
-"""What a log takes as one command."""
+"""The maximum encoded size of a batch, which must fit into one log command."""
 SCAN_LIMIT_MAX = 10_000
 STORE_BYTES_MAX = 2 << 30
 TTL_MS_MAX = 366 * 86_400_000
@@ -40,21 +40,24 @@ _SIZES = {
     "prefix": (0, KEY_BYTES_MAX),
     "after": (0, KEY_BYTES_MAX),
 }
-"""The least and the most bytes of a field."""
+"""The minimum and maximum size of each request field, in bytes."""
 _SWEEP_S = 0.2
 _WRITTEN_DOWN_US = 2_000_000
-"""The next leader knows of all time but this: it counts on from the newest stamp."""
+"""The interval at which the leader records its time in the log while keys or leases can expire.
+
+The next leader continues from the newest stamp, so a failover loses at most this many microseconds.
+"""
 _FOREVER_US = (1 << 63) - 1
 _SILENCE_S = 1.0
-"""How long watches go on where no leader is heard."""
+"""How long watches stay open while no leader is known, in seconds."""
 
 
 class LedTime:
-    """The time in which the store had a leader who heard its clients: what keys and leases end by.
+    """The clock for key and lease expiry, which advances only while the store has a working leader.
 
-    It stands still from the loss of a leader until `GRACE_US` behind the next election, and as long when the
-    leader itself stood still: owners who are alive have come back by then, and lose nothing. Wall clocks have
-    no part in it.
+    It pauses from the loss of a leader until `GRACE_US` after the next election, and for `GRACE_US` after the
+    leader itself has stalled. This gives live clients time to reconnect and renew their leases. It does not
+    depend on wall-clock time.
     """
 
     GRACE_US = 3_000_000
@@ -64,14 +67,20 @@ class LedTime:
         self._clock_us = clock_us
         self._led_us = 0
         self._counted_us = 0
-        """What the clock showed when time was counted last, or will show when counting begins."""
+        """The monotonic clock reading up to which time has been added.
+
+        It is in the future during a grace period.
+        """
 
     def begin(self) -> None:
-        """Another leadership: this host's, or one that it may learn from."""
+        """Reset the clock and start a grace period, because the term or this host's role has changed."""
         self._led_us, self._counted_us = 0, self._clock_us() + self.GRACE_US
 
     def now_us(self, applied_us: int) -> int:
-        """To be asked several times a second while leading; ``applied_us``: the newest stamp applied."""
+        """Return the current expiry time, which is at least the newest applied stamp ``applied_us``.
+
+        The leader must call this several times per second, because a longer gap counts as a stall.
+        """
         clock_us = self._clock_us()
         if clock_us - self._counted_us > self._STALL_US:
             self._counted_us = clock_us + self.GRACE_US
@@ -82,12 +91,16 @@ class LedTime:
 
 
 class KvShard:
-    """The store whose replica ``host`` runs as ``shard``. Every method belongs to the host's loop."""
+    """The key-value store that ``host`` replicates as ``shard``. Call all methods on the host's event
+    loop.
+    """
 
     def __init__(
         self, host: raft.Host, shard: raft.ShardId = raft.FIRST_SHARD, *, bytes_max: int = STORE_BYTES_MAX
     ) -> None:
-        """``bytes_max``: of all keys and values together, while this host leads."""
+        """Attach to ``host``. While it is the leader, ``bytes_max`` limits the total size of keys and
+        values.
+        """
         self._host = host
         self._shard = shard
         self._bytes_max = bytes_max
@@ -106,34 +119,44 @@ class KvShard:
         node: raft.NodeId,
         table: type[raft.RocksTable] = raft.RocksTable,
     ) -> KvMachine:
-        """What the host's machine factory is to answer for this shard; states lie below ``directory``."""
+        """Create the state machine for a replica under ``directory``. Use this in the host's machine
+        factory.
+        """
         return KvMachine(table(raft.state_directory(directory, shard, node)))
 
     def start(self) -> None:
-        """Remove what has ended, while leading; once the host is started."""
+        """Start the background task that removes expired keys on the leader. Call this after the host
+        starts.
+        """
         self._sweeping = asyncio.create_task(self._sweep(), name=f"sweeps of shard {self._shard}")
 
     async def stop(self) -> None:
-        """End the watches; before the host stops."""
+        """Stop the background task and close all watches. Call this before the host stops."""
         if self._sweeping is not None:
             self._sweeping.cancel()
             await asyncio.gather(self._sweeping, return_exceptions=True)
         self._watches.end("this host is stopping")
 
     def state(self) -> KvMachine:
-        """What is applied here, to be read while nothing is awaited.
+        """Return the local state machine. It is valid only until the caller's next await.
 
-        :raises NotLeader: this host has no replica. :raises ReadFailed: a snapshot is replacing the state.
+        Raises:
+            NotLeader: If this host has no replica of the shard.
+            ReadFailed: If a snapshot is replacing the state.
         """
         machine = self._host.machine(self._shard)
         assert isinstance(machine, KvMachine)
         return machine
 
     async def write(self, command: pb.Command, timeout_s: float) -> pb.WriteResult:
-        """Carry out ``command`` on the leader; what cannot be done as things are is told by the result.
+        """Apply ``command`` on the leader. A failed condition is reported in the result, not raised.
 
-        :raises NotTheLeader: :raises Unavailable: :raises BadRequest: :raises Full: nothing was done.
-        :raises OutcomeUnknown: repeat it with the same request id.
+        Raises:
+            NotTheLeader: If this host is not the leader. Nothing was changed.
+            Unavailable: If the command cannot be accepted now. Nothing was changed.
+            BadRequest: If the command is invalid or too large. Nothing was changed.
+            Full: If the store would exceed its size limit. Nothing was changed.
+            OutcomeUnknown: If the command may have been applied. Retry it with the same request ID.
         """
         added = check(command)
         try:
@@ -153,9 +176,14 @@ class KvShard:
         return result
 
     async def get(self, key: bytes, timeout_s: float, *, stale: bool = False) -> pb.Item | None:
-        """The key as of now, or, when ``stale``, as of what is applied here; None: there is none.
+        """Return the item for a key, or None if it does not exist.
 
-        :raises BadRequest: :raises NotTheLeader: nobody leads. :raises Unavailable:
+        The read is linearizable, unless ``stale`` is set, in which case it uses the local state as it is.
+
+        Raises:
+            BadRequest: If the key is empty or too long.
+            NotTheLeader: If there is no leader.
+            Unavailable: If the read cannot be served now.
         """
         _check_size("key", key)
         return (await self._read(timeout_s, stale=stale)).get(key)
@@ -163,7 +191,10 @@ class KvShard:
     async def scan(
         self, prefix: bytes, limit: int, after: bytes, timeout_s: float, *, stale: bool = False
     ) -> pb.Items:
-        """Up to ``limit`` items whose keys begin with ``prefix`` and come after ``after``. Else as `get`."""
+        """Return up to ``limit`` items whose keys start with ``prefix`` and sort after ``after``.
+
+        Consistency and errors are the same as for `get`.
+        """
         _check_size("prefix", prefix)
         _check_size("after", after)
         if not 1 <= limit <= SCAN_LIMIT_MAX:
@@ -171,12 +202,12 @@ class KvShard:
         return (await self._read(timeout_s, stale=stale)).scan(prefix, limit, after)
 
     async def propose(self, command: bytes, timeout_s: float) -> bytes:
-        """For the bus: an encoded `Command`; its encoded `WriteResult`. See `raftcore.cluster.bus`."""
+        """Apply an encoded `Command` for `raftcore.cluster.bus`, and return the encoded `WriteResult`."""
         with _on_the_bus():
             return (await self.write(pb.Command.FromString(command), timeout_s)).SerializeToString()
 
     async def query(self, question: bytes, timeout_s: float, *, linearizable: bool) -> bytes:
-        """For the bus: an encoded `Get` or `Scan` in a `Request`; encoded `Items`."""
+        """Run an encoded `Get` or `Scan` request for `raftcore.cluster.bus`, and return encoded `Items`."""
         with _on_the_bus():
             request = pb.Request.FromString(question)
             match request.WhichOneof("request"):
@@ -194,10 +225,14 @@ class KvShard:
     async def watch(
         self, prefix: bytes, from_index: int, timeout_s: float
     ) -> AsyncGenerator[pb.Changes, None]:
-        """See `WatchRequest`; until the caller or the host stops. It knows all that was written before.
+        """Yield changes to the keys with ``prefix`` until the caller or the host stops. See `WatchRequest`.
 
-        :raises BadRequest: :raises NotTheLeader: nobody leads, for ``timeout_s`` in the beginning.
-        :raises Unavailable: this host is no member any more, or has heard no leader for a while.
+        The watch starts with a read barrier, so it reflects all writes that completed before the call.
+
+        Raises:
+            BadRequest: If the prefix is too long.
+            NotTheLeader: If no leader is found within ``timeout_s`` at the start.
+            Unavailable: If this host is no longer a member, or has had no leader for `_SILENCE_S`.
         """
         _check_size("prefix", prefix)
         await self._read(timeout_s, stale=False)
@@ -223,7 +258,7 @@ class KvShard:
         return pb.WriteResult.FromString(result)
 
     def told(self, error: raft.RaftError) -> raft.RaftError:
-        """An error of the host as one of this package."""
+        """Translate an error of the Raft host into the corresponding `raftcore.kv.errors` exception."""
         match error:
             case raft.NotLeader():
                 leader = self._host.leader(self._shard)
@@ -244,7 +279,7 @@ class KvShard:
             self._time.begin()
 
     async def _sweep(self) -> None:
-        """Have removed what has ended, while leading; end watches where nobody tells what is new."""
+        """Periodically remove expired keys on the leader, and close the watches if there is no leader."""
         loop = asyncio.get_running_loop()
         heard_s = loop.time()
         while True:
@@ -267,7 +302,7 @@ class KvShard:
 
 @contextmanager
 def _on_the_bus() -> Iterator[None]:
-    """Who does not lead is not asked in vain: the bus asks another host."""
+    """Translate errors for the bus. It retries on another host if this one raises `NotAccepted`."""
     try:
         yield
     except (NotTheLeader, Unavailable) as error:
@@ -277,7 +312,11 @@ def _on_the_bus() -> Iterator[None]:
 
 
 def check(command: pb.Command) -> int:
-    """How many bytes ``command`` may add to the store. :raises BadRequest: naming the field at fault."""
+    """Validate a client's command, and return the maximum number of bytes that it adds to the store.
+
+    Raises:
+        BadRequest: If a field is invalid. The message names the field.
+    """
     kind = command.WhichOneof("operation")
     if kind not in ("lease", "end_lease"):
         _check_size("request_id", command.request_id)
@@ -304,7 +343,7 @@ def _check_batch(batch: pb.Batch) -> int:
         if len(getattr(batch, name)) > BATCH_MAX:
             raise BadRequest(f"{name}: must be {BATCH_MAX} at most, are {len(getattr(batch, name))}")
     if batch.ByteSize() > BATCH_BYTES_MAX:
-        # Known here already: nobody sends it to a leader, who would have no time for heartbeats meanwhile.
+        # Reject it before it is forwarded, because processing it would delay the leader's heartbeats.
         raise BadRequest(f"operations: must have {BATCH_BYTES_MAX} bytes at most, have {batch.ByteSize()}")
     if not batch.operations:
         raise BadRequest("operations: there is none")

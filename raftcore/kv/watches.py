@@ -1,7 +1,7 @@
-"""Watches: who watches keys is told their state, then each change once and in order.
+"""Implements watches, which stream the current keys and then each change exactly once and in order.
 
-The newest changes are read once, and handed to those whose prefix they match: who watches other keys is left
-alone. Who falls back, or begins further back, reads what the machine still has of former changes.
+New changes are read once and distributed only to the watchers whose prefix matches. A watcher that falls
+behind or starts at an older index reads from the state machine's change history instead.
 """
 
 from __future__ import annotations
@@ -22,10 +22,13 @@ from raftcore.kv.errors import Unavailable
 from raftcore.kv.machine import KvMachine
 
 _CHANGES = 1_000
-"""So many are told at once; of the entry in which they are reached, all."""
+"""The number of changes per message. The changes of the last entry are always included in full."""
 _WAITING_MAX = 10_000
 _WAITING_BYTES_MAX = 4 << 20
-"""Whoever has more changes before it, or more bytes of them, reads them again from the machine."""
+"""The size limit of a watcher's inbox, in addition to `_WAITING_MAX` changes.
+
+A watcher that exceeds either limit rereads the changes from the state machine.
+"""
 WAKEUPS_PER_ITERATION = 128
 """The number of watchers that are woken in one iteration of the event loop."""
 MAX_CONCURRENT_READS = 4
@@ -33,7 +36,7 @@ MAX_CONCURRENT_READS = 4
 _READ_SLOT_TIMEOUT_S = 0.25
 """The time after which a watcher whose client does not read stops delaying the others."""
 _PROGRESS_S = 15.0
-"""How often a watcher that is told nothing hears how far it has got."""
+"""The interval between progress messages to an idle watcher, in seconds."""
 
 
 @dataclass
@@ -47,7 +50,9 @@ class _Portion:
 
     @cached_property
     def message(self) -> pb.Changes:
-        """Built by the first watcher that reads it, so that applying an entry does not pay for it."""
+        """The changes as one message. It is built on first use, so that applying entries stays
+        fast.
+        """
         message = pb.Changes(index=self.index)
         for _, data in sorted(self.changes):
             message.changes.add().MergeFromString(data)
@@ -55,16 +60,16 @@ class _Portion:
 
 
 class _Inbox:
-    """What is new for one watcher."""
+    """The changes that are waiting to be sent to one watcher."""
 
     def __init__(self) -> None:
         self.portions: list[_Portion] = []
         self.count = self.size_bytes = 0
         self.is_lost = False
-        """Not all that is new is in it."""
+        """True if changes were dropped, so that the watcher must read them from the state machine."""
         self.has_news = asyncio.Event()
         self.end = ""
-        """Why nothing more will come."""
+        """The reason why the watch was closed, or empty while it is open."""
 
     def add(self, portion: _Portion) -> None:
         if self.is_lost:
@@ -77,6 +82,7 @@ class _Inbox:
             self.lose()
 
     def lose(self) -> None:
+        """Drop the waiting changes and mark the inbox as incomplete."""
         self.is_lost = True
         self.portions.clear()
 
@@ -92,7 +98,11 @@ class _Inbox:
         return merged
 
     async def wait(self) -> None:
-        """:raises Unavailable: `Watches.end` was called."""
+        """Wait for new changes, for at most `_PROGRESS_S`.
+
+        Raises:
+            Unavailable: If `Watches.end` was called.
+        """
         try:
             async with asyncio.timeout(_PROGRESS_S):
                 await self.has_news.wait()
@@ -104,21 +114,25 @@ class _Inbox:
 
 
 class Watches:
-    """The watches of one replica. ``state`` raises `RaftError` while there is none to be read."""
+    """The watches of one replica. ``state`` returns its state machine, or raises `RaftError` if
+    unavailable.
+    """
 
     def __init__(self, state: Callable[[], KvMachine]) -> None:
         self._state = state
         self._index = 0
-        """Changes up to here are in the inboxes."""
+        """The log index up to which changes have been distributed to the inboxes."""
         self._inboxes: dict[bytes, set[_Inbox]] = {}
-        """By prefix."""
+        """The inboxes of all current watchers, by prefix."""
         self._lengths: Counter[int] = Counter()
         """The number of watchers for each prefix length."""
         self._wakeups = Pacer(WAKEUPS_PER_ITERATION)
         self._read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
 
     def tell(self, _applied: object = None) -> None:
-        """Hand out what is new. To be called after entries were applied, or the state was replaced."""
+        """Distribute new changes to watchers. Call this after entries are applied or the state is
+        replaced.
+        """
         if not self._inboxes:
             return
         try:
@@ -158,23 +172,25 @@ class Watches:
                 inbox.add(portions[lo, hi])
 
     def end(self, reason: str) -> None:
-        """End every watch that waits for news with `Unavailable`."""
+        """Close every watch that is waiting for changes, by raising `Unavailable` with ``reason`` in it."""
         for inboxes in self._inboxes.values():
             for inbox in inboxes:
                 inbox.end = reason
                 self._wakeups.submit(inbox.has_news.set)
 
     async def watch(self, prefix: bytes, from_index: int) -> AsyncGenerator[pb.Changes, None]:
-        """See `WatchRequest`. ``from_index`` 0: from the state on. It never ends by itself.
+        """Yield changes to the keys with ``prefix`` indefinitely. See `WatchRequest`.
 
-        While the state is told, page by page, changes of keys that were told already come between the pages:
-        at ``ready`` all of it is as of one index. Watchers share messages, so callers must not modify them.
+        If ``from_index`` is 0, the watch first lists the current keys in pages. Changes to keys that were
+        already listed are sent between the pages, so the listing is consistent with one log index at the
+        ``ready`` marker. Watchers share messages, so callers must not modify them.
 
-        :raises RaftError: there is no state to be read, or `end` was called.
+        Raises:
+            RaftError: If the state is unavailable, or if `end` was called.
         """
         index = from_index - 1
         told: bytes | None = None
-        """The last key of the state that was told; None: all of it."""
+        """The last key of the initial listing that was sent, or None if no listing is in progress."""
         while True:
             async with self._read_slot():
                 message, index, told = self._read_next(prefix, index, told)
@@ -236,7 +252,7 @@ class Watches:
 
     @contextmanager
     def _joined(self, prefix: bytes, index: int) -> Iterator[_Inbox]:
-        """An inbox for what comes behind ``index``, up to which everything is applied and told."""
+        """Register an inbox for the changes after ``index``. The watcher must be up to date at ``index``."""
         self.tell()
         self._index = index
         inbox = _Inbox()

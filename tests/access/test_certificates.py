@@ -47,7 +47,7 @@ def test_only_a_whole_authority_signs_certificates(
 
 
 def shown(context: ssl.SSLContext, authority: Path) -> str:
-    """The name in the certificate that a client of ``context`` sees."""
+    """Return the common name of the certificate that the server ``context`` presents to a client."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     server = context.wrap_bio(to_server, to_client, server_side=True)
     trusting = ssl.create_default_context(cafile=authority)

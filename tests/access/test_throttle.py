@@ -1,4 +1,4 @@
-"""Login throttling, by itself and on in-process servers."""
+"""Tests for login throttling, in isolation and on in-process servers."""
 
 from __future__ import annotations
 

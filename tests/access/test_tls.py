@@ -35,9 +35,10 @@ def file(tmp_path: Path) -> Path:
 
 
 def _write_unseen(file: Path, text: str) -> None:
-    """As `chmod` does it: neither the size nor the time of the content changes."""
+    """Rewrite a file without changing its size or modification time, to look like a `chmod`."""
     before = file.stat()
-    while file.stat().st_ctime_ns == before.st_ctime_ns:  # a file system's clock has ticks
+    # Repeat, because file timestamps have a coarse resolution.
+    while file.stat().st_ctime_ns == before.st_ctime_ns:
         file.write_text(text)
         os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
     assert (file.stat().st_size, file.stat().st_mtime_ns) == (before.st_size, before.st_mtime_ns)
@@ -114,7 +115,7 @@ def test_a_session_is_not_taken_up_again_once_its_authority_is_trusted_no_more(
 
 
 def test_who_floods_with_new_keys_is_hung_up_on(tmp_path: Path) -> None:
-    """Each takes OpenSSL as long as 30 kB of data, and it would read all that have come."""
+    """A key update costs OpenSSL as much as 30 kB of data, and it would process all that are buffered."""
     make_set(tmp_path, ["peer"], ["localhost"])
     files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
     client = ssl.create_default_context(cafile=files.authority)
@@ -139,7 +140,7 @@ def test_who_floods_with_new_keys_is_hung_up_on(tmp_path: Path) -> None:
 def test_who_floods_with_tiny_records_is_hung_up_on_and_nobody_else(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All that came is read in one turn of the loop; a record of one byte costs as much as one of 1 kB."""
+    """All buffered records are read in one loop iteration, and 1 byte costs as much as 1 kB."""
     monkeypatch.setattr(tls, "_WINDOW_S", 60.0)
     make_set(tmp_path, ["peer"], ["localhost"])
     files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
@@ -173,7 +174,7 @@ def test_a_client_that_says_goodbye_is_let_go(tmp_path: Path) -> None:
 
 
 def key_updates(secret: bytes) -> Iterator[bytes]:
-    """Records of a client that changes its key again and again (RFC 8446 §4.6.3, §5.2, §7.2)."""
+    """Yield an endless sequence of a client's KeyUpdate records (RFC 8446 §4.6.3, §5.2, §7.2)."""
 
     def derived(label: bytes, size: int) -> bytes:
         named = b"tls13 " + label
@@ -182,7 +183,7 @@ def key_updates(secret: bytes) -> Iterator[bytes]:
 
     head = b"\x17\x03\x03\0\x16"
     while True:
-        # Each key begins to count anew, so the nonce is what was derived.
+        # The sequence number restarts at zero for each key, so the nonce equals the derived IV.
         yield head + AESGCM(derived(b"key", 32)).encrypt(derived(b"iv", 12), b"\x18\0\0\x01\0\x16", head)
         secret = derived(b"traffic upd", 48)
 
@@ -190,7 +191,11 @@ def key_updates(secret: bytes) -> Iterator[bytes]:
 def connected(
     client: ssl.SSLContext, server: ssl.SSLContext, session: ssl.SSLSession | None = None
 ) -> tuple[ssl.SSLObject, ssl.SSLObject, ssl.MemoryBIO]:
-    """Both ends of a connection that carried a byte, and what the second one reads. :raises ssl.SSLError:"""
+    """Connect in memory and send one byte. Return the client, the server and the server's input buffer.
+
+    Raises:
+        ssl.SSLError: If the handshake fails.
+    """
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     accepted = server.wrap_bio(to_server, to_client, server_side=True)
     caller = client.wrap_bio(to_client, to_server, server_hostname="localhost", session=session)
@@ -234,7 +239,7 @@ async def test_calls_to_other_peers_follow_a_replaced_authority(tmp_path: Path) 
 
 
 def shown(context: ssl.SSLContext, authority: Path) -> str:
-    """The name in the certificate that a client of ``context`` sees."""
+    """Return the common name of the certificate that the server ``context`` presents to a client."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     server = context.wrap_bio(to_server, to_client, server_side=True)
     trusting = ssl.create_default_context(cafile=authority)

@@ -86,9 +86,10 @@ def test_a_file_that_the_peer_may_read_only_later_is_taken_up(
 
 
 def _write_unseen(file: Path, text: str) -> None:
-    """As `chmod` does it: neither the size nor the time of the content changes."""
+    """Rewrite a file without changing its size or modification time, to look like a `chmod`."""
     before = file.stat()
-    while file.stat().st_ctime_ns == before.st_ctime_ns:  # a file system's clock has ticks
+    # Repeat, because file timestamps have a coarse resolution.
+    while file.stat().st_ctime_ns == before.st_ctime_ns:
         file.write_text(text)
         os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
     assert (file.stat().st_size, file.stat().st_mtime_ns) == (before.st_size, before.st_mtime_ns)
@@ -144,7 +145,7 @@ def test_z4_access_prints_a_table_that_the_file_takes(
 
 @pytest.mark.long
 def test_a_user_gets_further_tokens_and_the_file_stays_whole(tmp_path: Path) -> None:
-    """Appended as the first time, a second table would keep every peer from starting."""
+    """Appending a second table for the same user would prevent every peer from starting."""
     path = tmp_path / "access.toml"
     path.write_text('peer_token = "secret"  # of all peers\n')
 

@@ -1,4 +1,4 @@
-"""What a peer without room makes of what its leader says."""
+"""Tests for how leaders and followers detect and handle low disk space."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.fast
 
 
 class Follower:
-    """The host of a peer, and its leader, which says that others have room."""
+    """A fake follower host that also acts as its leader, which reports that other peers have space."""
 
     lacks_room = False
     config = SimpleNamespace(name="peer2")
@@ -50,7 +50,7 @@ class Follower:
 
 
 class Leader(Follower):
-    """One of three, whose log finds no room."""
+    """A fake leader of three peers whose log cannot be written for lack of space."""
 
     lacks_room = True
     config = SimpleNamespace(name="peer1")

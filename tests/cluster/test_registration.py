@@ -1,4 +1,4 @@
-"""A peer's addresses reach the replicated state, whatever fails on the way, and again when they are lost."""
+"""Tests that a peer registers its addresses despite failures, and again if they are lost."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ OWN = MemberAddresses("peer1", "h:1", "h:2", "h:3", "h:4", "1.2.3")
 
 
 class Cluster:
-    """One row of replicated state, which fails when told to."""
+    """A fake replicated state with one member row. It raises the errors queued in ``failures``."""
 
     def __init__(self) -> None:
         self.row: MemberAddresses | None = None

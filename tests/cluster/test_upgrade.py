@@ -1,4 +1,4 @@
-"""The cluster version rises when every member says that it runs a release which knows the next one."""
+"""Tests that the cluster version is raised once every member reports that it supports the next one."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.fast
 
 
 class Cluster:
-    """Three members, one of which this peer is; ``answers`` of the others by their names."""
+    """A fake cluster of this peer and two others, whose responses are in ``answers`` by name."""
 
     def __init__(self) -> None:
         self.version = OLDEST
@@ -52,7 +52,7 @@ class Cluster:
         return b""
 
     async def looked(self, rounds: int = 2) -> int:
-        """The version after so many more looks."""
+        """Wait for ``rounds`` more polls or for an upgrade, and return the cluster version."""
         until = self.rounds + rounds
         async with asyncio.timeout(20):
             while self.rounds < until and self.version == OLDEST:
@@ -86,7 +86,7 @@ async def test_it_waits_for_who_is_silent_older_or_somebody_else(monkeypatch: py
 async def test_a_member_of_the_last_release_that_is_being_replaced_holds_it_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its disk was lost: its former replica is out before it is let in again."""
+    """A peer that lost its disk is briefly not a member, between its removal and its readmission."""
     monkeypatch.setattr(upgrade, "_POLL_S", 0.001)
     cluster = Cluster()
     builder = CommandBuilder(lambda: 1, lambda: 0, lambda: cluster.version)

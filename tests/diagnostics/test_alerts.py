@@ -1,4 +1,4 @@
-"""What is called trouble, and what is not."""
+"""Tests for the conditions that do and do not raise an alert."""
 
 from __future__ import annotations
 

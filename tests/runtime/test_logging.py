@@ -1,4 +1,4 @@
-"""The log of a process whose log nobody reads."""
+"""Tests for changing the log level at runtime and for logging to a pipe that is not being read."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Settings: flags over variables over a file over defaults, and errors that name the place."""
+"""Tests for settings: precedence of flags, variables, file and defaults, and errors that name the source."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def test_addresses_may_be_of_either_family() -> None:
 
 
 def _links(service: str, port: int) -> dict[str, str]:
-    """What Kubernetes tells a pod of a service in its namespace."""
+    """Return the environment variables that Kubernetes sets in a pod for a service in its namespace."""
     name, url = service.upper().replace("-", "_"), f"tcp://10.0.0.7:{port}"
     linked = f"{name}_PORT_{port}_TCP"
     return {

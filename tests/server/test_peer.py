@@ -1,4 +1,4 @@
-"""What a peer checks before it begins, and goes on looking at whatever happens."""
+"""Tests for a peer's startup checks and for the error handling of its background loops."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.fast
 
 
 def made(kind: Any, **parts: object) -> Any:
-    """One that has only the ``parts`` that its loop needs."""
+    """Create an instance of ``kind`` without calling its constructor, with only the given attributes."""
     one = kind.__new__(kind)
     for name, part in parts.items():
         setattr(one, name, part)
@@ -43,7 +43,7 @@ def made(kind: Any, **parts: object) -> Any:
 async def test_a_look_that_fails_is_followed_by_others(
     kind: Any, look: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The state is closed while a snapshot takes its place; its directory may be away for a moment."""
+    """While a snapshot replaces the state, the store is closed and its directory may briefly be missing."""
     loop, looked = asyncio.get_running_loop(), asyncio.Semaphore(0)
 
     def fail(*_: object) -> None:
@@ -80,7 +80,7 @@ async def test_a_look_that_fails_is_followed_by_others(
 
 
 def test_a_state_whose_log_is_not_mounted_is_left_alone(tmp_path: Path) -> None:
-    """Peers that all begin anew would form an empty cluster, and remove what former replicas left."""
+    """Otherwise the peers could all form a new, empty cluster and delete the data of the old replicas."""
     state_dir, log_dir = tmp_path / "db", tmp_path / "log"
     given = {"peer_id": "peer1", "db_data_dir": state_dir, "peer_data_dir": log_dir}
     settings = load(given, {})

@@ -1,4 +1,4 @@
-"""What a page answers whose peer cannot tell, without a listener."""
+"""Tests for how HTTP endpoints report Raft errors, without a listening socket."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.fast
 
 
 async def answered(error: RaftError) -> tuple[int, dict[str, Any]]:
-    """By a page that ends with ``error``."""
+    """Request an endpoint that raises ``error``, and return the response's status and JSON body."""
 
     async def respond(_request: Request) -> Response:
         raise error
@@ -38,7 +38,7 @@ async def answered(error: RaftError) -> tuple[int, dict[str, Any]]:
     app = ServiceApp(
         never,
         Methods(),
-        cast("Any", None),  # nobody asks for its health
+        cast("Any", None),  # No test requests the health endpoints.
         None,
         cast("Any", SimpleNamespace(answer=respond)),
         bodies=Bodies(),
@@ -66,7 +66,7 @@ async def answered(error: RaftError) -> tuple[int, dict[str, Any]]:
 @pytest.mark.parametrize(
     ("error", "status", "reason"),
     [
-        (NotLeader(), 503, "NO_LEADER"),  # so does a host that stops
+        (NotLeader(), 503, "NO_LEADER"),  # A host that is stopping raises this too.
         (ReadFailed("a snapshot is replacing the state"), 503, "READ_FAILED"),
         (StoreClosed("closed"), 503, "STATE_REPLACED"),
         (OutcomeUnknown("who knows"), 504, "OUTCOME_UNKNOWN"),

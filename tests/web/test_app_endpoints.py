@@ -1,4 +1,4 @@
-"""What a peer's service port answers over HTTP beside gRPC, and its metrics port."""
+"""Tests for the HTTP endpoints of a peer's service port and metrics port."""
 
 from __future__ import annotations
 
@@ -66,7 +66,11 @@ def ask(
     headers: dict[str, str] | None = None,
     method: str = "",
 ) -> Answer:
-    """``body``: bytes, chunks of them, or what becomes JSON; none: a GET."""
+    """Send an HTTP request and return the response.
+
+    ``body`` is bytes, an iterable of chunks, or a dict to send as JSON. The method defaults to GET without a
+    body and to POST with one.
+    """
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
     try:
         sent = json.dumps(body).encode() if isinstance(body, dict) else body
@@ -174,7 +178,7 @@ def test_only_json_is_taken_for_a_foreign_page_can_send_the_rest_unasked(
 
 
 def test_headers_name_a_queue_in_ascii_only(port: int) -> None:
-    """gRPC, which passes them on to the leader, carries nothing else."""
+    """The headers are forwarded to the leader as gRPC metadata, which allows only ASCII."""
     assert ask(port, "/z4.Queue/Push", {}, {"queue": "plain"}).status == 200
     answer = ask(port, "/z4.Queue/Push", {}, {"queue": "gr\xf6\xdfer"})
     assert (answer.status, answer.content["field"]) == (400, "queue")
@@ -199,7 +203,7 @@ def test_a_field_is_named_as_the_request_has_it(
 
 
 def test_the_whole_address_may_be_asked_for(port: int) -> None:
-    """RFC 9112 §3.2.2. Its host counts, not that of the header."""
+    """See RFC 9112 §3.2.2. The host in the request target overrides the Host header."""
     assert ask(port, "http://localhost/livez").text == "ok\n"
     assert ask(port, "HTTP://localhost:1/z4.Queue/Push?x=1", {"queue": "json"}).status == 200
     assert ask(port, "http://elsewhere.example/v1/overview", headers={"host": "localhost"}).status == 421
@@ -334,7 +338,7 @@ DOCKERFILE = (Path(__file__).resolve().parents[2] / "Dockerfile").read_text().re
 
 
 def is_healthy_by_the_containers_probe(peer: PeerProcess) -> bool:
-    """What the Dockerfile has the container ask."""
+    """Run the Dockerfile's HEALTHCHECK command against the peer and return whether it succeeds."""
     command = DOCKERFILE.partition("HEALTHCHECK")[2].partition("CMD ")[2].partition("\n")[0]
     environment = {"Z4_METRICS_PORT": str(peer.ports.metrics)}
     return subprocess.run(["bash", "-c", command], env=environment, check=False).returncode == 0
@@ -344,7 +348,7 @@ def is_healthy_by_the_containers_probe(peer: PeerProcess) -> bool:
     sys.platform != "linux", reason="reads the processor time of another process as Linux has it"
 )
 def test_the_containers_probe_takes_less_than_a_hundredth_of_a_core(peer: PeerProcess) -> None:
-    """Its own processor time, and the peer's: however busy the machine is."""
+    """The test measures the CPU time of the probe and the peer, so machine load does not matter."""
     interval = re.search(r"HEALTHCHECK --interval=(\d+)s", DOCKERFILE)
     assert interval and peer.pid
 
@@ -403,7 +407,7 @@ async def test_a_peer_that_opens_or_stops_refuses_before_it_is_asked_for_more(tm
 
 async def test_a_peer_is_ready_once_it_holds_what_was_acknowledged_before_it_met_its_leader() -> None:
     class Lagging:
-        """As much of a `Host` as `Health` asks: a follower that has not applied all of its leader's log."""
+        """A fake `Host` for `Health`: a follower that has not applied all of the leader's log."""
 
         lacks = True
         log_damage = ""
@@ -499,7 +503,7 @@ def test_a_create_whose_time_is_over_when_it_comes_harms_nobody(peer: PeerProces
 
 @pytest.mark.long
 def test_floods_of_tiny_chunks_and_frames_hold_up_nobody(peer: PeerProcess) -> None:
-    """Each is cheap to send and dear to read: a request in chunks of one byte, and frames that say little."""
+    """One-byte chunks and tiny HTTP/2 frames are cheap to send but expensive to process."""
     port = peer.ports.service
     chunked = b"POST /nope HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
     chunked += b"1\r\n \r\n" * 100_000

@@ -1,4 +1,4 @@
-"""What browsers may send to a peer, by the names and the pages that they say it is for."""
+"""Tests for the Host, Origin and CORS checks on requests from browsers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TOOLS = "https://tools.example"
 def ask(
     method: str, headers: dict[str, str], *, guarded: bool = False, origins: tuple[str, ...] = (TOOLS,)
 ) -> tuple[int, dict[str, str]]:
-    """Status and headers of the answer; 200 where the application was reached."""
+    """Return the response's status and headers. The status is 200 if the application was reached."""
     check = OriginCheck(PlainTextResponse("reached"), origins, None if guarded else ["peer1.internal"])
     sent: list[Message] = []
 

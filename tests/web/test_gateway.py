@@ -1,4 +1,4 @@
-"""JSON calls of clients that are slow or leave, beside others."""
+"""Tests that slow or disconnected clients of the JSON gateway do not affect other clients."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ WAIT_S = 20.0
 
 
 class Client:
-    """Sends what it is told to, and keeps the answer."""
+    """An ASGI client that sends its request in parts under the test's control and stores the response."""
 
     def __init__(
         self, calls: ASGIApp, path: str = PATH, host: str = "one", *headers: tuple[bytes, bytes]
@@ -70,7 +70,7 @@ class Client:
 
 
 def answering(bodies: Bodies) -> ASGIApp:
-    """Creates of tasks, and keys that are set."""
+    """Return an application with stub handlers for creating tasks and setting keys."""
 
     async def create(_data: bytes, _context: Context) -> bytes:
         return pb.CreateTaskResponse().SerializeToString()
@@ -93,7 +93,7 @@ def calls() -> ASGIApp:
 
 @pytest.mark.parametrize("path", [PATH, "/v1/kv/key"])
 async def test_uploads_that_stand_still_make_room_for_others(path: str) -> None:
-    """Whatever they are for: all share one memory."""
+    """Uploads to all endpoints share one memory limit."""
     calls = answering(Bodies(held_bytes_max=400_000))
     stuck = [Client(calls, path) for _ in range(4)]
     for client in stuck:
@@ -138,7 +138,7 @@ async def test_a_request_is_no_longer_read_once_its_client_has_left(
 async def test_who_sends_much_keeps_nobody_else_waiting(
     calls: ASGIApp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Large requests of one caller wait for each other, not with those of another; small ones for none."""
+    """Large requests are scheduled fairly among callers, and small requests do not wait for them."""
     read: list[str] = []
     free = threading.Event()
 

@@ -1,4 +1,4 @@
-"""Requests and answers as JSON: what protobuf's mapping says, and errors that name the field."""
+"""Tests for JSON requests and responses: the protobuf mapping, and errors that name the field."""
 
 from __future__ import annotations
 
@@ -200,7 +200,7 @@ def test_a_task_is_changed_in_one_way_only() -> None:
 def test_a_request_has_no_more_values_than_any_task_needs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A few kilobytes of gzip become millions of them."""
+    """A few kilobytes of gzip can expand to millions of values."""
     monkeypatch.setattr(json_messages, "VALUES_MAX", 100_000)
     read_values = 0
 
@@ -224,7 +224,7 @@ def test_a_request_has_no_more_values_than_any_task_needs(
 
 
 def test_reading_can_be_given_up_before_any_value() -> None:
-    """So other threads run between two of them, too."""
+    """The callback also lets other threads run between values."""
     read_values = 0
 
     def leave() -> None:

@@ -1,4 +1,4 @@
-"""What the overview keeps in mind between two answers."""
+"""Tests for the overview endpoint and the data that it caches between responses."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_overdue_tasks_are_counted_wherever_they_wait(tmp_path: Path) -> None:
 async def test_nothing_is_said_of_tasks_that_the_charts_lack(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else a page that is opened as the first tasks come says that nothing was delivered, and all is well."""
+    """Otherwise a page opened as the first tasks arrive would report no deliveries and no problems."""
 
     class Sql:
         ready = asyncio.Event()
@@ -144,7 +144,7 @@ async def test_nothing_is_said_of_tasks_that_the_charts_lack(
 
 @pytest.mark.long
 def test_a_group_that_stands_still_needs_attention() -> None:
-    """A task of the group that fails holds up all behind it, though a consumer has room."""
+    """A failing task blocks the rest of its group, even though a consumer has spare capacity."""
     with TestCluster() as cluster:
 
         def troubles() -> list[str]:

@@ -1,4 +1,4 @@
-"""``POST /v1/sql`` of a peer: the answers of the MySQL port as JSON, under the same rights and limits."""
+"""Tests for ``POST /v1/sql``, which returns JSON under the permissions and limits of the MySQL port."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def as_user(token: str) -> dict[str, str]:
 
 @pytest.fixture(scope="module")
 def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    """A peer with users, and tasks in two namespaces."""
+    """Start a peer with several users and tasks in two namespaces, and yield its service port."""
     folder: Path = tmp_path_factory.mktemp("sql-http")
     access = folder / "access.toml"
     users = {
@@ -99,7 +99,7 @@ def test_an_answer_is_shared_while_it_is_young_enough_and_with_nobody_else(port:
 
 
 def test_many_who_ask_the_same_cost_what_one_does(port: int) -> None:
-    """More than may run at once."""
+    """The test sends more queries than are allowed to run concurrently."""
     query = {"query": "SELECT UUID(), SLEEP(1)", "max_age_ms": 30_000}
     with ThreadPoolExecutor(100) as many:
         answers = list(many.map(lambda _: ask(port, "/v1/sql", query, as_user(READER)), range(100)))
@@ -195,7 +195,7 @@ def test_whoever_left_holds_up_no_sign_in(port: int) -> None:
     for _ in range(800):
         with socket.create_connection(("127.0.0.1", port)) as connection:
             connection.sendall(asked)
-    # Each wrong password is a quarter of a second: all of them, three minutes.
+    # Each wrong password costs a quarter of a second, so checking all 800 would take over three minutes.
     with within(30, "to sign in"):
         assert ask(port, "/v1/session", headers={"authorization": "Basic eDp5"}).status == 401
 

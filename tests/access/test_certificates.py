@@ -14,7 +14,7 @@ from z4sql.access.tls import TlsFiles, server_context
 from z4sql.cli import z4
 
 
-def test_certificates_are_made_once_and_load(tmp_path: Path) -> None:
+def test_generated_certificates_load_and_are_never_overwritten(tmp_path: Path) -> None:
     written = make_set(tmp_path / "c", ["peer1"], ["localhost", "127.0.0.1"])
     assert [path.name for path in written] == ["ca.crt", "ca.key", "peer1.crt", "peer1.key"]
     assert (tmp_path / "c" / "peer1.key").stat().st_mode & 0o077 == 0
@@ -29,7 +29,7 @@ def test_certificates_are_made_once_and_load(tmp_path: Path) -> None:
         assert shown(server_context(files), files.authority) == name
 
 
-def test_only_a_whole_authority_signs_certificates(
+def test_signing_requires_matching_ca_certificate_and_key(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     openssl = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=own", "-days", "9"]

@@ -44,7 +44,7 @@ def _write_unseen(file: Path, text: str) -> None:
     assert (file.stat().st_size, file.stat().st_mtime_ns) == (before.st_size, before.st_mtime_ns)
 
 
-def test_a_new_certificate_is_shown_to_the_next_connection(tmp_path: Path) -> None:
+def test_replaced_certificate_is_presented_to_next_connection(tmp_path: Path) -> None:
     make_set(tmp_path, ["first", "second", "third"], ["localhost"])
     files = TlsFiles(tmp_path / "first.crt", tmp_path / "first.key", tmp_path / "ca.crt")
     context, calling = server_context(files), client_contexts(files, alpn=ALPN)
@@ -68,7 +68,7 @@ def test_a_new_certificate_is_shown_to_the_next_connection(tmp_path: Path) -> No
     ("clients", "let_in"),
     [("none", [None, "own", "strange"]), ("optional", [None, "own"]), ("required", ["own"])],
 )
-def test_clients_show_certificates_as_the_settings_say(
+def test_client_certificates_are_checked_as_configured(
     tmp_path: Path, clients: str, let_in: list[str | None]
 ) -> None:
     for name in ("own", "strange"):
@@ -95,9 +95,7 @@ def test_clients_show_certificates_as_the_settings_say(
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_a_session_is_not_taken_up_again_once_its_authority_is_trusted_no_more(
-    tmp_path: Path, version: ssl.TLSVersion
-) -> None:
+def test_session_is_not_resumed_after_its_ca_is_removed(tmp_path: Path, version: ssl.TLSVersion) -> None:
     for name in ("own", "former"):
         make_set(tmp_path / name, ["peer"], ["localhost"])
     own, former = ((tmp_path / name / "ca.crt").read_text() for name in ("own", "former"))
@@ -114,7 +112,7 @@ def test_a_session_is_not_taken_up_again_once_its_authority_is_trusted_no_more(
         connected(client, server, caller.session)
 
 
-def test_who_floods_with_new_keys_is_hung_up_on(tmp_path: Path) -> None:
+def test_client_is_disconnected_when_it_floods_key_updates(tmp_path: Path) -> None:
     """A key update costs OpenSSL as much as 30 kB of data, and it would process all that are buffered."""
     make_set(tmp_path, ["peer"], ["localhost"])
     files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
@@ -137,7 +135,7 @@ def test_who_floods_with_new_keys_is_hung_up_on(tmp_path: Path) -> None:
     assert to_server.pending > 0.9 * len(flood), "the rest was not read"
 
 
-def test_who_floods_with_tiny_records_is_hung_up_on_and_nobody_else(
+def test_only_flooding_client_is_disconnected_for_tiny_records(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All buffered records are read in one loop iteration, and 1 byte costs as much as 1 kB."""
@@ -160,7 +158,7 @@ def test_who_floods_with_tiny_records_is_hung_up_on_and_nobody_else(
             assert modest[1].read() == b"x"
 
 
-def test_a_client_that_says_goodbye_is_let_go(tmp_path: Path) -> None:
+def test_clean_shutdown_delivers_pending_data_and_completes(tmp_path: Path) -> None:
     make_set(tmp_path, ["peer"], ["localhost"])
     files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
     client = ssl.create_default_context(cafile=files.authority)
@@ -207,7 +205,7 @@ def connected(
     return caller, accepted, to_server
 
 
-async def test_calls_to_other_peers_follow_a_replaced_authority(tmp_path: Path) -> None:
+async def test_calls_to_other_peers_use_replaced_ca(tmp_path: Path) -> None:
     for name in ("former", "new"):
         make_set(tmp_path / name, ["peer"], ["localhost"])
     own = TlsFiles(*(tmp_path / name for name in ("peer.crt", "peer.key", "ca.crt")))

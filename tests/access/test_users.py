@@ -30,7 +30,7 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def test_the_file_says_who_has_which_roles_where(file: Path) -> None:
+def test_access_file_defines_roles_and_namespaces(file: Path) -> None:
     users = read_directory(file).users
     mailer = users["mailer"]
     assert mailer.may(UserRole.PRODUCE, "welcome_emails")
@@ -53,14 +53,14 @@ def test_the_file_says_who_has_which_roles_where(file: Path) -> None:
         ('rolls = ["read"]', "users.x.rolls: unknown key"),
     ],
 )
-def test_a_wrong_line_is_refused_by_its_name(tmp_path: Path, line: str, named: str) -> None:
+def test_invalid_line_is_rejected_with_its_key(tmp_path: Path, line: str, named: str) -> None:
     path = tmp_path / "access.toml"
     path.write_text(f"[users.x]\n{line}\n")
     with pytest.raises(AccessFileError, match=named.replace("*", r"\*")):
         read_directory(path)
 
 
-def test_a_new_file_is_taken_up_and_a_broken_one_leaves_the_old_rights(
+def test_valid_file_is_reloaded_and_invalid_one_is_ignored(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("z4sql.access.users._POLL_S", 0.0)
@@ -74,9 +74,7 @@ def test_a_new_file_is_taken_up_and_a_broken_one_leaves_the_old_rights(
     assert book.by_name("other") is not None
 
 
-def test_a_file_that_the_peer_may_read_only_later_is_taken_up(
-    file: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_file_is_reloaded_when_only_its_ctime_changes(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("z4sql.access.users._POLL_S", 0.0)
     book, text = AccessBook(file), "[users.other]\n"
     replace_file(file, "x" * len(text))
@@ -96,13 +94,13 @@ def _write_unseen(file: Path, text: str) -> None:
 
 
 @pytest.mark.parametrize("line", ["", 'peer_token = ""', "peer_token = []", 'peer_token = ["", "a"]'])
-def test_an_empty_peer_token_opens_nothing(tmp_path: Path, line: str) -> None:
+def test_empty_peer_token_authenticates_no_caller(tmp_path: Path, line: str) -> None:
     path = tmp_path / "access.toml"
     path.write_text(f'{line}\n[users.x]\nroles = ["read"]\n')
     assert AccessBook(path).by_token("") is None
 
 
-def test_peers_know_each_other_while_their_token_changes(tmp_path: Path) -> None:
+def test_peers_authenticate_each_other_during_token_rotation(tmp_path: Path) -> None:
     lines = ('"old"', '["old", "new"]', '["new", "old"]', '"new"')
     books = []
     for number, line in enumerate(lines):
@@ -118,13 +116,13 @@ def test_peers_know_each_other_while_their_token_changes(tmp_path: Path) -> None
         read_directory(path)
 
 
-def test_a_prefix_grants_what_begins_with_it_and_nothing_else() -> None:
+def test_prefix_grant_allows_only_matching_namespaces() -> None:
     grant = Grant(("a_*",))
     assert [grant.allows(name) for name in ("a_", "a_b", "a", "b_a_")] == [True, True, False, False]
     assert not PEER.restricted
 
 
-def test_z4_access_prints_a_table_that_the_file_takes(
+def test_z4_access_prints_valid_access_file_table(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import io
@@ -144,7 +142,7 @@ def test_z4_access_prints_a_table_that_the_file_takes(
 
 
 @pytest.mark.long
-def test_a_user_gets_further_tokens_and_the_file_stays_whole(tmp_path: Path) -> None:
+def test_adding_tokens_to_user_preserves_access_file(tmp_path: Path) -> None:
     """Appending a second table for the same user would prevent every peer from starting."""
     path = tmp_path / "access.toml"
     path.write_text('peer_token = "secret"  # of all peers\n')
@@ -182,7 +180,7 @@ def test_a_user_gets_further_tokens_and_the_file_stays_whole(tmp_path: Path) -> 
     assert path.read_text() == "[users.a]\n[users.a]\n"
 
 
-def test_a_password_is_not_empty_and_its_hashes_are_not_shown() -> None:
+def test_empty_password_is_rejected_and_repr_hides_hashes() -> None:
     with pytest.raises(ValueError, match="empty"):
         password_hashes("")
     assert "sha2" not in repr(password_hashes("x"))

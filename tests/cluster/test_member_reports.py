@@ -81,7 +81,7 @@ def build_reports(host: Any, disks: Disks) -> MemberReports:
     )
 
 
-async def test_who_finds_no_room_hands_leadership_on_whatever_the_disk_says(tmp_path: Path) -> None:
+async def test_leader_transfers_leadership_when_log_is_full_despite_free_space(tmp_path: Path) -> None:
     leader: Any = Leader()
     reports = build_reports(leader, Disks(tmp_path, tmp_path, reserve_bytes=0))
     running = asyncio.create_task(reports.run())
@@ -92,7 +92,7 @@ async def test_who_finds_no_room_hands_leadership_on_whatever_the_disk_says(tmp_
     running.cancel()
 
 
-def test_a_ballast_that_is_refused_is_tried_again_a_minute_later(
+def test_failed_ballast_allocation_is_not_retried_immediately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tried = []
@@ -108,9 +108,7 @@ def test_a_ballast_that_is_refused_is_tried_again_a_minute_later(
     assert len(tried) == 1 and not list(tmp_path.iterdir())
 
 
-def test_a_disk_without_inodes_is_low_however_many_bytes_are_free(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_disk_is_low_when_inodes_run_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     disks = Disks(tmp_path, tmp_path, reserve_bytes=1000)
     for inodes, left, is_low, lacks_inodes in (
         (0, 0, False, False),
@@ -127,7 +125,7 @@ def test_a_disk_without_inodes_is_low_however_many_bytes_are_free(
         assert (room.is_low, room.lacks_inodes) == (is_low, lacks_inodes), (inodes, left)
 
 
-async def test_a_peer_that_was_spared_takes_part_again_as_soon_as_nobody_leads(
+async def test_low_disk_follower_resumes_writing_when_there_is_no_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(member_reports, "_VALID_S", 1e9)

@@ -56,7 +56,7 @@ async def registered(cluster: Cluster) -> None:
             await asyncio.sleep(0.001)
 
 
-async def test_addresses_are_written_after_any_failure_and_again_when_they_are_lost(
+async def test_addresses_are_registered_after_failures_and_when_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(registration, "REGISTER_PAUSE_S", 0.001)

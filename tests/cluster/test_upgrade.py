@@ -64,7 +64,9 @@ def said(name: str, version: str = RELEASE, known: int = NEWEST) -> pb.ClusterIn
     return pb.ClusterInfo(server_id=name, version=version, cluster_version_max=known)
 
 
-async def test_it_waits_for_who_is_silent_older_or_somebody_else(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_upgrade_waits_for_unreachable_older_or_misidentified_member(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(upgrade, "_POLL_S", 0.001)
     monkeypatch.setattr(upgrade, "_REPLACED_S", 0)
     cluster = Cluster()
@@ -83,7 +85,7 @@ async def test_it_waits_for_who_is_silent_older_or_somebody_else(monkeypatch: py
         await running
 
 
-async def test_a_member_of_the_last_release_that_is_being_replaced_holds_it_up(
+async def test_upgrade_waits_for_older_member_that_is_being_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A peer that lost its disk is briefly not a member, between its removal and its readmission."""

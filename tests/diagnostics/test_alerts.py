@@ -24,7 +24,7 @@ def group(
     return ErrorGroup(error, namespaces or ("mail",), tasks, dead, died_of_late, since, NOW)
 
 
-def test_tasks_that_nobody_takes_for_a_minute_are_trouble_and_say_why() -> None:
+def test_tasks_overdue_for_a_minute_raise_alert_with_cause() -> None:
     def said(age: timedelta, consumers: int | None, credit: int = 0) -> list[str]:
         return [one.text for one in late([Waiting("payouts", 37, NOW - age, consumers, credit)], NOW)]
 
@@ -37,7 +37,7 @@ def test_tasks_that_nobody_takes_for_a_minute_are_trouble_and_say_why() -> None:
     assert many.text.startswith("has no consumer: more than 1,000 tasks are overdue")
 
 
-def test_an_error_is_trouble_from_ten_tasks_on_and_a_fifth_of_what_was_tried() -> None:
+def test_error_alert_requires_ten_tasks_and_a_fifth_of_attempts() -> None:
     assert not failing([group(9)], {})
     (found,) = failing([group(1284)], {"mail": 6000})
     assert found.text == "fails since 2026-03-12T14:08:00Z: 1,284 tasks wait for another attempt"
@@ -54,12 +54,12 @@ def test_an_error_is_trouble_from_ten_tasks_on_and_a_fifth_of_what_was_tried() -
     assert found.search is not None and found.search["ns"] == "a%2Cb,c"
 
 
-def test_an_error_of_digits_does_not_lead_to_all_tasks() -> None:
+def test_search_for_numeric_error_does_not_match_all_tasks() -> None:
     sought = {error: group(10, error=error).search["q"] for error in ("503", "1.5 s", "HTTP 503")}
     assert sought == {"503": 'error:"503"', "1.5 s": 'error:"1.5 s"', "HTTP 503": 'error:"HTTP"'}
 
 
-def test_peers_that_are_silent_or_will_have_to_stop_are_trouble() -> None:
+def test_unreachable_or_at_risk_peers_raise_alerts() -> None:
     names = {"a", "b", "c"}
 
     def said(*peers: PeerNow) -> list[str]:

@@ -30,13 +30,13 @@ for debug in (False, True, False):
 """
 
 
-def test_the_level_changes_while_the_process_runs() -> None:
+def test_log_level_can_change_at_runtime() -> None:
     done = subprocess.run([sys.executable, "-c", LEVELS], capture_output=True, text=True, check=True)
     events = [json.loads(line)["event"] for line in done.stderr.splitlines()]
     assert events == ["told", "told", "detail", "told"]
 
 
-def test_a_log_that_nobody_reads_holds_up_nothing_and_says_what_was_lost() -> None:
+def test_unread_log_does_not_block_and_reports_dropped_lines() -> None:
     words = [sys.executable, "-c", PROGRAM]
     pipe = subprocess.PIPE
     with subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as process:

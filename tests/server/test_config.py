@@ -11,7 +11,7 @@ from z4sql.server.config import ConfigError, load, split_address, unknown_variab
 pytestmark = pytest.mark.fast
 
 
-def test_flags_win_over_variables_over_the_file_over_defaults(tmp_path: Path) -> None:
+def test_precedence_is_flags_then_variables_then_file_then_defaults(tmp_path: Path) -> None:
     file = tmp_path / "z4.toml"
     file.write_text('peer_id = "file"\nsql_port = 1\nservice_port = 2\nmetrics_port = 3\n')
     settings = load(
@@ -47,7 +47,7 @@ def test_a_bad_value_names_its_variable(variable: str, value: str) -> None:
         load({}, {"Z4_PEER_ID": "p", variable: value})
 
 
-def test_a_list_without_commas_is_called_one() -> None:
+def test_space_separated_list_error_suggests_commas() -> None:
     with pytest.raises(ConfigError, match="write commas between several"):
         load({}, {"Z4_PEER_ID": "p", "Z4_JOIN": "a:6356 b:6356", "Z4_INSECURE": "true"})
 
@@ -56,16 +56,16 @@ def test_a_list_without_commas_is_called_one() -> None:
     ("text", "size_bytes"),
     [("0", 0), ("4096", 4096), ("500MB", 500_000_000), ("2 GiB", 2 << 30), ("3g", 3_000_000_000), ("", None)],
 )
-def test_a_size_is_told_in_the_usual_units(text: str, size_bytes: int | None) -> None:
+def test_size_accepts_common_units(text: str, size_bytes: int | None) -> None:
     assert load({}, {"Z4_PEER_ID": "p", "Z4_DISK_RESERVE": text}).disk_reserve == size_bytes
 
 
-def test_without_saying_so_aloud_listeners_bind_loopback() -> None:
+def test_listeners_bind_loopback_unless_insecure_is_set() -> None:
     assert load({}, {"Z4_PEER_ID": "p"}).bind_host == "localhost"
     assert load({}, {"Z4_PEER_ID": "p", "Z4_INSECURE": "true"}).bind_host == "0.0.0.0"
 
 
-def test_metrics_are_open_to_other_machines_only_where_asked_for(tmp_path: Path) -> None:
+def test_metrics_port_is_exposed_only_when_configured(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.touch()
     names = ("ACCESS_FILE", "TLS_CERT_FILE", "TLS_KEY_FILE", "TLS_CA_FILE")
@@ -79,7 +79,7 @@ def test_metrics_are_open_to_other_machines_only_where_asked_for(tmp_path: Path)
     assert load({}, {"Z4_PEER_ID": "p"}).metrics_bind_host == "localhost"
 
 
-def test_pages_that_may_call_are_listed(tmp_path: Path) -> None:
+def test_http_origins_are_parsed_and_normalized(tmp_path: Path) -> None:
     file = tmp_path / "z4.toml"
     file.write_text('peer_id = "p"\nhttp_origins = ["https://Tools.example", "http://[::1]:8000/"]\n')
     origins = ("https://tools.example", "http://[::1]:8000")
@@ -88,7 +88,7 @@ def test_pages_that_may_call_are_listed(tmp_path: Path) -> None:
     assert load({}, {"Z4_PEER_ID": "p"}).http_origins == ()
 
 
-def test_tags_are_words_and_names_with_one_value(tmp_path: Path) -> None:
+def test_tags_are_words_or_keys_with_one_value(tmp_path: Path) -> None:
     file = tmp_path / "z4.toml"
     file.write_text('peer_id = "p"\ntags = ["zone=a", "reader"]\n')
     assert load({"config": file}, {}).tags == ("reader", "zone=a")
@@ -99,7 +99,7 @@ def test_tags_are_words_and_names_with_one_value(tmp_path: Path) -> None:
             load({"peer_id": "p"}, {"Z4_TAGS": wrong})
 
 
-def test_faults_and_credentials_exclude_each_other(tmp_path: Path) -> None:
+def test_fault_injection_and_access_file_are_mutually_exclusive(tmp_path: Path) -> None:
     access = tmp_path / "access.toml"
     access.write_text("")
     faulty = {"Z4_PEER_ID": "p", "Z4_FAULTS": "true"}
@@ -108,13 +108,13 @@ def test_faults_and_credentials_exclude_each_other(tmp_path: Path) -> None:
         load({}, {**faulty, "Z4_ACCESS_FILE": str(access)})
 
 
-def test_a_reader_forms_no_cluster() -> None:
+def test_reader_cannot_bootstrap_cluster() -> None:
     assert load({}, {"Z4_PEER_ID": "p", "Z4_TAGS": "reader,zone=a"}).is_reader
     with pytest.raises(ConfigError, match="Z4_TAGS and Z4_BOOTSTRAP_CLUSTER exclude each other"):
         load({}, {"Z4_PEER_ID": "p", "Z4_TAGS": "reader", "Z4_BOOTSTRAP_CLUSTER": "true"})
 
 
-def test_addresses_may_be_of_either_family() -> None:
+def test_ipv6_addresses_are_supported() -> None:
     assert split_address("[::1]:80") == ("::1", 80)
     settings = load({}, {"Z4_PEER_ID": "p", "Z4_PEER_ADVERTISE_ADDR": "[fd00::1]:6356"})
     assert settings.advertised(6355) == "[fd00::1]:6355"
@@ -137,7 +137,7 @@ def _links(service: str, port: int) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("service", ["z4", "z4-sql", "z4-peer", "z4-metrics", "z4-service", "z4-headless"])
-def test_what_kubernetes_tells_of_services_is_no_setting(service: str) -> None:
+def test_kubernetes_service_link_variables_are_ignored(service: str) -> None:
     linked = {"Z4_PEER_ID": "p"} | _links(service, 3306)
     assert load({}, linked) == load({}, {"Z4_PEER_ID": "p"})
     assert not unknown_variables(linked)
@@ -147,12 +147,12 @@ def test_what_kubernetes_tells_of_services_is_no_setting(service: str) -> None:
         assert getattr(load({}, given), setting) == 7000
 
 
-def test_a_service_port_beside_a_service_host_is_no_setting() -> None:
+def test_service_port_is_ignored_when_service_host_is_set() -> None:
     told = {"Z4_PEER_ID": "p", "Z4_SERVICE_HOST": "10.0.0.7", "Z4_SERVICE_PORT": "3306"}
     assert load({}, told).service_port == 6355
 
 
-def test_a_variable_that_is_no_setting_is_told_with_the_nearest_one() -> None:
+def test_unknown_variable_is_reported_with_closest_setting() -> None:
     given = {"Z4_SQLPORT": "1", "Z4_QQQ": "1", "Z4_TOKEN": "t", "Z4_PEER_ID": "p", "PATH": "/"}
     assert unknown_variables(given) == {"Z4_SQLPORT": "Z4_SQL_PORT", "Z4_QQQ": ""}
 
@@ -169,9 +169,7 @@ JOIN = "peer1.z4:6356, host2:6356,10.1.1.1:6356,127.0.0.1:6356,127.0.0.1:6456"
         ("other", "6356", "127.0.0.1:6356"),
     ],
 )
-def test_a_peer_finds_its_own_address_in_the_list_that_all_are_given(
-    peer_id: str, port: str, own: str | None
-) -> None:
+def test_peer_finds_its_own_address_in_join_list(peer_id: str, port: str, own: str | None) -> None:
     given = {"Z4_PEER_ID": peer_id, "Z4_PEER_PORT": port, "Z4_JOIN": JOIN, "Z4_INSECURE": "true"}
     if own is None:
         with pytest.raises(ConfigError, match="Z4_PEER_ADVERTISE_ADDR is required"):
@@ -183,7 +181,7 @@ def test_a_peer_finds_its_own_address_in_the_list_that_all_are_given(
     assert settings.join == tuple(JOIN.replace(" ", "").split(","))
 
 
-def test_a_peer_is_told_by_its_name_or_by_that_of_its_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_own_join_address_is_matched_by_peer_id_or_hostname(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("z4sql.server.config.gethostname", lambda: "Node-7.example")
     join = "z4-0.z4.default.svc:6356,node-7:6356,node-8:6356"
     open_to_all = {"Z4_INSECURE": "true", "Z4_JOIN": join}
@@ -201,6 +199,6 @@ def test_a_peer_is_told_by_its_name_or_by_that_of_its_machine(monkeypatch: pytes
         {"Z4_JOIN": "a:6356,b:6356"},
     ],
 )
-def test_a_list_that_cannot_be_used_is_refused(wrong: dict[str, str]) -> None:
+def test_invalid_join_list_is_rejected(wrong: dict[str, str]) -> None:
     with pytest.raises(ConfigError, match="Z4_JOIN"):
         load({}, {"Z4_PEER_ID": "a"} | wrong)

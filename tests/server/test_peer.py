@@ -40,7 +40,7 @@ def made(kind: Any, **parts: object) -> Any:
         (KvShard, "state"),
     ],
 )
-async def test_a_look_that_fails_is_followed_by_others(
+async def test_background_loops_continue_after_an_error(
     kind: Any, look: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While a snapshot replaces the state, the store is closed and its directory may briefly be missing."""
@@ -79,7 +79,7 @@ async def test_a_look_that_fails_is_followed_by_others(
     looking.cancel()
 
 
-def test_a_state_whose_log_is_not_mounted_is_left_alone(tmp_path: Path) -> None:
+def test_startup_is_rejected_when_log_is_missing_or_restore_is_incomplete(tmp_path: Path) -> None:
     """Otherwise the peers could all form a new, empty cluster and delete the data of the old replicas."""
     state_dir, log_dir = tmp_path / "db", tmp_path / "log"
     given = {"peer_id": "peer1", "db_data_dir": state_dir, "peer_data_dir": log_dir}

@@ -73,7 +73,7 @@ async def answered(error: RaftError) -> tuple[int, dict[str, Any]]:
         (Corrupt("a checksum failed"), 500, "INTERNAL"),
     ],
 )
-async def test_only_what_nobody_expects_is_an_internal_error(
+async def test_only_unexpected_raft_errors_are_reported_as_internal(
     error: RaftError, status: int, reason: str
 ) -> None:
     found, told = await answered(error)

@@ -98,7 +98,7 @@ def port(peer: PeerProcess) -> int:
     return peer.ports.service
 
 
-def test_a_task_made_as_json_is_the_one_that_grpc_reads(peer: PeerProcess) -> None:
+def test_task_created_with_json_is_readable_with_grpc(peer: PeerProcess) -> None:
     request = {"namespace": "json", "payload_text": "größer", "metadata": {"k": "v"}, "ttsSeconds": "60"}
     answer = ask(peer.ports.service, CREATE, request)
     assert (answer.status, answer.headers["content-type"]) == (200, "application/json")
@@ -111,7 +111,7 @@ def test_a_task_made_as_json_is_the_one_that_grpc_reads(peer: PeerProcess) -> No
     assert task.deliver_at.ToJsonString() == made["deliverAt"]
 
 
-def test_a_change_of_an_empty_selection_changes_nothing(port: int) -> None:
+def test_change_with_empty_selection_is_rejected(port: int) -> None:
     assert ask(port, CREATE, {"namespace": "selected"}).status == 200
     purge = {"namespace": "selected", "change": "purge"}
     empty: dict[str, object]
@@ -121,7 +121,7 @@ def test_a_change_of_an_empty_selection_changes_nothing(port: int) -> None:
     assert ask(port, "/z4.Collection/ChangeTasks", purge).content["changed"] == "1"
 
 
-def test_errors_have_code_reason_and_field_and_the_details_of_grpc(port: int) -> None:
+def test_json_error_includes_code_reason_field_and_grpc_details(port: int) -> None:
     answer = ask(port, CREATE, {"namespace": "x" * 256})
     error = answer.content
     assert (answer.status, error["code"], error["reason"]) == (400, "invalid_argument", "INVALID_FIELD")
@@ -148,7 +148,7 @@ def test_errors_have_code_reason_and_field_and_the_details_of_grpc(port: int) ->
         ("/z4.Admin/AddClusterMember", 400, "invalid_argument"),
     ],
 )
-def test_the_status_tells_what_went_wrong(port: int, path: str, status: int, code: str) -> None:
+def test_http_status_matches_error_code(port: int, path: str, status: int, code: str) -> None:
     body = {"namespace": "json", "task_id": "0" * 26} if path.endswith("GetTask") else {}
     answer = ask(port, path, body)
     assert (answer.status, answer.content["code"]) == (status, code)
@@ -164,9 +164,7 @@ def test_the_status_tells_what_went_wrong(port: int, path: str, status: int, cod
         "application/json; charset=latin1",
     ],
 )
-def test_only_json_is_taken_for_a_foreign_page_can_send_the_rest_unasked(
-    port: int, content_type: str
-) -> None:
+def test_non_json_content_type_is_rejected_to_prevent_csrf(port: int, content_type: str) -> None:
     answer = ask(port, CREATE, b'{"namespace": "json"}', {"content-type": content_type})
     assert (answer.status, answer.headers["accept-post"]) == (415, "application/json")
     assert (
@@ -177,7 +175,7 @@ def test_only_json_is_taken_for_a_foreign_page_can_send_the_rest_unasked(
     )
 
 
-def test_headers_name_a_queue_in_ascii_only(port: int) -> None:
+def test_queue_header_must_be_ascii(port: int) -> None:
     """The headers are forwarded to the leader as gRPC metadata, which allows only ASCII."""
     assert ask(port, "/z4.Queue/Push", {}, {"queue": "plain"}).status == 200
     answer = ask(port, "/z4.Queue/Push", {}, {"queue": "gr\xf6\xdfer"})
@@ -194,7 +192,7 @@ def test_headers_name_a_queue_in_ascii_only(port: int) -> None:
         ("Push", {"queue": "json", "schedule_time": "0001-01-01T00:00:00Z"}, "schedule_time"),
     ],
 )
-def test_a_field_is_named_as_the_request_has_it(
+def test_errors_use_field_names_of_legacy_request(
     port: int, method: str, request_: dict[str, object], field: str
 ) -> None:
     answer = ask(port, f"/z4.Queue/{method}", request_)
@@ -202,7 +200,7 @@ def test_a_field_is_named_as_the_request_has_it(
     assert field == "reference.task_id" or str(answer.content["message"]).startswith(f"{field}: ")
 
 
-def test_the_whole_address_may_be_asked_for(port: int) -> None:
+def test_absolute_form_request_target_is_supported(port: int) -> None:
     """See RFC 9112 §3.2.2. The host in the request target overrides the Host header."""
     assert ask(port, "http://localhost/livez").text == "ok\n"
     assert ask(port, "HTTP://localhost:1/z4.Queue/Push?x=1", {"queue": "json"}).status == 200
@@ -210,11 +208,11 @@ def test_the_whole_address_may_be_asked_for(port: int) -> None:
     assert ask(port, "ftp://localhost/livez").status == 400
 
 
-def test_grpc_over_http_1_is_refused(port: int) -> None:
+def test_grpc_over_http_1_is_rejected(port: int) -> None:
     assert ask(port, CREATE, b"\0\0\0\0\0", {"content-type": "application/grpc"}).status == 415
 
 
-def test_large_requests_arrive_whole_or_are_refused_before_they_do(port: int) -> None:
+def test_request_size_limit_applies_to_plain_and_compressed_bodies(port: int) -> None:
     payload = "x" * (1 << 20)
     assert ask(port, CREATE, {"namespace": "json", "payload_text": payload}).status == 200
     packed = gzip.compress(json.dumps({"namespace": "json", "payload_text": payload}).encode())
@@ -233,7 +231,7 @@ def test_large_requests_arrive_whole_or_are_refused_before_they_do(port: int) ->
         assert connection.recv(100).startswith(b"HTTP/1.1 413 ")
 
 
-def test_a_body_without_an_announced_length_is_read_up_to_the_limit_only(port: int) -> None:
+def test_chunked_body_is_rejected_at_size_limit(port: int) -> None:
     with socket.create_connection(("127.0.0.1", port), timeout=60) as connection:
         head = f"POST {CREATE} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n"
         connection.sendall(f"{head}transfer-encoding: chunked\r\n\r\n".encode())
@@ -246,7 +244,7 @@ def test_a_body_without_an_announced_length_is_read_up_to_the_limit_only(port: i
         assert connection.recv(100).startswith(b"HTTP/1.1 413 ")
 
 
-def test_what_is_held_of_requests_at_once_is_bounded(port: int) -> None:
+def test_total_memory_of_request_bodies_is_bounded(port: int) -> None:
     head = f"POST {CREATE} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n"
     part = b" " * (15 << 20)
     with ExitStack() as stack, ThreadPoolExecutor(5) as pool:
@@ -274,7 +272,7 @@ def test_largest_batch_has_a_result_for_each_task(port: int) -> None:
     assert len({one["taskId"] for one in results}) == 1_000
 
 
-def test_a_deadline_ends_a_call_that_waits(port: int) -> None:
+def test_timeout_header_interrupts_waiting_call(port: int) -> None:
     late = {"connect-timeout-ms": "200"}
     with within(4):
         answer = ask(port, "/z4.Admin/CheckState", {"applied_index": "999999999"}, late)
@@ -283,7 +281,7 @@ def test_a_deadline_ends_a_call_that_waits(port: int) -> None:
     assert (wrong.status, wrong.content["field"]) == (400, "connect-timeout-ms")
 
 
-def test_pages_and_probes_stand_beside_the_calls_and_nothing_else(port: int) -> None:
+def test_only_known_paths_and_methods_are_served(port: int) -> None:
     assert (ask(port, "/livez").status, ask(port, "/readyz").text) == (200, "ok\n")
     assert "z4_is_leader 1.0" in ask(port, "/metrics").text
     home = ask(port, "/")
@@ -310,7 +308,7 @@ def test_pages_and_probes_stand_beside_the_calls_and_nothing_else(port: int) -> 
             assert (refused.status, refused.headers["allow"]) == (405, "POST")
 
 
-def test_foreign_pages_and_names_are_kept_out(port: int) -> None:
+def test_foreign_origins_and_hosts_are_rejected(port: int) -> None:
     task = {"namespace": "foreign"}
     assert ask(port, CREATE, task, {"host": f"attacker.example:{port}"}).status == 421
     assert ask(port, "/metrics", headers={"host": "attacker.example"}).status == 421
@@ -347,7 +345,7 @@ def is_healthy_by_the_containers_probe(peer: PeerProcess) -> bool:
 @pytest.mark.skipif(
     sys.platform != "linux", reason="reads the processor time of another process as Linux has it"
 )
-def test_the_containers_probe_takes_less_than_a_hundredth_of_a_core(peer: PeerProcess) -> None:
+def test_container_health_check_uses_under_one_percent_of_a_core(peer: PeerProcess) -> None:
     """The test measures the CPU time of the probe and the peer, so machine load does not matter."""
     interval = re.search(r"HEALTHCHECK --interval=(\d+)s", DOCKERFILE)
     assert interval and peer.pid
@@ -366,7 +364,7 @@ def test_the_containers_probe_takes_less_than_a_hundredth_of_a_core(peer: PeerPr
 
 
 @pytest.mark.long
-def test_a_peer_says_why_it_should_get_no_calls(tmp_path: Path) -> None:
+def test_readiness_probe_reports_why_peer_is_not_ready(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(2)) as cluster:
         first, second = cluster.peers
 
@@ -394,7 +392,7 @@ def test_a_peer_says_why_it_should_get_no_calls(tmp_path: Path) -> None:
         wait_for(lambda: ask(second.ports.service, "/readyz").status == 200, 20, "a leader again")
 
 
-async def test_a_peer_that_opens_or_stops_refuses_before_it_is_asked_for_more(tmp_path: Path) -> None:
+async def test_peer_is_not_ready_while_starting_joining_or_stopping(tmp_path: Path) -> None:
     config = HostConfig(name="peer1", address="127.0.0.1:1", listen="127.0.0.1:1", data_dir=tmp_path)
     host = Host(config, PeerState(tmp_path).machine_for)
     health = Health(host, Registry(host, Bus(host), REGISTRY))
@@ -405,7 +403,7 @@ async def test_a_peer_that_opens_or_stops_refuses_before_it_is_asked_for_more(tm
     assert (await health.obstacle()).startswith("stopping: ")
 
 
-async def test_a_peer_is_ready_once_it_holds_what_was_acknowledged_before_it_met_its_leader() -> None:
+async def test_peer_is_ready_once_it_has_caught_up_with_leader() -> None:
     class Lagging:
         """A fake `Host` for `Health`: a follower that has not applied all of the leader's log."""
 
@@ -439,7 +437,7 @@ async def test_a_peer_is_ready_once_it_holds_what_was_acknowledged_before_it_met
     assert (await health.obstacle()).startswith("joining: ")
 
 
-def test_tokens_and_roles_are_those_of_grpc(tmp_path: Path) -> None:
+def test_http_uses_same_tokens_and_roles_as_grpc(tmp_path: Path) -> None:
     access = tmp_path / "access.toml"
     users = {
         "reader": (READER, '"read"', "*"),
@@ -487,12 +485,12 @@ def refusal_of(peer: PeerProcess, metadata: tuple[tuple[str, str], ...]) -> Call
     return CallError.as_said(refused.value)
 
 
-def test_a_header_that_http_2_does_not_allow_is_named_to_its_sender(peer: PeerProcess) -> None:
+def test_invalid_http_2_header_is_reported_as_malformed(peer: PeerProcess) -> None:
     refused = refusal_of(peer, (("x-note", "ends with a blank "),))
     assert (refused.code, refused.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "MALFORMED")
 
 
-def test_a_create_whose_time_is_over_when_it_comes_harms_nobody(peer: PeerProcess) -> None:
+def test_create_with_expired_deadline_times_out_without_affecting_peer(peer: PeerProcess) -> None:
     for _ in range(5):
         late = ask(peer.ports.service, CREATE, {"namespace": "late"}, {"connect-timeout-ms": "0"})
         assert late.status == 504
@@ -502,7 +500,7 @@ def test_a_create_whose_time_is_over_when_it_comes_harms_nobody(peer: PeerProces
 
 
 @pytest.mark.long
-def test_floods_of_tiny_chunks_and_frames_hold_up_nobody(peer: PeerProcess) -> None:
+def test_floods_of_tiny_chunks_and_frames_do_not_block_other_clients(peer: PeerProcess) -> None:
     """One-byte chunks and tiny HTTP/2 frames are cheap to send but expensive to process."""
     port = peer.ports.service
     chunked = b"POST /nope HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"

@@ -61,7 +61,7 @@ def ask(
         ("[attacker.example]", 421),
     ],
 )
-def test_without_credentials_only_a_peers_own_names_are_served(host: str, status: int) -> None:
+def test_only_own_host_names_are_served_when_authentication_is_disabled(host: str, status: int) -> None:
     assert ask("GET", {"host": host})[0] == status
     assert ask("POST", {"host": host})[0] == status
     assert ask("POST", {"host": host}, guarded=True)[0] == 200
@@ -83,23 +83,21 @@ def test_without_credentials_only_a_peers_own_names_are_served(host: str, status
         ({"sec-fetch-site": "same-site"}, 403),
     ],
 )
-def test_calls_come_from_a_peers_own_pages_and_from_those_that_a_setting_names(
-    headers: dict[str, str], status: int
-) -> None:
+def test_post_is_allowed_only_from_same_or_configured_origin(headers: dict[str, str], status: int) -> None:
     for guarded in (False, True):
         assert ask("POST", {"host": "localhost:6355", **headers}, guarded=guarded)[0] == status
 
 
-def test_links_from_other_sites_open_a_page() -> None:
+def test_cross_site_get_is_allowed() -> None:
     assert ask("GET", {"host": "localhost:6355", "sec-fetch-site": "cross-site"})[0] == 200
 
 
 @pytest.mark.parametrize("place", ["peer1.internal", "peer1.internal:443"])
-def test_a_page_behind_a_proxy_that_takes_off_the_tls_is_the_peers_own(place: str) -> None:
+def test_https_origin_behind_tls_terminating_proxy_is_same_origin(place: str) -> None:
     assert ask("POST", {"host": place, "origin": "https://peer1.internal"})[0] == 200
 
 
-def test_only_named_pages_learn_from_a_preflight_that_they_may_call() -> None:
+def test_preflight_succeeds_only_for_configured_origins() -> None:
     asked = {
         "host": "localhost:6355",
         "access-control-request-method": "POST",
@@ -115,7 +113,7 @@ def test_only_named_pages_learn_from_a_preflight_that_they_may_call() -> None:
     assert not any(name.startswith("access-control") for name in headers)
 
 
-def test_where_no_page_is_named_nothing_is_said_of_other_origins() -> None:
+def test_no_cors_headers_are_sent_when_no_origin_is_configured() -> None:
     own = {"host": "localhost", "origin": "http://localhost", "access-control-request-method": "POST"}
     for method in ("GET", "POST", "OPTIONS"):
         status, headers = ask(method, own, origins=())
@@ -123,7 +121,7 @@ def test_where_no_page_is_named_nothing_is_said_of_other_origins() -> None:
         assert not any(name == "vary" or name.startswith("access-control") for name in headers)
 
 
-def test_answers_can_be_read_by_named_pages_only() -> None:
+def test_allow_origin_header_is_sent_only_to_configured_origins() -> None:
     headers = ask("POST", {"host": "localhost", "origin": TOOLS})[1]
     assert headers["access-control-allow-origin"] == TOOLS
     assert "access-control-allow-origin" not in ask("GET", {"host": "localhost"})[1]

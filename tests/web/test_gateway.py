@@ -92,7 +92,7 @@ def calls() -> ASGIApp:
 
 
 @pytest.mark.parametrize("path", [PATH, "/v1/kv/key"])
-async def test_uploads_that_stand_still_make_room_for_others(path: str) -> None:
+async def test_stalled_uploads_are_evicted_to_admit_others(path: str) -> None:
     """Uploads to all endpoints share one memory limit."""
     calls = answering(Bodies(held_bytes_max=400_000))
     stuck = [Client(calls, path) for _ in range(4)]
@@ -117,7 +117,7 @@ async def test_uploads_that_stand_still_make_room_for_others(path: str) -> None:
         await client.answered
 
 
-async def test_a_request_is_no_longer_read_once_its_client_has_left(
+async def test_request_parsing_stops_when_client_disconnects(
     calls: ASGIApp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def read(data: bytes, message: Message, on_value: Callable[[], None]) -> None:
@@ -135,7 +135,7 @@ async def test_a_request_is_no_longer_read_once_its_client_has_left(
     assert (leaving.status, waiting.status) == (499, 200)
 
 
-async def test_who_sends_much_keeps_nobody_else_waiting(
+async def test_large_requests_of_one_client_do_not_delay_others(
     calls: ASGIApp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Large requests are scheduled fairly among callers, and small requests do not wait for them."""
@@ -171,7 +171,7 @@ async def test_who_sends_much_keeps_nobody_else_waiting(
 
 
 @pytest.mark.parametrize("path", ["/z4.Collection/CreatTask", "/Collection/CreateTask", "/CreateTask"])
-async def test_a_path_that_is_nearly_right_is_answered_with_the_right_one(calls: ASGIApp, path: str) -> None:
+async def test_misspelled_path_gets_suggestion(calls: ASGIApp, path: str) -> None:
     client = Client(calls, path)
     client.send(b"{}")
     await client.answered
@@ -180,7 +180,7 @@ async def test_a_path_that_is_nearly_right_is_answered_with_the_right_one(calls:
 
 
 @pytest.mark.parametrize("version", ["HTTP/1.1", "HTTP/2"])
-async def test_a_call_that_a_stop_breaks_off_is_told_so(version: str) -> None:
+async def test_call_interrupted_by_shutdown_reports_unknown_outcome(version: str) -> None:
     begun = asyncio.Event()
 
     async def wait(_data: bytes, _context: Context) -> bytes:

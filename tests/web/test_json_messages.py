@@ -38,7 +38,9 @@ _requests = st.builds(
 
 
 @given(st.lists(_requests, max_size=3), st.booleans())
-def test_whatever_the_library_writes_is_read(tasks: list[pb.CreateTaskRequest], own_names: bool) -> None:
+def test_json_written_by_protobuf_library_is_accepted(
+    tasks: list[pb.CreateTaskRequest], own_names: bool
+) -> None:
     batch = pb.CreateTasksRequest(tasks=tasks)
     for task in batch.tasks:
         task.deliver_at.FromMilliseconds(1_234_567_890_123)
@@ -46,7 +48,7 @@ def test_whatever_the_library_writes_is_read(tasks: list[pb.CreateTaskRequest], 
     assert read(written, pb.CreateTasksRequest) == batch
 
 
-def test_a_list_may_have_long_numbers_as_texts() -> None:
+def test_list_accepts_64_bit_integers_as_strings() -> None:
     assert read('{"held": ["18446744073709551615", 7]}', pb.LeaseRequest) == pb.LeaseRequest(
         held=[(1 << 64) - 1, 7]
     )
@@ -55,7 +57,7 @@ def test_a_list_may_have_long_numbers_as_texts() -> None:
 
 
 @given(st.binary(max_size=12))
-def test_a_payload_comes_back_as_base64_and_when_it_is_text_as_text(payload: bytes) -> None:
+def test_payload_is_returned_as_base64_and_as_text_when_valid_utf8(payload: bytes) -> None:
     answer = json.loads(write_message(pb.CreateTaskResponse(task=pb.Task(id="x", payload=payload))))
     assert answer["task"]["payload"] == b64encode(payload).decode()
     try:
@@ -72,7 +74,7 @@ def test_a_payload_is_given_as_base64_of_either_alphabet_or_as_text() -> None:
         assert read(f'{{"{name}": "größer"}}').payload == "größer".encode()  # type: ignore[attr-defined]
 
 
-def test_an_answer_can_be_sent_back() -> None:
+def test_response_json_is_accepted_in_request() -> None:
     schedule = pb.Schedule(namespace="a", name="b", payload=b"hello", next_times=[Timestamp(seconds=7)])
     text = b'{"schedule": ' + write_message(schedule) + b"}"
     assert read(text, pb.SetScheduleRequest) == pb.SetScheduleRequest(schedule=schedule)
@@ -82,7 +84,7 @@ def test_an_answer_can_be_sent_back() -> None:
         read('{"schedule": {"nextTimes": "2026-12-24T18:00:00Z"}}', pb.SetScheduleRequest)
 
 
-def test_answers_have_all_fields_so_that_scripts_need_no_defaults() -> None:
+def test_responses_include_fields_with_default_values() -> None:
     assert json.loads(write_message(pb.ChangeTasksResponse())) == {"changed": "0", "forwardedTo": ""}
     assert json.loads(write_message(pb.ListTasksResponse())) == {"tasks": [], "nextPageToken": ""}
 
@@ -132,7 +134,7 @@ def test_answers_have_all_fields_so_that_scripts_need_no_defaults() -> None:
         ('{"tts_ms": 5, "ttsMs": 6}', "ttsMs", "cannot go with tts_ms"),
     ],
 )
-def test_a_wrong_field_is_named_with_what_it_takes(text: str, field: str, words: str) -> None:
+def test_invalid_field_error_states_name_and_expected_type(text: str, field: str, words: str) -> None:
     with pytest.raises(CallError, match=f"^{field}: ") as refused:
         read(text)
     assert refused.value.field == field
@@ -148,13 +150,13 @@ def test_a_wrong_field_is_named_with_what_it_takes(text: str, field: str, words:
     + [(pb.UpdateNamespaceRequest, "paused", value) for value in ("1", '"true"', "0.0")]
     + [(pb.ChangeTaskRequest, "cancel", value) for value in ("true", "[]", '""')],
 )
-def test_a_value_of_another_kind_is_not_converted(kind: type[Message], field: str, value: str) -> None:
+def test_value_of_wrong_type_is_not_coerced(kind: type[Message], field: str, value: str) -> None:
     with warnings.catch_warnings(), pytest.raises(CallError, match=f"^{field}: must be "):
         warnings.simplefilter("error")
         read(f'{{"{field}": {value}}}', kind)
 
 
-def test_a_number_may_be_a_text_and_have_an_exponent() -> None:
+def test_number_may_be_a_string_or_have_an_exponent() -> None:
     for written in ("1000", '"1000"', "1e3", '"1e3"', "1000.0", '"1000.0"'):
         assert read(f'{{"tts_seconds": {written}}}') == pb.CreateTaskRequest(tts_seconds=1000)
         assert (
@@ -170,7 +172,7 @@ def test_a_number_may_be_a_text_and_have_an_exponent() -> None:
         ('{"tasks": ["a"]}', "tasks[0]"),
     ],
 )
-def test_a_wrong_field_of_a_batch_is_named_with_its_place(text: str, field: str) -> None:
+def test_invalid_field_in_batch_is_reported_with_its_index(text: str, field: str) -> None:
     with pytest.raises(CallError) as refused:
         read(text, pb.CreateTasksRequest)
     assert refused.value.field == field
@@ -178,13 +180,13 @@ def test_a_wrong_field_of_a_batch_is_named_with_its_place(text: str, field: str)
 
 @pytest.mark.parametrize("kind", [pb.ChangeTasksRequest, pb.ListTasksRequest])
 @pytest.mark.parametrize("given", ['"states": []', '"states": null', '"from": null', '"to": null'])
-def test_a_selection_that_is_empty_is_not_taken_for_all(kind: type[Message], given: str) -> None:
+def test_empty_selection_is_rejected_instead_of_selecting_all(kind: type[Message], given: str) -> None:
     with pytest.raises(CallError, match="selects nothing; leave it out for all") as refused:
         read(f'{{"namespace": "a", {given}}}', kind)
     assert refused.value.field == given.split('"')[1]
 
 
-def test_a_task_is_changed_in_one_way_only() -> None:
+def test_change_request_accepts_only_one_kind_of_change() -> None:
     change = read(
         '{"update": {"metadata": {"pairs": {"a": "b"}}, "payload_text": "x"}}', pb.ChangeTaskRequest
     )
@@ -197,7 +199,7 @@ def test_a_task_is_changed_in_one_way_only() -> None:
         read('{"cancel": {}, "remove": {}}', pb.ChangeTaskRequest)
 
 
-def test_a_request_has_no_more_values_than_any_task_needs(
+def test_number_of_values_in_request_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A few kilobytes of gzip can expand to millions of values."""
@@ -223,7 +225,7 @@ def test_a_request_has_no_more_values_than_any_task_needs(
         assert read_values == most
 
 
-def test_reading_can_be_given_up_before_any_value() -> None:
+def test_parsing_can_be_aborted_before_any_value() -> None:
     """The callback also lets other threads run between values."""
     read_values = 0
 
@@ -238,7 +240,7 @@ def test_reading_can_be_given_up_before_any_value() -> None:
     assert read_values == 100
 
 
-def test_errors_stay_short_whatever_was_sent() -> None:
+def test_error_messages_stay_short_for_huge_input() -> None:
     for text in ('{"%s": 1}', '{"namespace": ["%s"]}', '{"tts_seconds": "%s"}', '{"%s": 1, "%s": 2}'):
         with pytest.raises(CallError) as refused:
             read(text.replace("%s", "x" * 1_000_000))
@@ -260,7 +262,7 @@ def test_errors_stay_short_whatever_was_sent() -> None:
         b'{"tasks":' * 100_000,
     ],
 )
-def test_what_is_no_request_is_refused(text: bytes) -> None:
+def test_malformed_json_request_is_rejected(text: bytes) -> None:
     with pytest.raises(CallError) as refused:
         read(text)
     assert refused.value.reason == "MALFORMED"
@@ -276,7 +278,7 @@ _anything = st.recursive(
 
 
 @given(_anything, st.sampled_from([pb.CreateTasksRequest, pb.ChangeTaskRequest, pb.ListTasksRequest]))
-def test_no_json_is_a_defect(value: object, kind: type[Message]) -> None:
+def test_arbitrary_json_never_causes_internal_error(value: object, kind: type[Message]) -> None:
     try:
         read(json.dumps(value), kind)
     except CallError as refused:

@@ -33,7 +33,7 @@ SECOND_US = 1_000_000
 NOW_US = 1_700_000_000 * SECOND_US
 
 
-def test_a_first_due_time_is_looked_for_when_it_may_be_another(
+def test_first_due_time_is_reread_only_when_it_may_have_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine = open_machine(tmp_path / "state", with_due_index=True)
@@ -65,7 +65,7 @@ def test_a_first_due_time_is_looked_for_when_it_may_be_another(
     machine.close()
 
 
-def test_first_due_times_of_all_namespaces_are_those_of_each(tmp_path: Path) -> None:
+def test_bulk_first_due_times_match_per_namespace_reads(tmp_path: Path) -> None:
     machine = open_machine(tmp_path / "state", with_due_index=True)
     history = History(5, machine)
     history.grow(300)
@@ -77,7 +77,7 @@ def test_first_due_times_of_all_namespaces_are_those_of_each(tmp_path: Path) -> 
     machine.close()
 
 
-def test_overdue_tasks_are_counted_wherever_they_wait(tmp_path: Path) -> None:
+def test_overdue_count_includes_grouped_and_prioritized_tasks(tmp_path: Path) -> None:
     machine = open_machine(tmp_path / "state", with_due_index=True)
     reader = TaskReader(machine.store)
     due_us, later_us = NOW_US - SECOND_US, NOW_US + SECOND_US
@@ -91,7 +91,7 @@ def test_overdue_tasks_are_counted_wherever_they_wait(tmp_path: Path) -> None:
     machine.close()
 
 
-async def test_nothing_is_said_of_tasks_that_the_charts_lack(
+async def test_overview_is_incomplete_until_charts_are_loaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a page opened as the first tasks arrive would report no deliveries and no problems."""
@@ -143,7 +143,7 @@ async def test_nothing_is_said_of_tasks_that_the_charts_lack(
 
 
 @pytest.mark.long
-def test_a_group_that_stands_still_needs_attention() -> None:
+def test_blocked_group_raises_alert() -> None:
     """A failing task blocks the rest of its group, even though a consumer has spare capacity."""
     with TestCluster() as cluster:
 

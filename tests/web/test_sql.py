@@ -62,7 +62,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         yield port
 
 
-def test_rows_columns_and_values_come_as_json_has_them(port: int) -> None:
+def test_rows_columns_and_warnings_are_returned_as_json(port: int) -> None:
     answer = ask(
         port,
         "/v1/sql",
@@ -83,13 +83,13 @@ def test_rows_columns_and_values_come_as_json_has_them(port: int) -> None:
     assert told["truncated"] is False
 
 
-def test_a_result_ends_at_max_rows_and_says_so(port: int) -> None:
+def test_result_is_truncated_at_max_rows(port: int) -> None:
     query = {"query": f"SELECT id FROM tasks WHERE namespace = 'mail_a' AND {TODAY}", "max_rows": 1}
     told = ask(port, "/v1/sql", query | {"consistency": "linearizable"}, as_user(READER)).content
     assert (len(told["rows"]), told["truncated"]) == (1, True)  # type: ignore[arg-type]
 
 
-def test_an_answer_is_shared_while_it_is_young_enough_and_with_nobody_else(port: int) -> None:
+def test_result_is_cached_per_user_within_max_age(port: int) -> None:
     query = {"query": "SELECT UUID(), USER()", "max_age_ms": 60_000}
     first, again, other = (ask(port, "/v1/sql", query, as_user(user)) for user in (READER, READER, PARTIAL))
     assert first.status == 200, first.text
@@ -98,7 +98,7 @@ def test_an_answer_is_shared_while_it_is_young_enough_and_with_nobody_else(port:
     assert ask(port, "/v1/sql", anew, as_user(READER)).content["rows"] != first.content["rows"]
 
 
-def test_many_who_ask_the_same_cost_what_one_does(port: int) -> None:
+def test_concurrent_identical_queries_run_once(port: int) -> None:
     """The test sends more queries than are allowed to run concurrently."""
     query = {"query": "SELECT UUID(), SLEEP(1)", "max_age_ms": 30_000}
     with ThreadPoolExecutor(100) as many:
@@ -107,7 +107,7 @@ def test_many_who_ask_the_same_cost_what_one_does(port: int) -> None:
     assert len({answer.text for answer in answers}) == 1
 
 
-def test_a_query_without_bounds_comes_back_corrected_and_runs_then(port: int) -> None:
+def test_unbounded_query_error_includes_runnable_correction(port: int) -> None:
     refused = ask(port, "/v1/sql", {"query": "SELECT * FROM tasks WHERE namespace = 'x';"}, as_user(READER))
     assert (refused.status, refused.content["code"]) == (400, 1104)
     corrected = ask(port, "/v1/sql", {"query": refused.content["corrected"]}, as_user(READER))
@@ -125,18 +125,18 @@ def test_a_query_without_bounds_comes_back_corrected_and_runs_then(port: int) ->
         ({"query": "SELECT 1", "rows": 1}, "rows"),
     ],
 )
-def test_what_is_wrong_with_a_request_is_named(port: int, body: dict[str, object], field: str) -> None:
+def test_invalid_request_reports_its_field(port: int, body: dict[str, object], field: str) -> None:
     answer = ask(port, "/v1/sql", body, as_user(READER))
     assert answer.status == 400
     assert str(answer.content["message"]).startswith(f"{field}: ")
 
 
-def test_a_query_ends_at_its_timeout(port: int) -> None:
+def test_query_is_interrupted_at_its_timeout(port: int) -> None:
     answer = ask(port, "/v1/sql", {"query": "SELECT SLEEP(20)", "timeout_ms": 100}, as_user(READER))
     assert answer.content.get("code") == 3024 or answer.content.get("rows") == [[1]], answer.text
 
 
-def test_a_query_is_listed_with_those_of_mysql_clients_and_can_be_killed(port: int) -> None:
+def test_query_appears_in_processlist_and_can_be_killed(port: int) -> None:
     def listed() -> list[Any]:
         running = {"query": "SELECT id, user, command FROM information_schema.processlist WHERE info = ?"}
         return ask(port, "/v1/sql", running | {"params": [slow]}, as_user(READER)).content["rows"]  # type: ignore[return-value]
@@ -173,7 +173,7 @@ def test_user_cannot_take_all_query_slots(port: int) -> None:
     wait_for(lambda: ask(port, "/v1/sql", {"query": "DO 1"}, headers).status == 200, 20, "a free slot")
 
 
-def test_rights_are_those_of_the_token(port: int) -> None:
+def test_token_determines_permissions(port: int) -> None:
     count = {"query": f"SELECT COUNT(*) FROM tasks WHERE namespace IN ('mail_a', 'other') AND {TODAY}"}
     named = {"query": "SELECT name FROM namespaces ORDER BY name"}
     assert ask(port, "/v1/sql", count).status == 401
@@ -190,7 +190,7 @@ def test_rights_are_those_of_the_token(port: int) -> None:
     assert [one["name"] for one in part["namespaces"]] == ["mail_a"] and "other" not in str(part)  # type: ignore[attr-defined]
 
 
-def test_whoever_left_holds_up_no_sign_in(port: int) -> None:
+def test_disconnected_clients_do_not_delay_login(port: int) -> None:
     asked = b"GET /v1/session HTTP/1.1\r\nHost: localhost\r\nAuthorization: Basic eDp5\r\n\r\n"
     for _ in range(800):
         with socket.create_connection(("127.0.0.1", port)) as connection:
@@ -200,7 +200,7 @@ def test_whoever_left_holds_up_no_sign_in(port: int) -> None:
         assert ask(port, "/v1/session", headers={"authorization": "Basic eDp5"}).status == 401
 
 
-def test_a_task_is_explained_to_those_who_may_read_it(port: int) -> None:
+def test_explain_requires_read_access_to_namespace(port: int) -> None:
     task = {"namespace": "other", "tts_seconds": 600}
     made = ask(port, "/z4.Collection/CreateTask", task, as_user(PRODUCER)).content["task"]
     path = f"/v1/explain?namespace=other&task_id={made['id']}"  # type: ignore[index]
@@ -211,7 +211,7 @@ def test_a_task_is_explained_to_those_who_may_read_it(port: int) -> None:
     assert ask(port, path.replace("other", "mail_a"), headers=as_user(READER)).status == 404
 
 
-def test_fifty_who_look_at_the_overview_cost_sql_what_one_does(port: int) -> None:
+def test_concurrent_overview_requests_share_sql_queries(port: int) -> None:
     def statements() -> int:
         status = ask(port, "/v1/sql", {"query": "SHOW GLOBAL STATUS LIKE 'Questions'"}, as_user(READER))
         return int(status.content["rows"][0][1])  # type: ignore[index]
@@ -226,7 +226,7 @@ def test_fifty_who_look_at_the_overview_cost_sql_what_one_does(port: int) -> Non
     assert statements() - before < 50, "it may have grown too old once meanwhile"
 
 
-def test_the_overview_says_what_sql_and_prometheus_say(port: int) -> None:
+def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
     number, dead = 300, 12
     with Client(f"127.0.0.1:{port}", token=CONSUMER, timeout_s=30) as client:
         client.create_many([NewTask("mail_done")] * number)
@@ -258,7 +258,7 @@ def test_the_overview_says_what_sql_and_prometheus_say(port: int) -> None:
 
 
 @pytest.mark.long
-def test_errors_are_told_however_many_namespaces_wait(port: int) -> None:
+def test_overview_reports_errors_when_many_namespaces_are_overdue(port: int) -> None:
     def look() -> dict[str, Any]:
         told: dict[str, Any] = ask(port, "/v1/overview", headers=as_user(PARTIAL)).content
         return told
@@ -274,7 +274,7 @@ def test_errors_are_told_however_many_namespaces_wait(port: int) -> None:
     assert "no such host" in {one["example"] for one in told["errors"]}
 
 
-def test_a_peer_that_serves_no_sql_says_so(tmp_path: Path) -> None:
+def test_query_is_rejected_when_sql_is_disabled(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(1), sql=False) as cluster:
         cluster.form()
         (peer,) = cluster.peers

@@ -1,4 +1,4 @@
-"""The answers of creates, which are cut from their requests."""
+"""Tests for create responses, which are assembled from the bytes of their requests."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_the_created_task_of_an_answer_is_what_was_asked_for(request_: pb.Create
 
 
 def test_fields_that_this_program_does_not_know_are_not_echoed() -> None:
-    """Number 15 is a text in Task: echoed as it came, the answer could not be read."""
+    """Field 15 is a string in `Task`, so echoing invalid UTF-8 would make the response undecodable."""
     data = _request().SerializeToString() + bytes([15 << 3 | 2, 1, 0xFF])
     request = pb.CreateTaskRequest.FromString(data)
     task = pb.Task.FromString(created_task(data, request, _ID))

@@ -1,6 +1,6 @@
-"""Makes the README's picture of the console: ``make screenshots``.
+"""Generates the README's screenshot of the console. Run it with ``make screenshots``.
 
-A real peer and its workers live through six hours first, by the clock that a `TestCluster` lets one move.
+A real peer and its worker first run for six simulated hours, using the adjustable clock of `TestCluster`.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from z4sql.testing import TestCluster
 PICTURE = Path(__file__).parents[3] / "docs" / "console.webp"
 STEP = timedelta(minutes=10)
 PAST, AHEAD = 36, 36
-"""Steps before and behind now."""
+"""The number of steps before and after the time of the screenshot."""
 STEP_S = 0.5
-"""For what became due in a step to be delivered."""
+"""The real time allowed for delivering the tasks that become due in one step, in seconds."""
 TASKS = {"search_index": 30, "password_resets": 12, "webhooks": 24, "welcome_emails": 16, "invoices": 8}
-"""By namespace, at most so many in each step."""
+"""The upper bound on the number of tasks per step, by namespace."""
 FAILS_FROM = PAST - 4
 WITHOUT_CONSUMER = "payouts"
 
@@ -60,7 +60,7 @@ def worker(cluster: TestCluster, chance: random.Random, fails_from: datetime) ->
 
 
 def webp(page: Page) -> bytes:
-    """Playwright writes png and jpeg, which are larger."""
+    """Return a WebP screenshot. Playwright's own API supports only PNG and JPEG, which are larger."""
     told = page.context.new_cdp_session(page).send("Page.captureScreenshot", {"format": "webp"})
     return b64decode(told["data"])
 
@@ -83,7 +83,7 @@ def main() -> None:
             page = browser.new_page(viewport={"width": 1360, "height": 840})
             page.add_init_script(f"{{ const now = Date.now; Date.now = () => now() + {ahead_ms}; }}")
             page.goto(f"http://{cluster.address}/")
-            # Charts are worked out beside the first answer, on a busy machine long after it.
+            # The charts are computed in the background, and can lag far behind on a busy machine.
             page.get_by_text("2 things need attention").wait_for(timeout=120_000)
             PICTURE.write_bytes(webp(page))
             browser.close()

@@ -1,4 +1,4 @@
-"""What the console's modules make of what people type, and write for them: without a browser, in Node.js."""
+"""Tests for the console's input parsing, search and export modules, run in Node.js without a browser."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NOW = "2026-12-24T08:30:00Z"
 
 @pytest.fixture(scope="module")
 def page(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder whose scripts Node.js takes for modules, as browsers do."""
+    """Copy the console's scripts to a folder in which Node.js loads them as ES modules."""
     folder = tmp_path_factory.mktemp("modules")
     for file in MODULES.glob("*.js"):
         shutil.copy(file, folder)
@@ -27,7 +27,7 @@ def page(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def told(page: Path, module: str, script: str, given: object) -> object:
-    """What ``script`` returns, which has ``module`` and ``given``."""
+    """Run ``script`` in Node.js with ``module`` and ``given`` in scope, and return its result."""
     whole = f"""
         Object.defineProperty(globalThis, "localStorage", {{ value: {{ getItem: () => null }} }});
         const module = await import("./{module}");
@@ -75,7 +75,7 @@ def test_a_spreadsheet_takes_no_cell_for_a_formula(page: Path) -> None:
 
 
 def test_all_namespaces_are_searched_however_many_there_are(page: Path) -> None:
-    """A peer gives at most 10 000 rows at once."""
+    """A peer returns at most 10,000 rows per query."""
     searched = """
         const name = (at) => `n${String(at).padStart(6, "0")}`,
           all = Array.from({ length: given }, (_, at) => [name(at), String(at % 7), 0]);

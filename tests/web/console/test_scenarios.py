@@ -1,6 +1,6 @@
-"""The console as readers have it: a real browser before three real peers. `make test-console` plays it all.
+"""End-to-end tests of the console, with a real browser and three real peers.
 
-Numbers are those of the scenarios that the console was designed by.
+`make test-console` runs all of them. The numbers in the test names refer to the console's design scenarios.
 """
 
 from __future__ import annotations
@@ -60,12 +60,12 @@ MARKUP = "<img src=x onerror=alert(1)>"
 HOUR = timedelta(hours=1)
 AXE = Path(__file__).parents[3] / ".axe" / "node_modules" / "axe-core" / "axe.min.js"
 PATIENCE_MS = 30_000
-"""The machine that tests run on may be busy."""
+"""The timeout for browser actions and assertions. It is long because the machine may be busy."""
 expect.set_options(timeout=PATIENCE_MS)
 
 
 class Shop:
-    """Three peers that ask who is there, and a client of theirs that may do everything."""
+    """A cluster of three peers with authentication enabled, and an admin client."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.cluster = cluster
@@ -77,7 +77,7 @@ class Shop:
         return ask(self.cluster.peers[peer].ports.service, path, body, headers)
 
     def count(self, where: str, namespace: str) -> int:
-        """Tasks of today, as they are at the moment."""
+        """Count the tasks due within a day of now that match ``where``, using a linearizable read."""
         today = "deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW() + INTERVAL 1 DAY"
         query = f"SELECT COUNT(*) FROM tasks WHERE namespace = ? AND {today} AND {where}"
         asked = {"query": query, "params": [namespace], "consistency": "linearizable"}
@@ -96,7 +96,7 @@ class Shop:
             running.join(20)
 
     def fail(self, namespace: str, number: int) -> None:
-        """Create tasks whose first attempts fail; the next ones are far ahead."""
+        """Create ``number`` tasks and fail their first attempts. Their retries are far in the future."""
         before = self.count("last_error <> ''", namespace)
         self.client.namespaces.set(namespace, backoff_min_ms=1_800_000)
         user = {"user_id": "newuser@example.com"}
@@ -147,7 +147,7 @@ def wait_sql(shop: Shop, peer: int) -> None:
 
 @pytest.fixture(scope="module")
 def chromium(shop: Shop) -> Iterator[Browser]:
-    """After the peers: as long as it is there, a loop runs in this thread, and no other can."""
+    """Launch Chromium after the peers, because Playwright's event loop excludes others in this thread."""
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=PROGRAM)
         yield browser
@@ -155,7 +155,7 @@ def chromium(shop: Shop) -> Iterator[Browser]:
 
 
 class Desk:
-    """Browsers of readers. What their pages report as errors ends up in ``problems``."""
+    """Opens the console in new browser contexts and collects their page errors in ``problems``."""
 
     def __init__(self, chromium: Browser, shop: Shop) -> None:
         self._chromium = chromium
@@ -173,7 +173,7 @@ class Desk:
         zone: str = "UTC",
         dark: bool = False,
     ) -> Page:
-        """One who has signed in. ``base``: where the console is, if not at the peer itself."""
+        """Open the console and sign in with ``token``. ``base`` replaces the peer's URL, for a proxy."""
         page = self.visit(address, peer=peer, base=base, width=width, zone=zone, dark=dark)
         page.get_by_label("Token").fill(token)
         page.get_by_label("Token").press("Enter")
@@ -205,7 +205,7 @@ class Desk:
         return page
 
     def _note(self, message: ConsoleMessage) -> None:
-        # A refused call is part of some scenarios, and shown to the reader.
+        # Some scenarios expect a rejected call, which the console displays to the user.
         if message.type == "error" and "Failed to load resource" not in message.text:
             self.problems.append(message.text)
 
@@ -228,7 +228,7 @@ def rows(page: Page) -> Locator:
 
 
 def fits(page: Page) -> bool:
-    """Whether the page is no wider than its window."""
+    """Return whether the page fits the width of its window."""
     width = "document.documentElement.scrollWidth <= document.documentElement.clientWidth"
     return bool(page.evaluate(width))
 
@@ -249,7 +249,7 @@ def find(page: Page, text: str) -> None:
 
 
 def views(shop: Shop, namespace: str) -> list[str]:
-    """Addresses of all of them."""
+    """Return the URL fragment of every view, using ``namespace`` and one of its tasks."""
     (task, *_) = shop.client.list(namespace)
     name = quote(namespace, safe="")
     return [
@@ -259,7 +259,7 @@ def views(shop: Shop, namespace: str) -> list[str]:
 
 
 def see(page: Page, address: str) -> None:
-    """Go to a view, and wait until it is there."""
+    """Navigate to a view and wait until it has rendered."""
     page.evaluate("document.querySelector('main').replaceChildren()")
     page.evaluate("address => { location.hash = address; dispatchEvent(new Event('hashchange')); }", address)
     expect(page.locator("main:not([aria-busy])").locator("h1").first).to_be_visible()
@@ -328,12 +328,12 @@ def test_new_rows_do_not_push_those_that_are_read(shop: Shop, desk: Desk) -> Non
     expect(rows(page)).to_have_count(3)
     shop.client.create_many([NewTask("arrivals")] * 2)
     fresh = page.get_by_role("button", name="2 new")
-    # A list is asked for every ten seconds, and less often where answers take long.
+    # A list is polled every ten seconds, or less often if responses are slow.
     expect(fresh).to_be_visible(timeout=3 * PATIENCE_MS)
     expect(rows(page)).to_have_count(3)
     fresh.click()
     expect(rows(page)).to_have_count(5)
-    # A bar leads to its tasks, also from where there are only charts.
+    # A chart's bar links to its tasks, even in a view that has no task list.
     see(page, "#/namespaces/arrivals")
     page.locator("main .pointed").last.click(force=True)
     expect(title(page)).to_have_text("Tasks")
@@ -431,7 +431,7 @@ def test_09_a_refused_query_runs_corrected(desk: Desk) -> None:
     expect(page.locator(".notice")).to_contain_text("Refused (1104)")
     press(page, "Use the corrected one")
     expect(page.locator(".pager")).to_contain_text(re.compile("rows? in"))
-    # What is not run yet is there again after a look elsewhere.
+    # An unexecuted query is preserved after a visit to another view.
     page.get_by_label("Query").press("Control+A")
     page.keyboard.type("SELECT 'half of a query")
     see(page, "#/cluster")
@@ -441,7 +441,7 @@ def test_09_a_refused_query_runs_corrected(desk: Desk) -> None:
 
 @pytest.mark.long
 def test_10_fifty_pages_cost_the_sql_process_what_one_does(shop: Shop, desk: Desk) -> None:
-    """One is a browser; the others ask as it does."""
+    """One client is a real browser, and the other 49 send the same requests."""
     page = desk.open()
 
     def statements() -> int:
@@ -468,7 +468,7 @@ def test_10_fifty_pages_cost_the_sql_process_what_one_does(shop: Shop, desk: Des
         together = during(20)
         for one in looking:
             one.result()
-    # Charts are worked out the more often the less they take: what one page costs is asked on both sides.
+    # Charts are refreshed more often when they are cheap, so measure the baseline before and after.
     alone = max(alone, during(20))
     assert 0 < together <= 1.5 * alone + 10, (alone, together)
 
@@ -492,12 +492,12 @@ ROUNDS = """async (address) => {
     }
   return [Math.max(0, ...asked.map(({ round }) => round)), asked.length, end - begun];
 }"""
-"""How many requests waited for one another until a view was there, how many there were, and milliseconds."""
+"""A script that opens a view and returns its sequential round trips, requests and milliseconds."""
 VIEW_CPU_MAX_S = 0.5
 
 
 def cpu_s(pid: int) -> float:
-    """Of a process and its children, which live still."""
+    """Return the CPU time of a process and its running children, in seconds."""
     spent = 0.0
     for stat in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError):
@@ -511,7 +511,7 @@ def cpu_s(pid: int) -> float:
 def test_10_each_view_of_thousands_of_namespaces_takes_little_work_and_two_rounds(
     tmp_path: Path, chromium: Browser
 ) -> None:
-    """The clock on the wall is only told: it says how busy the machine is."""
+    """The elapsed time is only printed, because it depends on the load on the machine."""
     with LocalCluster(tmp_path, free_ports(1)) as cluster:
         cluster.form()
         (peer,) = cluster.peers
@@ -526,11 +526,11 @@ def test_10_each_view_of_thousands_of_namespaces_takes_little_work_and_two_round
         page.set_default_timeout(PATIENCE_MS)
         page.goto(f"http://{peer.service_address}/#/keys")
         expect(title(page)).to_be_visible()
-        # What the overview says is worked out once for all who look, and so are its charts, once a minute.
+        # The overview is computed once for all viewers, and its charts once a minute, so warm them up.
         see(page, "#/")
         expect(title(page)).to_contain_text("attention", timeout=3 * PATIENCE_MS)
         assert peer.pid is not None
-        # What the peer does by itself: nothing else is to be counted, however long a busy machine takes.
+        # Measure the peer's idle CPU usage, so that it can be subtracted however long a view takes.
         before_s, begun_s = cpu_s(peer.pid), time.monotonic()
         page.goto("about:blank")
         page.wait_for_timeout(3000)
@@ -549,7 +549,7 @@ def test_10_each_view_of_thousands_of_namespaces_takes_little_work_and_two_round
             ),
         ):
             fewest, least_s = math.inf, math.inf
-            # A view begins anew when the leader was silent, as it may be on a busy machine.
+            # A view reloads if the leader was briefly unreachable, which can happen on a busy machine.
             for _ in range(5):
                 before_s = cpu_s(peer.pid)
                 rounds, requests, took_ms = page.evaluate(ROUNDS, address)
@@ -573,7 +573,7 @@ def test_11_markup_is_text_in_every_view(shop: Shop, desk: Desk) -> None:
         page = desk.open()
         for address in views(shop, MARKUP):
             see(page, address)
-            # In the list of all tasks it may stand on another page.
+            # In the list of all tasks, the task may be on another page.
             if address not in ("#/sql", "#/tasks"):
                 expect(page.locator("main")).to_contain_text(MARKUP)
             expect(page.locator("img")).to_have_count(0)
@@ -668,7 +668,7 @@ def test_single_changes_can_be_undone_and_refusals_keep_what_was_typed(shop: Sho
     task = shop.client.get("mail_edit", later)
     assert (task.metadata, task.payload) == (metadata, b"old\r\nlines")
 
-    # What others did meanwhile is neither lost nor in the way.
+    # Concurrent changes by other users are preserved and do not prevent saving.
     press(page, "Edit")
     dialog.get_by_label("Payload").fill("mine")
     shop.client.reschedule("mail_edit", later, datetime.now(UTC) + HOUR)
@@ -683,7 +683,7 @@ def test_single_changes_can_be_undone_and_refusals_keep_what_was_typed(shop: Sho
     press(page, "Save")
     expect(dialog).to_have_count(0)
     assert shop.client.get("mail_edit", later).metadata == {"a": "mine", "b": "theirs", "c": "3"}
-    # A dialog ends with the view that it belongs to.
+    # A dialog closes when the user leaves its view.
     press(page, "Edit")
     page.evaluate("() => { location.hash = '#/cluster'; }")
     expect(dialog).to_have_count(0)
@@ -701,7 +701,7 @@ def test_single_changes_can_be_undone_and_refusals_keep_what_was_typed(shop: Sho
     expect(said).to_contain_text("Undone")
     assert shop.client.get("mail_edit", later).deliver_at == before.deliver_at
 
-    # What cannot be read, or is over, does not make it due.
+    # An invalid or past time is rejected and does not make the task due.
     press(page, "Reschedule")
     for text, answer in (("30.12.2090", "is no time"), ("2020-01-01 9:00", "is over")):
         page.get_by_label("Due at").fill(text)
@@ -709,7 +709,7 @@ def test_single_changes_can_be_undone_and_refusals_keep_what_was_typed(shop: Sho
         expect(said).to_contain_text(answer)
     assert shop.client.get("mail_edit", later).deliver_at == before.deliver_at
 
-    # One that failed goes on waiting for its next attempt, and not for the time that it was made for.
+    # For a failed task, undo restores the time of its next attempt, not its original delivery time.
     shop.fail("mail_failed", 1)
     (failed,) = shop.client.list("mail_failed")
     see(page, f"#/tasks/mail_failed/{failed.id}")
@@ -743,7 +743,7 @@ def test_single_changes_can_be_undone_and_refusals_keep_what_was_typed(shop: Sho
     press(page, "Undo")
     expect(said).to_contain_text("Undone")
     assert shop.client.namespaces.get("mail_edit").paused_until == paused.paused_until
-    # A pause that is over is none.
+    # A namespace whose pause has expired is not shown as paused.
     over = datetime.now(UTC) + HOUR / 3600
     shop.client.namespaces.pause("mail_edit", until=over)
     wait_for(lambda: datetime.now(UTC) > over, 10, "the end of the pause")
@@ -861,7 +861,7 @@ def test_a_list_is_saved_whole_however_few_rows_an_answer_holds(shop: Shop, desk
     with page.expect_download() as saved:
         press(page, "Export")
     expect(page.get_by_role("status")).to_contain_text("5 tasks saved in tasks.csv")
-    # With the mark by which Excel knows the alphabet.
+    # The file starts with a byte order mark, from which Excel detects UTF-8.
     with saved.value.path().open(encoding="utf-8-sig", newline="") as file:
         found = list(csv.DictReader(file))
     assert sorted(task["id"] for task in found) == sorted(map(str, wanted))
@@ -883,7 +883,7 @@ PIECES = [
 
 @pytest.mark.long
 def test_find_takes_any_value_and_any_error_as_it_stands(shop: Shop, desk: Desk) -> None:
-    """Random ones, beside those that somebody met."""
+    """The test uses random strings in addition to ones that were encountered in practice."""
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
     chance = random.Random(seed)
@@ -937,7 +937,7 @@ def test_who_signs_in_with_a_password_sees_what_a_token_shows(shop: Shop, desk: 
     page = desk.open(token=NEWCOMER)
     expect(title(page)).to_have_text("No tasks yet")
     expect(page.locator("main pre")).to_have_count(0)
-    # A program's token opens the page, shows nothing, and can be changed for another.
+    # An application's token can sign in but not view anything, and the user can sign out again.
     page = desk.open(token=MAILER)
     expect(title(page)).to_have_text("You may not see this")
     expect(page.locator(".foot")).to_contain_text("mailer, may")
@@ -986,7 +986,7 @@ def test_who_searches_may_wait_longer_than_the_page_does_by_itself(shop: Shop, d
     page.route("**/v1/sql", answer)
     see(page, "#/tasks?ns=slow&q=slow@example.com")
     expect(rows(page)).to_have_count(1)
-    # One part of a view that takes too long does not take the others away.
+    # If one section of a view times out, the other sections are still shown.
     see(page, "#/namespaces/slow")
     expect(title(page)).to_have_text("slow")
     expect(page.locator("section", has_text="Latest errors")).to_contain_text("Reading them took too long")
@@ -1017,7 +1017,7 @@ def test_long_names_and_errors_widen_no_view(shop: Shop, desk: Desk, width: int)
 
 
 class Proxy(BaseHTTPRequestHandler):
-    """Shows a peer below ``/queues/``, as a reverse proxy does."""
+    """A reverse proxy that serves a peer under ``/queues/``."""
 
     port = 0
 
@@ -1131,7 +1131,7 @@ def test_another_peer_can_be_made_the_leader(shop: Shop, desk: Desk) -> None:
 
 
 def members(shop: Shop) -> list[dict[str, object]]:
-    """As the page is told of them."""
+    """Return the cluster's members as the console receives them."""
     told = shop.ask("/z4.Admin/GetClusterInfo", {}).content
     return told["members"]  # type: ignore[index,return-value]
 
@@ -1162,7 +1162,7 @@ def test_14_below_a_prefix_and_in_a_hidden_tab(shop: Shop, desk: Desk) -> None:
 
 @pytest.mark.long
 def test_07_and_08_the_page_outlives_the_leader_and_leads_on_from_a_dead_peer(shop: Shop, desk: Desk) -> None:
-    """Last, since peers are killed."""
+    """This test must run last, because it kills peers."""
     peers = shop.cluster.peers
     shop.client.create("welcome_emails", delay=HOUR)
 
@@ -1178,7 +1178,7 @@ def test_07_and_08_the_page_outlives_the_leader_and_leads_on_from_a_dead_peer(sh
     field.fill("half of a word")
     outage = page.get_by_role("alert").first
     peers[first].kill()
-    # Another may lead before the page has asked who does.
+    # A new leader may be elected before the page polls again.
     expect(page.locator(".foot")).to_contain_text(re.compile(f"(?!{peers[first].name})peer. leads"))
     expect(outage).to_be_empty()
     expect(field).to_have_value("half of a word")

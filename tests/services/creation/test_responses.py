@@ -25,7 +25,7 @@ def _request(**fields: object) -> pb.CreateTaskRequest:
     [_request(), _request(request_id="r1"), _request(tts_seconds=3)],
     ids=["cut", "with id", "with delay"],
 )
-def test_the_created_task_of_an_answer_is_what_was_asked_for(request_: pb.CreateTaskRequest) -> None:
+def test_response_task_matches_request(request_: pb.CreateTaskRequest) -> None:
     data = request_.SerializeToString()
     answer = pb.CreateTaskResponse.FromString(task_field(created_task(data, request_, _ID)))
     task = answer.task
@@ -36,7 +36,7 @@ def test_the_created_task_of_an_answer_is_what_was_asked_for(request_: pb.Create
     assert not task.HasField("expire_at")
 
 
-def test_fields_that_this_program_does_not_know_are_not_echoed() -> None:
+def test_unknown_request_fields_are_not_echoed() -> None:
     """Field 15 is a string in `Task`, so echoing invalid UTF-8 would make the response undecodable."""
     data = _request().SerializeToString() + bytes([15 << 3 | 2, 1, 0xFF])
     request = pb.CreateTaskRequest.FromString(data)
@@ -45,7 +45,7 @@ def test_fields_that_this_program_does_not_know_are_not_echoed() -> None:
 
 
 @pytest.mark.parametrize(("expires_s", "state"), [(100, "expired"), (_DUE_S + 1, "scheduled")])
-def test_a_task_that_comes_too_late_is_answered_as_expired(expires_s: int, state: str) -> None:
+def test_response_state_is_expired_when_expiry_is_in_the_past(expires_s: int, state: str) -> None:
     request = pb.CreateTaskRequest(namespace="n")
     request.expire_at.seconds = expires_s
     task = pb.Task.FromString(created_task(b"", request, _ID, clock_us=lambda: _DUE_S * 1_000_000))

@@ -56,7 +56,7 @@ NO_TIMES = (
 )
 
 
-def test_what_is_no_time_is_none_and_never_a_time_that_is_over(page: Path) -> None:
+def test_time_parser_accepts_valid_input_and_returns_null_otherwise(page: Path) -> None:
     wrong = f"""
         const now = Date.parse("{NOW}");
         return given.filter(([text, at]) => module.bound(text, now) !== (at && Date.parse(at)));
@@ -64,7 +64,7 @@ def test_what_is_no_time_is_none_and_never_a_time_that_is_over(page: Path) -> No
     assert told(page, "times.js", wrong, [*TIMES.items(), *((text, None) for text in NO_TIMES)]) == []
 
 
-def test_a_spreadsheet_takes_no_cell_for_a_formula(page: Path) -> None:
+def test_csv_export_escapes_spreadsheet_formulas(page: Path) -> None:
     formulas = ["=1+1", "+1+1", "@SUM(A1)", "-2+3+cmd|' /C calc'!A0", "-1-1", "\t=1+1", " =1", '-"x"']
     harmless = ["-5", "-0.25", "-9007199254740993", "a=1", "Zürich", "", -5]
     written = told(
@@ -74,7 +74,7 @@ def test_a_spreadsheet_takes_no_cell_for_a_formula(page: Path) -> None:
     assert cells == ["cell", *(f"'{each}" for each in formulas), *map(str, harmless)]
 
 
-def test_all_namespaces_are_searched_however_many_there_are(page: Path) -> None:
+def test_search_covers_all_namespaces_beyond_one_page(page: Path) -> None:
     """A peer returns at most 10,000 rows per query."""
     searched = """
         const name = (at) => `n${String(at).padStart(6, "0")}`,

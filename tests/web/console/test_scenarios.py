@@ -265,7 +265,7 @@ def see(page: Page, address: str) -> None:
     expect(page.locator("main:not([aria-busy])").locator("h1").first).to_be_visible()
 
 
-def test_01_an_address_leads_to_its_task_which_says_what_happens_next(shop: Shop, desk: Desk) -> None:
+def test_01_search_by_email_finds_task_and_explains_its_next_step(shop: Shop, desk: Desk) -> None:
     shop.fail("welcome_emails", 1)
     page = desk.open()
     find(page, "newuser@example.com")
@@ -289,7 +289,7 @@ def test_01_an_address_leads_to_its_task_which_says_what_happens_next(shop: Shop
 
 
 @pytest.mark.long
-def test_02_a_worker_that_is_missing_is_told_and_so_is_that_it_is_back(shop: Shop, desk: Desk) -> None:
+def test_02_missing_worker_raises_alert_that_clears_when_it_returns(shop: Shop, desk: Desk) -> None:
     shop.client.create_many([NewTask("payouts")] * 3)
     page = desk.open()
     expect(title(page)).to_have_text("1 thing needs attention", timeout=70_000 + PATIENCE_MS)
@@ -303,7 +303,7 @@ def test_02_a_worker_that_is_missing_is_told_and_so_is_that_it_is_back(shop: Sho
 
 
 @pytest.mark.long
-def test_03_a_copied_link_shows_the_same_tasks_later_and_elsewhere(shop: Shop, desk: Desk) -> None:
+def test_03_copied_link_shows_same_tasks_later_on_another_peer(shop: Shop, desk: Desk) -> None:
     def create(number: int) -> None:
         shop.client.create_many([NewTask("reports", metadata={"kind": "daily"})] * number)
 
@@ -322,7 +322,7 @@ def test_03_a_copied_link_shows_the_same_tasks_later_and_elsewhere(shop: Shop, d
 
 
 @pytest.mark.long
-def test_new_rows_do_not_push_those_that_are_read(shop: Shop, desk: Desk) -> None:
+def test_new_rows_are_not_inserted_until_requested(shop: Shop, desk: Desk) -> None:
     shop.client.create_many([NewTask("arrivals")] * 3)
     page = desk.open("#/tasks?ns=arrivals")
     expect(rows(page)).to_have_count(3)
@@ -342,7 +342,7 @@ def test_new_rows_do_not_push_those_that_are_read(shop: Shop, desk: Desk) -> Non
 
 
 @pytest.mark.long
-def test_04_what_is_changed_is_what_was_counted(shop: Shop, desk: Desk) -> None:
+def test_04_bulk_change_affects_only_the_counted_tasks(shop: Shop, desk: Desk) -> None:
     shop.fail("mail_bulk", 5000)
     page = desk.open()
     line = page.locator(".errors li").filter(has_text=ERROR)
@@ -362,7 +362,7 @@ def test_04_what_is_changed_is_what_was_counted(shop: Shop, desk: Desk) -> None:
 
 
 @pytest.mark.long
-def test_05_what_is_purged_comes_back_from_its_file(shop: Shop, desk: Desk, tmp_path: Path) -> None:
+def test_05_purged_tasks_can_be_restored_from_downloaded_file(shop: Shop, desk: Desk, tmp_path: Path) -> None:
     payload = b"\x00\xff not text"
     with shop.working("mail_dead", die):
         shop.client.create_many(
@@ -395,7 +395,7 @@ def test_05_what_is_purged_comes_back_from_its_file(shop: Shop, desk: Desk, tmp_
 
 
 @pytest.mark.long
-def test_06_readers_change_nothing_and_teams_see_their_own(shop: Shop, desk: Desk) -> None:
+def test_06_readers_cannot_make_changes_and_teams_see_only_their_namespaces(shop: Shop, desk: Desk) -> None:
     for namespace in ("mail_news", "billing"):
         shop.client.create(namespace, delay=HOUR)
     page = desk.open(token=READER)
@@ -423,7 +423,7 @@ def test_06_readers_change_nothing_and_teams_see_their_own(shop: Shop, desk: Des
     assert not shop.client.namespaces.get("mail_news").paused
 
 
-def test_09_a_refused_query_runs_corrected(desk: Desk) -> None:
+def test_09_rejected_query_runs_after_suggested_correction(desk: Desk) -> None:
     page = desk.open("#/sql")
     page.get_by_label("Query").press("Control+A")
     page.keyboard.type("SELECT * FROM tasks WHERE namespace = 'welcome_emails'")
@@ -440,7 +440,7 @@ def test_09_a_refused_query_runs_corrected(desk: Desk) -> None:
 
 
 @pytest.mark.long
-def test_10_fifty_pages_cost_the_sql_process_what_one_does(shop: Shop, desk: Desk) -> None:
+def test_10_fifty_open_pages_cause_about_as_many_queries_as_one(shop: Shop, desk: Desk) -> None:
     """One client is a real browser, and the other 49 send the same requests."""
     page = desk.open()
 
@@ -508,7 +508,7 @@ def cpu_s(pid: int) -> float:
 
 
 @pytest.mark.long
-def test_10_each_view_of_thousands_of_namespaces_takes_little_work_and_two_rounds(
+def test_10_views_of_many_namespaces_need_little_cpu_and_two_round_trips(
     tmp_path: Path, chromium: Browser
 ) -> None:
     """The elapsed time is only printed, because it depends on the load on the machine."""
@@ -566,7 +566,7 @@ def test_10_each_view_of_thousands_of_namespaces_takes_little_work_and_two_round
         page.close()
 
 
-def test_11_markup_is_text_in_every_view(shop: Shop, desk: Desk) -> None:
+def test_11_markup_is_escaped_in_every_view(shop: Shop, desk: Desk) -> None:
     shop.client.create(MARKUP, delay=HOUR, metadata={MARKUP: MARKUP}, payload=MARKUP.encode())
     shop.client.keys.set(MARKUP, MARKUP)
     with shop.working(MARKUP, fail):
@@ -580,7 +580,7 @@ def test_11_markup_is_text_in_every_view(shop: Shop, desk: Desk) -> None:
 
 
 @pytest.mark.long
-def test_12_a_foreign_page_changes_nothing(shop: Shop, desk: Desk) -> None:
+def test_12_cross_origin_page_cannot_make_changes(shop: Shop, desk: Desk) -> None:
     shop.client.create("payments", delay=HOUR)
     page = desk.open()
     purge = '{"namespace": "payments", "change": "purge"}'
@@ -611,7 +611,7 @@ def test_12_a_foreign_page_changes_nothing(shop: Shop, desk: Desk) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("width", [1360, 390])
 @pytest.mark.parametrize("dark", [False, True])
-def test_13_by_keyboard_on_any_screen_and_nothing_for_axe(
+def test_13_views_support_keyboard_fit_screen_and_pass_axe_checks(
     shop: Shop, desk: Desk, width: int, dark: bool
 ) -> None:
     if not AXE.exists():
@@ -638,7 +638,7 @@ def test_13_by_keyboard_on_any_screen_and_nothing_for_axe(
 
 
 @pytest.mark.long
-def test_single_changes_can_be_undone_and_refusals_keep_what_was_typed(shop: Shop, desk: Desk) -> None:
+def test_single_changes_can_be_undone_and_errors_preserve_input(shop: Shop, desk: Desk) -> None:
     done = shop.client.create("mail_edit", metadata={"a": "1"}, payload=b"first", priority=4, group="account")
     with shop.working("mail_edit", lambda _task: None):
         wait_for(lambda: shop.count("state = 'done'", "mail_edit"), 60, "it is done")
@@ -762,7 +762,7 @@ def test_single_changes_can_be_undone_and_refusals_keep_what_was_typed(shop: Sho
 
 
 @pytest.mark.long
-def test_what_holds_tasks_up_is_told_and_can_be_changed(shop: Shop, desk: Desk) -> None:
+def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(shop: Shop, desk: Desk) -> None:
     shop.client.namespaces.set_limit("held", "acme", running_max=0)
     shop.client.create("held", limit_key="acme")
     first, second = (shop.client.create("held", group="order 7", unique_key=str(n)) for n in range(2))
@@ -802,7 +802,7 @@ def test_what_holds_tasks_up_is_told_and_can_be_changed(shop: Shop, desk: Desk) 
 
 
 @pytest.mark.long
-def test_find_takes_what_people_have_in_hand(shop: Shop, desk: Desk) -> None:
+def test_search_accepts_metadata_errors_ids_and_links(shop: Shop, desk: Desk) -> None:
     note = "dial tcp: lookup db:5432 failed"
     metadata = {"user_id": "finder@example.com", "city": "New York", "note": note}
     found = shop.client.create("found", metadata=metadata)
@@ -847,7 +847,7 @@ def test_find_takes_what_people_have_in_hand(shop: Shop, desk: Desk) -> None:
 
 
 @pytest.mark.long
-def test_a_list_is_saved_whole_however_few_rows_an_answer_holds(shop: Shop, desk: Desk) -> None:
+def test_export_includes_all_tasks_when_results_are_paginated(shop: Shop, desk: Desk) -> None:
     def answer(route: Route) -> None:
         asked = route.request.post_data_json
         if asked.get("max_rows") == 10_000:
@@ -882,7 +882,7 @@ PIECES = [
 
 
 @pytest.mark.long
-def test_find_takes_any_value_and_any_error_as_it_stands(shop: Shop, desk: Desk) -> None:
+def test_search_matches_arbitrary_values_and_errors_literally(shop: Shop, desk: Desk) -> None:
     """The test uses random strings in addition to ones that were encountered in practice."""
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
@@ -933,7 +933,7 @@ def test_find_takes_any_value_and_any_error_as_it_stands(shop: Shop, desk: Desk)
 
 
 @pytest.mark.long
-def test_who_signs_in_with_a_password_sees_what_a_token_shows(shop: Shop, desk: Desk) -> None:
+def test_users_can_sign_in_with_token_or_password_and_sign_out(shop: Shop, desk: Desk) -> None:
     page = desk.open(token=NEWCOMER)
     expect(title(page)).to_have_text("No tasks yet")
     expect(page.locator("main pre")).to_have_count(0)
@@ -958,7 +958,7 @@ def test_who_signs_in_with_a_password_sees_what_a_token_shows(shop: Shop, desk: 
 
 
 @pytest.mark.long
-def test_a_view_that_takes_long_can_be_stopped(desk: Desk) -> None:
+def test_slow_view_can_be_stopped_and_reloaded(desk: Desk) -> None:
     page = desk.open()
     page.route("**/v1/sql", lambda _route: None)
     page.get_by_role("link", name="Namespaces").first.click()
@@ -971,7 +971,7 @@ def test_a_view_that_takes_long_can_be_stopped(desk: Desk) -> None:
 
 
 @pytest.mark.long
-def test_who_searches_may_wait_longer_than_the_page_does_by_itself(shop: Shop, desk: Desk) -> None:
+def test_search_has_longer_timeout_than_automatic_queries(shop: Shop, desk: Desk) -> None:
     def answer(route: Route) -> None:
         asked = route.request.post_data_json
         if asked["timeout_ms"] == 2000 and asked["query"].startswith("SELECT namespace, id"):
@@ -994,7 +994,7 @@ def test_who_searches_may_wait_longer_than_the_page_does_by_itself(shop: Shop, d
 
 @pytest.mark.long
 @pytest.mark.parametrize("width", [1360, 390])
-def test_long_names_and_errors_widen_no_view(shop: Shop, desk: Desk, width: int) -> None:
+def test_long_names_and_errors_do_not_overflow_any_view(shop: Shop, desk: Desk, width: int) -> None:
     if next(iter(shop.client.list(LONG_NAME)), None) is None:
         shop.client.create(
             LONG_NAME,
@@ -1046,7 +1046,7 @@ class Proxy(BaseHTTPRequestHandler):
 
 
 @pytest.mark.long
-def test_schedules_are_paused_and_run_where_their_namespace_is(shop: Shop, desk: Desk) -> None:
+def test_schedules_can_be_run_and_paused_from_namespace_view(shop: Shop, desk: Desk) -> None:
     shop.client.schedule("weekly", cron="0 9 * * MON", time_zone="Europe/Berlin")
     page = desk.open("#/namespaces/weekly")
     row = page.locator("section", has_text="Schedules").get_by_role("row", name="0 9 * * MON Europe/Berlin")
@@ -1062,7 +1062,7 @@ def test_schedules_are_paused_and_run_where_their_namespace_is(shop: Shop, desk:
 
 
 @pytest.mark.long
-def test_a_namespace_says_how_far_it_is_archived(shop: Shop, desk: Desk) -> None:
+def test_namespace_view_shows_archive_progress(shop: Shop, desk: Desk) -> None:
     shop.client.create("invoices")
     archive = {"namespace": "invoices", "location": "/var/archive"}
     assert shop.ask("/z4.Archives/SetArchive", {"archive": archive}).status == 200
@@ -1105,7 +1105,7 @@ def test_keys_are_read_edited_and_deleted(shop: Shop, desk: Desk) -> None:
 
 
 @pytest.mark.long
-def test_a_peer_is_emptied_and_used_again(shop: Shop, desk: Desk) -> None:
+def test_peer_can_be_drained_and_returned_to_service(shop: Shop, desk: Desk) -> None:
     page = desk.open("#/cluster")
     peer = rows(page).filter(has_text="peer2").first
     peer.get_by_role("button", name="Drain").click()
@@ -1137,7 +1137,7 @@ def members(shop: Shop) -> list[dict[str, object]]:
 
 
 @pytest.mark.long
-def test_14_below_a_prefix_and_in_a_hidden_tab(shop: Shop, desk: Desk) -> None:
+def test_14_console_works_under_url_prefix_and_stops_polling_when_hidden(shop: Shop, desk: Desk) -> None:
     shop.client.create("a/b", delay=HOUR)
     Proxy.port = shop.cluster.peers[0].ports.service
     server = ThreadingHTTPServer(("127.0.0.1", 0), Proxy)
@@ -1161,7 +1161,7 @@ def test_14_below_a_prefix_and_in_a_hidden_tab(shop: Shop, desk: Desk) -> None:
 
 
 @pytest.mark.long
-def test_07_and_08_the_page_outlives_the_leader_and_leads_on_from_a_dead_peer(shop: Shop, desk: Desk) -> None:
+def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(shop: Shop, desk: Desk) -> None:
     """This test must run last, because it kills peers."""
     peers = shop.cluster.peers
     shop.client.create("welcome_emails", delay=HOUR)

@@ -1,4 +1,4 @@
-"""Runs the README walkthrough with real processes: cluster formation, writes, failover, rejoin."""
+"""Tests a cluster of real processes end to end: formation, writes, failover and rejoining."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ def due_keys(machine: TaskMachine) -> set[bytes]:
 
 @pytest.mark.parametrize("seed", range(12))
 def test_due_index_insertion_is_reported_with_preceding_cursor(tmp_path: Path, seed: int) -> None:
-    """To replay one seed, run: pytest tests/delivery/test_arrivals.py -k 'cursor[SEED]'"""
+    """To replay one seed, run: pytest tests/delivery/test_arrivals.py -k '[SEED]'"""
     witness, machine = opened(tmp_path / "witness"), opened(tmp_path / "machine")
     history = History(seed, witness)
     history.grow(ENTRIES)

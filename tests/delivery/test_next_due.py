@@ -54,7 +54,7 @@ class Index:
 @pytest.mark.parametrize("seed", sampled(range(30), 10))
 @pytest.mark.long_after(3)
 def test_next_due_time_is_never_later_than_first_task(tmp_path: Path, seed: int) -> None:
-    """To replay one seed, run: pytest tests/delivery/test_next_due.py -k 'first_task[SEED]'"""
+    """To replay one seed, run: pytest tests/delivery/test_next_due.py -k '[SEED]'"""
     generator = random.Random(seed)
     index = Index(tmp_path / "store", generator.choice([0, -HOUR_US, HOUR_US]))
     span_us = generator.choice([50, 5_000, 300_000_000])

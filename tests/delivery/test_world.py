@@ -157,7 +157,7 @@ async def settle_down(world: World, made: dict[str, str]) -> None:
 )
 @pytest.mark.long_after(4)
 def test_every_task_is_delivered_in_time_and_settled_once(tmp_path: Path, seed: int) -> None:
-    """To replay one seed, run: pytest tests/delivery/test_world.py -k 'settled_once[SEED]'"""
+    """To replay one seed, run: pytest tests/delivery/test_world.py -k '[SEED]'"""
     with capture_logs() as events:
         run(chaos(tmp_path / "state", seed))
     # Delivery recovers from its own bugs but logs them as errors, so check the log too.

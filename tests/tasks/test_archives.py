@@ -60,7 +60,7 @@ def archive(history: History, machine: TaskMachine, namespace: str, limit: int) 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_each_finish_is_archived_once_and_in_order(tmp_path: Path, seed: int) -> None:
-    """To replay one seed, run: pytest tests/tasks/test_archives.py -k 'order[SEED]'"""
+    """To replay one seed, run: pytest tests/tasks/test_archives.py -k '[SEED]'"""
     machine = opened(tmp_path / "state")
     history = History(seed, machine, commands_max=1)
     archived: dict[str, list[Finished]] = {name: [] for name in NAMESPACES}

@@ -241,7 +241,7 @@ def test_leader_steps_down_without_a_quorum() -> None:
     leader = cluster.elect(1).core
     cluster.isolate(1)
     cluster.advance(TIMEOUT + 2 * CONFIG.heartbeat_interval_us)
-    assert (leader.state.role, leader.state.leader) == (Role.FOLLOWER, 0) or leader.role is Role.PRE_CANDIDATE
+    assert leader.state.role in (Role.FOLLOWER, Role.PRE_CANDIDATE) and leader.state.leader == 0
 
 
 def test_leader_steps_down_when_only_a_learner_responds() -> None:

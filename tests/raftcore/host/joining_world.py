@@ -22,7 +22,7 @@ from structlog.testing import capture_logs
 from raftcore.core.errors import MembershipError, NotLeader, UnknownMember
 from raftcore.core.types import NO_NODE, Member, Membership, NodeId
 from raftcore.host.admission import HostAdmission
-from raftcore.host.config import HostConfig
+from raftcore.host.config import DefaultPolicy, HostConfig
 from raftcore.host.joining import Joining
 from raftcore.transport.base import HostInfo, JoinRequest, MembershipClaim, PeerRefused, Unreachable
 
@@ -86,6 +86,7 @@ class SimHost:
             formation_wait_s=1.0,
             secrets=lambda: ("s",),
         )
+        self.policy = DefaultPolicy()
         self.replica: tuple[Cluster, NodeId] | None = None
         self.view: Membership | None = None
         self.tasks: list[asyncio.Task[None]] = []

@@ -317,6 +317,7 @@ def an_installation_is_pending_until_it_ends(reopen: Reopen) -> None:
 CHECKS: tuple[Check, ...] = (
     a_fresh_store_knows_nothing,
     identity_is_durable,
+    a_log_begins_behind_another_one_with_the_identity,
     bootstrap_writes_the_first_configuration_once,
     bootstrap_without_membership_leaves_an_empty_log,
     what_was_synced_is_recovered,

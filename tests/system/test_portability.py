@@ -25,6 +25,7 @@ for module, names in {
     for name in names.split():
         vars(module).pop(name, None)
 sysconfig.get_config_vars()
+os.process_cpu_count = os.cpu_count
 sys.platform = "darwin"
 
 

@@ -44,7 +44,7 @@ class Known:
             return None
         return LeaderAddress(Member(NodeId(1), "one", "x:1"), self.address, self.local)
 
-    def channel(self, address: str) -> grpc.aio.Channel:
+    def channel(self, address: str, _user_name: str = "") -> grpc.aio.Channel:
         if not self.channels:
             self.channels.append(grpc.aio.insecure_channel(address))
         return self.channels[0]

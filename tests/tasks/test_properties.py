@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import tempfile
+from collections.abc import Hashable
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -54,11 +55,12 @@ class Model:
 
     tasks: dict[tuple[str, str], NewTask] = field(default_factory=dict)
     settings: dict[str, NamespaceSettings] = field(default_factory=dict)
-    requests: dict[tuple[str, str], tuple[int, object, object]] = field(default_factory=dict)
+    requests: dict[tuple[Hashable, str], tuple[int, object, object]] = field(default_factory=dict)
 
     def create(self, asked: list[NewTask], request_id: str, now_us: int, first: int) -> Created:
         content = [self.content(task) for task in asked]
-        known = self.find("", request_id, now_us)
+        scope = frozenset(task.namespace for task in asked)
+        known = self.find(scope, request_id, now_us)
         if known is not None:
             if known[0] == content:
                 assert isinstance(known[1], Created)
@@ -77,20 +79,20 @@ class Model:
                 created.ids[position] = str(before[1])
             else:
                 created.problems[position] = Conflict(str(before[1]))
-        self.remember("", request_id, now_us, content, created)
+        self.remember(scope, request_id, now_us, content, created)
         return created
 
     def change(
         self, name: str, change: SettingsChange, request_id: str, now_us: int
     ) -> NamespaceSettings | TaskError:
-        known = self.find("", request_id, now_us)
+        known = self.find(frozenset({name}), request_id, now_us)
         if known is not None:
             if known[0] != (name, change):
                 return RequestIdReused()
             assert isinstance(known[1], NamespaceSettings | InvalidTask)
             return known[1]
         answer = self.changed(name, change, now_us)
-        self.remember("", request_id, now_us, (name, change), answer)
+        self.remember(frozenset({name}), request_id, now_us, (name, change), answer)
         return answer
 
     def changed(self, name: str, change: SettingsChange, now_us: int) -> NamespaceSettings | InvalidTask:
@@ -102,11 +104,13 @@ class Model:
         self.settings[name] = after
         return after
 
-    def find(self, scope: str, request_id: str, now_us: int) -> tuple[object, object] | None:
+    def find(self, scope: Hashable, request_id: str, now_us: int) -> tuple[object, object] | None:
         stamp_us, content, result = self.requests.get((scope, request_id), (-WINDOW_US, None, None))
         return (content, result) if request_id and now_us < stamp_us + WINDOW_US else None
 
-    def remember(self, scope: str, request_id: str, now_us: int, content: object, result: object) -> None:
+    def remember(
+        self, scope: Hashable, request_id: str, now_us: int, content: object, result: object
+    ) -> None:
         if request_id:
             self.requests[scope, request_id] = (now_us, content, result)
 
@@ -142,7 +146,7 @@ def test_machine_matches_model_for_any_batching_of_the_log(
                 continue
             command = log.builder.create_tasks(what, how)
             assert command.data is not None
-            repeated = model.find("", how, log.now_us) is not None
+            repeated = model.find(frozenset(task.namespace for task in what), how, log.now_us) is not None
             data.append(command.data)
             outcomes.append(command)
             answers.append(model.create(what, how, log.now_us, sequence_of(index, count)))

@@ -10,7 +10,7 @@ FILE ?= tests/corpus/mysql_queries.jsonl
 # The MySQL server that tests and benchmarks compare with, unless Z4_REFERENCE_SERVER names one.
 MYSQL := $(if $(Z4_REFERENCE_SERVER),,.mysql/mysqld)
 
-PYTEST_PARALLEL := $(BIN)/pytest -q -n 4 --dist loadfile --no-loadscope-reorder --timeout 300
+PYTEST_PARALLEL := $(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder --timeout 300
 
 .PHONY: help setup upgrade-deps demo test test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-consensus bench-backups bench-stalls screenshots proto \

@@ -83,6 +83,9 @@ class BatchSender:
     async def send(self, requests: Sequence[pb.CreateTaskRequest]) -> Created:
         """Create the tasks in one call.
 
+        Returns:
+            The ID or the error of each task.
+
         Raises:
             Z4Error: The whole batch failed.
         """
@@ -101,6 +104,9 @@ class BatchSender:
         self, requests: Sequence[pb.CreateTaskRequest], denied: AccessDenied
     ) -> Created:
         """Resend a batch separately for each namespace, after the cluster denied access to one of them.
+
+        Returns:
+            The ID or the error of each task.
 
         Raises:
             AccessDenied: Access to all namespaces was denied.
@@ -138,7 +144,10 @@ class Batcher:
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def add(self, request: pb.CreateTaskRequest) -> asyncio.Future[str]:
-        """Queue a task, and return the future of its ID.
+        """Queue a task for the next batch.
+
+        Returns:
+            The future of the task ID.
 
         Raises:
             Overloaded: The queue is full.

@@ -52,7 +52,7 @@ class _LoopThread:
         finalize(self, _abandon, self._loop, self._process).atexit = False
 
     def wait(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run the coroutine `work` on the loop, and return its result. An interrupt cancels the coroutine.
+        """Return the result of running the coroutine `work` on the loop. An interrupt cancels it.
 
         Raises:
             Closed: The loop is stopped or belongs to the parent of a fork, or the interpreter is shutting

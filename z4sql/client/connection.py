@@ -394,12 +394,15 @@ class ClusterConnection:
         return call
 
     def lost(self, endpoint: str, code: StatusCode, *, reached: bool) -> bool:
-        """Record that a call or stream to `endpoint` failed, and return True if it may be retried.
+        """Record that a call or stream to `endpoint` failed.
 
         Args:
             endpoint: The address of the peer.
             code: The status with which the call failed.
             reached: Whether the stream received a response before it failed.
+
+        Returns:
+            True if the call may be retried.
         """
         if code is StatusCode.UNAUTHENTICATED and reached and isinstance(self._access.token, TokenFile):
             # The token file may have been updated since the stream was opened.
@@ -527,7 +530,7 @@ class ClusterConnection:
         return ProbeResult(info.cluster_id or identity.cluster_id, identity.former_cluster_ids, info)
 
     async def _query(self, address: str, path: str, response: type[R], metadata: Metadata | None) -> R:
-        """Send one probe. Return an empty message if the peer does not know the call or denies it.
+        """Return the response to one probe, or an empty message if the call is unknown or denied.
 
         Raises:
             grpc.aio.AioRpcError: The peer is unreachable or unavailable.
@@ -584,7 +587,7 @@ class Tls:
         return tuple((one.st_ino, one.st_mtime_ns, one.st_size) for one in found)
 
     def credentials(self) -> Any:
-        """Read the files, and return gRPC channel credentials.
+        """Return gRPC channel credentials with the contents of the files.
 
         Raises:
             OSError: A file cannot be read.

@@ -173,7 +173,7 @@ class Snooze(HandlerVerdict):
 
 
 def seconds_of(after: float | timedelta | None) -> float | None:
-    """Validate a retry delay, and return it in seconds. Return None if `after` is None.
+    """Return a validated retry delay in seconds, or None if `after` is None.
 
     Raises:
         ValueError: The delay is negative or longer than `AFTER_S_MAX`.

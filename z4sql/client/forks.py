@@ -47,7 +47,9 @@ class Forked(Protocol):
         """Close the channels and suspend calls until `go_on`. Return an event that signals completion."""
         ...
 
-    def go_on(self) -> None: ...
+    def go_on(self) -> None:
+        """Resume calls in the parent process."""
+        ...
 
     def begin_anew(self) -> None:
         """Reset the client for use in the child process."""

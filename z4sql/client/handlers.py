@@ -191,7 +191,10 @@ class DaemonThreads(ThreadPoolExecutor):
         """The number of jobs that are queued or running."""
 
     def submit(self, function: Callable[P, T], /, *arguments: P.args, **named: P.kwargs) -> Future[T]:
-        """Schedule a call of `function`, and return the future of its result.
+        """Schedule a call of `function`.
+
+        Returns:
+            The future of its result.
 
         Raises:
             RuntimeError: The pool has no thread, and the system cannot start one.
@@ -238,7 +241,7 @@ class DaemonThreads(ThreadPoolExecutor):
 
 @contextmanager
 def handler_loop() -> Iterator[asyncio.AbstractEventLoop]:
-    """Run an event loop for async handlers in a dedicated thread, and yield the loop.
+    """Yield an event loop for async handlers, which runs in a dedicated thread.
 
     On exit, the tasks that remain on the loop are canceled. Tasks that ignore the cancellation are abandoned
     after a short wait.
@@ -303,7 +306,7 @@ if hasattr(os, "register_at_fork"):
 
 
 def result_of(task: Task, returned: object) -> bytes:
-    """Convert a handler's return value to the result that is stored with `task`.
+    """Return the result to store with `task`, given the return value of its handler.
 
     Only strings and bytes are stored. A result that is too long is dropped with a warning, so that the task
     still succeeds.

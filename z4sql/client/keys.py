@@ -58,6 +58,7 @@ class Key:
 
     @classmethod
     def from_message(cls, message: pb.Key) -> Key:
+        """Convert a protobuf message."""
         return cls(message.key, message.value, message.version, message.lease)
 
 
@@ -398,6 +399,9 @@ class KeptLease:
     async def __aenter__(self) -> Self:
         """Acquire the lease, and start renewing it.
 
+        Returns:
+            This lease.
+
         Raises:
             Z4Error: The cluster did not grant the lease.
         """
@@ -485,6 +489,9 @@ class Mirror(Mapping[str, bytes]):
 
     async def __aenter__(self) -> Self:
         """Start watching, and wait until the initial snapshot is loaded.
+
+        Returns:
+            This mirror.
 
         Raises:
             Z4Error: The cluster rejected the watch, or the snapshot did not arrive within the timeout.

@@ -69,7 +69,7 @@ class NewTask:
     on_existing: str = "skip"
 
     def to_request(self) -> pb.CreateTaskRequest:
-        """Convert the task to a protobuf request. Each error names the offending field.
+        """Return the task as a protobuf request. Each error names the offending field.
 
         Raises:
             InvalidTask: A value is out of range or is not valid Unicode.
@@ -182,6 +182,7 @@ class Task:
 
     @classmethod
     def from_message(cls, message: pb.Task) -> Task:
+        """Convert a protobuf message."""
         return cls(
             id=message.id,
             namespace=message.namespace,
@@ -263,6 +264,7 @@ class Namespace:
 
     @classmethod
     def from_message(cls, message: pb.Namespace) -> Namespace:
+        """Convert a protobuf message."""
         return cls(
             name=message.id,
             ack_deadline_seconds=message.ack_deadline_seconds,
@@ -309,6 +311,7 @@ class Limit:
 
     @classmethod
     def from_message(cls, message: pb.Limit) -> Limit:
+        """Convert a protobuf message."""
         return cls(
             message.namespace,
             message.limit_key,
@@ -417,7 +420,7 @@ _ENCODED: Final[Mapping[int, tuple[int, int]]] = {
 
 
 def message_of(kind: type[M], names: Mapping[str, str] | None = None, **fields: Any) -> M:
-    """Build a protobuf message, and name the offending field if a value cannot be encoded.
+    """Return a new protobuf message, and name the offending field if a value cannot be encoded.
 
     Args:
         kind: The message class.

@@ -172,7 +172,10 @@ class ProcessCall:
         self._is_killed = False
 
     def __call__(self, task: Task) -> bytes:
-        """Run the handler for `task`, and return the result to store with the task.
+        """Run the handler for `task`.
+
+        Returns:
+            The result to store with the task.
 
         Raises:
             NoProcess: No process could be started.

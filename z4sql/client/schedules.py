@@ -74,6 +74,7 @@ class Schedule:
 
     @classmethod
     def from_message(cls, message: pb.Schedule) -> Schedule:
+        """Convert a protobuf message."""
         return cls(
             namespace=message.namespace,
             name=message.name,

@@ -15,11 +15,14 @@ with ImportBlocker("rich"):
 
 
 def main(directory: Path, ports: list[int]) -> int:
-    """Run a peer until standard input is closed, and return the exit status.
+    """Run a peer until standard input is closed.
 
     Args:
         directory: The directory for the peer's data and the shared clock file.
         ports: The service, peer, SQL and metrics ports, in that order.
+
+    Returns:
+        The exit status.
     """
     from raftcore import HostClocks
     from z4sql.server.main import run

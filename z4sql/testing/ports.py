@@ -58,7 +58,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def free_address() -> str:
-    """Reserve a free port, and return its address as ``127.0.0.1:PORT``.
+    """Return the address of a newly reserved port, as ``127.0.0.1:PORT``.
 
     Raises:
         NoFreePort: No free port was found.

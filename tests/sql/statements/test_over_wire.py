@@ -10,7 +10,6 @@ from typing import Any
 
 import mysql.connector
 import pymysql
-import pymysql.cursors
 import pytest
 
 from tests.sql.front_driver import NOW_US, RecordingRunner

@@ -55,6 +55,9 @@ class Consumer:
     async def __aenter__(self) -> Self:
         """Open the stream.
 
+        Returns:
+            This consumer.
+
         Raises:
             Z4Error: The cluster rejected the consumer, or no peer accepted it within the timeout.
             RuntimeError: The context was entered before.
@@ -99,7 +102,7 @@ class Consumer:
         return self
 
     async def __anext__(self) -> Delivery:
-        """Wait for the next delivery. Iteration stops at the limit, or after `drain` or `close`.
+        """Return the next delivery. Iteration stops at the limit, or after `drain` or `close`.
 
         Raises:
             Z4Error: The cluster rejected the consumer permanently.

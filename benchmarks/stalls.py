@@ -119,7 +119,7 @@ async def large_metadata(caller: Caller) -> None:
     await caller.create([pb.CreateTaskRequest(namespace="metadata", metadata=_METADATA)] * 2_000)
     await caller.call("Collection/ListTasks", pb.ListTasksRequest(namespace="metadata", page_size=1_000))
     await caller.fetch("/z4.Collection/ListTasks", {"namespace": "metadata", "page_size": 1_000})
-    await caller.call("Queue/Lease", pb.LeaseRequest(namespaces=["metadata"], tasks_max=1_000, wait_ms=5_000))
+    await caller.call("Queue/Lease", pb.LeaseRequest(namespaces=["metadata"], max_tasks=1_000, wait_ms=5_000))
     await caller.call("Admin/GetRows", pb.GetRowsRequest(table="leases"))
 
 
@@ -166,7 +166,7 @@ async def bulk_changes(caller: Caller) -> None:
 async def delete_namespace(caller: Caller) -> None:
     for start in range(0, 10_000, 500):
         keys = map(str, range(start, start + 500))
-        limits = [pb.SetLimitRequest(namespace="deleted", limit_key=key, running_max=1) for key in keys]
+        limits = [pb.SetLimitRequest(namespace="deleted", limit_key=key, max_concurrency=1) for key in keys]
         await caller.call_all("Admin/SetLimit", limits)
     await caller.call("Admin/DeleteNamespace", pb.DeleteNamespaceRequest(namespace="deleted"))
 
@@ -261,12 +261,12 @@ async def list_namespaces(caller: Caller) -> None:
 
 
 async def pattern_settings(caller: Caller) -> None:
-    await caller.call("Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace="many.*", attempts_max=3))
+    await caller.call("Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace="many.*", max_attempts=3))
 
 
 async def pattern_lease(caller: Caller) -> None:
     for _ in range(2):
-        await caller.call("Queue/Lease", pb.LeaseRequest(namespaces=["many.*"], tasks_max=10, wait_ms=5_000))
+        await caller.call("Queue/Lease", pb.LeaseRequest(namespaces=["many.*"], max_tasks=10, wait_ms=5_000))
 
 
 Scenario = Callable[[Caller], Awaitable[None]]

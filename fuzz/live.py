@@ -62,7 +62,7 @@ class LiveFront:
                     for at in range(48)
                 ],
             )
-        self.service, _ = service_over(machine, QuerySettings(running_max=2))
+        self.service, _ = service_over(machine, QuerySettings(max_concurrency=2))
         limits = ResourceLimits(execution_time_ms=_TIME_MS, result_bytes_max=64 << 20)
         self._front = Front(self.service, Z4Catalog(), ConnectionRegistry(), lambda: NOW_US, limits=limits)
 

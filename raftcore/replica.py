@@ -146,7 +146,7 @@ class ReplicaLimits:
 
     command_bytes_max: int = 8 << 20
     queued_bytes_max: int = 64 << 20
-    queued_commands_max: int = 100_000
+    max_queued_commands: int = 100_000
     group_bytes_max: int = 1 << 20
     group_commands_max: int = 10_000
     max_group_cost_us: int = 50_000
@@ -189,7 +189,7 @@ class Replica:
         """The Raft state of the core. Callers must not modify it."""
         self._limits = limits
         self._now = Instant(0)
-        self._queue = CommandQueue(limits.queued_bytes_max, limits.queued_commands_max)
+        self._queue = CommandQueue(limits.queued_bytes_max, limits.max_queued_commands)
         self._pending = PendingTable(limits.undecided_wait_us)
         self._reads = ReadTable(limits.undecided_wait_us, limits.reads_max)
         self._applier = Applier(core.state, limits.apply_bytes_max)

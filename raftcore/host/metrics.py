@@ -55,14 +55,14 @@ class Shares:
 class FollowerLag:
     """The replication lag of one follower, as seen by the leader.
 
-    ``entries`` is the number of entries that the follower lacks. ``silent_ms`` is the time since its last
-    response, or since the leader started to track it.
+    ``entries`` is the number of entries that the follower lacks. ``last_contact_ms`` is the time since its
+    last response, or since the leader started to track it.
     """
 
     node: NodeId
     name: str
     entries: int
-    silent_ms: int
+    last_contact_ms: int
     needs_snapshot: bool
 
 
@@ -138,7 +138,7 @@ def _follower_lags(raft: RaftState) -> tuple[FollowerLag, ...]:
             node=node,
             name=names.get(node, ""),
             entries=raft.last_index - progress.match,
-            silent_ms=(raft.now - progress.contact) // 1000,
+            last_contact_ms=(raft.now - progress.contact) // 1000,
             needs_snapshot=progress.state is ProgressState.SNAPSHOT,
         )
         for node, progress in raft.progress.items()

@@ -157,7 +157,7 @@ def choose(rng: Random, duration_us: int, *, damages_logs: bool = False) -> Swar
         promote_lag_max=rng.choice((1, 20)),
     )
     limits = ReplicaLimits(
-        queued_commands_max=20 if small else 100_000,
+        max_queued_commands=20 if small else 100_000,
         group_commands_max=rng.choice((1, 3, 50)),
         rounds_in_flight_max=rng.choice((1, 2, 4)),
         unapplied_bytes_max=rng.choice((1, 1_000)) if small else 64 << 20,

@@ -74,8 +74,8 @@ def states(client: Client, namespace: str) -> list[str]:
 def test_priorities_groups_and_limits_are_set_shown_and_enforced(run: Run, client: Client) -> None:
     code, out, err = run("limit", "set", "lanes", "acme", "--running", "0", "-o", "json")
     assert (code, err) == (0, "z4t: 'lanes' is a new namespace\n")
-    held = {"namespace": "lanes", "limit_key": "acme", "running_max": 0, "running": 0, "waiting": 0}
-    assert json.loads(out) == held | {"is_own": True, "group_tasks": 0}
+    held = {"namespace": "lanes", "limit_key": "acme", "max_concurrency": 0, "running": 0, "waiting": 0}
+    assert json.loads(out) == held | {"overrides_defaults": True, "group_tasks": 0}
     code, out, _ = run("task", "create", "lanes", "--limit-key", "acme", "--priority", "9")
     waits = out.strip()
     code, out, _ = run("task", "get", "lanes", waits, "-o", "json")
@@ -104,7 +104,7 @@ def test_priorities_groups_and_limits_are_set_shown_and_enforced(run: Run, clien
     code, out, _ = run("namespace", "set", "lanes", "--running", "5", "--key-per-second", "0.5")
     assert re.search(r"limits +5 at once\n", out) and re.search(r"limits of a key +0.5 a second\n", out)
     code, out, _ = run("namespace", "set", "lanes", "--running", "none", "-o", "json")
-    assert "running_max" not in json.loads(out) and json.loads(out)["key_starts_per_second"] == 0.5
+    assert "max_concurrency" not in json.loads(out) and json.loads(out)["rate_limit_per_key"] == 0.5
     for wrong in (("limit", "set", "lanes", "acme"), ("limit", "set", "lanes", "k", "--running", "-1")):
         assert run(*wrong)[0] == 2
     code, _, err = run("task", "create", "lanes", "--priority", "10")
@@ -132,7 +132,7 @@ def test_a_unique_key_has_one_task_at_a_time(run: Run, client: Client) -> None:
 
 
 def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> None:
-    client.namespaces.set("keyed", key_running_max=3)
+    client.namespaces.set("keyed", max_concurrency_per_key=3)
     for key in ("busy", "b"):
         client.create("keyed", limit_key=key)
     client.create("keyed", group="account")
@@ -149,7 +149,7 @@ def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> No
     assert run("limit", "remove", "keyed", "acme")[0] == 0
     code, out, _ = run("limit", "show", "keyed", "acme", "-o", "json")
     shown = json.loads(out)
-    assert (shown["running_max"], shown["is_own"], "starts_per_second" in shown) == (3, False, False)
+    assert (shown["max_concurrency"], shown["overrides_defaults"], "rate_limit" in shown) == (3, False, False)
     many = [NewTask("many-keys", limit_key=f"key {number}") for number in range(250)]
     client.create_many(many)
     found = [limit.limit_key for limit in client.namespaces.limits("many-keys")]
@@ -161,10 +161,10 @@ def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> No
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
-        ({"running_max": -5}, "running_max: must lie between -1 and 1000000000, is -5"),
-        ({"running_max": 1 << 40}, "running_max: must be smaller"),
-        ({"starts_per_second": 1e9}, "starts_per_second: must lie between 0 and 1000000"),
-        ({"starts_per_second": 1e-13}, "starts_per_second: must be 0, or at least 1e-07"),
+        ({"max_concurrency": -5}, "max_concurrency: must lie between -1 and 1000000000, is -5"),
+        ({"max_concurrency": 1 << 40}, "max_concurrency: must be smaller"),
+        ({"rate_limit": 1e9}, "rate_limit: must lie between 0 and 1000000"),
+        ({"rate_limit": 1e-13}, "rate_limit: must be 0, or at least 1e-07"),
     ],
 )
 def test_invalid_limit_error_uses_the_client_parameter_name(
@@ -178,8 +178,8 @@ def test_invalid_limit_error_uses_the_client_parameter_name(
 
 def test_minimum_rate_limit_is_enforced(client: Client) -> None:
     """A value that overflowed its stored field would crash every peer on every restart."""
-    client.namespaces.set("seldom", starts_per_second=1e-7)
-    client.namespaces.set_limit("seldom", "key", starts_per_second=1e-7)
+    client.namespaces.set("seldom", rate_limit=1e-7)
+    client.namespaces.set_limit("seldom", "key", rate_limit=1e-7)
     for _ in range(2):
         client.create("seldom", limit_key="key")
     with client.consume("seldom", limit=1) as tasks:
@@ -189,7 +189,7 @@ def test_minimum_rate_limit_is_enforced(client: Client) -> None:
 
 
 def test_explain_cites_a_rate_limit_only_when_it_is_exhausted(run: Run, client: Client) -> None:
-    client.namespaces.set("rated", starts_per_second=0.01, key_starts_per_second=100)
+    client.namespaces.set("rated", rate_limit=0.01, rate_limit_per_key=100)
     first, second = (client.create("rated", limit_key="k") for _ in range(2))
     time.sleep(1.1)
     assert "no consumer of 'rated' is connected" in run("task", "explain", "rated", first)[1]
@@ -257,7 +257,7 @@ def test_namespaces_are_configured_by_pattern_and_deleted_permanently(run: Run, 
     assert run("namespace", "set", "shop.*", "--attempts-max", "3", "--running", "7")[::2] == (0, "")
     client.create("shop.us")
     client.create("shopping")
-    found = {one.name: (one.attempts_max, one.running_max) for one in client.namespaces.list()}
+    found = {one.name: (one.max_attempts, one.max_concurrency) for one in client.namespaces.list()}
     assert (found["shop.eu"], found["shop.us"], found["shopping"]) == ((3, 7), (3, 7), (20, None))
     client.schedule("shop.eu", every=timedelta(hours=1))
     code, _, err = run("namespace", "delete", "shop.eu")
@@ -271,7 +271,7 @@ def test_namespaces_are_configured_by_pattern_and_deleted_permanently(run: Run, 
         assert code == 2 and "'shop.*' means all that begin so: name one of them" in err, command
     code, out, _ = run("namespace", "delete", "shop.*", "--yes")
     assert code == 0 and "namespaces that begin so stay" in out
-    assert client.namespaces.get("shop.us").attempts_max == 3
+    assert client.namespaces.get("shop.us").max_attempts == 3
 
 
 def test_a_task_is_created_read_and_changed(run: Run, client: Client) -> None:
@@ -346,7 +346,7 @@ def test_explain_describes_each_stage_of_the_task_lifecycle(run: Run, client: Cl
     client.namespaces.resume("why")
     run("task", "reschedule", "why", task_id, "--at=-1m")
     assert "no consumer of 'why' is connected." in run("task", "explain", "why", task_id)[1]
-    client.namespaces.set("why", attempts_max=2, backoff_min_ms=0, backoff_max_ms=0)
+    client.namespaces.set("why", max_attempts=2, min_backoff_ms=0, max_backoff_ms=0)
     with client.consume("why", name="worker-7") as deliveries:
         coming = iter(deliveries)
         first = next(coming)
@@ -387,12 +387,12 @@ def test_namespaces_are_set_paused_and_shown(run: Run, client: Client) -> None:
         *("--backoff-min", "250ms", "--backoff-max", "1m", "--backoff-multiplier", "1.5", "-o", "json"),
     )
     shown = json.loads(out)
-    assert (shown["attempts_max"], shown["ack_deadline_seconds"], shown["retention_seconds"]) == (
+    assert (shown["max_attempts"], shown["ack_deadline_seconds"], shown["retention_seconds"]) == (
         7,
         90,
         604800,
     )
-    assert (shown["backoff_min_ms"], shown["backoff_max_ms"], shown["backoff_multiplier"]) == (
+    assert (shown["min_backoff_ms"], shown["max_backoff_ms"], shown["backoff_multiplier"]) == (
         250,
         60000,
         1.5,
@@ -415,7 +415,7 @@ def test_namespaces_are_set_paused_and_shown(run: Run, client: Client) -> None:
 @pytest.mark.parametrize(
     ("words", "field"),
     [
-        (("namespace", "set", "wide", "--attempts-max", "99999999999"), "attempts_max"),
+        (("namespace", "set", "wide", "--attempts-max", "99999999999"), "max_attempts"),
         (("namespace", "set", "wide", "--retention", "99999999999"), "retention_seconds"),
         (("consume", "wide", "--lease", "999d"), "lease"),
     ],
@@ -499,8 +499,8 @@ def test_consume_with_legacy_flags_prints_the_legacy_format_and_acks(
 def test_consume_exec_settles_tasks_by_exit_code(
     cluster: TestCluster, client: Client, tmp_path: Path
 ) -> None:
-    client.namespaces.set("programs", attempts_max=1)
-    client.namespaces.set("programs", backoff_min_ms=10, backoff_max_ms=10)
+    client.namespaces.set("programs", max_attempts=1)
+    client.namespaces.set("programs", min_backoff_ms=10, max_backoff_ms=10)
     payloads = (b"0", b"3", b"65", b"9", b"75")
     ids = {payload: client.create("programs", payload=payload, metadata={"k": "é"}) for payload in payloads}
     script = tmp_path / "handle.sh"
@@ -532,7 +532,7 @@ def test_consume_exec_settles_tasks_by_exit_code(
 
 
 def test_task_wait_prints_results_and_reports_failures(client: Client, run: Run) -> None:
-    client.namespaces.set("left", attempts_max=1)
+    client.namespaces.set("left", max_attempts=1)
     first, second, dead, open_ = (client.create("left") for _ in range(4))
     with client.consume("left", credit=4, limit=4) as tasks:
         for delivery in tasks:
@@ -590,7 +590,7 @@ def test_consume_exec_stops_the_program_of_a_canceled_task_and_continues(
 
 
 def test_consume_no_ack_leaves_the_task_scheduled(run: Run, client: Client) -> None:
-    client.namespaces.set("looked", attempts_max=1)
+    client.namespaces.set("looked", max_attempts=1)
     task_id = client.create("looked")
     for _ in range(2):
         code, out, _ = run("consume", "looked", "--count", "1", "--no-ack", "-o", "json")

@@ -79,7 +79,7 @@ async def test_outcomes_are_correct_and_all_tasks_finish_when_the_connection_bre
         AsyncClient(proxy.address, timeout_s=3) as far,
     ):
         pin(far, proxy)
-        await near.namespaces.set(namespace, attempts_max=1000, backoff_min_ms=0, backoff_max_ms=0)
+        await near.namespaces.set(namespace, max_attempts=1000, min_backoff_ms=0, max_backoff_ms=0)
         await near.create_many([NewTask(namespace, payload=b"%d" % n) for n in range(COUNT)])
         ended = asyncio.Event()
         said: list[asyncio.Task[Outcome]] = []

@@ -439,10 +439,10 @@ async def test_a_paused_namespace_delivers_nothing_until_it_is_resumed(client: A
             assert await (await waiting).ack() is Outcome.DONE
     names = [namespace.name async for namespace in client.namespaces.list(page_size=2)]
     assert "paused" in names and names == sorted(names)
-    changed = await client.namespaces.set("paused", attempts_max=7)
-    assert (changed.attempts_max, changed.ack_deadline_seconds) == (7, 300)
-    with pytest.raises(InvalidTask, match="attempts_max"):
-        await client.namespaces.set("paused", attempts_max=0)
+    changed = await client.namespaces.set("paused", max_attempts=7)
+    assert (changed.max_attempts, changed.ack_deadline_seconds) == (7, 300)
+    with pytest.raises(InvalidTask, match="max_attempts"):
+        await client.namespaces.set("paused", max_attempts=0)
 
 
 def test_blocking_consumer_supports_extend_ack_and_drain(cluster: TestCluster) -> None:

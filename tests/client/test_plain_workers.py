@@ -63,7 +63,7 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, package: Path) -> None:
     client = cluster.client
-    client.namespaces.set("typescript", attempts_max=2, backoff_min_ms=10, backoff_max_ms=10)
+    client.namespaces.set("typescript", max_attempts=2, min_backoff_ms=10, max_backoff_ms=10)
     expected = {
         "fine": "ünique 1 4",
         "retry": "ünique 2 5",
@@ -124,13 +124,13 @@ def test_shell_worker_settles_tasks_by_exit_code(cluster: TestCluster, tmp_path:
     if not (shutil.which("curl") and shutil.which("jq")):
         pytest.skip("curl and jq are not both installed")
     client = cluster.client
-    client.namespaces.set("shell", attempts_max=1)
+    client.namespaces.set("shell", max_attempts=1)
     program = """read line; case $line in
         bad) exit 1 ;;
         later) [ -e later ] || { touch later; exit 75; } ;;
     esac; echo "done with $line" """
     ids = [client.create("shell", payload=f"{line}\n".encode()) for line in ("größer", "bad", "later")]
-    client.namespaces.set("shell", backoff_min_ms=10, backoff_max_ms=10)
+    client.namespaces.set("shell", min_backoff_ms=10, max_backoff_ms=10)
     environment = os.environ | {"Z4": f"http://{cluster.address}"}
     worker = subprocess.Popen(
         [ROOT / "examples" / "worker.sh", "shell", "sh", "-c", program],

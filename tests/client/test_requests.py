@@ -67,10 +67,10 @@ def test_invalid_task_error_names_the_field(
 @pytest.mark.parametrize(
     "setting",
     [
-        {"attempts_max": -1},
-        {"attempts_max": 99_999_999_999},
+        {"max_attempts": -1},
+        {"max_attempts": 99_999_999_999},
         {"retention_seconds": 1 << 32},
-        {"backoff_min_ms": -5},
+        {"min_backoff_ms": -5},
         {"lease": timedelta(seconds=-1)},
         {"lease": timedelta(days=999)},
     ],

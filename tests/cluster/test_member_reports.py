@@ -46,7 +46,7 @@ class Follower:
         self.is_held = held
 
     async def ask(self, *_: object, **__: object) -> Any:
-        return SimpleNamespace(data=pb.MemberReportAnswer(others_have_room=True).SerializeToString())
+        return SimpleNamespace(data=pb.MemberReportResponse(others_have_disk_space=True).SerializeToString())
 
 
 class Leader(Follower):
@@ -87,8 +87,8 @@ async def test_leader_transfers_leadership_when_log_is_full_despite_free_space(t
     running = asyncio.create_task(reports.run())
     await asyncio.to_thread(wait_for, lambda: leader.heirs == ["peer3"], 10, "who is furthest leads")
     report = reports.of("peer1")
-    assert report is not None and report.disk_is_low and "quota" in report.disk_trouble
-    assert report.sql_is_away
+    assert report is not None and report.disk_low and "quota" in report.disk_error
+    assert report.sql_down
     running.cancel()
 
 

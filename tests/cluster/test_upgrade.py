@@ -61,7 +61,7 @@ class Cluster:
 
 
 def said(name: str, version: str = RELEASE, known: int = NEWEST) -> pb.ClusterInfo:
-    return pb.ClusterInfo(server_id=name, version=version, cluster_version_max=known)
+    return pb.ClusterInfo(server_id=name, version=version, max_cluster_version=known)
 
 
 async def test_upgrade_waits_for_unreachable_older_or_misidentified_member(

@@ -159,8 +159,8 @@ def test_changes_and_settings_go_through_followers(cluster: LocalCluster, namesp
     change.run_now.SetInParent()
     answer = pb.ChangeTaskResponse.FromString(call(peer, "Collection/ChangeTask", change))
     assert answer.forwarded_to == leader(cluster).service_address and answer.task.id == made.id
-    update = pb.UpdateNamespaceRequest(namespace=namespace, attempts_max=7)
-    assert pb.Namespace.FromString(call(peer, "Admin/UpdateNamespace", update)).attempts_max == 7
+    update = pb.UpdateNamespaceRequest(namespace=namespace, max_attempts=7)
+    assert pb.Namespace.FromString(call(peer, "Admin/UpdateNamespace", update)).max_attempts == 7
 
 
 def test_f35_deposed_leader_neither_delivers_nor_accepts_acks_after_pause(

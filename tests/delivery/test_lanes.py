@@ -101,8 +101,8 @@ def test_group_runs_serially_in_order_despite_retries(tmp_path: Path) -> None:
 def test_limits_hold_for_keys_and_for_the_namespace(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 2)
-        await world.configure("n", SettingsChange(key_running_max=2, running_max=7))
-        await world.carry_out(world.builder.set_limit("n", "vip", running_max=4))
+        await world.configure("n", SettingsChange(max_concurrency_per_key=2, max_concurrency=7))
+        await world.carry_out(world.builder.set_limit("n", "vip", max_concurrency=4))
         keys = ("a", "b", "vip")
         await world.create([task for key in keys for task in numbered(40, limit_key=key)] + numbered(40))
         hands = Hands(world, credit=100, work_s=0.1)
@@ -122,7 +122,7 @@ def test_limits_hold_for_keys_and_for_the_namespace(tmp_path: Path) -> None:
 def test_rate_limits_are_enforced_and_fully_used(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 3)
-        await world.configure("n", SettingsChange(key_starts_per_second=10, starts_per_second=100))
+        await world.configure("n", SettingsChange(rate_limit_per_key=10, rate_limit=100))
         await world.create(numbered(50, limit_key="a") + numbered(500))
         hands = Hands(world, credit=1_000)
         await hands.had(550)
@@ -140,7 +140,7 @@ def test_slow_log_does_not_reduce_namespace_rate(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 9)
         world.log_delay_s = (0.03, 0.06)
-        await world.configure("n", SettingsChange(starts_per_second=40))
+        await world.configure("n", SettingsChange(rate_limit=40))
         await world.create(numbered(400))
         hands = Hands(world, credit=100)
         await hands.had(400)
@@ -162,7 +162,9 @@ def test_higher_priority_runs_first_without_starving_lower_ones(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(
-    "limit", [{"key_running_max": 1}, {"key_running_max": 2}, {"key_starts_per_second": 10}], ids=str
+    "limit",
+    [{"max_concurrency_per_key": 1}, {"max_concurrency_per_key": 2}, {"rate_limit_per_key": 10}],
+    ids=str,
 )
 @pytest.mark.long_after(1)
 def test_lower_priority_gets_one_in_ten_starts_of_saturated_key(
@@ -185,20 +187,20 @@ def test_lower_priority_gets_one_in_ten_starts_of_saturated_key(
 def test_blocked_key_delays_no_other_and_resumes_when_limit_is_raised(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 5)
-        await world.carry_out(world.builder.set_limit("n", "blocked", running_max=0))
+        await world.carry_out(world.builder.set_limit("n", "blocked", max_concurrency=0))
         await world.create(numbered(500, limit_key="blocked"))
         await world.create(numbered(50, limit_key="free") + numbered(50))
         hands = Hands(world, credit=10)
         assert not any(record.lane == b"\3\7\0blocked" for record in await hands.had(100))
-        await world.carry_out(world.builder.set_limit("n", "blocked", running_max=-1))
+        await world.carry_out(world.builder.set_limit("n", "blocked", max_concurrency=-1))
         await hands.had(300)
-        await world.configure("n", SettingsChange(key_running_max=0))
+        await world.configure("n", SettingsChange(max_concurrency_per_key=0))
         await asyncio.sleep(5)
         await hands.had(len(hands.came))
         stopped = len(hands.came)
         await asyncio.sleep(60)
         assert len(hands.came) == stopped < 600
-        await world.configure("n", SettingsChange(key_running_max=3))
+        await world.configure("n", SettingsChange(max_concurrency_per_key=3))
         await hands.had(600, within_s=60)
 
     run(play())
@@ -207,10 +209,10 @@ def test_blocked_key_delays_no_other_and_resumes_when_limit_is_raised(tmp_path: 
 def test_limit_raised_without_consumers_takes_effect_immediately(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 8)
-        await world.configure("n", SettingsChange(key_running_max=0))
+        await world.configure("n", SettingsChange(max_concurrency_per_key=0))
         await world.create(numbered(30, limit_key="a"))
         await asyncio.sleep(10)
-        await world.configure("n", SettingsChange(key_running_max=-1))
+        await world.configure("n", SettingsChange(max_concurrency_per_key=-1))
         await asyncio.sleep(10)
         await Hands(world, credit=10).had(30, within_s=2)
 
@@ -220,7 +222,7 @@ def test_limit_raised_without_consumers_takes_effect_immediately(tmp_path: Path)
 def test_tasks_of_blocked_key_still_expire(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 6)
-        await world.configure("n", SettingsChange(key_running_max=0))
+        await world.configure("n", SettingsChange(max_concurrency_per_key=0))
         soon_us = world.clock_us() + 5_000_000
         await world.create(numbered(30, limit_key="a", expire_at_us=soon_us) + numbered(30, priority=4))
         await asyncio.sleep(10)
@@ -233,7 +235,7 @@ def test_tasks_of_blocked_key_still_expire(tmp_path: Path) -> None:
 def test_limits_hold_across_failovers(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 7)
-        await world.configure("n", SettingsChange(key_running_max=3, running_max=5))
+        await world.configure("n", SettingsChange(max_concurrency_per_key=3, max_concurrency=5))
         await world.create(numbered(30, limit_key="a") + numbered(30, group="b") + numbered(30))
         hands = Hands(world, credit=20, work_s=0.3)
         for part in range(1, 7):

@@ -73,8 +73,8 @@ def play(tmp_path: Path, scene: Scene) -> None:
     run(whole())
 
 
-async def one_task(world: World, *, attempts_max: int = 20, deliver_at_us: int | None = None) -> str:
-    await world.configure("n", SettingsChange(attempts_max=attempts_max))
+async def one_task(world: World, *, max_attempts: int = 20, deliver_at_us: int | None = None) -> str:
+    await world.configure("n", SettingsChange(max_attempts=max_attempts))
     (task_id,) = await world.create([NewTask("n", payload=b"x", deliver_at_us=deliver_at_us)])
     return task_id
 
@@ -103,7 +103,7 @@ def test_lease_applied_after_its_expiry_is_not_delivered_and_uses_no_attempt(tmp
     """The log is so slow that the lease expires before it commits. The task keeps its only attempt."""
 
     async def scene(world: World) -> None:
-        task_id = await one_task(world, attempts_max=1)
+        task_id = await one_task(world, max_attempts=1)
         world.log_delay_s = SLOW
         hand = Hand(world)
         await until(lambda: stored(world, task_id).lease_token != 0)
@@ -127,7 +127,7 @@ def test_lease_applied_after_its_expiry_is_not_delivered_and_uses_no_attempt(tmp
 
 def test_slow_log_does_not_exhaust_attempts(tmp_path: Path) -> None:
     async def scene(world: World) -> None:
-        task_id = await one_task(world, attempts_max=3)
+        task_id = await one_task(world, max_attempts=3)
         world.log_delay_s = SLOW
         hand = Hand(world, credit=5)
         await asyncio.sleep(60)
@@ -159,7 +159,7 @@ def test_lease_uses_no_attempt_when_it_expires_before_consumer_reads_it(tmp_path
     """The consumer does not read. After the lease expires, another one gets the task as attempt 1."""
 
     async def scene(world: World) -> None:
-        task_id = await one_task(world, attempts_max=1)
+        task_id = await one_task(world, max_attempts=1)
         stuck = Hand(world)
         await until(lambda: stuck.consumer.has_ready)
         other = Hand(world)
@@ -201,7 +201,7 @@ def test_sent_but_unsettled_delivery_uses_an_attempt(tmp_path: Path, late: bool)
     """Every delivery that was sent counts as an attempt, even if the lease's expiry is applied late."""
 
     async def scene(world: World) -> None:
-        task_id = await one_task(world, attempts_max=2)
+        task_id = await one_task(world, max_attempts=2)
         hand = Hand(world, credit=2)
         first = await hand.next()
         if late:

@@ -100,7 +100,7 @@ def test_nacked_task_is_redelivered_after_its_delay(channel: grpc.Channel, names
 
 
 def test_snooze_uses_no_attempt(channel: grpc.Channel, namespace: str) -> None:
-    configure(channel, namespace, attempts_max=1, backoff_min_ms=10, backoff_max_ms=10)
+    configure(channel, namespace, max_attempts=1, min_backoff_ms=10, max_backoff_ms=10)
     made = create(channel, namespace)
     with ConsumeCall(channel, namespace, credit=10) as consumer:
         for time_, fields in enumerate([{"delay_ms": 300}, {}, {"delay_ms": 0}], start=1):
@@ -133,7 +133,7 @@ def test_done_task_stores_result_up_to_size_limit(channel: grpc.Channel, namespa
 
 def test_backoff_grows_and_a_task_dies_after_its_last_attempt(channel: grpc.Channel, namespace: str) -> None:
     configure(
-        channel, namespace, attempts_max=3, backoff_min_ms=50, backoff_max_ms=10_000, backoff_multiplier=4.0
+        channel, namespace, max_attempts=3, min_backoff_ms=50, max_backoff_ms=10_000, backoff_multiplier=4.0
     )
     made = create(channel, namespace)
     with ConsumeCall(channel, namespace, credit=10) as consumer:
@@ -378,9 +378,9 @@ def settle(channel: grpc.Channel, *namespaces: str, **fields: object) -> dict[in
 
 def test_worker_can_lease_and_settle_with_unary_calls(channel: grpc.Channel, namespace: str) -> None:
     ids = create_many(channel, namespace, 5)
-    done, refused = lease(channel, namespace, tasks_max=2, consumer="plain", lease_ms=60_000)
+    done, refused = lease(channel, namespace, max_tasks=2, consumer="plain", lease_ms=60_000)
     (kept,) = lease(channel, namespace, lease_ms=10_000)
-    brief, lost = lease(channel, namespace, tasks_max=10, lease_ms=1_500)
+    brief, lost = lease(channel, namespace, max_tasks=10, lease_ms=1_500)
     assert [one.task.id for one in (done, refused, kept, brief, lost)] == ids
     assert (done.task.payload, done.task.lease_owner) == (b"0", "plain")
     settled = settle(
@@ -418,7 +418,7 @@ def test_unary_caller_is_listed_as_consumer_while_it_holds_leases(
     create_many(channel, namespace, 4)
     sessions = ({}, {"session": b"a" * 16, "session_call": 1})
     for fields in sessions:
-        first, second = lease(channel, namespace, consumer="caller", tasks_max=2, **fields)
+        first, second = lease(channel, namespace, consumer="caller", max_tasks=2, **fields)
         assert consumers() == [("caller", 2, 0)]
         settle(channel, namespace, acks=[pb.Ack(lease_token=first.lease_token)])
         assert consumers() == [("caller", 1, 0)]
@@ -434,7 +434,7 @@ def test_lease_call_waits_for_first_due_task(channel: grpc.Channel, namespace: s
     made = create(channel, namespace, tts_ms=2_000)
     assert lease(channel, namespace) == []
     begun_s = time.monotonic()
-    (delivery,) = lease(channel, namespace, "beside it", tasks_max=5, wait_ms=60_000)
+    (delivery,) = lease(channel, namespace, "beside it", max_tasks=5, wait_ms=60_000)
     assert delivery.task.id == made.id and time.monotonic() - begun_s < 50
 
 
@@ -463,7 +463,7 @@ def test_delivery_in_lost_response_is_returned_by_next_lease_call(
         session=session,
         session_call=3,
         held=[held.lease_token],
-        tasks_max=5,
+        max_tasks=5,
         wait_ms=30_000,
     )
     assert (again.task.id, again.task.attempts) == (lost.task.id, 1)
@@ -479,7 +479,7 @@ def test_delivery_in_lost_response_is_returned_by_next_lease_call(
         ("Lease", pb.LeaseRequest(), "namespaces"),
         ("Lease", pb.LeaseRequest(namespaces=["a"], lease_ms=1), "lease_ms"),
         ("Lease", pb.LeaseRequest(namespaces=["a"], wait_ms=60_001), "wait_ms"),
-        ("Lease", pb.LeaseRequest(namespaces=["a"], tasks_max=1_001), "tasks_max"),
+        ("Lease", pb.LeaseRequest(namespaces=["a"], max_tasks=1_001), "max_tasks"),
         ("Lease", pb.LeaseRequest(namespaces=["a"], session=b"short"), "session"),
         ("Lease", pb.LeaseRequest(namespaces=["a"], session=b"s" * 16), "session_call"),
         ("Settle", pb.SettleRequest(), "namespaces"),

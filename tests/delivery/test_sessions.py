@@ -31,14 +31,14 @@ class Client:
         session: bytes = b"",
         *,
         by_calls: bool = False,
-        says_begun: bool = False,
+        report_start: bool = False,
         namespaces: Sequence[str] = ("n",),
     ) -> None:
         self.namespaces = namespaces
         self._world = world
         self._session = session
         self._by_calls = by_calls
-        self._says_begun = says_begun
+        self._report_start = report_start
         self.stream = 0
         self.tokens: dict[str, int] = {}
         """The lease tokens of the tasks that it holds, by task ID."""
@@ -55,7 +55,11 @@ class Client:
             lease_ms=LEASE_MS,
             credit=credit,
             claim=Claim(
-                self._session, self.stream, frozenset(self.tokens.values()), self._by_calls, self._says_begun
+                self._session,
+                self.stream,
+                frozenset(self.tokens.values()),
+                self._by_calls,
+                self._report_start,
             ),
             listener=Listener(on_closed=self.closed.append),
         )
@@ -210,7 +214,7 @@ async def what_was_begun_lasts_while_its_consumer_is_connected(world: World) -> 
 
     Tasks that it has not started may never have reached it, so they do not use an attempt.
     """
-    mine, other = Client(world, b"m" * 16, says_begun=True), Client(world, b"o" * 16)
+    mine, other = Client(world, b"m" * 16, report_start=True), Client(world, b"o" * 16)
     await given(world, mine, count=20, received=20)
     begun, left = set(mine.received[:5]), set(mine.received[5:])
     mine.consumer.begin([mine.tokens[task_id] for task_id in begun])
@@ -231,7 +235,7 @@ async def what_was_begun_lasts_while_its_consumer_is_connected(world: World) -> 
 
 async def what_was_begun_lasts_while_its_consumer_is_held_up_again_and_again(world: World) -> None:
     """Check that started tasks stay leased if the consumer sends occasional messages but no extensions."""
-    mine, other = Client(world, b"m" * 16, says_begun=True), Client(world, b"o" * 16)
+    mine, other = Client(world, b"m" * 16, report_start=True), Client(world, b"o" * 16)
     await given(world, mine, count=4, received=4)
     *tokens, last = mine.tokens.values()
     await other.connect(100)
@@ -247,7 +251,7 @@ async def what_was_begun_lasts_while_its_consumer_is_held_up_again_and_again(wor
 
 async def who_leaves_unread_what_it_was_sent_gets_no_more_while_others_want_it(world: World) -> None:
     """Check that a consumer with unread deliveries gets no more tasks while others have credit."""
-    mine, other = Client(world, b"m" * 16, says_begun=True), Client(world, b"o" * 16)
+    mine, other = Client(world, b"m" * 16, report_start=True), Client(world, b"o" * 16)
     await given(world, mine, count=5, received=5)
     mine.consumer.add_credit(20)
     await asyncio.sleep(2)
@@ -265,7 +269,7 @@ async def who_leaves_unread_what_it_was_sent_gets_no_more_while_others_want_it(w
 
 async def what_was_not_begun_is_no_attempt_when_its_consumer_leaves(world: World) -> None:
     """Check that unstarted tasks do not use an attempt when their consumer leaves cleanly."""
-    mine, other = Client(world, b"m" * 16, says_begun=True), Client(world, b"o" * 16)
+    mine, other = Client(world, b"m" * 16, report_start=True), Client(world, b"o" * 16)
     await given(world, mine, count=20, received=20)
     begun, left = mine.received[:5], mine.received[5:]
     mine.consumer.begin([mine.tokens[task_id] for task_id in begun])
@@ -279,7 +283,7 @@ async def what_was_not_begun_is_no_attempt_when_its_consumer_leaves(world: World
 
 async def what_was_begun_comes_back_when_the_stream_breaks(world: World) -> None:
     """Check that both started and unstarted tasks are redelivered after the stream breaks."""
-    mine, other = Client(world, b"m" * 16, says_begun=True), Client(world, b"o" * 16)
+    mine, other = Client(world, b"m" * 16, report_start=True), Client(world, b"o" * 16)
     await given(world, mine, count=20, received=20)
     mine.consumer.begin([mine.tokens[task_id] for task_id in mine.received[:5]])
     mine.consumer.leave(broken=True)

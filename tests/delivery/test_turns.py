@@ -113,7 +113,7 @@ def test_unary_calls_with_pattern_do_not_rescan_namespaces(
         await world.create([NewTask("mail.b")])
         assert "mail.b" in [await leased_by_call(world, "mail.*") for _ in range(2)]
         assert looks == 1
-        await world.configure("mail.c", SettingsChange(attempts_max=3))
+        await world.configure("mail.c", SettingsChange(max_attempts=3))
         await world.create([NewTask("mail.c")])
         assert "mail.c" in [await leased_by_call(world, "mail.*") for _ in range(3)]
 

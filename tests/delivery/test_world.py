@@ -37,9 +37,11 @@ async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> No
     for namespace in NAMESPACES:
         await world.configure(
             namespace,
-            SettingsChange(attempts_max=1000, backoff_min_ms=1, backoff_max_ms=2_000, retention_seconds=3600),
+            SettingsChange(max_attempts=1000, min_backoff_ms=1, max_backoff_ms=2_000, retention_seconds=3600),
         )
-    limits = SettingsChange(running_max=random.choice([-1, 20]), key_running_max=5, key_starts_per_second=50)
+    limits = SettingsChange(
+        max_concurrency=random.choice([-1, 20]), max_concurrency_per_key=5, rate_limit_per_key=50
+    )
     await world.configure(LANES, limits)
     for _ in range(random.randrange(60, 200)):
         await take_random_step(world, made, workers, worker_kind)

@@ -47,7 +47,7 @@ def check_calls(client: Client) -> None:
     assert [task.id for task in client.list(NAMESPACE, states=["scheduled"])] == [task_id]
     assert client.update(NAMESPACE, task_id, payload=b"changed").state == "scheduled"
     assert client.cancel(NAMESPACE, task_id).state == "canceled"
-    assert client.namespaces.set(NAMESPACE, attempts_max=3).attempts_max == 3
+    assert client.namespaces.set(NAMESPACE, max_attempts=3).max_attempts == 3
     assert client.schedule(NAMESPACE, cron="0 0 1 1 *").name == NAMESPACE
     client.keys.set(NAMESPACE, "value")
     assert client.keys.get(NAMESPACE).value == b"value"
@@ -80,8 +80,8 @@ def check_invalid_arguments(client: Client) -> None:
         client.change_tasks(NAMESPACE, "cancel", states=[1])
     with raises(TypeError, "backoff_multiplier:"):
         client.namespaces.set(NAMESPACE, backoff_multiplier="2")
-    with raises(InvalidTask, "attempts_max:"):
-        client.namespaces.set(NAMESPACE, attempts_max=1 << 70)
+    with raises(InvalidTask, "max_attempts:"):
+        client.namespaces.set(NAMESPACE, max_attempts=1 << 70)
     with raises(InvalidTask, "namespace:"):
         client.create("\ud800")
 
@@ -113,7 +113,7 @@ def check_worker(client: Client) -> None:
     worker.handler(f"{NAMESPACE}.async")(handle_async)
     worker.handler(f"{NAMESPACE}.thread")(handle)
     worker.handler(f"{NAMESPACE}.process", process=True)(handle)
-    client.namespaces.set(f"{NAMESPACE}.process", backoff_min_ms=10)
+    client.namespaces.set(f"{NAMESPACE}.process", min_backoff_ms=10)
     running = threading.Thread(target=worker.run)
     running.start()
     try:

@@ -72,7 +72,7 @@ def test_unreachable_or_at_risk_peers_raise_alerts() -> None:
         "is silent since 2026-03-12T14:31:00Z: if one more fails, nothing is written"
     ]
     assert "nothing is written or delivered" in said(well[0], PeerNow("b", NOW), silent)[0]
-    assert said(PeerNow("a", None, 9 * 10**7, disk_is_low=True)) == [
+    assert said(PeerNow("a", None, 9 * 10**7, disk_low=True)) == [
         "has only 90 MB left on its disk: make room there, or purge what is kept"
     ]
     assert said(PeerNow("a", clock_ahead=timedelta(hours=-2))) == [

@@ -206,7 +206,7 @@ def plant_secrets(peer: PeerProcess, namespace: str) -> Mapping[str, list[Json]]
         "/z4.KeyValue/KeepLease": [{"name": namespace, "ttl_ms": "1000"}],
         "/z4.KeyValue/EndLease": [{"name": namespace}],
         "/z4.Queue/Consume": [{"start": {"namespaces": [namespace], "consumer": "c"}}],
-        "/z4.Queue/Lease": [{"namespaces": [namespace], "tasks_max": 0}],
+        "/z4.Queue/Lease": [{"namespaces": [namespace], "max_tasks": 0}],
         "/z4.Queue/Settle": [{"namespaces": [namespace], "acks": [{"lease_token": "1"}]}],
         "/z4.Admin/CheckHealth": [{}],
         "/z4.Admin/GetClusterId": [{}],
@@ -251,7 +251,7 @@ def test_tenant_cannot_end_leases_with_the_session_or_token_of_another(
     token = {"lease_token": delivery["lease_token"]}
 
     own = {"namespaces": ["a_*"], "session": session}
-    succeed(peer, "Queue/Lease", "consumer", own | {"session_call": 100, "tasks_max": 0})
+    succeed(peer, "Queue/Lease", "consumer", own | {"session_call": 100, "max_tasks": 0})
     succeed(peer, "Queue/Consume", "consumer", {"start": own | {"session_stream": 101}})
     settle = {"namespaces": ["a_*"], "acks": [token], "nacks": [token], "extensions": [token]}
     stale = grpc.StatusCode.FAILED_PRECONDITION.value[0]
@@ -260,7 +260,7 @@ def test_tenant_cannot_end_leases_with_the_session_or_token_of_another(
     ] * 3
 
     succeed(
-        peer, "Queue/Lease", "root", lease | {"session_call": 2, "tasks_max": 0, "held": [*token.values()]}
+        peer, "Queue/Lease", "root", lease | {"session_call": 2, "max_tasks": 0, "held": [*token.values()]}
     )
     assert succeed(peer, "Queue/Settle", "root", {"namespaces": [namespace], "acks": [token]})["settled"] == [
         token

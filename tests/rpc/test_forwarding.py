@@ -352,8 +352,8 @@ def test_keys_are_written_read_and_watched_at_any_peer(peers: Peers, namespace: 
         kinds += [change.kind for change in pb.WatchKeysResponse.FromString(next(told)).changes]
     assert kinds == ["begin", "ready"]
     request = pb.SetKeyRequest(request_id=namespace, key=namespace, value=b"1")
-    first = pb.KeysWritten.FromString(call(at, "KeyValue/SetKey", request))
-    assert pb.KeysWritten.FromString(call(elsewhere, "KeyValue/SetKey", request)) == first
+    first = pb.WriteKeysResponse.FromString(call(at, "KeyValue/SetKey", request))
+    assert pb.WriteKeysResponse.FromString(call(elsewhere, "KeyValue/SetKey", request)) == first
     found = pb.Key.FromString(call(at, "KeyValue/GetKey", pb.GetKeyRequest(key=namespace)))
     assert (found.value, found.version) == (b"1", first.version)
     (change,) = pb.WatchKeysResponse.FromString(next(told)).changes

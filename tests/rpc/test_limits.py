@@ -279,13 +279,13 @@ def test_pattern_with_many_matches_is_applied_in_steps(channel: grpc.Channel) ->
 
     names = [f"many.{number}" for number in range(MAX_ATOMIC_MATCHES + 1)]
     create_in_batches(channel, [pb.CreateTaskRequest(namespace=name) for name in (*names, "man")])
-    call(channel, "Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace="many.1*", attempts_max=5))
+    call(channel, "Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace="many.1*", max_attempts=5))
     before = get_applied_index()
-    call(channel, "Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace="many.*", attempts_max=7))
+    call(channel, "Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace="many.*", max_attempts=7))
     assert get_applied_index() - before >= 3
     listed, request = [], pb.ListNamespacesRequest(page_size=600)
     while not listed or request.page_token:
         page = pb.ListNamespacesResponse.FromString(call(channel, "Admin/ListNamespaces", request))
         listed += page.namespaces
         request.page_token = page.next_page_token
-    assert [one.id for one in listed if one.attempts_max == 7] == sorted([*names, "many.*", "many.1*"])
+    assert [one.id for one in listed if one.max_attempts == 7] == sorted([*names, "many.*", "many.1*"])

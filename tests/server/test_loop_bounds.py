@@ -132,7 +132,7 @@ def test_expensive_entries_are_applied_one_at_a_time(tmp_path: Path) -> None:
     """A follower that catches up receives many small entries together."""
     log, machine = TaskLog(), opened(tmp_path / "state")
     runner = ReplicaRunner(ShardId(1), NodeId(1), Cluster(1)[1], machine, Index(0))
-    cheap = log.builder.set_limit("a", "key", running_max=1)
+    cheap = log.builder.set_limit("a", "key", max_concurrency=1)
     runner.enqueue([log.add(data) for data in (cheap, cheap, cheap, purge(log), purge(log), cheap, cheap)])
     assert [len(runner._take_chunk(64 << 10)) for _ in range(4)] == [3, 1, 1, 2]
     machine.close()
@@ -149,7 +149,7 @@ def test_entry_of_many_commands_expires_few_request_ids(tmp_path: Path) -> None:
     log, machine = TaskLog(), opened(tmp_path / "state")
     log.create(machine, [NewTask("a", request_id=str(number)) for number in range(1_000)])
     log.now_us += WINDOW_US + 1
-    entry = log.add(*[log.builder.set_limit("a", "key", running_max=1)] * 50)
+    entry = log.add(*[log.builder.set_limit("a", "key", max_concurrency=1)] * 50)
     machine.apply([entry])
     remaining = len(list(machine.store.keys(EXPIRY, EXPIRY + b"\xff" * 9)))
     assert len(decode_group(entry.data)) <= 1_000 - remaining < 500
@@ -159,7 +159,9 @@ def test_entry_of_many_commands_expires_few_request_ids(tmp_path: Path) -> None:
 def test_namespace_with_many_limits_is_deleted_in_steps(tmp_path: Path) -> None:
     """The results do not depend on how the entries are divided among calls of ``apply``."""
     log, machine, replay = TaskLog(), opened(tmp_path / "state"), opened(tmp_path / "replay")
-    machine.apply([log.add(*(log.builder.set_limit("a", str(key), running_max=1) for key in range(2_500)))])
+    machine.apply(
+        [log.add(*(log.builder.set_limit("a", str(key), max_concurrency=1) for key in range(2_500)))]
+    )
     results = [log.carry_out(machine, log.builder.delete_namespace("a")) for _ in range(3)]
     assert results == [b"\0", b"\0", b"\1"]
     assert not list(machine.store.keys(LANE, LANE + b"\xff"))

@@ -154,12 +154,12 @@ def test_settings_with_a_request_id_are_set_once(channel: grpc.Channel, namespac
             **fields,  # type: ignore[arg-type]
         )
 
-    first = call(channel, "Admin/UpdateNamespace", update(attempts_max=5))
-    call(channel, "Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace=namespace, attempts_max=7))
-    assert call(channel, "Admin/UpdateNamespace", update(attempts_max=5)) == first
+    first = call(channel, "Admin/UpdateNamespace", update(max_attempts=5))
+    call(channel, "Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace=namespace, max_attempts=7))
+    assert call(channel, "Admin/UpdateNamespace", update(max_attempts=5)) == first
     now = call(channel, "Admin/GetNamespace", pb.GetNamespaceRequest(namespace=namespace))
-    assert pb.Namespace.FromString(now).attempts_max == 7, "it was not done again"
-    code, _, reason, field = refused(channel, "Admin/UpdateNamespace", update(attempts_max=6))
+    assert pb.Namespace.FromString(now).max_attempts == 7, "it was not done again"
+    code, _, reason, field = refused(channel, "Admin/UpdateNamespace", update(max_attempts=6))
     assert (code, reason, field) == (StatusCode.ALREADY_EXISTS, "REQUEST_ID_REUSED", "request_id")
 
 
@@ -317,7 +317,7 @@ def test_f20_reading_settings_does_not_create_namespace(channel: grpc.Channel, n
         assert refused(channel, "Admin/GetNamespace", request)[0] is StatusCode.NOT_FOUND
     update = pb.UpdateNamespaceRequest(namespace=namespace, ack_deadline_seconds=7)
     made = pb.Namespace.FromString(call(channel, "Admin/UpdateNamespace", update))
-    assert (made.id, made.ack_deadline_seconds, made.attempts_max) == (namespace, 7, 20)
+    assert (made.id, made.ack_deadline_seconds, made.max_attempts) == (namespace, 7, 20)
     assert pb.Namespace.FromString(call(channel, "Admin/GetNamespace", request)) == made
 
 
@@ -325,7 +325,7 @@ def test_f20_reading_settings_does_not_create_namespace(channel: grpc.Channel, n
 def test_namespace_with_control_characters_is_rejected(channel: grpc.Channel, name: str) -> None:
     """A message of another type that is decoded as this one can produce such a name."""
     for method, request in (
-        ("Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace=name, attempts_max=3)),
+        ("Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace=name, max_attempts=3)),
         ("Collection/CreateTask", pb.CreateTaskRequest(namespace=name)),
     ):
         code, message, reason, field = refused(channel, method, request)
@@ -360,11 +360,11 @@ def test_out_of_range_nanoseconds_are_rejected(channel: grpc.Channel, namespace:
 
 
 def test_f20_out_of_range_settings_are_rejected(channel: grpc.Channel, namespace: str) -> None:
-    for fields in ({"ack_deadline_seconds": 0}, {"backoff_multiplier": 0.5}, {"attempts_max": 0}):
+    for fields in ({"ack_deadline_seconds": 0}, {"backoff_multiplier": 0.5}, {"max_attempts": 0}):
         request = pb.UpdateNamespaceRequest(namespace=namespace, **fields)  # type: ignore[arg-type]
         found = refused(channel, "Admin/UpdateNamespace", request)
         assert (found[0], found[3]) == (StatusCode.INVALID_ARGUMENT, next(iter(fields)))
-    both = pb.UpdateNamespaceRequest(namespace=namespace, backoff_min_ms=10, backoff_max_ms=5)
+    both = pb.UpdateNamespaceRequest(namespace=namespace, min_backoff_ms=10, max_backoff_ms=5)
     assert refused(channel, "Admin/UpdateNamespace", both)[0] is StatusCode.INVALID_ARGUMENT
 
 

@@ -217,7 +217,7 @@ def test_watcher_receives_full_state_when_store_was_recreated(port: int) -> None
     watched = "/v1/watch?shard=anew"
     last_id, index = "", 0
     for _ in range(2):
-        assert ask(port, "/z4.Admin/CreateShard", {"name": "anew", "copies": 1}).status == 200
+        assert ask(port, "/z4.Admin/CreateShard", {"name": "anew", "replicas": 1}).status == 200
         while (written := put(port, "a?shard=anew", {"value": "1"})).content["index"] < index:  # type: ignore[operator]
             assert written.status == 200
         events = Events(port, watched, last_id)

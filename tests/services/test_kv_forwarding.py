@@ -92,7 +92,7 @@ def _error(code: StatusCode, details: str) -> grpc.aio.AioRpcError:
 async def test_write_is_relayed_through_peer_that_reaches_leader() -> None:
     cluster = Cluster(silence_us=10_000_000)
     answer = await cluster.peers["cut off"].set(REQUEST, LocalCall((), 10))
-    assert pb.KeysWritten.FromString(answer).version == 7
+    assert pb.WriteKeysResponse.FromString(answer).version == 7
     assert cluster.written == [b"k"]
     assert cluster.asked[-2:] == [("cut off", "between"), ("between", "leader")]
 

@@ -79,7 +79,7 @@ def test_tenant_cannot_change_or_evade_the_quota_of_a_pattern(peer: PeerProcess)
         assert [quota.namespace for quota in a.quotas.list("a_one.2")] == ["a_one.*"]
 
         for name in ("a_one.*", "a_one.2"):
-            a.namespaces.set(name, attempts_max=3)
+            a.namespaces.set(name, max_attempts=3)
             a.namespaces.delete(name)
         results = a.create_many([NewTask("a_one.2"), NewTask("a_one.3"), NewTask("a_free")])
         assert [type(result) for result in results] == [str, QuotaExceeded, str]

@@ -269,7 +269,7 @@ HOSTILE = {
     "casts": "SELECT " + "(BINARY " * 60 + "1" + ")" * 60,
     "limits": "SELECT " + "(SELECT 1 LIMIT " * 60 + "1" + ")" * 60,
     "multiplying": "SELECT " + "MAKEDATE(YEAR(" * 30 + "created_at" + "), 3)" * 30 + " FROM namespaces",
-    "roots": "SELECT " + "SQRT(" * 60 + "attempts_max" + ")" * 60 + " FROM namespaces",
+    "roots": "SELECT " + "SQRT(" * 60 + "max_attempts" + ")" * 60 + " FROM namespaces",
     "zones": "SELECT " + "CONVERT_TZ(" * 30 + "created_at" + ", 'Europe/Berlin', 'Asia/Tokyo')" * 30
     + " FROM namespaces",
     "too many words": "SELECT 1 IN (" + ", ".join(["1"] * 200_000) + ")",

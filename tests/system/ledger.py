@@ -209,13 +209,13 @@ class History:
     """All client operations and injected faults of one run.
 
     Attributes:
-        attempts_max: The namespace's maximum number of attempts per task.
+        max_attempts: The namespace's maximum number of attempts per task.
         calm_us: The time when the last fault ended.
         first_occurrence_us: The time of the schedule's first occurrence, or `NEVER_US` if the cluster does
             not support schedules.
     """
 
-    attempts_max: int
+    max_attempts: int
     creates: list[Created] = field(default_factory=list)
     deliveries: list[Delivered] = field(default_factory=list)
     sayings: list[Said] = field(default_factory=list)

@@ -25,9 +25,9 @@ _OUTCOMES = {Told.DONE: Outcome.OK, Told.STALE: Outcome.FAIL, Told.UNKNOWN: Outc
 class Actors:
     """The producers and consumers of one run. `seed` determines their random choices."""
 
-    def __init__(self, addresses: Sequence[str], namespace: str, attempts_max: int, seed: int) -> None:
+    def __init__(self, addresses: Sequence[str], namespace: str, max_attempts: int, seed: int) -> None:
         self.namespace = namespace
-        self.history = History(attempts_max)
+        self.history = History(max_attempts)
         self.producing = True
         self.consuming = True
         self.finishing = True
@@ -223,7 +223,7 @@ class Actors:
                     namespaces=[self.namespace],
                     consumer=name,
                     lease_ms=LEASE // timedelta(milliseconds=1),
-                    tasks_max=generator.randint(1, 8),
+                    max_tasks=generator.randint(1, 8),
                     wait_ms=300,
                     session=session,
                     session_call=next(calls),

@@ -170,7 +170,7 @@ class _Ledger:
             case "done":
                 return Word.ACK in words
             case "dead":
-                return Word.DEAD in words or final.attempts >= self._history.attempts_max
+                return Word.DEAD in words or final.attempts >= self._history.max_attempts
             case "canceled":
                 return canceled
             case "expired":
@@ -481,10 +481,10 @@ class _Ledger:
             name = lane.group or lane.limit_key
             if not name:
                 continue
-            running_max = 1 if lane.group else KEY_RUNNING_MAX
+            max_concurrency = 1 if lane.group else KEY_RUNNING_MAX
             for position, later in enumerate(deliveries):
                 running = [one.token for one in deliveries[:position] if not self._made_room(one, later)]
-                if len(running) >= running_max:
+                if len(running) >= max_concurrency:
                     yield f"I13: {later.task_id} was leased ({later.token}) beside {running} of {name}"
 
     def passed_over(self) -> Iterator[str]:

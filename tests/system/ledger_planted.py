@@ -181,7 +181,7 @@ def groups_run_two_tasks_at_once() -> None:
         return started
 
     LaneTable._start_group = start_group  # type: ignore[method-assign]
-    lanes._ONE_AFTER_ANOTHER = Limits(running_max=2)  # type: ignore[misc]
+    lanes._ONE_AFTER_ANOTHER = Limits(max_concurrency=2)  # type: ignore[misc]
 
 
 def limit_keys_have_no_limits() -> None:

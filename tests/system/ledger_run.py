@@ -163,12 +163,12 @@ async def run(
     async with AsyncClient(addresses, timeout_s=20) as client:
         await client.namespaces.set(
             "ledger",
-            attempts_max=ATTEMPTS_MAX,
-            backoff_min_ms=0,
-            backoff_max_ms=300,
+            max_attempts=ATTEMPTS_MAX,
+            min_backoff_ms=0,
+            max_backoff_ms=300,
             ack_deadline_seconds=2,
         )
-        await client.namespaces.set("ledger", key_running_max=KEY_RUNNING_MAX)
+        await client.namespaces.set("ledger", max_concurrency_per_key=KEY_RUNNING_MAX)
         every = timedelta(microseconds=OCCURRENCE_US)
         schedule = await client.schedule(_SCHEDULED, every=every, overlap="all", catch_up="all")
         history.first_occurrence_us = instant_us(schedule.next_times[0])

@@ -160,7 +160,7 @@ def token(index: int, ordinal: int = 0) -> int:
 
 def good() -> Case:
     """Build a valid history with one task per lifecycle. Consumers a and b stay, and c disconnects."""
-    history = History(attempts_max=5)
+    history = History(max_attempts=5)
     for name, due_s in (("plain", 1), ("beside", 1), ("again", 1), ("slow", 1), ("held", 1), ("poison", 1)):
         history.creates.append(created(name, due_s))
     history.creates += [

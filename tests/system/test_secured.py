@@ -200,7 +200,7 @@ def test_each_change_is_audited_once_on_every_request_path(secured: Secured) -> 
             for dry_run in (True, False):
                 asked = pb.ChangeTasksRequest(namespace=namespace, change=change, dry_run=dry_run)
                 secured.call(peer, f"{collection}ChangeTasks", asked.SerializeToString(), ADMIN)
-        setting = pb.UpdateNamespaceRequest(namespace=namespace, attempts_max=7)
+        setting = pb.UpdateNamespaceRequest(namespace=namespace, max_attempts=7)
         secured.json(peer, "/z4.Admin/UpdateNamespace", MessageToDict(setting), ADMIN)
         expected += Counter(
             [
@@ -225,7 +225,7 @@ def test_each_change_is_audited_once_on_every_request_path(secured: Secured) -> 
     _until(lambda: sum(event["count"] for event in told("mail_streamed")) == 3 * 7, "streams are told")
     assert all(re.fullmatch(r"127\.0\.0\.1:\d+", str(event["address"])) for event in told()), told()
     assert {event["outcome"] for event in told()} == {"done"} and "secret" not in str(told())
-    assert [event["settings"] for event in told() if event["action"] == "set"] == [{"attempts_max": 7}] * 3
+    assert [event["settings"] for event in told() if event["action"] == "set"] == [{"max_attempts": 7}] * 3
 
 
 def test_every_peer_authorizes_streams_by_namespace(secured: Secured) -> None:
@@ -522,7 +522,9 @@ def test_status_reports_disk_space_and_certificate_expiry_of_each_member(
         return found
 
     _until(lambda: all(one["disk_free_bytes"] for one in members()), "every member told of its disk")
-    ends = {datetime.fromisoformat(str(one["certificate_ends_at"])) - datetime.now(UTC) for one in members()}
+    ends = {
+        datetime.fromisoformat(str(one["certificate_expires_at"])) - datetime.now(UTC) for one in members()
+    }
     assert min(ends) > timedelta(days=800)
     assert z4t.main([*asked, "status"]) == 0
     table = capsys.readouterr().out

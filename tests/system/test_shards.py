@@ -81,7 +81,7 @@ def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: 
     gives_up = told(cluster, "replica", "remove", "second", "--on", "peer4")
     assert gives_up == "peer4 gives its copy of second up\n"
     (second,) = (line for line in told(cluster, "-o", "json", "shards").splitlines() if '"second"' in line)
-    assert json.loads(second)["copies"] == 1
+    assert json.loads(second)["replicas"] == 1
     told(cluster, "shard", "create", "fourth", "--copies", "2")
     wait_for(
         lambda: told(cluster, "kv", "--shard", "fourth", "set", "ada", "lovelace") == "", 20, "it is there"

@@ -132,12 +132,12 @@ def test_leader_reports_its_load_and_member_lag(cluster: LocalCluster) -> None:
             assert time.monotonic() < deadline, told
             time.sleep(0.05)
     host = told.host
-    assert 0 <= host.turns_ratio + host.applying_ratio <= 1.1 and 0 <= host.flushing_ratio <= 1.1
-    assert host.queued_commands_max > 1000 and not host.state_stalled
+    assert 0 <= host.raft_loop_ratio + host.applying_ratio <= 1.1 and 0 <= host.flushing_ratio <= 1.1
+    assert host.max_queued_commands > 1000 and not host.state_stalled
     assert 1 <= host.log_first_index <= host.log_last_index and host.log_bytes > 0
     for member in told.members:
         assert member.lag_entries <= host.log_last_index and not member.needs_snapshot
-        assert member.silent_ms < 5000
+        assert member.last_contact_ms < 5000
     with urllib.request.urlopen(f"http://127.0.0.1:{leader.ports.metrics}/metrics", timeout=60) as answered:
         page = answered.read().decode()
     for worker in ("turns", "applying", "flushing"):
@@ -249,7 +249,7 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
         known = info_of(peer)
         found = [shard for shard in known.shards if shard.name == "sessions"] if known else []
         return next(
-            ((one.leader_id, {*one.member_ids}, {*one.listener_ids}) for one in found), ("", set(), set())
+            ((one.leader_id, {*one.member_ids}, {*one.learner_ids}) for one in found), ("", set(), set())
         )
 
     first = cluster.peers[0]

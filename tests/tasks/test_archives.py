@@ -132,7 +132,9 @@ class ArchivedNamespace:
     def archive(self, limit: int) -> list[bytes]:
         """Archive at most ``limit`` finishes, and return their payloads."""
         self.log.now_us += 1
-        self.apply(self.log.builder.set_limit("other", "k", running_max=1))  # Advances the machine's clock.
+        self.apply(
+            self.log.builder.set_limit("other", "k", max_concurrency=1)
+        )  # Advances the machine's clock.
         known = self.reader.archive("a") or pb.Archive()
         found, end = self.reader.finishes("a", known.after, limit)
         moved = pb.Archive(after=end or found[-1].position)

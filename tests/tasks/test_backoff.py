@@ -10,7 +10,7 @@ from z4sql.tasks.namespaces import NamespaceSettings, backoff_ms
 week_ms = 7 * 86_400_000
 settings = st.builds(
     lambda least, more, multiplier: NamespaceSettings(
-        backoff_min_ms=least, backoff_max_ms=min(least + more, week_ms), backoff_multiplier=multiplier
+        min_backoff_ms=least, max_backoff_ms=min(least + more, week_ms), backoff_multiplier=multiplier
     ),
     st.integers(0, week_ms),
     st.integers(0, week_ms),
@@ -21,7 +21,7 @@ chances = st.floats(0, 1, exclude_max=True)
 
 @given(settings, st.integers(1, 1_000_000), chances)
 def test_backoff_stays_within_its_limits(chosen: NamespaceSettings, attempts: int, chance: float) -> None:
-    assert chosen.backoff_min_ms <= backoff_ms(chosen, attempts, chance) <= chosen.backoff_max_ms
+    assert chosen.min_backoff_ms <= backoff_ms(chosen, attempts, chance) <= chosen.max_backoff_ms
 
 
 @given(settings, st.integers(1, 40), chances)
@@ -32,7 +32,7 @@ def test_backoff_never_decreases_with_more_attempts(
 
 
 def test_backoff_doubles_with_25_percent_jitter() -> None:
-    chosen = NamespaceSettings(backoff_min_ms=1_000, backoff_max_ms=60_000, backoff_multiplier=2)
+    chosen = NamespaceSettings(min_backoff_ms=1_000, max_backoff_ms=60_000, backoff_multiplier=2)
     spread = [
         (backoff_ms(chosen, attempts, 0), backoff_ms(chosen, attempts, 0.999999)) for attempts in range(1, 9)
     ]
@@ -49,5 +49,5 @@ def test_backoff_doubles_with_25_percent_jitter() -> None:
 
 
 def test_backoff_has_no_jitter_when_minimum_equals_maximum() -> None:
-    chosen = NamespaceSettings(backoff_min_ms=500, backoff_max_ms=500)
+    chosen = NamespaceSettings(min_backoff_ms=500, max_backoff_ms=500)
     assert {backoff_ms(chosen, attempts, 0.7) for attempts in range(1, 50)} == {500}

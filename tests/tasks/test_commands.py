@@ -144,16 +144,16 @@ def test_settings_are_merged_and_conflicting_values_are_rejected(tmp_path: Path)
     def change(**settings: object) -> bytes:
         return log.carry_out(machine, log.builder.set_namespace("n", SettingsChange(**settings)))  # type: ignore[arg-type]
 
-    first = settings_outcome(change(attempts_max=3, paused=True))
-    assert (first.attempts_max, first.paused, first.ack_deadline_seconds) == (3, True, 300)
+    first = settings_outcome(change(max_attempts=3, paused=True))
+    assert (first.max_attempts, first.paused, first.ack_deadline_seconds) == (3, True, 300)
     assert first.created_at_us == START_US
     log.now_us += 1
     second = settings_outcome(change(paused=False, retention_seconds=0, backoff_multiplier=1.5))
-    assert (second.attempts_max, second.paused, second.retention_seconds) == (3, False, 0)
+    assert (second.max_attempts, second.paused, second.retention_seconds) == (3, False, 0)
     assert second.created_at_us == START_US
     with pytest.raises(InvalidTask, match="backoff") as refused:
-        settings_outcome(change(backoff_min_ms=4_000_000))
-    assert refused.value.field == "backoff_min_ms"
+        settings_outcome(change(min_backoff_ms=4_000_000))
+    assert refused.value.field == "min_backoff_ms"
     reader = TaskReader(machine.store)
     assert reader.settings("n") == second
     assert reader.namespaces() == {"n": second}
@@ -173,7 +173,7 @@ def test_pause_clears_paused_until_when_it_is_in_the_past(tmp_path: Path) -> Non
     assert change(paused_until_us=until_us).paused
     assert change(paused=True).paused_until_us == until_us, "it is yet to come"
     log.now_us = until_us
-    assert change(attempts_max=3).paused_until_us == until_us, "not asked to pause"
+    assert change(max_attempts=3).paused_until_us == until_us, "not asked to pause"
     again = change(paused=True)
     assert (again.paused, again.paused_until_us) == (True, None)
     later_us = log.now_us + 1_000
@@ -190,17 +190,17 @@ def test_settings_change_is_idempotent_with_request_id(tmp_path: Path) -> None:
         command = log.builder.set_namespace("n", SettingsChange(**settings), request_id)  # type: ignore[arg-type]
         return settings_outcome(log.carry_out(machine, command))
 
-    first = change("r", attempts_max=5, paused=True)
-    change("", attempts_max=7)
-    assert change("r", attempts_max=5, paused=True) == first, "the same answer"
-    assert TaskReader(machine.store).settings("n") == replace(first, attempts_max=7), "nothing was done"
-    for settings in ({"attempts_max": 6}, {"attempts_max": 5}, {"attempts_max": 5, "paused": False}):
+    first = change("r", max_attempts=5, paused=True)
+    change("", max_attempts=7)
+    assert change("r", max_attempts=5, paused=True) == first, "the same answer"
+    assert TaskReader(machine.store).settings("n") == replace(first, max_attempts=7), "nothing was done"
+    for settings in ({"max_attempts": 6}, {"max_attempts": 5}, {"max_attempts": 5, "paused": False}):
         with pytest.raises(RequestIdReused):
             change("r", **settings)
     with pytest.raises(InvalidTask, match="request_id"):
-        change("r" * 300, attempts_max=5)
+        change("r" * 300, max_attempts=5)
     log.now_us += WINDOW_US
-    assert change("r", attempts_max=6).attempts_max == 6, "the window is over"
+    assert change("r", max_attempts=6).max_attempts == 6, "the window is over"
     machine.close()
 
 
@@ -210,12 +210,12 @@ def test_settings_changes_applied_together_are_cumulative(tmp_path: Path) -> Non
     assert create is not None
     set_namespace = log.builder.set_namespace
     entries = [
-        log.add(create, set_namespace("n", SettingsChange(attempts_max=3))),
+        log.add(create, set_namespace("n", SettingsChange(max_attempts=3))),
         log.add(set_namespace("n", SettingsChange(paused=True))),
     ]
     _, (result,) = machine.apply(entries)
     settings = settings_outcome(result)
-    assert (settings.attempts_max, settings.paused) == (3, True)
+    assert (settings.max_attempts, settings.paused) == (3, True)
     assert TaskReader(machine.store).settings("n") == settings
     machine.close()
 

@@ -69,15 +69,15 @@ class Player:
     def carry_out(self, command: bytes) -> bytes:
         return self.log.carry_out(self.machine, command)
 
-    def limit(self, running_max: int, per_second: float, whole_max: int, whole_per_second: float) -> None:
+    def limit(self, max_concurrency: int, per_second: float, whole_max: int, whole_per_second: float) -> None:
         change = SettingsChange(
-            key_running_max=running_max,
-            key_starts_per_second=per_second,
-            running_max=whole_max,
-            starts_per_second=whole_per_second,
+            max_concurrency_per_key=max_concurrency,
+            rate_limit_per_key=per_second,
+            max_concurrency=whole_max,
+            rate_limit=whole_per_second,
         )
         self.carry_out(self.log.builder.set_namespace("n", change))
-        self.key_limits = Limits.of(None if running_max < 0 else running_max, per_second)
+        self.key_limits = Limits.of(None if max_concurrency < 0 else max_concurrency, per_second)
         self.whole_limits = Limits.of(None if whole_max < 0 else whole_max, whole_per_second)
         self.starts.clear()
         self.refresh()
@@ -143,7 +143,7 @@ class Player:
                     continue
                 self.starts[name].append(now_us)
                 running = sum(name in ("all", self.lanes[one]) for one in self.held)
-                assert running <= limits.running_max, f"{running} run at once in {name}"
+                assert running <= limits.max_concurrency, f"{running} run at once in {name}"
                 recent = sum(at_us > now_us - SECOND_US for at_us in self.starts[name])
                 if limits.interval_us:
                     made_up_us = limits.slack_us + limits.late_us
@@ -316,7 +316,7 @@ def test_task_stays_in_due_index_when_moved_to_another_queue_of_its_key(tmp_path
 
 
 BUGS = {
-    "limits are the leader's affair": ("free = self.running_max - running", "free = UNLIMITED"),
+    "limits are the leader's affair": ("free = self.max_concurrency - running", "free = UNLIMITED"),
     "so are rates": ("return min(free, in_time)", "return free"),
     "so is order": ("or not queue.head[0].endswith(suffix)", ""),
     "a retry loses its turn in a group": ("return suffix[:TIME_BYTES] if self.is_group else", "return"),

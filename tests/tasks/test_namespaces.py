@@ -30,12 +30,12 @@ def test_pattern_settings_apply_to_all_matching_namespaces(tmp_path: Path) -> No
     def attempts(name: str) -> int:
         found = TaskReader(machine.store).settings(name)
         assert found is not None
-        return found.attempts_max
+        return found.max_attempts
 
     log.create(machine, [NewTask(name) for name in ("mail.a", "mail.eu.a", "mail", "m")])
-    assert change("mail.*", attempts_max=5).attempts_max == 5
-    change("mail.eu.*", attempts_max=7)
-    change("mail.a", attempts_max=2)
+    assert change("mail.*", max_attempts=5).max_attempts == 5
+    change("mail.eu.*", max_attempts=7)
+    change("mail.a", max_attempts=2)
     log.create(machine, [NewTask(name) for name in ("mail.b", "mail.eu.b", "mails", "mail.")])
     found = {name: attempts(name) for name in TaskReader(machine.store).namespaces()}
     assert found == {
@@ -51,10 +51,10 @@ def test_pattern_settings_apply_to_all_matching_namespaces(tmp_path: Path) -> No
         "mails": 20,
     }
     # If a change conflicts with the settings of one matching namespace, no namespace changes.
-    change("mail.b", backoff_max_ms=2_000)
+    change("mail.b", max_backoff_ms=2_000)
     with pytest.raises(InvalidTask, match="backoff"):
-        change("mail.*", backoff_min_ms=3_000)
-    assert change("*", attempts_max=9).attempts_max == attempts("m") == attempts("mail.eu.b") == 9
+        change("mail.*", min_backoff_ms=3_000)
+    assert change("*", max_attempts=9).max_attempts == attempts("m") == attempts("mail.eu.b") == 9
     machine.close()
 
 
@@ -63,7 +63,7 @@ def test_pattern_is_rejected_for_tasks_limits_and_schedules() -> None:
     (refused,) = build.create_tasks([NewTask("mail.*"), NewTask("mail.a")]).invalid.values()
     assert str(refused) == "namespace: 'mail.*' means all that begin so: name one of them"
     with pytest.raises(InvalidTask, match="name one of them"):
-        build.set_limit("mail.*", "key", running_max=1)
+        build.set_limit("mail.*", "key", max_concurrency=1)
     with pytest.raises(InvalidTask, match="name one of them"):
         ScheduleCommands(build).set("mail.*", "s", checked_plan(pb.Schedule(every_ms=5_000), None, 0))
 
@@ -75,7 +75,7 @@ def test_deleting_namespace_removes_all_its_keys(tmp_path: Path) -> None:
     before = dict(machine.store.scan(b"", b"\xff"))
     kept = [NewTask("n", unique_key=f"k{at}", unique_for_ms=10**9, limit_key="l") for at in range(1_500)]
     log.create(machine, kept)
-    log.carry_out(machine, build.set_limit("n", "other key", running_max=4))
+    log.carry_out(machine, build.set_limit("n", "other key", max_concurrency=4))
     plan = checked_plan(pb.Schedule(every_ms=5_000), None, log.now_us)
     log.carry_out(machine, ScheduleCommands(build).set("n", "s", plan))
     assert log.carry_out(machine, build.delete_namespace("n")) == b"\0", "it has tasks"

@@ -37,9 +37,9 @@ changes = st.tuples(
     st.tuples(st.sampled_from(["a", "z"]), st.sampled_from(["", "", "B", "C"])),
     st.builds(
         SettingsChange,
-        attempts_max=st.none() | st.integers(1, 9),
-        backoff_min_ms=st.none() | st.sampled_from([0, 5000, 5_000_000]),
-        backoff_max_ms=st.none() | st.sampled_from([1000, 6_000_000]),
+        max_attempts=st.none() | st.integers(1, 9),
+        min_backoff_ms=st.none() | st.sampled_from([0, 5000, 5_000_000]),
+        max_backoff_ms=st.none() | st.sampled_from([1000, 6_000_000]),
         paused=st.none() | st.booleans(),
         paused_until_us=st.none() | st.none() | st.sampled_from([0, START_US + 1, START_US + 2 * WINDOW_US]),
     ).filter(lambda change: not (change.paused is False and change.paused_until_us)),

@@ -92,7 +92,7 @@ def build_random_command(chance: random.Random, log: TaskLog, tasks: list[Task])
     if kind == "delete":
         return log.builder.delete_namespace(namespace)
     if kind == "set":
-        return log.builder.set_namespace(chance.choice(QUOTAS), SettingsChange(attempts_max=3))
+        return log.builder.set_namespace(chance.choice(QUOTAS), SettingsChange(max_attempts=3))
     return (
         log.builder.create_tasks([build_random_task(chance) for _ in range(chance.randint(1, 4))]).data or b""
     )

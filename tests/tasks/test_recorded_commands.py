@@ -83,9 +83,9 @@ def others(history: History, number: int) -> list[Entry]:
     log = history.log
     build = log.builder
     changes = [
-        SettingsChange(attempts_max=3 + number, backoff_multiplier=1.5, retention_seconds=0),
-        SettingsChange(backoff_min_ms=1 + number * 1_000_000, ack_deadline_seconds=7),
-        SettingsChange(backoff_max_ms=5),
+        SettingsChange(max_attempts=3 + number, backoff_multiplier=1.5, retention_seconds=0),
+        SettingsChange(min_backoff_ms=1 + number * 1_000_000, ack_deadline_seconds=7),
+        SettingsChange(max_backoff_ms=5),
         SettingsChange(paused=number % 3 == 0),
         SettingsChange(paused_until_us=log.now_us + number),
         SettingsChange(),
@@ -104,8 +104,8 @@ def others(history: History, number: int) -> list[Entry]:
     ]
     creates += [
         build.create_tasks(lanes).data or b"",
-        build.set_limit("lanes", "k", running_max=number % 3 - 1, starts_per_second=number % 2),
-        build.set_namespace("lanes", SettingsChange(running_max=number - 1, key_starts_per_second=0.5)),
+        build.set_limit("lanes", "k", max_concurrency=number % 3 - 1, rate_limit=number % 2),
+        build.set_namespace("lanes", SettingsChange(max_concurrency=number - 1, rate_limit_per_key=0.5)),
     ]
     unique = [
         NewTask(
@@ -125,9 +125,9 @@ def others(history: History, number: int) -> list[Entry]:
         build.create_tasks(unique).data or b"",
         ScheduleCommands(build).set("s", "s", plan if number % 4 else None),
         build.create_tasks([NewTask("s")], occurrence=occurrence).data or b"",
-        build.set_limit("gone", "k", running_max=1),
+        build.set_limit("gone", "k", max_concurrency=1),
         build.set_archive("a", 0 if number % 2 else 1, pb.Archive(location="file:///a", after=bytes(number))),
-        build.set_namespace("g*", SettingsChange(attempts_max=1 + number)),
+        build.set_namespace("g*", SettingsChange(max_attempts=1 + number)),
         build.delete_namespace("gone" if number % 2 else "unique"),
     ]
     if log.cluster_version >= 4:

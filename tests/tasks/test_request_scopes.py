@@ -25,7 +25,7 @@ def send(log: TaskLog, machine: TaskMachine, kind: str, namespace: str, content:
         return reader.page(namespace, 0, 1 << 62, limit=9).tasks, reader.settings(namespace)
 
     if kind == "settings":
-        command = log.builder.set_namespace(namespace, SettingsChange(attempts_max=content), "nightly")
+        command = log.builder.set_namespace(namespace, SettingsChange(max_attempts=content), "nightly")
     elif kind == "change":
         place = id_place(namespace, reader.page(namespace, 0, 1 << 62, limit=1).tasks[0].id)
         life = LifeCommands(log.builder)

@@ -60,7 +60,7 @@ def stored(path: Path) -> Iterator[str]:
     ]
     created = [log.create(machine, [task]).ids[0] for task in made]
     log.create(machine, [NewTask("batch"), NewTask("batch", {"b": "2"})], "whole batch")
-    log.carry_out(machine, log.builder.set_namespace("n", SettingsChange(attempts_max=3, paused=False), "s"))
+    log.carry_out(machine, log.builder.set_namespace("n", SettingsChange(max_attempts=3, paused=False), "s"))
     log.carry_out(machine, log.builder.register_member(MemberAddresses("peer1", "a:1", "b:2", "c:3", "d:4")))
     log.now_us += MINUTE_US
     kinds = [*SettleKind]

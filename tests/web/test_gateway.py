@@ -76,7 +76,7 @@ def answering(bodies: Bodies) -> ASGIApp:
         return pb.CreateTaskResponse().SerializeToString()
 
     async def set_key(_data: bytes, _context: Context) -> bytes:
-        return pb.KeysWritten(changed=True).SerializeToString()
+        return pb.WriteKeysResponse(changed=True).SerializeToString()
 
     methods = Methods()
     methods.unary(PATH, create)

@@ -562,7 +562,7 @@ class AsyncClient:
         lease: timedelta | None = None,
         limit: int | None = None,
         name: str = "",
-        says_begun: bool = False,
+        report_start: bool = False,
     ) -> Consumer:
         """Create a consumer that receives due tasks.
 
@@ -574,7 +574,7 @@ class AsyncClient:
                 deadline).
             limit: The number of tasks after which iteration stops (default: no limit).
             name: The name that is recorded as the lease owner of each task (default: assigned by the leader).
-            says_begun: Whether the caller calls `Delivery.begin` for each task (default: False). If True, a
+            report_start: Whether the caller calls `Delivery.begin` for each task (default: False). If True, a
                 lease that expires before that call does not count as an attempt.
 
         Returns:
@@ -590,7 +590,7 @@ class AsyncClient:
             namespaces=[namespaces] if isinstance(namespaces, str) else namespaces,
             consumer=name,
             lease_ms=0 if lease is None else lease_milliseconds(lease),
-            says_begun=says_begun,
+            report_start=report_start,
         )
         return Consumer(self._connection, start, Credit(credit, limit), self._timeout_s)
 

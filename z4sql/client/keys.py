@@ -266,7 +266,9 @@ class AsyncKeys:
         request = message_of(
             pb.EndLeaseRequest, request_id=secrets.token_hex(8), name=name, shard=self._shard
         )
-        return (await self._connection.call(Rpc.END_LEASE, request, pb.KeyLeaseEnded, self._timeout_s)).ended
+        return (
+            await self._connection.call(Rpc.END_LEASE, request, pb.EndLeaseResponse, self._timeout_s)
+        ).ended
 
     def lease(self, name: str = "", *, ttl: timedelta = timedelta(seconds=10)) -> KeptLease:
         """Return an async context manager that holds a lease and renews it automatically.
@@ -372,8 +374,8 @@ class AsyncKeys:
 
     async def _write(
         self, rpc: Rpc, request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.WriteKeysRequest
-    ) -> pb.KeysWritten:
-        return await self._connection.call(rpc, request, pb.KeysWritten, self._timeout_s)
+    ) -> pb.WriteKeysResponse:
+        return await self._connection.call(rpc, request, pb.WriteKeysResponse, self._timeout_s)
 
 
 class KeptLease:

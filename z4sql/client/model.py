@@ -19,8 +19,8 @@ from z4sql.proto import z4_pb2 as pb
 
 UINT32_MAX = (1 << 32) - 1
 LIMITS: Final[tuple[Any, ...]] = (
-    *("running_max", "starts_per_second"),
-    *("key_running_max", "key_starts_per_second"),
+    *("max_concurrency", "rate_limit"),
+    *("max_concurrency_per_key", "rate_limit_per_key"),
 )
 """The names of the concurrency and rate limits of a namespace."""
 _MS_MAX = timedelta.max // timedelta(milliseconds=1)
@@ -147,7 +147,7 @@ class Task:
         limit_key: The limit key of the task, or an empty string. See `NewTask`.
         unique_key: The unique key of the task, or an empty string. See `NewTask`.
         result: The result that the worker stored when it acknowledged the task.
-        held_up_by: A description of what blocks a due task from starting. Only `AsyncClient.get` sets it.
+        blocked_by: A description of what blocks a due task from starting. Only `AsyncClient.get` sets it.
     """
 
     id: str
@@ -173,7 +173,7 @@ class Task:
     limit_key: str = ""
     unique_key: str = ""
     result: bytes = b""
-    held_up_by: str = ""
+    blocked_by: str = ""
 
     @property
     def is_redacted(self) -> bool:
@@ -210,7 +210,7 @@ class Task:
             limit_key=message.limit_key,
             unique_key=message.unique_key,
             result=message.result,
-            held_up_by=message.held_up_by,
+            blocked_by=message.blocked_by,
         )
 
 
@@ -221,9 +221,9 @@ class Namespace:
     Attributes:
         name: The name of the namespace.
         ack_deadline_seconds: The lease duration for consumers that do not request one.
-        attempts_max: The number of attempts after which a failing task is dead.
-        backoff_min_ms: The delay before the first retry.
-        backoff_max_ms: The maximum delay before a retry.
+        max_attempts: The number of attempts after which a failing task is dead.
+        min_backoff_ms: The delay before the first retry.
+        max_backoff_ms: The maximum delay before a retry.
         backoff_multiplier: The factor by which the delay grows with each attempt.
         retention_seconds: How long finished tasks are retained.
         paused: Whether delivery was paused. Use `is_paused` to take `paused_until` into account.
@@ -231,19 +231,19 @@ class Namespace:
         created_at: The creation time.
         tasks: The number of stored tasks, by state.
         due_since: The time since which the longest-waiting task has been due, or None if no task is due.
-        running_max: The maximum number of tasks that run concurrently, or None for no limit.
-        starts_per_second: The maximum rate at which tasks start, or None for no limit.
-        key_running_max: The default concurrency limit of each limit key, or None for no limit.
-        key_starts_per_second: The default rate limit of each limit key, or None for no limit.
+        max_concurrency: The maximum number of tasks that run concurrently, or None for no limit.
+        rate_limit: The maximum rate at which tasks start, or None for no limit.
+        max_concurrency_per_key: The default concurrency limit of each limit key, or None for no limit.
+        rate_limit_per_key: The default rate limit of each limit key, or None for no limit.
         archive: The location to which ``z4 archive`` writes finished tasks, or an empty string.
         archived_until: All tasks that finished before this time are archived. It is None if none are yet.
     """
 
     name: str
     ack_deadline_seconds: int
-    attempts_max: int
-    backoff_min_ms: int
-    backoff_max_ms: int
+    max_attempts: int
+    min_backoff_ms: int
+    max_backoff_ms: int
     backoff_multiplier: float
     retention_seconds: int
     paused: bool
@@ -251,10 +251,10 @@ class Namespace:
     created_at: datetime
     tasks: Mapping[str, int] = field(default_factory=dict)
     due_since: datetime | None = None
-    running_max: int | None = None
-    starts_per_second: float | None = None
-    key_running_max: int | None = None
-    key_starts_per_second: float | None = None
+    max_concurrency: int | None = None
+    rate_limit: float | None = None
+    max_concurrency_per_key: int | None = None
+    rate_limit_per_key: float | None = None
     archive: str = ""
     archived_until: datetime | None = None
 
@@ -268,9 +268,9 @@ class Namespace:
         return cls(
             name=message.id,
             ack_deadline_seconds=message.ack_deadline_seconds,
-            attempts_max=message.attempts_max,
-            backoff_min_ms=message.backoff_min_ms,
-            backoff_max_ms=message.backoff_max_ms,
+            max_attempts=message.max_attempts,
+            min_backoff_ms=message.min_backoff_ms,
+            max_backoff_ms=message.max_backoff_ms,
             backoff_multiplier=message.backoff_multiplier,
             retention_seconds=message.retention_seconds,
             paused=message.paused,
@@ -291,22 +291,22 @@ class Limit:
     Attributes:
         namespace: The namespace of the key.
         limit_key: The limit key.
-        running_max: The maximum number of tasks that run concurrently, or None for no limit.
-        starts_per_second: The maximum rate at which tasks start, or None for no limit.
+        max_concurrency: The maximum number of tasks that run concurrently, or None for no limit.
+        rate_limit: The maximum rate at which tasks start, or None for no limit.
         running: The number of running tasks with this key.
         waiting: The number of waiting tasks with this key.
-        is_own: True if the key overrides the namespace's default limits for keys.
+        overrides_defaults: True if the key overrides the namespace's default limits for keys.
         group_tasks: The number of unfinished tasks in a *group* of the same name. These limits do not apply
             to them.
     """
 
     namespace: str
     limit_key: str
-    running_max: int | None
-    starts_per_second: float | None
+    max_concurrency: int | None
+    rate_limit: float | None
     running: int
     waiting: int
-    is_own: bool = False
+    overrides_defaults: bool = False
     group_tasks: int = 0
 
     @classmethod
@@ -315,11 +315,11 @@ class Limit:
         return cls(
             message.namespace,
             message.limit_key,
-            message.running_max if message.HasField("running_max") else None,
-            message.starts_per_second if message.HasField("starts_per_second") else None,
+            message.max_concurrency if message.HasField("max_concurrency") else None,
+            message.rate_limit if message.HasField("rate_limit") else None,
             message.running,
             message.waiting,
-            message.is_own,
+            message.overrides_defaults,
             message.group_tasks,
         )
 

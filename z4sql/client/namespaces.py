@@ -77,15 +77,15 @@ class AsyncNamespaces:
         name: str,
         *,
         ack_deadline_seconds: int | None = None,
-        attempts_max: int | None = None,
-        backoff_min_ms: int | None = None,
-        backoff_max_ms: int | None = None,
+        max_attempts: int | None = None,
+        min_backoff_ms: int | None = None,
+        max_backoff_ms: int | None = None,
         backoff_multiplier: float | None = None,
         retention_seconds: int | None = None,
-        running_max: int | None = None,
-        starts_per_second: float | None = None,
-        key_running_max: int | None = None,
-        key_starts_per_second: float | None = None,
+        max_concurrency: int | None = None,
+        rate_limit: float | None = None,
+        max_concurrency_per_key: int | None = None,
+        rate_limit_per_key: float | None = None,
     ) -> Namespace:
         """Change the given settings of a namespace, and create the namespace if it does not exist.
 
@@ -95,16 +95,16 @@ class AsyncNamespaces:
         Args:
             name: The namespace, or a pattern such as ``mail.*``. A pattern also applies to future namespaces.
             ack_deadline_seconds: The lease duration for consumers that do not request one (initially 300).
-            attempts_max: The number of attempts after which a failing task is dead (initially 20).
-            backoff_min_ms: The delay before the first retry (initially 1,000).
-            backoff_max_ms: The maximum delay before a retry (initially 3,600,000, which is one hour).
+            max_attempts: The number of attempts after which a failing task is dead (initially 20).
+            min_backoff_ms: The delay before the first retry (initially 1,000).
+            max_backoff_ms: The maximum delay before a retry (initially 3,600,000, which is one hour).
             backoff_multiplier: The factor by which the delay grows with each attempt (initially 2).
             retention_seconds: How long finished tasks are retained (initially 86,400, which is one day).
-            running_max: The maximum number of tasks that run concurrently. 0 blocks all tasks, and -1 removes
-                the limit.
-            starts_per_second: The maximum rate at which tasks start. 0 removes the limit.
-            key_running_max: The default concurrency limit of each limit key. -1 removes the limit.
-            key_starts_per_second: The default rate limit of each limit key. 0 removes the limit.
+            max_concurrency: The maximum number of tasks that run concurrently. 0 blocks all tasks, and -1
+                removes the limit.
+            rate_limit: The maximum rate at which tasks start. 0 removes the limit.
+            max_concurrency_per_key: The default concurrency limit of each limit key. -1 removes the limit.
+            rate_limit_per_key: The default rate limit of each limit key. 0 removes the limit.
 
         Returns:
             The namespace after the change.
@@ -118,15 +118,15 @@ class AsyncNamespaces:
                 _NAMES,
                 namespace=name,
                 ack_deadline_seconds=ack_deadline_seconds,
-                attempts_max=attempts_max,
-                backoff_min_ms=backoff_min_ms,
-                backoff_max_ms=backoff_max_ms,
+                max_attempts=max_attempts,
+                min_backoff_ms=min_backoff_ms,
+                max_backoff_ms=max_backoff_ms,
                 backoff_multiplier=backoff_multiplier,
                 retention_seconds=retention_seconds,
-                running_max=running_max,
-                starts_per_second=starts_per_second,
-                key_running_max=key_running_max,
-                key_starts_per_second=key_starts_per_second,
+                max_concurrency=max_concurrency,
+                rate_limit=rate_limit,
+                max_concurrency_per_key=max_concurrency_per_key,
+                rate_limit_per_key=rate_limit_per_key,
             )
         )
 
@@ -135,17 +135,17 @@ class AsyncNamespaces:
         name: str,
         limit_key: str,
         *,
-        running_max: int | None = None,
-        starts_per_second: float | None = None,
+        max_concurrency: int | None = None,
+        rate_limit: float | None = None,
     ) -> Limit:
         """Override the limits of one limit key, and create the namespace if it does not exist.
 
         Args:
             name: The namespace.
             limit_key: The limit key.
-            running_max: The maximum number of running tasks (default: unchanged). 0 pauses the key, and -1
-                restores the namespace's default for keys.
-            starts_per_second: The maximum rate at which tasks start (default: unchanged). 0 restores the
+            max_concurrency: The maximum number of running tasks (default: unchanged). 0 pauses the key, and
+                -1 restores the namespace's default for keys.
+            rate_limit: The maximum rate at which tasks start (default: unchanged). 0 restores the
                 namespace's default for keys.
 
         Returns:
@@ -159,8 +159,8 @@ class AsyncNamespaces:
             _NAMES,
             namespace=name,
             limit_key=limit_key,
-            running_max=running_max,
-            starts_per_second=starts_per_second,
+            max_concurrency=max_concurrency,
+            rate_limit=rate_limit,
         )
         response = await self._connection.call(Rpc.SET_LIMIT, request, pb.Limit, self._timeout_s)
         return Limit.from_message(response)

@@ -301,7 +301,7 @@ class Worker:
                     credit=registration.concurrency,
                     lease=registration.lease,
                     name=self._name,
-                    says_begun=True,
+                    report_start=True,
                 )
                 crews.append(crew_of(registration, await stack.enter_async_context(consumer)))
                 # Start immediately, so that its leases do not run down while other consumers connect.

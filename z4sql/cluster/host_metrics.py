@@ -24,7 +24,7 @@ class HostReading:
     shares: Shares
     status: ReplicaStatus
     report: HostReport
-    queued_commands_max: int
+    max_queued_commands: int
     sync_s: float
     """The 99th percentile of the log's fsync time in the last minute, or 0 if there were no fsyncs."""
 
@@ -105,14 +105,14 @@ class HostWatch:
             shares,
             status,
             report,
-            host.config.limits.queued_commands_max,
+            host.config.limits.max_queued_commands,
             sync_s,
         )
         self._show(self.latest)
 
     def _show(self, reading: HostReading) -> None:
         status, report = reading.status, reading.report
-        self._queued_max.set(reading.queued_commands_max)
+        self._queued_max.set(reading.max_queued_commands)
         self._pending.set(status.pending_commands)
         self._reads.set(status.pending_reads)
         self._unapplied.set(report.unapplied)
@@ -126,7 +126,7 @@ class HostWatch:
             self._clocks.labels(name).set(self._host.time.differing.get(name, 0) / 1e6)
         for lag in report.followers:
             self._lag.labels(lag.name).set(lag.entries)
-            self._unheard.labels(lag.name).set(lag.silent_ms / 1000)
+            self._unheard.labels(lag.name).set(lag.last_contact_ms / 1000)
         for transfer in report.snapshots:
             direction = "out" if transfer.outgoing else "in"
             self._transfers.labels(direction, names.get(transfer.node, "")).set(transfer.done_bytes)

@@ -128,9 +128,9 @@ class MemberReports:
         if status is None or status.role is not Role.LEADER:
             return b""
         self._note(report)
-        return pb.MemberReportAnswer(
-            others_have_room=self._is_majority(status, self._with_room(status) - {report.member_id}),
-            low=self._low(),
+        return pb.MemberReportResponse(
+            others_have_disk_space=self._is_majority(status, self._with_room(status) - {report.member_id}),
+            low_disk_members=self._low(),
         ).SerializeToString()
 
     def of(self, member: str) -> pb.MemberReport | None:
@@ -173,7 +173,7 @@ class MemberReports:
     def _low(self) -> list[pb.MemberReport]:
         """Return the recent reports of the members that are low on disk space, sorted by name."""
         reports = (self.of(name) for name in sorted(self._told))
-        return [report for report in reports if report is not None and report.disk_is_low]
+        return [report for report in reports if report is not None and report.disk_low]
 
     async def run(self) -> None:
         """Periodically check the disks, react to low space and report to the leader, until cancelled."""
@@ -236,15 +236,15 @@ class MemberReports:
             member_id=self._name,
             disk_free_bytes=room.free_bytes,
             disk_reserve_bytes=room.reserve_bytes,
-            disk_is_low=self._is_low,
-            disk_trouble=self._trouble,
+            disk_low=self._is_low,
+            disk_error=self._trouble,
             state=self._health.state,
             faults=self._faults.told(),
-            sql_is_away=self._sql is not None and not self._sql.running,
+            sql_down=self._sql is not None and not self._sql.running,
             state_damage=self._describe_damage(),
         )
         if ends_us := self._certificates.certificate_ends_us():
-            set_instant(report.certificate_ends_at, ends_us)
+            set_instant(report.certificate_expires_at, ends_us)
         self._note(report)
         status = self._host.status()
         if status is None:
@@ -267,11 +267,13 @@ class MemberReports:
         except CallError as problem:
             _log.debug("report_unanswered", reason=problem.message)
             return
-        said = pb.MemberReportAnswer() if answer is None else pb.MemberReportAnswer.FromString(answer.data)
+        said = (
+            pb.MemberReportResponse() if answer is None else pb.MemberReportResponse.FromString(answer.data)
+        )
         self._told.clear()
         for one in (*said.low, report):
             self._note(one)
-        can_spare = said.others_have_room and all(self._heirs(store) for _, store in self._stores())
+        can_spare = said.others_have_disk_space and all(self._heirs(store) for _, store in self._stores())
         self._spared_s = time.monotonic() if can_spare else -math.inf
 
     def _describe_damage(self) -> str:
@@ -340,13 +342,13 @@ class MemberReports:
         """Return the names of the reachable voters that have not reported low disk space."""
         reading = self._host_watch.latest
         followers = () if reading is None else reading.report.followers
-        silent = {each.node for each in followers if each.silent_ms > _SILENT_MS}
+        silent = {each.node for each in followers if each.last_contact_ms > _SILENT_MS}
         return {
             member.name
             for member in status.membership.members
             if member.id in status.membership.voters
             and member.id not in silent
-            and not ((report := self.of(member.name)) is not None and report.disk_is_low)
+            and not ((report := self.of(member.name)) is not None and report.disk_low)
         }
 
     def _is_majority(self, status: ReplicaStatus, names: set[str]) -> bool:
@@ -355,8 +357,8 @@ class MemberReports:
 
 def _figures(low: list[pb.MemberReport]) -> str:
     return ", ".join(
-        f"{one.member_id}'s is low, as {one.disk_trouble}"
-        if one.disk_trouble
+        f"{one.member_id}'s is low, as {one.disk_error}"
+        if one.disk_error
         else f"{one.member_id} has {one.disk_free_bytes / _MB:.0f} MB left, of a reserve of "
         f"{one.disk_reserve_bytes / _MB:.0f} MB"
         for one in low

@@ -93,4 +93,4 @@ class Upgrade:
             return None
         if info.server_id != name:
             return None
-        return info.version, min(info.cluster_version_max, NEWEST)
+        return info.version, min(info.max_cluster_version, NEWEST)

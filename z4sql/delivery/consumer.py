@@ -56,7 +56,7 @@ class Claim(NamedTuple):
     """True if the consumer uses unary calls. Its leases then last until they expire, even without a
     session.
     """
-    says_begun: bool = False
+    report_start: bool = False
     """True if the consumer reports when it starts working on each task."""
 
 
@@ -302,7 +302,7 @@ class Consumer:
             return None
         lease.sent, lease.attempts, lease.task_id = True, header.attempts, task_id_of(place, record)
         lease.sent_s = self._loop.time()
-        if self.claim.says_begun:
+        if self.claim.report_start:
             lease.begun = False
             self._keep_before(self._context.builder.stamp_us() + int(_UNREAD_S * 1e6))
         payload = payload_within(record, header)

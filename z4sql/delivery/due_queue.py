@@ -527,7 +527,7 @@ class DueQueue:
 
     def _room(self, settings: NamespaceSettings, now_us: int) -> int:
         """Return how many more tasks the namespace's limits allow. If none, arrange to run again later."""
-        limits = Limits.of(settings.running_max, settings.starts_per_second)
+        limits = Limits.of(settings.max_concurrency, settings.rate_limit)
         if limits.interval_us:
             stored = Lane(self._part, b"", self._context.store.get(LANE + self._part)).next_start_us
             self._next_start_us = max(stored, self._next_start_us if self._choosing else 0)
@@ -621,7 +621,7 @@ class DueQueue:
         except NotAccepted:
             return False
         self._choosing.update((take.place, take.next_attempt_at_us) for take in takes)
-        if per_second := self.settings().starts_per_second:
+        if per_second := self.settings().rate_limit:
             limits, now_us = Limits.of(None, per_second), lease_until_us - lease_ms * 1000
             for _ in takes:
                 self._next_start_us = limits.after_start_us(self._next_start_us, now_us)

@@ -232,7 +232,7 @@ class LeaseTable:
         match kind:
             case SettleKind.NACK | SettleKind.SNOOZE:
                 settings = self._context.settings(namespace_of(lease.place))
-                if kind is SettleKind.NACK and lease.attempts >= settings.attempts_max:
+                if kind is SettleKind.NACK and lease.attempts >= settings.max_attempts:
                     kind = SettleKind.DEAD
                 else:
                     if delay_ms is None:
@@ -270,7 +270,7 @@ class LeaseTable:
         if lease.sent:
             kind, at_us = SettleKind.NACK, self._context.builder.stamp_us()
             error = "the consumer left without an answer"
-            if lease.attempts >= self._context.settings(namespace_of(lease.place)).attempts_max:
+            if lease.attempts >= self._context.settings(namespace_of(lease.place)).max_attempts:
                 kind = SettleKind.DEAD
         ended = self._begin_to_end(lease.place, lease.until_us)
         self._settlements.add(Settlement(lease.place, lease.token, kind, at_us, error), ended)
@@ -347,7 +347,7 @@ class LeaseTable:
                 consumer.missed(known)
             return
         begun = self._begin_to_end(due.place, due.next_attempt_at_us)
-        dead = task.attempts >= settings.attempts_max
+        dead = task.attempts >= settings.max_attempts
         kind = SettleKind.LEASE_EXPIRED_DEAD if dead else SettleKind.LEASE_EXPIRED
 
         def ended(item: Settlement, outcome: SettleOutcome) -> None:

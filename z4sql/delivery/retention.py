@@ -153,7 +153,7 @@ class Retention:
                 if checking:
                     self._check_archive(name, settings)
                     await self._check(name)
-                limits = (settings.key_running_max, settings.key_starts_per_second)
+                limits = (settings.max_concurrency_per_key, settings.rate_limit_per_key)
                 if checking or self._key_limits.get(key[1:], ()) != limits:
                     self._key_limits[key[1:]] = limits
                     await self._check_lanes(key[1:], settings)

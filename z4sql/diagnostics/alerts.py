@@ -109,14 +109,14 @@ class PeerNow:
     name: str
     silent_since: datetime | None = None
     disk_free_bytes: int = 0
-    disk_is_low: bool = False
+    disk_low: bool = False
     certificate_ends: datetime | None = None
     clock_ahead: timedelta = timedelta(0)
     """The offset of the peer's clock from cluster time. It is positive if the peer is ahead."""
     faults: Sequence[str] = ()
     """Descriptions of the faults that were injected into the peer."""
-    disk_trouble: str = ""
-    """The reason for `disk_is_low`, if it is something other than the number of free bytes."""
+    disk_error: str = ""
+    """The reason for `disk_low`, if it is something other than the number of free bytes."""
     state_damage: str = ""
     """The damaged shards and the first error. Empty if its state is intact."""
 
@@ -246,10 +246,10 @@ def of_peers(peers: Sequence[PeerNow], voters: Collection[str], now: datetime) -
         if peer.state_damage:
             text = f"has a damaged state, and needs a peer with an intact copy: {peer.state_damage}"
             found.append(Trouble("peer", peer.name, text, 0))
-        if peer.disk_is_low:
+        if peer.disk_low:
             text = f"has only {peer.disk_free_bytes / 1e6:,.0f} MB left on its disk"
-            if peer.disk_trouble:
-                text = f"has too little room on its disk, as {peer.disk_trouble}"
+            if peer.disk_error:
+                text = f"has too little room on its disk, as {peer.disk_error}"
             text += ": make room there, or purge what is kept"
             found.append(Trouble("peer", peer.name, text, 0))
         if abs(peer.clock_ahead) >= _CLOCK_AHEAD_MIN:

@@ -90,8 +90,8 @@ def _scheduled(
 
 
 def _due(task: Task, due_at: datetime, now: datetime, consumers: Sequence[ConnectedConsumer] | None) -> str:
-    if task.held_up_by:
-        return f"It is due since {format_both(due_at, now)}, and waits: {task.held_up_by}."
+    if task.blocked_by:
+        return f"It is due since {format_both(due_at, now)}, and waits: {task.blocked_by}."
     if now - due_at < _LATE and (consumers is None or any(consumer.takes for consumer in consumers)):
         return f"It is due since {format_instant(due_at)} and about to be delivered."
     return f"It is due since {format_both(due_at, now)}, and nobody took it: {_why_nobody(task, consumers)}."
@@ -122,7 +122,7 @@ def _failures(task: Task, namespace: Namespace | None, now: datetime) -> list[st
     """Return a sentence on why the task's latest attempt failed, or an empty list if it has had none."""
     if not task.attempts:
         return []
-    of = f" of at most {namespace.attempts_max}" if namespace is not None else ""
+    of = f" of at most {namespace.max_attempts}" if namespace is not None else ""
     ended = _newest(task, "nacked", "lease_expired", "released")
     at = ended.at if ended else task.last_attempt_at
     when = f", at {format_both(at, now)}" if at else ""
@@ -138,7 +138,7 @@ def _failures(task: Task, namespace: Namespace | None, now: datetime) -> list[st
 
 
 def _leased(task: Task, namespace: Namespace | None, now: datetime) -> list[str]:
-    of = f" of at most {namespace.attempts_max}" if namespace is not None else ""
+    of = f" of at most {namespace.max_attempts}" if namespace is not None else ""
     until = task.lease_until
     held = f"attempt {task.attempts}{of} began at {format_both(task.last_attempt_at, now)}"
     if until is not None and until <= now:
@@ -175,7 +175,7 @@ def _lateness(task: Task, begun: datetime) -> str:
 
 
 def _dead(task: Task, namespace: Namespace | None, now: datetime) -> list[str]:
-    most = namespace.attempts_max if namespace is not None else None
+    most = namespace.max_attempts if namespace is not None else None
     if most is not None and task.attempts >= most:
         why = f"its attempts are used up ({task.attempts} of {most})"
     else:

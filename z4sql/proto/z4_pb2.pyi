@@ -37,7 +37,7 @@ class ClusterId(_message.Message):
     def __init__(self, cluster_id: _Optional[str] = ..., former_cluster_ids: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ClusterInfo(_message.Message):
-    __slots__ = ("server_id", "leader_address", "members", "cluster_id", "leader_id", "leader_service_address", "term", "commit_index", "applied_index", "host", "absence", "log_damage", "now", "version", "cluster_version_max", "cluster_version", "shards", "faults")
+    __slots__ = ("server_id", "leader_address", "members", "cluster_id", "leader_id", "leader_service_address", "term", "commit_index", "applied_index", "host", "not_member_reason", "log_damage", "now", "version", "max_cluster_version", "cluster_version", "shards", "faults")
     SERVER_ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -48,11 +48,11 @@ class ClusterInfo(_message.Message):
     COMMIT_INDEX_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
-    ABSENCE_FIELD_NUMBER: _ClassVar[int]
+    NOT_MEMBER_REASON_FIELD_NUMBER: _ClassVar[int]
     LOG_DAMAGE_FIELD_NUMBER: _ClassVar[int]
     NOW_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
-    CLUSTER_VERSION_MAX_FIELD_NUMBER: _ClassVar[int]
+    MAX_CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     FAULTS_FIELD_NUMBER: _ClassVar[int]
@@ -66,39 +66,39 @@ class ClusterInfo(_message.Message):
     commit_index: int
     applied_index: int
     host: HostStatus
-    absence: str
+    not_member_reason: str
     log_damage: str
     now: _timestamp_pb2.Timestamp
     version: str
-    cluster_version_max: int
+    max_cluster_version: int
     cluster_version: int
     shards: _containers.RepeatedCompositeFieldContainer[Shard]
     faults: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, server_id: _Optional[str] = ..., leader_address: _Optional[str] = ..., members: _Optional[_Iterable[_Union[Server, _Mapping]]] = ..., cluster_id: _Optional[str] = ..., leader_id: _Optional[str] = ..., leader_service_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., host: _Optional[_Union[HostStatus, _Mapping]] = ..., absence: _Optional[str] = ..., log_damage: _Optional[str] = ..., now: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., version: _Optional[str] = ..., cluster_version_max: _Optional[int] = ..., cluster_version: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., faults: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, server_id: _Optional[str] = ..., leader_address: _Optional[str] = ..., members: _Optional[_Iterable[_Union[Server, _Mapping]]] = ..., cluster_id: _Optional[str] = ..., leader_id: _Optional[str] = ..., leader_service_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., host: _Optional[_Union[HostStatus, _Mapping]] = ..., not_member_reason: _Optional[str] = ..., log_damage: _Optional[str] = ..., now: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., version: _Optional[str] = ..., max_cluster_version: _Optional[int] = ..., cluster_version: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., faults: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Shard(_message.Message):
-    __slots__ = ("name", "leader_id", "member_ids", "listener_ids", "applied_index", "copies")
+    __slots__ = ("name", "leader_id", "member_ids", "learner_ids", "applied_index", "replicas")
     NAME_FIELD_NUMBER: _ClassVar[int]
     LEADER_ID_FIELD_NUMBER: _ClassVar[int]
     MEMBER_IDS_FIELD_NUMBER: _ClassVar[int]
-    LISTENER_IDS_FIELD_NUMBER: _ClassVar[int]
+    LEARNER_IDS_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
-    COPIES_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
     name: str
     leader_id: str
     member_ids: _containers.RepeatedScalarFieldContainer[str]
-    listener_ids: _containers.RepeatedScalarFieldContainer[str]
+    learner_ids: _containers.RepeatedScalarFieldContainer[str]
     applied_index: int
-    copies: int
-    def __init__(self, name: _Optional[str] = ..., leader_id: _Optional[str] = ..., member_ids: _Optional[_Iterable[str]] = ..., listener_ids: _Optional[_Iterable[str]] = ..., applied_index: _Optional[int] = ..., copies: _Optional[int] = ...) -> None: ...
+    replicas: int
+    def __init__(self, name: _Optional[str] = ..., leader_id: _Optional[str] = ..., member_ids: _Optional[_Iterable[str]] = ..., learner_ids: _Optional[_Iterable[str]] = ..., applied_index: _Optional[int] = ..., replicas: _Optional[int] = ...) -> None: ...
 
 class HostStatus(_message.Message):
-    __slots__ = ("turns_ratio", "applying_ratio", "flushing_ratio", "queued_commands", "queued_commands_max", "pending_commands", "pending_reads", "unapplied_entries", "state_stalled", "log_first_index", "log_last_index", "log_bytes", "snapshot_bytes", "log_sync_us")
-    TURNS_RATIO_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("raft_loop_ratio", "applying_ratio", "flushing_ratio", "queued_commands", "max_queued_commands", "pending_commands", "pending_reads", "unapplied_entries", "state_stalled", "log_first_index", "log_last_index", "log_bytes", "snapshot_bytes", "log_fsync_p99_us")
+    RAFT_LOOP_RATIO_FIELD_NUMBER: _ClassVar[int]
     APPLYING_RATIO_FIELD_NUMBER: _ClassVar[int]
     FLUSHING_RATIO_FIELD_NUMBER: _ClassVar[int]
     QUEUED_COMMANDS_FIELD_NUMBER: _ClassVar[int]
-    QUEUED_COMMANDS_MAX_FIELD_NUMBER: _ClassVar[int]
+    MAX_QUEUED_COMMANDS_FIELD_NUMBER: _ClassVar[int]
     PENDING_COMMANDS_FIELD_NUMBER: _ClassVar[int]
     PENDING_READS_FIELD_NUMBER: _ClassVar[int]
     UNAPPLIED_ENTRIES_FIELD_NUMBER: _ClassVar[int]
@@ -107,12 +107,12 @@ class HostStatus(_message.Message):
     LOG_LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
     LOG_BYTES_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_BYTES_FIELD_NUMBER: _ClassVar[int]
-    LOG_SYNC_US_FIELD_NUMBER: _ClassVar[int]
-    turns_ratio: float
+    LOG_FSYNC_P99_US_FIELD_NUMBER: _ClassVar[int]
+    raft_loop_ratio: float
     applying_ratio: float
     flushing_ratio: float
     queued_commands: int
-    queued_commands_max: int
+    max_queued_commands: int
     pending_commands: int
     pending_reads: int
     unapplied_entries: int
@@ -121,11 +121,11 @@ class HostStatus(_message.Message):
     log_last_index: int
     log_bytes: int
     snapshot_bytes: int
-    log_sync_us: int
-    def __init__(self, turns_ratio: _Optional[float] = ..., applying_ratio: _Optional[float] = ..., flushing_ratio: _Optional[float] = ..., queued_commands: _Optional[int] = ..., queued_commands_max: _Optional[int] = ..., pending_commands: _Optional[int] = ..., pending_reads: _Optional[int] = ..., unapplied_entries: _Optional[int] = ..., state_stalled: _Optional[bool] = ..., log_first_index: _Optional[int] = ..., log_last_index: _Optional[int] = ..., log_bytes: _Optional[int] = ..., snapshot_bytes: _Optional[int] = ..., log_sync_us: _Optional[int] = ...) -> None: ...
+    log_fsync_p99_us: int
+    def __init__(self, raft_loop_ratio: _Optional[float] = ..., applying_ratio: _Optional[float] = ..., flushing_ratio: _Optional[float] = ..., queued_commands: _Optional[int] = ..., max_queued_commands: _Optional[int] = ..., pending_commands: _Optional[int] = ..., pending_reads: _Optional[int] = ..., unapplied_entries: _Optional[int] = ..., state_stalled: _Optional[bool] = ..., log_first_index: _Optional[int] = ..., log_last_index: _Optional[int] = ..., log_bytes: _Optional[int] = ..., snapshot_bytes: _Optional[int] = ..., log_fsync_p99_us: _Optional[int] = ...) -> None: ...
 
 class Server(_message.Message):
-    __slots__ = ("id", "address", "service_address", "sql_address", "voter", "match_index", "lag_entries", "silent_ms", "needs_snapshot", "version", "report", "clock_ahead_ms", "tags", "draining")
+    __slots__ = ("id", "address", "service_address", "sql_address", "voter", "match_index", "lag_entries", "last_contact_ms", "needs_snapshot", "version", "report", "clock_ahead_ms", "tags", "draining")
     ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     SERVICE_ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -133,7 +133,7 @@ class Server(_message.Message):
     VOTER_FIELD_NUMBER: _ClassVar[int]
     MATCH_INDEX_FIELD_NUMBER: _ClassVar[int]
     LAG_ENTRIES_FIELD_NUMBER: _ClassVar[int]
-    SILENT_MS_FIELD_NUMBER: _ClassVar[int]
+    LAST_CONTACT_MS_FIELD_NUMBER: _ClassVar[int]
     NEEDS_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     REPORT_FIELD_NUMBER: _ClassVar[int]
@@ -147,14 +147,14 @@ class Server(_message.Message):
     voter: bool
     match_index: int
     lag_entries: int
-    silent_ms: int
+    last_contact_ms: int
     needs_snapshot: bool
     version: str
     report: MemberReport
     clock_ahead_ms: int
     tags: _containers.RepeatedScalarFieldContainer[str]
     draining: bool
-    def __init__(self, id: _Optional[str] = ..., address: _Optional[str] = ..., service_address: _Optional[str] = ..., sql_address: _Optional[str] = ..., voter: _Optional[bool] = ..., match_index: _Optional[int] = ..., lag_entries: _Optional[int] = ..., silent_ms: _Optional[int] = ..., needs_snapshot: _Optional[bool] = ..., version: _Optional[str] = ..., report: _Optional[_Union[MemberReport, _Mapping]] = ..., clock_ahead_ms: _Optional[int] = ..., tags: _Optional[_Iterable[str]] = ..., draining: _Optional[bool] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., address: _Optional[str] = ..., service_address: _Optional[str] = ..., sql_address: _Optional[str] = ..., voter: _Optional[bool] = ..., match_index: _Optional[int] = ..., lag_entries: _Optional[int] = ..., last_contact_ms: _Optional[int] = ..., needs_snapshot: _Optional[bool] = ..., version: _Optional[str] = ..., report: _Optional[_Union[MemberReport, _Mapping]] = ..., clock_ahead_ms: _Optional[int] = ..., tags: _Optional[_Iterable[str]] = ..., draining: _Optional[bool] = ...) -> None: ...
 
 class AddClusterMemberRequest(_message.Message):
     __slots__ = ("member_address", "member_id")
@@ -189,16 +189,16 @@ class GetPlanRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class Plan(_message.Message):
-    __slots__ = ("steps", "obstacles", "placement", "later")
+    __slots__ = ("steps", "obstacles", "placement", "deferred_steps")
     STEPS_FIELD_NUMBER: _ClassVar[int]
     OBSTACLES_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
-    LATER_FIELD_NUMBER: _ClassVar[int]
+    DEFERRED_STEPS_FIELD_NUMBER: _ClassVar[int]
     steps: _containers.RepeatedScalarFieldContainer[str]
     obstacles: _containers.RepeatedScalarFieldContainer[str]
     placement: Placement
-    later: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, steps: _Optional[_Iterable[str]] = ..., obstacles: _Optional[_Iterable[str]] = ..., placement: _Optional[_Union[Placement, _Mapping]] = ..., later: _Optional[_Iterable[str]] = ...) -> None: ...
+    deferred_steps: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, steps: _Optional[_Iterable[str]] = ..., obstacles: _Optional[_Iterable[str]] = ..., placement: _Optional[_Union[Placement, _Mapping]] = ..., deferred_steps: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DrainMemberRequest(_message.Message):
     __slots__ = ("member_id", "undo")
@@ -217,20 +217,20 @@ class Placement(_message.Message):
     def __init__(self, voters: _Optional[int] = ..., replace_after_seconds: _Optional[int] = ...) -> None: ...
 
 class CreateShardRequest(_message.Message):
-    __slots__ = ("name", "copies", "spread", "tags", "change", "any_tags")
+    __slots__ = ("name", "replicas", "spread", "tags", "change", "any_tags")
     NAME_FIELD_NUMBER: _ClassVar[int]
-    COPIES_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
     SPREAD_FIELD_NUMBER: _ClassVar[int]
     TAGS_FIELD_NUMBER: _ClassVar[int]
     CHANGE_FIELD_NUMBER: _ClassVar[int]
     ANY_TAGS_FIELD_NUMBER: _ClassVar[int]
     name: str
-    copies: int
+    replicas: int
     spread: str
     tags: _containers.RepeatedScalarFieldContainer[str]
     change: bool
     any_tags: bool
-    def __init__(self, name: _Optional[str] = ..., copies: _Optional[int] = ..., spread: _Optional[str] = ..., tags: _Optional[_Iterable[str]] = ..., change: _Optional[bool] = ..., any_tags: _Optional[bool] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., replicas: _Optional[int] = ..., spread: _Optional[str] = ..., tags: _Optional[_Iterable[str]] = ..., change: _Optional[bool] = ..., any_tags: _Optional[bool] = ...) -> None: ...
 
 class DeleteShardRequest(_message.Message):
     __slots__ = ("name",)
@@ -250,7 +250,7 @@ class PlaceReplicaRequest(_message.Message):
     undo: bool
     def __init__(self, shard: _Optional[str] = ..., member_id: _Optional[str] = ..., reader: _Optional[bool] = ..., undo: _Optional[bool] = ...) -> None: ...
 
-class ShardCall(_message.Message):
+class ShardRequest(_message.Message):
     __slots__ = ("shard", "data", "stale")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
@@ -260,7 +260,7 @@ class ShardCall(_message.Message):
     stale: bool
     def __init__(self, shard: _Optional[str] = ..., data: _Optional[bytes] = ..., stale: _Optional[bool] = ...) -> None: ...
 
-class ShardAnswer(_message.Message):
+class ShardResponse(_message.Message):
     __slots__ = ("data",)
     DATA_FIELD_NUMBER: _ClassVar[int]
     data: bytes
@@ -321,36 +321,36 @@ class BackupFile(_message.Message):
     def __init__(self, name: _Optional[str] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class MemberReport(_message.Message):
-    __slots__ = ("member_id", "disk_free_bytes", "disk_reserve_bytes", "disk_is_low", "disk_trouble", "sql_is_away", "certificate_ends_at", "faults", "state", "state_damage")
+    __slots__ = ("member_id", "disk_free_bytes", "disk_reserve_bytes", "disk_low", "disk_error", "sql_down", "certificate_expires_at", "faults", "state", "state_damage")
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     DISK_FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
     DISK_RESERVE_BYTES_FIELD_NUMBER: _ClassVar[int]
-    DISK_IS_LOW_FIELD_NUMBER: _ClassVar[int]
-    DISK_TROUBLE_FIELD_NUMBER: _ClassVar[int]
-    SQL_IS_AWAY_FIELD_NUMBER: _ClassVar[int]
-    CERTIFICATE_ENDS_AT_FIELD_NUMBER: _ClassVar[int]
+    DISK_LOW_FIELD_NUMBER: _ClassVar[int]
+    DISK_ERROR_FIELD_NUMBER: _ClassVar[int]
+    SQL_DOWN_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATE_EXPIRES_AT_FIELD_NUMBER: _ClassVar[int]
     FAULTS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     STATE_DAMAGE_FIELD_NUMBER: _ClassVar[int]
     member_id: str
     disk_free_bytes: int
     disk_reserve_bytes: int
-    disk_is_low: bool
-    disk_trouble: str
-    sql_is_away: bool
-    certificate_ends_at: _timestamp_pb2.Timestamp
+    disk_low: bool
+    disk_error: str
+    sql_down: bool
+    certificate_expires_at: _timestamp_pb2.Timestamp
     faults: _containers.RepeatedScalarFieldContainer[str]
     state: str
     state_damage: str
-    def __init__(self, member_id: _Optional[str] = ..., disk_free_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., disk_is_low: _Optional[bool] = ..., disk_trouble: _Optional[str] = ..., sql_is_away: _Optional[bool] = ..., certificate_ends_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., faults: _Optional[_Iterable[str]] = ..., state: _Optional[str] = ..., state_damage: _Optional[str] = ...) -> None: ...
+    def __init__(self, member_id: _Optional[str] = ..., disk_free_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., disk_low: _Optional[bool] = ..., disk_error: _Optional[str] = ..., sql_down: _Optional[bool] = ..., certificate_expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., faults: _Optional[_Iterable[str]] = ..., state: _Optional[str] = ..., state_damage: _Optional[str] = ...) -> None: ...
 
-class MemberReportAnswer(_message.Message):
-    __slots__ = ("others_have_room", "low")
-    OTHERS_HAVE_ROOM_FIELD_NUMBER: _ClassVar[int]
-    LOW_FIELD_NUMBER: _ClassVar[int]
-    others_have_room: bool
-    low: _containers.RepeatedCompositeFieldContainer[MemberReport]
-    def __init__(self, others_have_room: _Optional[bool] = ..., low: _Optional[_Iterable[_Union[MemberReport, _Mapping]]] = ...) -> None: ...
+class MemberReportResponse(_message.Message):
+    __slots__ = ("others_have_disk_space", "low_disk_members")
+    OTHERS_HAVE_DISK_SPACE_FIELD_NUMBER: _ClassVar[int]
+    LOW_DISK_MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    others_have_disk_space: bool
+    low_disk_members: _containers.RepeatedCompositeFieldContainer[MemberReport]
+    def __init__(self, others_have_disk_space: _Optional[bool] = ..., low_disk_members: _Optional[_Iterable[_Union[MemberReport, _Mapping]]] = ...) -> None: ...
 
 class MemberAddresses(_message.Message):
     __slots__ = ("member_id", "peer_address", "service_address", "sql_address", "metrics_address", "version")
@@ -504,7 +504,7 @@ class WaitTaskRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., task_id: _Optional[str] = ..., wait_ms: _Optional[int] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("id", "namespace", "metadata", "payload", "deliver_at", "last_retry", "created_at", "state", "attempts", "next_attempt_at", "lease_owner", "lease_until", "last_error", "finished_at", "expire_at", "etag", "request_id", "events", "priority", "group", "limit_key", "unique_key", "held_up_by", "result")
+    __slots__ = ("id", "namespace", "metadata", "payload", "deliver_at", "last_retry", "created_at", "state", "attempts", "next_attempt_at", "lease_owner", "lease_until", "last_error", "finished_at", "expire_at", "etag", "request_id", "events", "priority", "group", "limit_key", "unique_key", "blocked_by", "result")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -534,7 +534,7 @@ class Task(_message.Message):
     GROUP_FIELD_NUMBER: _ClassVar[int]
     LIMIT_KEY_FIELD_NUMBER: _ClassVar[int]
     UNIQUE_KEY_FIELD_NUMBER: _ClassVar[int]
-    HELD_UP_BY_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_BY_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
     id: str
     namespace: str
@@ -558,9 +558,9 @@ class Task(_message.Message):
     group: str
     limit_key: str
     unique_key: str
-    held_up_by: str
+    blocked_by: str
     result: bytes
-    def __init__(self, id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_retry: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., next_attempt_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_owner: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_error: _Optional[str] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., etag: _Optional[str] = ..., request_id: _Optional[str] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., held_up_by: _Optional[str] = ..., result: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., namespace: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., payload: _Optional[bytes] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_retry: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., next_attempt_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_owner: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., last_error: _Optional[str] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expire_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., etag: _Optional[str] = ..., request_id: _Optional[str] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ..., priority: _Optional[int] = ..., group: _Optional[str] = ..., limit_key: _Optional[str] = ..., unique_key: _Optional[str] = ..., blocked_by: _Optional[str] = ..., result: _Optional[bytes] = ...) -> None: ...
 
 class TaskEvent(_message.Message):
     __slots__ = ("at", "kind", "attempt", "detail")
@@ -738,7 +738,7 @@ class ListNamespacesResponse(_message.Message):
     def __init__(self, namespaces: _Optional[_Iterable[_Union[Namespace, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class Namespace(_message.Message):
-    __slots__ = ("id", "ack_deadline_seconds", "attempts_max", "backoff_min_ms", "backoff_max_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until", "created_at", "tasks", "due_since", "running_max", "starts_per_second", "key_running_max", "key_starts_per_second", "archive", "archived_until")
+    __slots__ = ("id", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until", "created_at", "tasks", "due_since", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "archive", "archived_until")
     class TasksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -748,9 +748,9 @@ class Namespace(_message.Message):
         def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     ID_FIELD_NUMBER: _ClassVar[int]
     ACK_DEADLINE_SECONDS_FIELD_NUMBER: _ClassVar[int]
-    ATTEMPTS_MAX_FIELD_NUMBER: _ClassVar[int]
-    BACKOFF_MIN_MS_FIELD_NUMBER: _ClassVar[int]
-    BACKOFF_MAX_MS_FIELD_NUMBER: _ClassVar[int]
+    MAX_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
+    MIN_BACKOFF_MS_FIELD_NUMBER: _ClassVar[int]
+    MAX_BACKOFF_MS_FIELD_NUMBER: _ClassVar[int]
     BACKOFF_MULTIPLIER_FIELD_NUMBER: _ClassVar[int]
     RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
     PAUSED_FIELD_NUMBER: _ClassVar[int]
@@ -758,17 +758,17 @@ class Namespace(_message.Message):
     CREATED_AT_FIELD_NUMBER: _ClassVar[int]
     TASKS_FIELD_NUMBER: _ClassVar[int]
     DUE_SINCE_FIELD_NUMBER: _ClassVar[int]
-    RUNNING_MAX_FIELD_NUMBER: _ClassVar[int]
-    STARTS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
-    KEY_RUNNING_MAX_FIELD_NUMBER: _ClassVar[int]
-    KEY_STARTS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    MAX_CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_FIELD_NUMBER: _ClassVar[int]
+    MAX_CONCURRENCY_PER_KEY_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_PER_KEY_FIELD_NUMBER: _ClassVar[int]
     ARCHIVE_FIELD_NUMBER: _ClassVar[int]
     ARCHIVED_UNTIL_FIELD_NUMBER: _ClassVar[int]
     id: str
     ack_deadline_seconds: int
-    attempts_max: int
-    backoff_min_ms: int
-    backoff_max_ms: int
+    max_attempts: int
+    min_backoff_ms: int
+    max_backoff_ms: int
     backoff_multiplier: float
     retention_seconds: int
     paused: bool
@@ -776,77 +776,77 @@ class Namespace(_message.Message):
     created_at: _timestamp_pb2.Timestamp
     tasks: _containers.ScalarMap[str, int]
     due_since: _timestamp_pb2.Timestamp
-    running_max: int
-    starts_per_second: float
-    key_running_max: int
-    key_starts_per_second: float
+    max_concurrency: int
+    rate_limit: float
+    max_concurrency_per_key: int
+    rate_limit_per_key: float
     archive: str
     archived_until: _timestamp_pb2.Timestamp
-    def __init__(self, id: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., attempts_max: _Optional[int] = ..., backoff_min_ms: _Optional[int] = ..., backoff_max_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tasks: _Optional[_Mapping[str, int]] = ..., due_since: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., running_max: _Optional[int] = ..., starts_per_second: _Optional[float] = ..., key_running_max: _Optional[int] = ..., key_starts_per_second: _Optional[float] = ..., archive: _Optional[str] = ..., archived_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tasks: _Optional[_Mapping[str, int]] = ..., due_since: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., archive: _Optional[str] = ..., archived_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class UpdateNamespaceRequest(_message.Message):
-    __slots__ = ("request_id", "namespace", "ack_deadline_seconds", "attempts_max", "backoff_min_ms", "backoff_max_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until", "running_max", "starts_per_second", "key_running_max", "key_starts_per_second")
+    __slots__ = ("request_id", "namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     ACK_DEADLINE_SECONDS_FIELD_NUMBER: _ClassVar[int]
-    ATTEMPTS_MAX_FIELD_NUMBER: _ClassVar[int]
-    BACKOFF_MIN_MS_FIELD_NUMBER: _ClassVar[int]
-    BACKOFF_MAX_MS_FIELD_NUMBER: _ClassVar[int]
+    MAX_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
+    MIN_BACKOFF_MS_FIELD_NUMBER: _ClassVar[int]
+    MAX_BACKOFF_MS_FIELD_NUMBER: _ClassVar[int]
     BACKOFF_MULTIPLIER_FIELD_NUMBER: _ClassVar[int]
     RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
     PAUSED_FIELD_NUMBER: _ClassVar[int]
     PAUSED_UNTIL_FIELD_NUMBER: _ClassVar[int]
-    RUNNING_MAX_FIELD_NUMBER: _ClassVar[int]
-    STARTS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
-    KEY_RUNNING_MAX_FIELD_NUMBER: _ClassVar[int]
-    KEY_STARTS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    MAX_CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_FIELD_NUMBER: _ClassVar[int]
+    MAX_CONCURRENCY_PER_KEY_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_PER_KEY_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     namespace: str
     ack_deadline_seconds: int
-    attempts_max: int
-    backoff_min_ms: int
-    backoff_max_ms: int
+    max_attempts: int
+    min_backoff_ms: int
+    max_backoff_ms: int
     backoff_multiplier: float
     retention_seconds: int
     paused: bool
     paused_until: _timestamp_pb2.Timestamp
-    running_max: int
-    starts_per_second: float
-    key_running_max: int
-    key_starts_per_second: float
-    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., attempts_max: _Optional[int] = ..., backoff_min_ms: _Optional[int] = ..., backoff_max_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., running_max: _Optional[int] = ..., starts_per_second: _Optional[float] = ..., key_running_max: _Optional[int] = ..., key_starts_per_second: _Optional[float] = ...) -> None: ...
+    max_concurrency: int
+    rate_limit: float
+    max_concurrency_per_key: int
+    rate_limit_per_key: float
+    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ...) -> None: ...
 
 class SetLimitRequest(_message.Message):
-    __slots__ = ("namespace", "limit_key", "running_max", "starts_per_second")
+    __slots__ = ("namespace", "limit_key", "max_concurrency", "rate_limit")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     LIMIT_KEY_FIELD_NUMBER: _ClassVar[int]
-    RUNNING_MAX_FIELD_NUMBER: _ClassVar[int]
-    STARTS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    MAX_CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     limit_key: str
-    running_max: int
-    starts_per_second: float
-    def __init__(self, namespace: _Optional[str] = ..., limit_key: _Optional[str] = ..., running_max: _Optional[int] = ..., starts_per_second: _Optional[float] = ...) -> None: ...
+    max_concurrency: int
+    rate_limit: float
+    def __init__(self, namespace: _Optional[str] = ..., limit_key: _Optional[str] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ...) -> None: ...
 
 class Limit(_message.Message):
-    __slots__ = ("namespace", "limit_key", "running_max", "starts_per_second", "running", "waiting", "is_own", "group_tasks")
+    __slots__ = ("namespace", "limit_key", "max_concurrency", "rate_limit", "running", "waiting", "overrides_defaults", "group_tasks")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     LIMIT_KEY_FIELD_NUMBER: _ClassVar[int]
-    RUNNING_MAX_FIELD_NUMBER: _ClassVar[int]
-    STARTS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    MAX_CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_FIELD_NUMBER: _ClassVar[int]
     RUNNING_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
-    IS_OWN_FIELD_NUMBER: _ClassVar[int]
+    OVERRIDES_DEFAULTS_FIELD_NUMBER: _ClassVar[int]
     GROUP_TASKS_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     limit_key: str
-    running_max: int
-    starts_per_second: float
+    max_concurrency: int
+    rate_limit: float
     running: int
     waiting: int
-    is_own: bool
+    overrides_defaults: bool
     group_tasks: int
-    def __init__(self, namespace: _Optional[str] = ..., limit_key: _Optional[str] = ..., running_max: _Optional[int] = ..., starts_per_second: _Optional[float] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., is_own: _Optional[bool] = ..., group_tasks: _Optional[int] = ...) -> None: ...
+    def __init__(self, namespace: _Optional[str] = ..., limit_key: _Optional[str] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., overrides_defaults: _Optional[bool] = ..., group_tasks: _Optional[int] = ...) -> None: ...
 
 class Quota(_message.Message):
     __slots__ = ("namespace", "max_tasks", "max_bytes", "used_tasks", "used_bytes", "measuring")
@@ -1028,40 +1028,40 @@ class ChangeScheduleResponse(_message.Message):
     def __init__(self, schedule: _Optional[_Union[Schedule, _Mapping]] = ..., task_id: _Optional[str] = ...) -> None: ...
 
 class ConsumeRequest(_message.Message):
-    __slots__ = ("start", "credit", "acks", "nacks", "extensions", "drain", "begun")
+    __slots__ = ("start", "credit", "acks", "nacks", "extensions", "drain", "started_tokens")
     START_FIELD_NUMBER: _ClassVar[int]
     CREDIT_FIELD_NUMBER: _ClassVar[int]
     ACKS_FIELD_NUMBER: _ClassVar[int]
     NACKS_FIELD_NUMBER: _ClassVar[int]
     EXTENSIONS_FIELD_NUMBER: _ClassVar[int]
     DRAIN_FIELD_NUMBER: _ClassVar[int]
-    BEGUN_FIELD_NUMBER: _ClassVar[int]
+    STARTED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     start: ConsumeStart
     credit: int
     acks: _containers.RepeatedCompositeFieldContainer[Ack]
     nacks: _containers.RepeatedCompositeFieldContainer[Nack]
     extensions: _containers.RepeatedCompositeFieldContainer[Extension]
     drain: bool
-    begun: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, start: _Optional[_Union[ConsumeStart, _Mapping]] = ..., credit: _Optional[int] = ..., acks: _Optional[_Iterable[_Union[Ack, _Mapping]]] = ..., nacks: _Optional[_Iterable[_Union[Nack, _Mapping]]] = ..., extensions: _Optional[_Iterable[_Union[Extension, _Mapping]]] = ..., drain: _Optional[bool] = ..., begun: _Optional[_Iterable[int]] = ...) -> None: ...
+    started_tokens: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, start: _Optional[_Union[ConsumeStart, _Mapping]] = ..., credit: _Optional[int] = ..., acks: _Optional[_Iterable[_Union[Ack, _Mapping]]] = ..., nacks: _Optional[_Iterable[_Union[Nack, _Mapping]]] = ..., extensions: _Optional[_Iterable[_Union[Extension, _Mapping]]] = ..., drain: _Optional[bool] = ..., started_tokens: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ConsumeStart(_message.Message):
-    __slots__ = ("namespaces", "consumer", "lease_ms", "session", "says_begun", "session_stream", "held")
+    __slots__ = ("namespaces", "consumer", "lease_ms", "session", "report_start", "session_stream", "held")
     NAMESPACES_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
-    SAYS_BEGUN_FIELD_NUMBER: _ClassVar[int]
+    REPORT_START_FIELD_NUMBER: _ClassVar[int]
     SESSION_STREAM_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     namespaces: _containers.RepeatedScalarFieldContainer[str]
     consumer: str
     lease_ms: int
     session: bytes
-    says_begun: bool
+    report_start: bool
     session_stream: int
     held: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, namespaces: _Optional[_Iterable[str]] = ..., consumer: _Optional[str] = ..., lease_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., says_begun: _Optional[bool] = ..., session_stream: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, namespaces: _Optional[_Iterable[str]] = ..., consumer: _Optional[str] = ..., lease_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., report_start: _Optional[bool] = ..., session_stream: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Ack(_message.Message):
     __slots__ = ("lease_token", "result")
@@ -1134,11 +1134,11 @@ class Settlement(_message.Message):
     def __init__(self, lease_token: _Optional[int] = ..., status: _Optional[int] = ..., message: _Optional[str] = ..., lease_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class LeaseRequest(_message.Message):
-    __slots__ = ("namespaces", "consumer", "lease_ms", "tasks_max", "wait_ms", "session", "session_call", "held")
+    __slots__ = ("namespaces", "consumer", "lease_ms", "max_tasks", "wait_ms", "session", "session_call", "held")
     NAMESPACES_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
-    TASKS_MAX_FIELD_NUMBER: _ClassVar[int]
+    MAX_TASKS_FIELD_NUMBER: _ClassVar[int]
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     SESSION_CALL_FIELD_NUMBER: _ClassVar[int]
@@ -1146,12 +1146,12 @@ class LeaseRequest(_message.Message):
     namespaces: _containers.RepeatedScalarFieldContainer[str]
     consumer: str
     lease_ms: int
-    tasks_max: int
+    max_tasks: int
     wait_ms: int
     session: bytes
     session_call: int
     held: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, namespaces: _Optional[_Iterable[str]] = ..., consumer: _Optional[str] = ..., lease_ms: _Optional[int] = ..., tasks_max: _Optional[int] = ..., wait_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., session_call: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, namespaces: _Optional[_Iterable[str]] = ..., consumer: _Optional[str] = ..., lease_ms: _Optional[int] = ..., max_tasks: _Optional[int] = ..., wait_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., session_call: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class LeaseResponse(_message.Message):
     __slots__ = ("deliveries",)
@@ -1368,7 +1368,7 @@ class DeleteKeyRequest(_message.Message):
     shard: str
     def __init__(self, request_id: _Optional[str] = ..., key: _Optional[str] = ..., expected_version: _Optional[int] = ..., expected_value: _Optional[bytes] = ..., shard: _Optional[str] = ...) -> None: ...
 
-class KeysWritten(_message.Message):
+class WriteKeysResponse(_message.Message):
     __slots__ = ("version", "index", "changed")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -1454,7 +1454,7 @@ class EndLeaseRequest(_message.Message):
     shard: str
     def __init__(self, request_id: _Optional[str] = ..., name: _Optional[str] = ..., shard: _Optional[str] = ...) -> None: ...
 
-class KeyLeaseEnded(_message.Message):
+class EndLeaseResponse(_message.Message):
     __slots__ = ("ended",)
     ENDED_FIELD_NUMBER: _ClassVar[int]
     ended: bool

@@ -80,7 +80,7 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     "CreateShardRequest": {"name": _NAME, "spread": _NAME, "tags": Limit(NAME_BYTES_MAX, 64)},
     "DeleteShardRequest": {"name": _NAME},
     "PlaceReplicaRequest": {"shard": _NAME, "member_id": _NAME},
-    "ShardCall": {"shard": _NAME, "data": Limit(BATCH_BYTES_MAX)},
+    "ShardRequest": {"shard": _NAME, "data": Limit(BATCH_BYTES_MAX)},
     "SetFaultsRequest": {"member_id": _NAME, "other_id": _NAME},
     "MemberAddresses": {
         "member_id": _NAME,
@@ -92,7 +92,7 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     },
     "MemberReport": {
         "member_id": _NAME,
-        "disk_trouble": _TEXT,
+        "disk_error": _TEXT,
         "state_damage": _TEXT,
         "faults": Limit(1_024, 1_000),
         "state": _TOKEN,
@@ -137,7 +137,7 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
         "task_ids": Limit(64, 10_000),
     },
     # Delivery
-    "ConsumeRequest": {**_SETTLEMENTS, "begun": _LEASE_TOKENS},
+    "ConsumeRequest": {**_SETTLEMENTS, "started_tokens": _LEASE_TOKENS},
     "ConsumeStart": {
         "namespaces": _NAMESPACES,
         "consumer": _CONSUMER,

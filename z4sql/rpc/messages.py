@@ -88,7 +88,7 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
         group=task.group,
         limit_key=task.limit_key,
         unique_key=task.unique_key,
-        held_up_by=task.held_up_by,
+        blocked_by=task.blocked_by,
         result=task.result,
     )
     set_instant(message.deliver_at, task.deliver_at_us)
@@ -116,16 +116,16 @@ def namespace_message(name: str, settings: NamespaceSettings, clock: ClockSteps)
     message = pb.Namespace(
         id=name,
         ack_deadline_seconds=settings.ack_deadline_seconds,
-        attempts_max=settings.attempts_max,
-        backoff_min_ms=settings.backoff_min_ms,
-        backoff_max_ms=settings.backoff_max_ms,
+        max_attempts=settings.max_attempts,
+        min_backoff_ms=settings.min_backoff_ms,
+        max_backoff_ms=settings.max_backoff_ms,
         backoff_multiplier=settings.backoff_multiplier,
         retention_seconds=settings.retention_seconds,
         paused=settings.paused,
-        running_max=settings.running_max,
-        starts_per_second=settings.starts_per_second,
-        key_running_max=settings.key_running_max,
-        key_starts_per_second=settings.key_starts_per_second,
+        max_concurrency=settings.max_concurrency,
+        rate_limit=settings.rate_limit,
+        max_concurrency_per_key=settings.max_concurrency_per_key,
+        rate_limit_per_key=settings.rate_limit_per_key,
     )
     if settings.paused_until_us is not None:
         set_instant(message.paused_until, settings.paused_until_us)

@@ -75,5 +75,5 @@ def _redact_cluster_info(info: pb.ClusterInfo) -> pb.ClusterInfo:
 
 def clear_disk_figures(report: pb.MemberReport) -> None:
     """Clear the disk figures of a healthy member. Those of a low disk explain why writes are rejected."""
-    if not report.disk_is_low:
+    if not report.disk_low:
         report.disk_free_bytes = report.disk_reserve_bytes = 0

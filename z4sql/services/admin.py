@@ -106,12 +106,12 @@ class Admin:
             server_id=self._name,
             cluster_id=self._host.cluster_id,
             version=RELEASE,
-            cluster_version_max=NEWEST,
+            max_cluster_version=NEWEST,
             faults=self._faults.told(),
         )
         status, reader = self._host.status(), self._state.reader()
         if status is None or (reader is None and not self._host.is_halted()):
-            info.absence = self._host.absence
+            info.not_member_reason = self._host.absence
             return info.SerializeToString()
         info.log_damage = self._host.log_damage
         info.term, info.commit_index, info.applied_index = status.term, status.commit, status.applied
@@ -130,7 +130,7 @@ class Admin:
                 match_index=status.match.get(member.id, 0),
             )
             if (lag := lags.get(member.id)) is not None:
-                server.lag_entries, server.silent_ms = lag.entries, lag.silent_ms
+                server.lag_entries, server.last_contact_ms = lag.entries, lag.last_contact_ms
                 server.needs_snapshot = lag.needs_snapshot
             if (report := self._reports.of(member.name)) is not None:
                 server.report.CopyFrom(report)
@@ -150,9 +150,9 @@ class Admin:
                 name=shard.name,
                 leader_id=shard.place.leader,
                 member_ids=shard.place.voters,
-                listener_ids=shard.place.listeners,
+                learner_ids=shard.place.listeners,
                 applied_index=shard.applied,
-                copies=shard.copies,
+                replicas=shard.copies,
             )
         return info.SerializeToString()
 
@@ -266,11 +266,11 @@ def _check_name(name: str) -> None:
 def _host_status(reading: HostReading) -> pb.HostStatus:
     shares, status, report = reading.shares, reading.status, reading.report
     return pb.HostStatus(
-        turns_ratio=shares.turns,
+        raft_loop_ratio=shares.turns,
         applying_ratio=shares.applying,
         flushing_ratio=shares.flushing,
         queued_commands=status.queued_commands,
-        queued_commands_max=reading.queued_commands_max,
+        max_queued_commands=reading.max_queued_commands,
         pending_commands=status.pending_commands,
         pending_reads=status.pending_reads,
         unapplied_entries=report.unapplied,
@@ -279,7 +279,7 @@ def _host_status(reading: HostReading) -> pb.HostStatus:
         log_last_index=report.last_index,
         log_bytes=report.log_bytes,
         snapshot_bytes=report.snapshot_bytes,
-        log_sync_us=round(reading.sync_s * 1e6),
+        log_fsync_p99_us=round(reading.sync_s * 1e6),
     )
 
 

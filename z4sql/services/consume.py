@@ -182,9 +182,9 @@ class ConsumeStream:
         for extension in request.extensions:
             yield
             self._extend(consumer, extension)
-        for at in range(0, len(request.begun), _BEGUN_PER_STEP):
+        for at in range(0, len(request.started_tokens), _BEGUN_PER_STEP):
             yield
-            consumer.begin(request.begun[at : at + _BEGUN_PER_STEP])
+            consumer.begin(request.started_tokens[at : at + _BEGUN_PER_STEP])
 
     def _ack(self, consumer: Consumer, ack: pb.Ack) -> None:
         if len(ack.result) > RESULT_BYTES_MAX:
@@ -340,7 +340,7 @@ def _claim(start: pb.ConsumeStart) -> Claim:
     check_session(start.session, "start.session")
     if start.session and not start.session_stream:
         raise invalid("start.session_stream", "must count the session's streams from 1")
-    return Claim(start.session, start.session_stream, frozenset(start.held), says_begun=start.says_begun)
+    return Claim(start.session, start.session_stream, frozenset(start.held), report_start=start.report_start)
 
 
 def _taken_over() -> CallError:

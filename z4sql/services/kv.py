@@ -151,7 +151,7 @@ class KeyValue:
             request.SerializeToString(),
             command,
             context=context,
-            answer=lambda result: pb.KeyLeaseEnded(ended=result.done),
+            answer=lambda result: pb.EndLeaseResponse(ended=result.done),
         )
 
     async def watch(self, context: Context) -> None:
@@ -203,9 +203,9 @@ class KeyValue:
     ) -> bytes:
         _identify(request, command)
 
-        def answer(result: kv.WriteResult) -> pb.KeysWritten:
+        def answer(result: kv.WriteResult) -> pb.WriteKeysResponse:
             _check_done(command, result)
-            return pb.KeysWritten(version=result.version, index=result.index, changed=result.done)
+            return pb.WriteKeysResponse(version=result.version, index=result.index, changed=result.done)
 
         data = request.SerializeToString()
         return await self._carried_out(rpc, request.shard, data, command, context=context, answer=answer)

@@ -45,16 +45,16 @@ class Leasing:
         methods.unary(Rpc.SETTLE, self.settle)
 
     async def lease(self, data: bytes, context: Context) -> bytes:
-        """Lease up to ``tasks_max`` due tasks, waiting up to ``wait_ms`` for the first one."""
+        """Lease up to ``max_tasks`` due tasks, waiting up to ``wait_ms`` for the first one."""
         request = parse(pb.LeaseRequest, data)
         if request.wait_ms > WAIT_MS_MAX:
             raise invalid("wait_ms", f"must not exceed {WAIT_MS_MAX}: call again")
-        if request.tasks_max > TASKS_MAX:
-            raise invalid("tasks_max", f"must not exceed {TASKS_MAX}")
+        if request.max_tasks > TASKS_MAX:
+            raise invalid("max_tasks", f"must not exceed {TASKS_MAX}")
         check_session(request.session, "session")
         if request.session and not request.session_call:
             raise invalid("session_call", "must count the session's calls from 1")
-        count = request.tasks_max if request.HasField("tasks_max") else 1
+        count = request.max_tasks if request.HasField("max_tasks") else 1
         wait_s = request.wait_ms / 1000
         left_s = context.time_remaining()
         if left_s is not None:

@@ -143,10 +143,8 @@ class Namespaces:
                 return self._builder.set_limit(
                     request.namespace,
                     request.limit_key,
-                    running_max=request.running_max if request.HasField("running_max") else None,
-                    starts_per_second=(
-                        request.starts_per_second if request.HasField("starts_per_second") else None
-                    ),
+                    max_concurrency=request.max_concurrency if request.HasField("max_concurrency") else None,
+                    rate_limit=(request.rate_limit if request.HasField("rate_limit") else None),
                 )
             except InvalidTask as problem:
                 raise invalid(problem.field, problem.problem) from None
@@ -226,11 +224,13 @@ class Namespaces:
         return pb.Limit(
             namespace=namespace,
             limit_key=limit_key,
-            running_max=settings.key_running_max if lane.running_max is None else lane.running_max,
-            starts_per_second=lane.starts_per_second or settings.key_starts_per_second,
+            max_concurrency=settings.max_concurrency_per_key
+            if lane.max_concurrency is None
+            else lane.max_concurrency,
+            rate_limit=lane.rate_limit or settings.rate_limit_per_key,
             running=lane.running,
             waiting=lane.waiting,
-            is_own=lane.has_own_limits,
+            overrides_defaults=lane.has_own_limits,
             group_tasks=group.running + group.waiting,
         )
 

@@ -74,7 +74,7 @@ class PlacementCalls:
         return pb.Plan(
             steps=[_told(step, names.get(step.shard, f"shard {step.shard}")) for step in planned.steps],
             obstacles=planned.obstacles,
-            later=later,
+            deferred_steps=later,
             placement=pb.Placement(
                 voters=desired.voters, replace_after_seconds=desired.replace_after_us // _SECOND_US
             ),

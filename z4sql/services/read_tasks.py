@@ -163,10 +163,10 @@ def read_task(reader: TaskReader, request: pb.GetTaskRequest, clock_us: int) -> 
         )
     if task.state is not State.SCHEDULED:
         return task
-    return replace(task, held_up_by=_held_up_by(reader, task, clock_us - reader.clock().offset_us))
+    return replace(task, blocked_by=_blocked_by(reader, task, clock_us - reader.clock().offset_us))
 
 
-def _held_up_by(reader: TaskReader, task: Task, now_us: int) -> str:
+def _blocked_by(reader: TaskReader, task: Task, now_us: int) -> str:
     """Describe the limit that prevents a due task from starting, or return an empty string.
 
     `now_us` is monotonic cluster time. A rate limit blocks the task only until the next permitted start.
@@ -182,21 +182,21 @@ def _held_up_by(reader: TaskReader, task: Task, now_us: int) -> str:
                 at = format_instant(datetime.fromtimestamp(first.next_attempt_at_us / 1e6, UTC))
                 return f"in its {named} the task {first.id} goes first, which is due at {at}"
         limits = lane.limits(settings)
-        if not limits.running_max:
+        if not limits.max_concurrency:
             return f"no task under its {named} may run"
-        if limits.running_max <= lane.running:
-            return f"{lane.running} tasks under its {named} run, and the limit is {limits.running_max}"
+        if limits.max_concurrency <= lane.running:
+            return f"{lane.running} tasks under its {named} run, and the limit is {limits.max_concurrency}"
         if limits.next_start_us(lane.next_start_us, now_us) > now_us:
-            return f"under its {named} at most {limits.starts_per_second:g} tasks start a second"
+            return f"under its {named} at most {limits.rate_limit:g} tasks start a second"
     running = reader.counts(task.namespace)[State.LEASED]
-    if settings.running_max == 0:
+    if settings.max_concurrency == 0:
         return "no task of its namespace may run"
-    if settings.running_max is not None and running >= settings.running_max:
-        return f"{running} tasks of its namespace run, and the limit is {settings.running_max}"
+    if settings.max_concurrency is not None and running >= settings.max_concurrency:
+        return f"{running} tasks of its namespace run, and the limit is {settings.max_concurrency}"
     whole = reader.lane(task.namespace)
     limits = whole.limits(settings)
     if limits.next_start_us(whole.next_start_us, now_us) > now_us:
-        return f"of its namespace at most {limits.starts_per_second:g} tasks start a second"
+        return f"of its namespace at most {limits.rate_limit:g} tasks start a second"
     return ""
 
 

@@ -65,8 +65,8 @@ class ShardCalls:
             raise invalid("name", "must be letters, digits, _, . or -, up to 64, and not begin with a sign")
         if request.name in NAMES.values():
             raise invalid("name", f"{request.name} is a shard that every cluster has")
-        if not 1 <= request.copies <= _VOTERS_MAX:
-            raise invalid("copies", f"must be 1 to {_VOTERS_MAX}, is {request.copies}")
+        if not 1 <= request.replicas <= _VOTERS_MAX:
+            raise invalid("replicas", f"must be 1 to {_VOTERS_MAX}, is {request.replicas}")
         if request.tags and request.any_tags:
             raise invalid("any_tags", f"contradicts tags: {', '.join(request.tags)}")
         answer = await self._forwarding.unary(Rpc.CREATE_SHARD, data, context)
@@ -74,7 +74,7 @@ class ShardCalls:
             return answer.data
         if request.change:
             return await self._change_shard(request, context)
-        wanted = DesiredShard(request.name, request.copies, request.spread or ZONE, frozenset(request.tags))
+        wanted = DesiredShard(request.name, request.replicas, request.spread or ZONE, frozenset(request.tags))
         await self._see_all(context)
         shard = self._registry.shard(request.name)
         if shard is not None:
@@ -109,15 +109,15 @@ class ShardCalls:
 
     async def _change_shard(self, request: pb.CreateShardRequest, context: Context) -> bytes:
         shard, former = await self._find(request.name, "name", context)
-        if request.copies < len(former.voters):
+        if request.replicas < len(former.voters):
             raise invalid(
-                "copies",
+                "replicas",
                 f"{len(former.voters)} were placed by name, on {' and '.join(sorted(former.voters))}: "
                 "`z4t replica remove` comes first",
             )
         wanted = replace(
             former,
-            copies=request.copies,
+            copies=request.replicas,
             spread=request.spread or former.spread,
             tags=frozenset() if request.any_tags else frozenset(request.tags) or former.tags,
         )
@@ -174,7 +174,7 @@ class ShardCalls:
 
     async def propose(self, data: bytes, context: Context) -> bytes:
         """Propose a raw command to a key-value shard. This works on any peer, even one without a replica."""
-        request = parse(pb.ShardCall, data)
+        request = parse(pb.ShardRequest, data)
         sets = _checked_sets(request.data)
         shard = await self._stores.find(request.shard)
         if sets:
@@ -183,11 +183,11 @@ class ShardCalls:
             answer = await self._bus.propose(shard, request.data, time_left(context))
         except RaftError as error:
             raise _told(error) from None
-        return pb.ShardAnswer(data=answer).SerializeToString()
+        return pb.ShardResponse(data=answer).SerializeToString()
 
     async def query(self, data: bytes, context: Context) -> bytes:
         """Run a raw query on a key-value shard. This works on any peer, even one without a replica."""
-        request = parse(pb.ShardCall, data)
+        request = parse(pb.ShardRequest, data)
         shard = await self._stores.find(request.shard)
         try:
             answer = await self._bus.query(
@@ -195,7 +195,7 @@ class ShardCalls:
             )
         except RaftError as error:
             raise _told(error) from None
-        return pb.ShardAnswer(data=answer).SerializeToString()
+        return pb.ShardResponse(data=answer).SerializeToString()
 
     async def _find(self, name: str, field: str, context: Context) -> tuple[ShardId, DesiredShard]:
         """Return the ID and desired placement of the user-created shard `name`.

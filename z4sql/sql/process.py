@@ -113,7 +113,7 @@ async def _serve(options: ProcessOptions) -> int:
     copy = FollowerCopy(options.feed, options.feed.with_name("copy"))
     engine = Engine(options.memory_limit_mb)
     catalog = Z4Catalog()
-    queries = QueryService(copy, engine, catalog, QuerySettings(running_max=options.queries_max))
+    queries = QueryService(copy, engine, catalog, QuerySettings(max_concurrency=options.queries_max))
     connections = ConnectionRegistry()
     book = AccessBook(options.access_file) if options.access_file else None
     facts: dict[str, str | int | float | None] = {"hostname": socket.gethostname()}

@@ -478,17 +478,17 @@ class CommandBuilder:
         namespace: str,
         limit_key: str,
         *,
-        running_max: int | None = None,
-        starts_per_second: float | None = None,
+        max_concurrency: int | None = None,
+        rate_limit: float | None = None,
     ) -> bytes:
         """Return a command that sets the concurrency and rate limits of a limit key.
 
         Args:
             namespace: The namespace of the key.
             limit_key: The key.
-            running_max: The concurrency limit. -1 restores the namespace's default, and None leaves it
+            max_concurrency: The concurrency limit. -1 restores the namespace's default, and None leaves it
                 unchanged.
-            starts_per_second: The rate limit. 0 restores the namespace's default, and None leaves it
+            rate_limit: The rate limit. 0 restores the namespace's default, and None leaves it
                 unchanged.
 
         Raises:
@@ -496,12 +496,12 @@ class CommandBuilder:
         """
         new_namespace(namespace)
         checked_name("limit_key", limit_key)
-        check_change(SettingsChange(running_max=running_max, starts_per_second=starts_per_second))
+        check_change(SettingsChange(max_concurrency=max_concurrency, rate_limit=rate_limit))
         limit = pb.SetLimit(
             namespace=namespace,
             limit_key=limit_key,
-            running_max=running_max,
-            starts_per_second=starts_per_second,
+            max_concurrency=max_concurrency,
+            rate_limit=rate_limit,
         )
         return pb.Command(
             version=self.cluster_version(), stamp_us=self.stamp_us(), set_limit=limit

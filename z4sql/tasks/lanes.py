@@ -88,22 +88,22 @@ class Limits(NamedTuple):
     """The concurrency and rate limits of a lane or of a whole namespace.
 
     Attributes:
-        running_max: The maximum number of concurrently running tasks.
+        max_concurrency: The maximum number of concurrently running tasks.
         interval_us: The time between two starts, or 0 if there is no rate limit.
     """
 
-    running_max: int = UNLIMITED
+    max_concurrency: int = UNLIMITED
     interval_us: int = 0
 
     @classmethod
     @lru_cache(maxsize=1_024)
-    def of(cls, running_max: int | None, starts_per_second: float | None) -> Limits:
+    def of(cls, max_concurrency: int | None, rate_limit: float | None) -> Limits:
         """Create limits from a concurrency limit and a rate. None means unlimited."""
-        interval_us = round(_SECOND_US / starts_per_second) if starts_per_second else 0
-        return cls(UNLIMITED if running_max is None else running_max, interval_us)
+        interval_us = round(_SECOND_US / rate_limit) if rate_limit else 0
+        return cls(UNLIMITED if max_concurrency is None else max_concurrency, interval_us)
 
     @property
-    def starts_per_second(self) -> float:
+    def rate_limit(self) -> float:
         return _SECOND_US / self.interval_us if self.interval_us else 0.0
 
     @property
@@ -128,7 +128,7 @@ class Limits(NamedTuple):
 
     def room(self, running: int, next_start_us: int, stamp_us: int) -> int:
         """Return the number of tasks that may start at ``stamp_us``. Zero or less means that none may."""
-        free = self.running_max - running
+        free = self.max_concurrency - running
         if not self.interval_us:
             return free
         ahead_us = max(self.next_start_us(next_start_us, stamp_us) - stamp_us, 0)
@@ -142,7 +142,7 @@ class Limits(NamedTuple):
 
 
 _NO_LIMITS: Final = Limits()
-_ONE_AFTER_ANOTHER: Final = Limits(running_max=1)
+_ONE_AFTER_ANOTHER: Final = Limits(max_concurrency=1)
 
 
 _Item = tuple[bytes, bytes]
@@ -284,8 +284,8 @@ class Lane:
     Attributes:
         came: The arrival count, which is the number of tasks added since the lane last had none waiting.
         latest: The number of arrivals not yet included in ``came`` and ``waiting``. See `read_latest`.
-        running_max: The lane's own concurrency limit, or None to use the namespace's default.
-        starts_per_second: The lane's own rate limit, or None to use the namespace's default.
+        max_concurrency: The lane's own concurrency limit, or None to use the namespace's default.
+        rate_limit: The lane's own rate limit, or None to use the namespace's default.
     """
 
     __slots__ = (
@@ -294,13 +294,13 @@ class Lane:
         "is_group",
         "key",
         "latest",
+        "max_concurrency",
         "name",
         "next_start_us",
         "part",
         "queues",
+        "rate_limit",
         "running",
-        "running_max",
-        "starts_per_second",
         "waiting",
     )
 
@@ -309,15 +309,15 @@ class Lane:
         self._prefix = WAITING + part + name
         self.is_group = name.startswith(_GROUP)
         self.running = self.waiting = self.came = self.latest = self.next_start_us = 0
-        self.running_max: int | None = None
-        self.starts_per_second: float | None = None
+        self.max_concurrency: int | None = None
+        self.rate_limit: float | None = None
         self.queues: dict[int, _Queue] = {}
         """The queues by number, in ascending order."""
         if value is not None:
             self.running, self.waiting, self.came, *limits = _LANE.unpack_from(value)
-            self.next_start_us, running_max, per_second = limits
-            self.running_max = None if running_max < 0 else running_max
-            self.starts_per_second = per_second or None
+            self.next_start_us, max_concurrency, per_second = limits
+            self.max_concurrency = None if max_concurrency < 0 else max_concurrency
+            self.rate_limit = per_second or None
             for number, index, time, turn, waits in _HEAD.iter_unpack(value[_LANE.size :]):
                 queue = self.queues[number] = _Queue(self._prefix, number)
                 stands = index + level_part(part, waits[0]) + time + turn[-SUFFIX_BYTES:]
@@ -354,7 +354,7 @@ class Lane:
 
     @property
     def has_own_limits(self) -> bool:
-        return self.running_max is not None or self.starts_per_second is not None
+        return self.max_concurrency is not None or self.rate_limit is not None
 
     @property
     def text(self) -> str:
@@ -377,12 +377,12 @@ class Lane:
         if self.is_group:
             return _ONE_AFTER_ANOTHER
         if settings is None:
-            return Limits.of(self.running_max, self.starts_per_second)
+            return Limits.of(self.max_concurrency, self.rate_limit)
         if not self.name:
-            return Limits.of(settings.running_max, settings.starts_per_second)
+            return Limits.of(settings.max_concurrency, settings.rate_limit)
         return Limits.of(
-            settings.key_running_max if self.running_max is None else self.running_max,
-            self.starts_per_second or settings.key_starts_per_second,
+            settings.max_concurrency_per_key if self.max_concurrency is None else self.max_concurrency,
+            self.rate_limit or settings.rate_limit_per_key,
         )
 
     def begins_with(self, place: bytes) -> bool:
@@ -402,7 +402,7 @@ class Lane:
         The head must be in the due index exactly if the lane has capacity, at a time that is neither too
         early nor too late.
         """
-        is_full = self.running >= limits.running_max
+        is_full = self.running >= limits.max_concurrency
         if queue.head is None or is_full or not queue.stands:
             return (queue.head is None or is_full) and not queue.stands
         ahead_us = now.clock_us - now.count_us
@@ -443,7 +443,7 @@ class Lane:
 
     def encode(self) -> bytes:
         """Return the lane's stored value, or empty bytes if it has no state to store."""
-        own_max, per_second = self.running_max, self.starts_per_second or 0.0
+        own_max, per_second = self.max_concurrency, self.rate_limit or 0.0
         if own_max is None:
             if not (self.running or self.waiting or self.next_start_us or per_second):
                 return b""
@@ -662,7 +662,7 @@ class LaneTable:
         whole: Lane | None = None
         limits = _NO_LIMITS
         if settings is not None:
-            limits = Limits.of(settings.running_max, settings.starts_per_second)
+            limits = Limits.of(settings.max_concurrency, settings.rate_limit)
             if limits.interval_us:
                 whole = self._touch(part, b"")
             next_start_us = whole.next_start_us if whole is not None else 0
@@ -718,18 +718,18 @@ class LaneTable:
             self._touch(place[:-SUFFIX_BYTES], name)
 
     def set_limits(
-        self, part: bytes, name: bytes, running_max: int | None, starts_per_second: float | None
+        self, part: bytes, name: bytes, max_concurrency: int | None, rate_limit: float | None
     ) -> None:
         """Set a lane's own limits.
 
-        None leaves a limit unchanged. A ``running_max`` of -1 or a ``starts_per_second`` of 0 restores the
+        None leaves a limit unchanged. A ``max_concurrency`` of -1 or a ``rate_limit`` of 0 restores the
         namespace's default.
         """
         lane = self._touch(part, name)
-        if running_max is not None:
-            lane.running_max = None if running_max < 0 else running_max
-        if starts_per_second is not None:
-            lane.starts_per_second = starts_per_second or None
+        if max_concurrency is not None:
+            lane.max_concurrency = None if max_concurrency < 0 else max_concurrency
+        if rate_limit is not None:
+            lane.rate_limit = rate_limit or None
 
     def forget(self, part: bytes, max_count: int | None) -> bool:
         """Delete the limits of up to ``max_count`` stored keys of an empty namespace, or of all if None.
@@ -742,7 +742,7 @@ class LaneTable:
         names |= {lane.name for lane in self._changed if lane.part == part}
         for name in sorted(names):
             lane = self._touch(part, name)
-            lane.running_max = lane.starts_per_second = None
+            lane.max_concurrency = lane.rate_limit = None
             lane.next_start_us = 0
         return is_complete
 
@@ -761,7 +761,7 @@ class LaneTable:
             limits = lane.limits(self.limited.get(lane.part))
             if lane.next_start_us:
                 lane.next_start_us = limits.next_start_us(lane.next_start_us, self.now.count_us)
-            is_full = lane.running >= limits.running_max
+            is_full = lane.running >= limits.max_concurrency
             for queue in lane.queues.values():
                 first = queue.ahead[0] if queue.ahead else queue.first(self._store)
                 if queue.stands and (

@@ -645,8 +645,8 @@ class _Slice:
         self._lanes.set_limits(
             part,
             limit_key_lane(limit.limit_key),
-            limit.running_max if limit.HasField("running_max") else None,
-            limit.starts_per_second if limit.HasField("starts_per_second") else None,
+            limit.max_concurrency if limit.HasField("max_concurrency") else None,
+            limit.rate_limit if limit.HasField("rate_limit") else None,
         )
         return b""
 

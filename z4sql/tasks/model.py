@@ -297,7 +297,7 @@ class Task:
     unique_key: str = ""
     result: bytes = b""
     """The result that the worker reported when it acknowledged the task."""
-    held_up_by: str = ""
+    blocked_by: str = ""
     """The reason why the task cannot start when it is due. It is set only when a single task is read."""
 
     @classmethod

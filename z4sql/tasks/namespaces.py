@@ -29,21 +29,21 @@ class NamespaceSettings:
 
     created_at_us: int = 0
     ack_deadline_seconds: int = 300
-    attempts_max: int = 20
-    backoff_min_ms: int = 1_000
-    backoff_max_ms: int = 3_600_000
+    max_attempts: int = 20
+    min_backoff_ms: int = 1_000
+    max_backoff_ms: int = 3_600_000
     backoff_multiplier: float = 2.0
     retention_seconds: int = 86_400
     paused: bool = False
     """True if delivery was paused. Use `is_paused`, which also considers ``paused_until_us``."""
     paused_until_us: int | None = None
     """The wall-clock time at which the pause ends automatically, or None."""
-    running_max: int | None = None
+    max_concurrency: int | None = None
     """The maximum number of concurrently leased tasks. None means unlimited, and 0 blocks all delivery."""
-    starts_per_second: float | None = None
-    key_running_max: int | None = None
+    rate_limit: float | None = None
+    max_concurrency_per_key: int | None = None
     """The concurrency limit for each limit key that does not have its own."""
-    key_starts_per_second: float | None = None
+    rate_limit_per_key: float | None = None
 
     @property
     def has_limits(self) -> bool:
@@ -54,32 +54,26 @@ class NamespaceSettings:
         """Return True if delivery is paused at the wall-clock time ``now_us``."""
         return self.paused and (self.paused_until_us is None or now_us < self.paused_until_us)
 
-    def to_fields(self) -> dict[str, object]:
-        """Return the settings by name. Unset limits are omitted, which is part of the stored format."""
-        # `asdict` takes four times as long, and a change to a pattern can affect thousands of namespaces.
-        fields = {name: getattr(self, name) for name in self.__slots__}
-        return {name: value for name, value in fields.items() if value is not None or name not in _NO_LIMIT}
-
 
 _NO_LIMIT: Final[Mapping[str, int]] = {
-    "running_max": -1,
-    "starts_per_second": 0,
-    "key_running_max": -1,
-    "key_starts_per_second": 0,
+    "max_concurrency": -1,
+    "rate_limit": 0,
+    "max_concurrency_per_key": -1,
+    "rate_limit_per_key": 0,
 }
 """The value that removes each limit in a `SettingsChange`."""
 _WEEK_SECONDS: Final = 7 * 86_400
 LIMITS: Final[Mapping[str, tuple[float, float]]] = {
     "ack_deadline_seconds": (1, _WEEK_SECONDS),
-    "attempts_max": (1, 1_000_000),
-    "backoff_min_ms": (0, _WEEK_SECONDS * 1000),
-    "backoff_max_ms": (0, _WEEK_SECONDS * 1000),
+    "max_attempts": (1, 1_000_000),
+    "min_backoff_ms": (0, _WEEK_SECONDS * 1000),
+    "max_backoff_ms": (0, _WEEK_SECONDS * 1000),
     "backoff_multiplier": (1, 100),
     "retention_seconds": (0, 10 * 366 * 86_400),
-    "running_max": (-1, 1_000_000_000),
-    "starts_per_second": (0, 1_000_000),
-    "key_running_max": (-1, 1_000_000_000),
-    "key_starts_per_second": (0, 1_000_000),
+    "max_concurrency": (-1, 1_000_000_000),
+    "rate_limit": (0, 1_000_000),
+    "max_concurrency_per_key": (-1, 1_000_000_000),
+    "rate_limit_per_key": (0, 1_000_000),
 }
 """The minimum and maximum of each setting. The leader checks them, and the state machine does not."""
 _RATE_MIN: Final = 1e-7
@@ -91,9 +85,9 @@ class SettingsChange:
     """A change to the settings of a namespace. A field that is None leaves its setting unchanged."""
 
     ack_deadline_seconds: int | None = None
-    attempts_max: int | None = None
-    backoff_min_ms: int | None = None
-    backoff_max_ms: int | None = None
+    max_attempts: int | None = None
+    min_backoff_ms: int | None = None
+    max_backoff_ms: int | None = None
     backoff_multiplier: float | None = None
     retention_seconds: int | None = None
     paused: bool | None = None
@@ -102,12 +96,12 @@ class SettingsChange:
 
     Resuming clears this time, as does a new pause after it has passed.
     """
-    running_max: int | None = None
+    max_concurrency: int | None = None
     """The concurrency limit, or -1 to remove it."""
-    starts_per_second: float | None = None
+    rate_limit: float | None = None
     """The rate limit, or 0 to remove it."""
-    key_running_max: int | None = None
-    key_starts_per_second: float | None = None
+    max_concurrency_per_key: int | None = None
+    rate_limit_per_key: float | None = None
 
     @property
     def limits(self) -> list[str]:
@@ -136,7 +130,7 @@ def check_change(change: SettingsChange) -> None:
         least, greatest = LIMITS[name]
         if not least <= value <= greatest:
             raise InvalidTask(name, f"must lie between {least} and {greatest}, is {value}")
-        if name.endswith("starts_per_second") and 0 < value < _RATE_MIN:
+        if name.endswith("rate_limit") and 0 < value < _RATE_MIN:
             raise InvalidTask(name, f"must be 0, or at least {_RATE_MIN}, is {value}")
 
 
@@ -162,10 +156,10 @@ def merged(settings: NamespaceSettings, change: Mapping[str, object], now_us: in
         if change.get(name) == none:
             change[name] = None
     after = replace(settings, **change)  # type: ignore[arg-type]  # names and types are the command's
-    if after.backoff_min_ms > after.backoff_max_ms:
+    if after.min_backoff_ms > after.max_backoff_ms:
         raise InvalidTask(
-            "backoff_min_ms" if "backoff_min_ms" in change else "backoff_max_ms",
-            f"the least backoff, {after.backoff_min_ms} ms, exceeds the greatest, {after.backoff_max_ms} ms",
+            "min_backoff_ms" if "min_backoff_ms" in change else "max_backoff_ms",
+            f"the least backoff, {after.min_backoff_ms} ms, exceeds the greatest, {after.max_backoff_ms} ms",
         )
     return after
 
@@ -188,14 +182,35 @@ _KEPT_MAX: Final = 16_384
 """The number of decoded settings to cache. They rarely change, and every namespace listing reads them."""
 
 
+_STORED_NAMES: Final[Mapping[str, str]] = {
+    "max_attempts": "attempts_max",
+    "min_backoff_ms": "backoff_min_ms",
+    "max_backoff_ms": "backoff_max_ms",
+    "max_concurrency": "running_max",
+    "rate_limit": "starts_per_second",
+    "max_concurrency_per_key": "key_running_max",
+    "rate_limit_per_key": "key_starts_per_second",
+}
+"""The stored JSON keys of the settings that have been renamed since the format was defined."""
+_FIELD_NAMES: Final[Mapping[str, str]] = {stored: name for name, stored in _STORED_NAMES.items()}
+
+
 def encode_settings(settings: NamespaceSettings) -> bytes:
-    """Encode settings in their stored form, which is compact JSON."""
-    return json.dumps(settings.to_fields(), separators=(",", ":")).encode()
+    """Encode settings in their stored form, which is compact JSON without the limits that are unset."""
+    # `asdict` takes four times as long, and a change to a pattern can affect thousands of namespaces.
+    fields = {
+        _STORED_NAMES.get(name, name): value
+        for name in settings.__slots__
+        if (value := getattr(settings, name)) is not None or name not in _NO_LIMIT
+    }
+    return json.dumps(fields, separators=(",", ":")).encode()
 
 
 @lru_cache(maxsize=_KEPT_MAX)
 def decode_settings(value: bytes) -> NamespaceSettings:
-    return NamespaceSettings(**json.loads(value))
+    """Decode the result of `encode_settings`."""
+    stored = json.loads(value)
+    return NamespaceSettings(**{_FIELD_NAMES.get(key, key): stored[key] for key in stored})
 
 
 _SPREAD: Final = 0.25
@@ -204,8 +219,8 @@ _SPREAD: Final = 0.25
 def backoff_ms(settings: NamespaceSettings, attempts: int, random: float) -> int:
     """Return the delay before the next attempt, in milliseconds.
 
-    The delay is ``backoff_min_ms * backoff_multiplier ** (attempts - 1)`` with 25% jitter in either
-    direction, limited to ``[backoff_min_ms, backoff_max_ms]``. The leader computes it once and puts the
+    The delay is ``min_backoff_ms * backoff_multiplier ** (attempts - 1)`` with 25% jitter in either
+    direction, limited to ``[min_backoff_ms, max_backoff_ms]``. The leader computes it once and puts the
     result into the command.
 
     Args:
@@ -213,7 +228,7 @@ def backoff_ms(settings: NamespaceSettings, attempts: int, random: float) -> int
         attempts: The number of attempts so far, at least 1.
         random: A random number in ``[0, 1)``.
     """
-    least, most = settings.backoff_min_ms, settings.backoff_max_ms
+    least, most = settings.min_backoff_ms, settings.max_backoff_ms
     try:
         middle = min(float(most), least * settings.backoff_multiplier ** max(attempts - 1, 0))
     except OverflowError:
@@ -224,7 +239,7 @@ def backoff_ms(settings: NamespaceSettings, attempts: int, random: float) -> int
 
 
 _END: Final = bytes([NAMESPACE[0] + 1])
-_LIMIT_NAMED: Final = re.compile(rb"running_max|starts_per_second")
+_LIMIT_NAMED: Final = re.compile(rb"max_concurrency|rate_limit")
 
 
 def namespaces_in(store: Store) -> Iterator[bytes]:

@@ -166,7 +166,7 @@ class ClusterHistory:
                         peer.version, peer.report = member.version, member.report
                         peer.lag_entries = member.lag_entries
         if not self._points or now - self._points[-1][0] >= _POINT:
-            syncs = {name: one.info.host.log_sync_us for name, one in self._peers.items() if one.info}
+            syncs = {name: one.info.host.log_fsync_p99_us for name, one in self._peers.items() if one.info}
             self._points.append((now, syncs))
 
     def _seen(self, name: str, info: pb.ClusterInfo | None, now: datetime) -> None:
@@ -208,6 +208,8 @@ def _now(name: str, peer: _Peer) -> PeerNow:
     clock_ahead = timedelta(milliseconds=ahead_ms)
     if report is None:
         return PeerNow(name, clock_ahead=clock_ahead, faults=faults)
-    ends = report.certificate_ends_at.ToDatetime(UTC) if report.HasField("certificate_ends_at") else None
-    free_bytes, is_low, trouble = report.disk_free_bytes, report.disk_is_low, report.disk_trouble
+    ends = (
+        report.certificate_expires_at.ToDatetime(UTC) if report.HasField("certificate_expires_at") else None
+    )
+    free_bytes, is_low, trouble = report.disk_free_bytes, report.disk_low, report.disk_error
     return PeerNow(name, None, free_bytes, is_low, ends, clock_ahead, faults, trouble, report.state_damage)

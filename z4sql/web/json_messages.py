@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from difflib import get_close_matches
 from functools import lru_cache
-from itertools import islice
+from itertools import chain, islice
 from json.decoder import JSONArray, JSONObject  # type: ignore[attr-defined]  # typeshed leaves them out
 from json.scanner import py_make_scanner  # type: ignore[attr-defined]
 from typing import Any, Final, NamedTuple
@@ -50,8 +50,22 @@ _TIME: Final = re.compile(
     r"(Z|[+-]([01][0-9]|2[0-3]):[0-5][0-9])"
 )
 _BASE64: Final = re.compile(r"([A-Za-z0-9+/_-]{2,}={0,2})?")
-_BOUNDS: Final = ("from", "to")
+_FILTERS: Final = frozenset({"from", "to", "states", "task_ids"})
 _TIMESTAMP: Final = "google.protobuf.Timestamp"
+_FORMER_KEYS: Final = {
+    "max_attempts": ("attempts_max", "attemptsMax"),
+    "max_tasks": ("tasks_max", "tasksMax"),
+    "max_concurrency": ("running_max", "runningMax"),
+    "max_concurrency_per_key": ("key_running_max", "keyRunningMax"),
+    "rate_limit": ("starts_per_second", "startsPerSecond"),
+    "rate_limit_per_key": ("key_starts_per_second", "keyStartsPerSecond"),
+    "min_backoff_ms": ("backoff_min_ms", "backoffMinMs"),
+    "max_backoff_ms": ("backoff_max_ms", "backoffMaxMs"),
+    "report_start": ("says_begun", "saysBegun"),
+    "started_tokens": ("begun",),
+    "replicas": ("copies",),
+}
+"""The JSON keys that request fields had in release 0.2.0. They are accepted until release 0.4.0."""
 
 
 class _Place(NamedTuple):
@@ -177,10 +191,11 @@ def _fill(message: Message, given: object, within: str) -> None:
         place = places.get(name)
         if place is None:
             known = ", ".join(field.name for field in message.DESCRIPTOR.fields) or "none"
-            hint = did_you_mean(name, places) or f"known: {known}"
+            hint = did_you_mean(name, places.keys() - chain(*_FORMER_KEYS.values())) or f"known: {known}"
             raise invalid(within + shortened(name), f"there is no such field; {hint}")
         field = place.field
-        if _selects(field) and (value is None or value == []):
+        # An omitted filter selects all tasks, which an explicitly empty one must never do.
+        if field.name in _FILTERS and (value is None or value == []):
             raise invalid(within + name, "selects nothing; leave it out for all")
         if value is None:
             continue
@@ -205,14 +220,6 @@ def _says_again(message: Message, place: _Place, value: object) -> bool:
         return before == (value.encode() if place.as_text else _from_base64(value))
     except ValueError:
         return False
-
-
-def _selects(field: FieldDescriptor) -> bool:
-    """Return True if `field` is a filter whose absence selects all tasks.
-
-    An explicitly empty value must never select all tasks, so it is rejected.
-    """
-    return (field.is_repeated and field.message_type is None) or field.name in _BOUNDS
 
 
 def _set(message: Message, place: _Place, value: object, path: str) -> None:
@@ -338,6 +345,8 @@ def _places(kind: Descriptor) -> dict[str, _Place]:
     places = {}
     for field in kind.fields:
         places[field.name] = places[field.json_name] = _Place(field, as_text=False)
+        for former_key in _FORMER_KEYS.get(field.name, ()):
+            places[former_key] = places[field.name]
         if field.type == FieldDescriptor.TYPE_BYTES:
             places[field.name + TEXT] = places[f"{field.json_name}Text"] = _Place(field, as_text=True)
     return places

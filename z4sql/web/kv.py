@@ -135,7 +135,7 @@ class KeyPages:
         self._methods.admit(rpc, *_caller(request))
 
     async def _written(self, rpc: Rpc, request: Request, data: bytes) -> Response:
-        written = pb.KeysWritten.FromString(await self._call(rpc, request, data))
+        written = pb.WriteKeysResponse.FromString(await self._call(rpc, request, data))
         return _json({"changed": written.changed, "version": written.version, "index": written.index})
 
     async def _call(self, rpc: Rpc, request: Request, data: bytes) -> bytes:

@@ -174,7 +174,7 @@ class Crew {
     over.abort();
   }
 
-  private async lease(tasksMax: number, signal?: AbortSignal): Promise<Delivery[]> {
+  private async lease(maxTasks: number, signal?: AbortSignal): Promise<Delivery[]> {
     let clusterId = "";
     const request = () => {
       clusterId = this.cluster.id;
@@ -183,8 +183,8 @@ class Crew {
         namespaces: [this.namespace],
         consumer: this.options.name,
         leaseMs: this.leaseMs,
-        tasksMax,
-        waitMs: tasksMax ? WAIT_MS : 0,
+        maxTasks,
+        waitMs: maxTasks ? WAIT_MS : 0,
         session: this.session,
         sessionCall: ++this.calls,
         ...(held.length && { held: held.map((one) => one.leaseToken) }),

@@ -189,7 +189,7 @@ def test_long_table_is_printed_with_one_header() -> None:
 
 
 def test_status_reports_a_pending_cluster_version_upgrade(capsys: pytest.CaptureFixture[str]) -> None:
-    info = pb.ClusterInfo(version="9.8", cluster_version=7, cluster_version_max=8)
+    info = pb.ClusterInfo(version="9.8", cluster_version=7, max_cluster_version=8)
     print_status(info, [])
     assert "cluster version 7: it rises when every member runs z4 9.8" in capsys.readouterr().out
     info.cluster_version = 8

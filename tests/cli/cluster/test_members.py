@@ -195,7 +195,10 @@ def test_quorum_error_names_the_member_that_lost_its_data(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """Two stub servers return the cluster information of the two peers."""
-    survivor, emptied = pb.ClusterInfo(server_id="one"), pb.ClusterInfo(server_id="two", absence="it waits")
+    survivor, emptied = (
+        pb.ClusterInfo(server_id="one"),
+        pb.ClusterInfo(server_id="two", not_member_reason="it waits"),
+    )
     with ThreadPoolExecutor(2) as threads:
         servers = []
         for info in (survivor, emptied):
@@ -223,7 +226,7 @@ def test_status_marks_an_sql_port_that_is_not_served(capsys: pytest.CaptureFixtu
     info = pb.ClusterInfo(server_id="one", leader_id="one", version="0.2.0")
     for name, is_away in (("one", True), ("two", False)):
         member = info.members.add(id=name, voter=True, sql_address=f"{name}:3306")
-        member.report.sql_is_away = is_away
+        member.report.sql_down = is_away
     status.print_status(info, [])
     said = capsys.readouterr().out
     assert "one:3306, not served" in said and "two:3306" in said and said.count("not served") == 1

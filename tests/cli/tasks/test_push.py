@@ -85,7 +85,7 @@ def test_push_signs_each_task_and_settles_it_by_the_http_response(
     cluster: TestCluster, tmp_path: Path
 ) -> None:
     client, file, (port,) = cluster.client, tmp_path / "secret", free_ports(1)
-    client.namespaces.set("hooks", attempts_max=1, backoff_min_ms=10, backoff_max_ms=10)
+    client.namespaces.set("hooks", max_attempts=1, min_backoff_ms=10, max_backoff_ms=10)
     arguments = ["hooks", "--to", f"http://127.0.0.1:{port}/", "--secret-file", str(file)]
     pushing = subprocess.Popen(
         [sys.executable, "-m", "z4sql.cli.z4", "push", *arguments, "-t", cluster.address],

@@ -64,7 +64,7 @@ def test_groups_respect_their_limits_and_preserve_order() -> None:
 
 
 def test_queue_is_bounded_by_count_and_by_bytes() -> None:
-    cluster, calls = Cluster(1, ReplicaLimits(queued_commands_max=2, queued_bytes_max=100)), Calls()
+    cluster, calls = Cluster(1, ReplicaLimits(max_queued_commands=2, queued_bytes_max=100)), Calls()
     cluster.elect(1)
     cluster[1].propose(b"a", calls.done("a"))
     cluster[1].propose(b"b", calls.done("b"))
@@ -111,7 +111,7 @@ def test_uncommitted_byte_limit_delays_commands_without_losing_them() -> None:
 
 
 def test_slow_state_machine_applies_backpressure() -> None:
-    limits = ReplicaLimits(unapplied_bytes_max=100, queued_commands_max=3)
+    limits = ReplicaLimits(unapplied_bytes_max=100, max_queued_commands=3)
     cluster, calls = Cluster(1, limits), Calls()
     cluster.elect(1)
     cluster.nodes[1].applies = False

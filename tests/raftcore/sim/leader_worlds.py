@@ -119,7 +119,7 @@ class CommandsPileUp(World):
         """Return settings with one command per round, three voters and no other faults."""
         chosen = swarm.choose(self.rng, duration_us)
         limits = replace(
-            chosen.limits, queued_commands_max=100_000, group_commands_max=1, rounds_in_flight_max=1
+            chosen.limits, max_queued_commands=100_000, group_commands_max=1, rounds_in_flight_max=1
         )
         return replace(
             chosen,

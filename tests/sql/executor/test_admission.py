@@ -13,7 +13,7 @@ pytestmark = pytest.mark.fast
 
 
 async def test_one_user_cannot_take_all_query_slots() -> None:
-    turns = Admission(running_max=8, waiting_max=8)
+    turns = Admission(max_concurrency=8, waiting_max=8)
     for _ in range(6):
         await turns.take("ann", 1)
     with pytest.raises(TimedOut):
@@ -27,7 +27,7 @@ async def test_one_user_cannot_take_all_query_slots() -> None:
 
 
 async def test_one_user_cannot_fill_the_wait_queue() -> None:
-    turns = Admission(running_max=1, waiting_max=4)
+    turns = Admission(max_concurrency=1, waiting_max=4)
     await turns.take("ann", None)
     waiting = [asyncio.create_task(turns.take("ann", None)) for _ in range(3)]
     await asyncio.sleep(0)
@@ -45,7 +45,7 @@ async def test_one_user_cannot_fill_the_wait_queue() -> None:
 
 
 async def test_slots_are_not_leaked_when_waiters_time_out_or_are_canceled() -> None:
-    turns = Admission(running_max=4, waiting_max=100)
+    turns = Admission(max_concurrency=4, waiting_max=100)
     for user in ("ann", "bob"):
         for _ in range(2):
             await turns.take(user, None)

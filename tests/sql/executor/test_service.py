@@ -51,7 +51,7 @@ async def small(tmp_path: Path) -> AsyncIterator[Setting]:
             ],
         )
     add_tasks(machine, [NewTask("welcome_emails", {"user_id": "newuser@example.com"}, b"hi", DAY + HOUR)])
-    service, copy = service_over(machine, QuerySettings(running_max=2, waiting_max=1))
+    service, copy = service_over(machine, QuerySettings(max_concurrency=2, waiting_max=1))
     yield Setting(machine, service, copy)
     assert copy.readers == 0, "every query has let go of the store"
     service.close()
@@ -64,7 +64,7 @@ async def large(tmp_path: Path) -> AsyncIterator[Setting]:
     for start in range(0, MANY, 20_000):
         tasks = [NewTask("a", {"n": str(at)}, b"x" * 100, DAY + at) for at in range(start, start + 20_000)]
         add_tasks(machine, tasks)
-    service, copy = service_over(machine, QuerySettings(running_max=2, waiting_max=1))
+    service, copy = service_over(machine, QuerySettings(max_concurrency=2, waiting_max=1))
     yield Setting(machine, service, copy)
     assert copy.readers == 0
     service.close()

@@ -153,7 +153,7 @@ async def test_query_releases_its_slot_when_no_thread_can_start(
     """A process at its memory limit cannot start threads. Such a query must not hold any resources."""
     service, copy = served
     service.close()
-    for _ in range(QuerySettings().running_max + 1):
+    for _ in range(QuerySettings().max_concurrency + 1):
         async with asyncio.timeout(60):
             with pytest.raises(SqlError) as refused:
                 await answer(service, f"SELECT COUNT(*) FROM tasks a, tasks b WHERE {BOTH}")

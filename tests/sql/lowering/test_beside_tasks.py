@@ -33,7 +33,7 @@ def tasks(tmp_path: Path) -> Iterator[QueryService]:
     ("sql", "rows"),
     [
         (
-            "SELECT t.namespace, (SELECT n.attempts_max FROM namespaces n WHERE n.name = t.namespace)"
+            "SELECT t.namespace, (SELECT n.max_attempts FROM namespaces n WHERE n.name = t.namespace)"
             f" FROM tasks t WHERE {BOUND}",
             [("mail", 20)] * 3,
         ),

@@ -41,7 +41,7 @@ class Peer:
         self.log: list[Entry] = []
         self.replica = 1
         self.reachable = True
-        self.silent_ms = 0
+        self.last_contact_ms = 0
         self.told = "[]"
         self._builder = CommandBuilder(
             lambda: time.time_ns() // 1000, lambda: self.machine.clock_us, lambda: NEWEST
@@ -77,7 +77,7 @@ class Peer:
         return self.told
 
     def silence_ms(self) -> int:
-        return self.silent_ms
+        return self.last_contact_ms
 
     async def barrier(self, timeout_s: float) -> Index:
         from raftcore.core.errors import ReadFailed
@@ -128,11 +128,11 @@ async def test_lag_includes_the_time_since_the_peer_had_cluster_contact(tmp_path
         peer.write("after")
         await copy.wait_for(2, WAIT_S)
         await until(lambda: copy.lag_ms == 0)
-        peer.silent_ms = 8_000
+        peer.last_contact_ms = 8_000
         await until(lambda: copy.lag_ms >= 8_000)
         first = copy.lag_ms
         await until(lambda: copy.lag_ms > first)
-        peer.silent_ms = 0
+        peer.last_contact_ms = 0
         await until(lambda: copy.lag_ms == 0)
 
 

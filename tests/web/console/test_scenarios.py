@@ -98,7 +98,7 @@ class Shop:
     def fail(self, namespace: str, number: int) -> None:
         """Create ``number`` tasks and fail their first attempts. Their retries are far in the future."""
         before = self.count("last_error <> ''", namespace)
-        self.client.namespaces.set(namespace, backoff_min_ms=1_800_000)
+        self.client.namespaces.set(namespace, min_backoff_ms=1_800_000)
         user = {"user_id": "newuser@example.com"}
         with self.working(namespace, fail):
             self.client.create_many([NewTask(namespace, metadata=user, payload=b"Hi")] * number)
@@ -400,7 +400,7 @@ def test_06_readers_cannot_make_changes_and_teams_see_only_their_namespaces(shop
         shop.client.create(namespace, delay=HOUR)
     page = desk.open(token=READER)
     shop.client.schedule("billing", cron="0 0 1 1 *")
-    shop.client.namespaces.set_limit("billing", "acme", running_max=0)
+    shop.client.namespaces.set_limit("billing", "acme", max_concurrency=0)
     changing = re.compile(
         "^(Run now|Cancel|Edit|Resch|Pause|Resume|Purge|Change|Redrive|Send|Remove|Drain|Lead|New|Delete)"
     )
@@ -619,7 +619,7 @@ def test_13_views_support_keyboard_fit_screen_and_pass_axe_checks(
     if not shop.count("last_error <> ''", "welcome_emails"):
         shop.fail("welcome_emails", 1)
     shop.client.schedule("welcome_emails", cron="0 0 1 1 *")
-    shop.client.namespaces.set_limit("welcome_emails", "acme", running_max=0)
+    shop.client.namespaces.set_limit("welcome_emails", "acme", max_concurrency=0)
     page = desk.open(width=width, dark=dark)
     find(page, "newuser@example.com")
     expect(rows(page).first).to_be_visible()
@@ -726,16 +726,16 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(shop: Shop, desk
     attempts = dialog.get_by_label("Attempts")
     attempts.fill("0")
     press(page, "Save")
-    expect(dialog.get_by_role("alert")).to_contain_text("attempts_max")
+    expect(dialog.get_by_role("alert")).to_contain_text("max_attempts")
     attempts.fill("3")
-    shop.client.namespaces.set("mail_edit", backoff_min_ms=2000)
+    shop.client.namespaces.set("mail_edit", min_backoff_ms=2000)
     press(page, "Save")
     expect(said).to_contain_text("Saved")
     now = shop.client.namespaces.get("mail_edit")
-    assert (now.attempts_max, now.backoff_min_ms) == (3, 2000)
+    assert (now.max_attempts, now.min_backoff_ms) == (3, 2000)
     press(page, "Undo")
     expect(said).to_contain_text("Undone")
-    assert shop.client.namespaces.get("mail_edit").attempts_max == 20
+    assert shop.client.namespaces.get("mail_edit").max_attempts == 20
     paused = shop.client.namespaces.pause("mail_edit", until=datetime.now(UTC) + HOUR)
     see(page, "#/namespaces/mail_edit")
     press(page, "Resume")
@@ -763,7 +763,7 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(shop: Shop, desk
 
 @pytest.mark.long
 def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(shop: Shop, desk: Desk) -> None:
-    shop.client.namespaces.set_limit("held", "acme", running_max=0)
+    shop.client.namespaces.set_limit("held", "acme", max_concurrency=0)
     shop.client.create("held", limit_key="acme")
     first, second = (shop.client.create("held", group="order 7", unique_key=str(n)) for n in range(2))
     page = desk.open(f"#/tasks/held/{second}")
@@ -783,7 +783,7 @@ def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(shop: Sh
     dialog.get_by_label("Run at once").fill("3")
     press(page, "Save")
     expect(key).to_contain_text("3 at once")
-    assert shop.client.namespaces.limit("held", "acme").running_max == 3
+    assert shop.client.namespaces.limit("held", "acme").max_concurrency == 3
     press(page, "Undo")
     expect(key).to_contain_text("held")
 
@@ -792,11 +792,11 @@ def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(shop: Sh
     press(page, "Save")
     expect(page.locator(".facts")).to_contain_text("5 at once")
     now = shop.client.namespaces.get("held")
-    assert (now.running_max, now.starts_per_second, now.key_running_max) == (5, None, None)
+    assert (now.max_concurrency, now.rate_limit, now.max_concurrency_per_key) == (5, None, None)
     press(page, "Undo")
     expect(said).to_contain_text("Undone")
-    assert shop.client.namespaces.get("held").running_max is None
-    shop.client.namespaces.set("held", running_max=0)
+    assert shop.client.namespaces.get("held").max_concurrency is None
+    shop.client.namespaces.set("held", max_concurrency=0)
     see(page, "#/namespaces/held")
     expect(page.locator(".top")).to_contain_text("held by its limit")
 

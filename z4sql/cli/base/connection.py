@@ -136,7 +136,7 @@ def choose_endpoint(options: argparse.Namespace) -> str:
         CommandError: No endpoint responds, or the best one is not a member of a cluster.
     """
     endpoint, info = probe_endpoints(options)
-    if info is not None and info.absence:
+    if info is not None and info.not_member_reason:
         raise CommandError(_describe_missing_leader(options, info), UNAVAILABLE)
     return endpoint
 
@@ -325,8 +325,8 @@ def _is_removed(call: Any) -> bool:
 
 def _describe_missing_leader(options: argparse.Namespace, info: pb.ClusterInfo, shard: str = TASKS) -> str:
     """Probe the voters that `info` lists, and return a message that explains why there is no leader."""
-    if info.absence:
-        return f"{info.server_id} is a member of no cluster now: {info.absence}"
+    if info.not_member_reason:
+        return f"{info.server_id} is a member of no cluster now: {info.not_member_reason}"
     voters = {one.id for one in info.members if one.voter}
     what = "there is no leader"
     if info.leader_address:

@@ -148,9 +148,9 @@ def namespace_json(namespace: Namespace) -> dict[str, object]:
         "name": namespace.name,
         "paused": namespace.paused,
         "ack_deadline_seconds": namespace.ack_deadline_seconds,
-        "attempts_max": namespace.attempts_max,
-        "backoff_min_ms": namespace.backoff_min_ms,
-        "backoff_max_ms": namespace.backoff_max_ms,
+        "max_attempts": namespace.max_attempts,
+        "min_backoff_ms": namespace.min_backoff_ms,
+        "max_backoff_ms": namespace.max_backoff_ms,
         "backoff_multiplier": namespace.backoff_multiplier,
         "retention_seconds": namespace.retention_seconds,
         "created_at": format_instant(namespace.created_at),
@@ -185,7 +185,7 @@ def namespace_row(namespace: Namespace, now: datetime) -> tuple[str, ...]:
         namespace.name,
         pause_text(namespace, now),
         *(str(namespace.tasks.get(state, 0)) for state in ("scheduled", "leased", "dead")),
-        str(namespace.attempts_max),
+        str(namespace.max_attempts),
         _seconds(namespace.ack_deadline_seconds),
         _backoff(namespace),
         _seconds(namespace.retention_seconds),
@@ -201,13 +201,13 @@ def namespace_pairs(namespace: Namespace, now: datetime) -> list[tuple[str, str]
         ("paused", pause_text(namespace, now)),
         ("tasks", ", ".join(f"{count} {state}" for state, count in namespace.tasks.items()) or "none"),
         ("due since", "nothing is due" if since is None else format_both(since, now)),
-        ("attempts", f"{namespace.attempts_max} at most"),
+        ("attempts", f"{namespace.max_attempts} at most"),
         ("ack deadline", _seconds(namespace.ack_deadline_seconds)),
         ("backoff", _backoff(namespace)),
         ("retention", _seconds(namespace.retention_seconds)),
         ("archived until", _archived_text(namespace, now)),
-        ("limits", limits_text(namespace.running_max, namespace.starts_per_second)),
-        ("limits of a key", limits_text(namespace.key_running_max, namespace.key_starts_per_second)),
+        ("limits", limits_text(namespace.max_concurrency, namespace.rate_limit)),
+        ("limits of a key", limits_text(namespace.max_concurrency_per_key, namespace.rate_limit_per_key)),
         ("created at", format_both(namespace.created_at, now)),
     ]
 
@@ -220,10 +220,10 @@ def _archived_text(namespace: Namespace, now: datetime) -> str:
     return f"{'nothing yet' if until is None else format_both(until, now)}, in {namespace.archive}"
 
 
-def limits_text(running_max: int | None, starts_per_second: float | None) -> str:
+def limits_text(max_concurrency: int | None, rate_limit: float | None) -> str:
     """Describe a concurrency limit and a rate limit, or return "" if both are None."""
-    running = "" if running_max is None else f"{running_max} at once"
-    starts = "" if starts_per_second is None else f"{starts_per_second:g} a second"
+    running = "" if max_concurrency is None else f"{max_concurrency} at once"
+    starts = "" if rate_limit is None else f"{rate_limit:g} a second"
     return ", ".join(filter(None, (running, starts)))
 
 
@@ -234,8 +234,8 @@ def limit_json(limit: Limit) -> dict[str, object]:
 
 def limit_row(limit: Limit) -> tuple[str, ...]:
     """Format a limit key as a table row with the columns in `LIMIT_TITLES`."""
-    limits = limits_text(limit.running_max, limit.starts_per_second)
-    set_for = ("this key" if limit.is_own else "each key") if limits else ""
+    limits = limits_text(limit.max_concurrency, limit.rate_limit)
+    set_for = ("this key" if limit.overrides_defaults else "each key") if limits else ""
     return limit.limit_key, limits or "none", set_for, str(limit.running), str(limit.waiting)
 
 
@@ -256,7 +256,7 @@ def _seconds(seconds: int) -> str:
 def _backoff(namespace: Namespace) -> str:
     low, high = (
         format_duration(timedelta(milliseconds=ms))
-        for ms in (namespace.backoff_min_ms, namespace.backoff_max_ms)
+        for ms in (namespace.min_backoff_ms, namespace.max_backoff_ms)
     )
     return f"{low} × {namespace.backoff_multiplier:g} to {high}"
 

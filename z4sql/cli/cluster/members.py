@@ -90,8 +90,8 @@ def _info(options: argparse.Namespace) -> None:
         shown["leader_address"] = info.leader_address
     if info.members:
         shown["members"] = [_member(member) for member in info.members]
-    if info.absence:
-        shown["absence"] = info.absence
+    if info.not_member_reason:
+        shown["not_member_reason"] = info.not_member_reason
     shown |= {"version": info.version, "cluster_version": info.cluster_version}
     print_json(shown)
 
@@ -114,14 +114,14 @@ def _shards(options: argparse.Namespace) -> None:
                     "name": shard.name,
                     "leader": shard.leader_id or None,
                     "members": list(shard.member_ids),
-                    "listeners": list(shard.listener_ids),
+                    "listeners": list(shard.learner_ids),
                     "applied_index": shard.applied_index,
-                    **({"copies": shard.copies} if shard.copies else {}),
+                    **({"replicas": shard.replicas} if shard.replicas else {}),
                 },
                 lines=True,
             )
         return
-    has_listeners = any(shard.listener_ids for shard in info.shards)
+    has_listeners = any(shard.learner_ids for shard in info.shards)
     print_table(
         ("SHARD", "LEADER", "APPLIED", "MEMBERS", *(["LISTENING"] if has_listeners else [])),
         (
@@ -130,7 +130,7 @@ def _shards(options: argparse.Namespace) -> None:
                 shard.leader_id or "none",
                 str(shard.applied_index or "-"),
                 " ".join(shard.member_ids),
-                *([" ".join(shard.listener_ids)] if has_listeners else []),
+                *([" ".join(shard.learner_ids)] if has_listeners else []),
             )
             for shard in info.shards
         ),
@@ -388,7 +388,7 @@ def _ask_all(target: str, deadline: float, access: Access) -> list[MemberState]:
     request = pb.CheckStateRequest(applied_index=info.applied_index).SerializeToString()
     if not info.members:
         return _ask(info.server_id, own, request, deadline)
-    having = {shard.name: {*shard.member_ids, *shard.listener_ids} for shard in info.shards if shard.copies}
+    having = {shard.name: {*shard.member_ids, *shard.learner_ids} for shard in info.shards if shard.replicas}
     with ThreadPoolExecutor(len(info.members)) as threads:
         asked = [
             threads.submit(_ask, member.id, own, request, deadline)
@@ -434,8 +434,8 @@ def _ask(member: str, peer: _Peer, request: bytes, deadline: float) -> list[Memb
     try:
         soon = min(deadline, time.monotonic() + ANSWER_TIMEOUT_S)
         info = pb.ClusterInfo.FromString(_call_member(peer, Rpc.GET_CLUSTER_INFO, b"", soon))
-        if info.absence:
-            problem = f"{member} is a member of no cluster now: {info.absence}"
+        if info.not_member_reason:
+            problem = f"{member} is a member of no cluster now: {info.not_member_reason}"
             return [MemberState(member, problem=problem, is_away=True)]
     except grpc.RpcError as error:
         if why := describe_unreachable(address, error):

@@ -69,7 +69,7 @@ def _plan(options: argparse.Namespace) -> None:
         print_json(
             {
                 "steps": list(plan.steps),
-                "later": list(plan.later),
+                "deferred_steps": list(plan.deferred_steps),
                 "obstacles": list(plan.obstacles),
                 "voters": plan.placement.voters or None,
                 "replace_after_seconds": plan.placement.replace_after_seconds,
@@ -78,11 +78,11 @@ def _plan(options: argparse.Namespace) -> None:
         return
     for step in plan.steps:
         print(f"next: {step}")
-    for event in plan.later:
+    for event in plan.deferred_steps:
         print(f"later: {event}")
     for obstacle in plan.obstacles:
         print(f"not done: {obstacle}")
-    if not (plan.steps or plan.later or plan.obstacles):
+    if not (plan.steps or plan.deferred_steps or plan.obstacles):
         print("nothing is to be done")
 
 

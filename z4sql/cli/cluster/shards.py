@@ -118,7 +118,7 @@ def _wanted(options: argparse.Namespace, *, change: bool = False) -> pb.CreateSh
     is_any = options.on == (_ANY,)
     return pb.CreateShardRequest(
         name=options.shard,
-        copies=options.copies,
+        replicas=options.copies,
         spread=options.spread,
         tags=() if is_any else options.on,
         any_tags=is_any,
@@ -207,8 +207,8 @@ def _call(
 ) -> None:
     from z4sql.proto import z4_pb2 as pb
 
-    call = pb.ShardCall(shard=options.shard, data=request.SerializeToString(), stale=stale)
-    answered = pb.ShardAnswer()
+    call = pb.ShardRequest(shard=options.shard, data=request.SerializeToString(), stale=stale)
+    answered = pb.ShardResponse()
     call_admin(options, rpc, call, answered)
     answer.ParseFromString(answered.data)
 

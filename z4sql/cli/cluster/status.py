@@ -59,7 +59,7 @@ def _status(options: argparse.Namespace) -> int:
     unwell = [
         member.id
         for member in info.members
-        if member.silent_ms > _SILENT_MS or member.report.disk_is_low or member.report.state_damage
+        if member.last_contact_ms > _SILENT_MS or member.report.disk_low or member.report.state_damage
     ]
     if options.output == "json":
         print_json(
@@ -148,7 +148,7 @@ def _ask_the_silent(options: argparse.Namespace, info: pb.ClusterInfo) -> None:
         each.service_address: each
         for each in info.members
         if each.service_address
-        and (each.silent_ms > _SILENT_MS or (not info.leader_id and each.id != info.server_id))
+        and (each.last_contact_ms > _SILENT_MS or (not info.leader_id and each.id != info.server_id))
     }
     cluster_ids, _ = identify_each(list(silent), read_access(options), _SILENT_ANSWER_S)
     for address, cluster_id in cluster_ids.items():
@@ -158,7 +158,7 @@ def _ask_the_silent(options: argparse.Namespace, info: pb.ClusterInfo) -> None:
     for address, call in call_each(verified, read_access(options), _SILENT_ANSWER_S):
         if call.code() is grpc.StatusCode.OK:
             view = pb.ClusterInfo.FromString(call.result())
-            state = "without data" if view.absence else silent[address].report.state or "alive"
+            state = "without data" if view.not_member_reason else silent[address].report.state or "alive"
             silent[address].report.state = state
             for member in view.members:
                 if member.id == silent[address].id and member.HasField("report"):
@@ -180,7 +180,7 @@ def print_status(info: pb.ClusterInfo, namespaces: list[Namespace]) -> None:
     """Print the tables of members and namespaces for ``z4t status``."""
     now = datetime.now(UTC)
     _print_members(info, now)
-    if 0 < info.cluster_version < info.cluster_version_max:
+    if 0 < info.cluster_version < info.max_cluster_version:
         print(f"cluster version {info.cluster_version}: it rises when every member runs z4 {info.version}")
     print()
     print_table(
@@ -225,7 +225,7 @@ def _print_members(info: pb.ClusterInfo, now: datetime) -> None:
                 _certificate(member, now),
                 member.version,
                 member.service_address,
-                f"{member.sql_address}{', not served' if member.report.sql_is_away else ''}",
+                f"{member.sql_address}{', not served' if member.report.sql_down else ''}",
             )
             for member in info.members
         ),
@@ -268,22 +268,22 @@ def _behind(info: pb.ClusterInfo, member: pb.Server) -> str:
 def _state(info: pb.ClusterInfo, member: pb.Server) -> str:
     if not _is_known(info, member):
         return member.report.state or ("does not answer" if member.service_address else "unknown")
-    if member.silent_ms <= _SILENT_MS:
+    if member.last_contact_ms <= _SILENT_MS:
         state = member.report.state or "alive"
         if not member.clock_ahead_ms:
             return state
         differs = format_duration(timedelta(milliseconds=abs(member.clock_ahead_ms)))
         return f"{state}, its clock is {differs} {'behind' if member.clock_ahead_ms < 0 else 'ahead'}"
-    return f"silent for {format_duration(timedelta(milliseconds=member.silent_ms))}"
+    return f"silent for {format_duration(timedelta(milliseconds=member.last_contact_ms))}"
 
 
 def _disk(member: pb.Server) -> str:
     """Describe the free space on the member's fullest disk, with a warning if it is low."""
-    if not (member.report.disk_free_bytes or member.report.disk_is_low):
+    if not (member.report.disk_free_bytes or member.report.disk_low):
         return "?"
     megabytes = member.report.disk_free_bytes // 1_000_000
     free = f"{megabytes} MB free" if megabytes < 10_000 else f"{megabytes // 1_000} GB free"
-    return f"LOW: {member.report.disk_trouble or free}" if member.report.disk_is_low else free
+    return f"LOW: {member.report.disk_error or free}" if member.report.disk_low else free
 
 
 def _certificate(member: pb.Server, now: datetime) -> str:
@@ -293,9 +293,9 @@ def _certificate(member: pb.Server, now: datetime) -> str:
 
 
 def _certificate_end(member: pb.Server) -> datetime | None:
-    if not member.report.HasField("certificate_ends_at"):
+    if not member.report.HasField("certificate_expires_at"):
         return None
-    return member.report.certificate_ends_at.ToDatetime(UTC)
+    return member.report.certificate_expires_at.ToDatetime(UTC)
 
 
 def _member_json(info: pb.ClusterInfo, member: pb.Server) -> dict[str, object]:
@@ -304,19 +304,19 @@ def _member_json(info: pb.ClusterInfo, member: pb.Server) -> dict[str, object]:
         "id": member.id,
         "role": _role(info, member),
         "state": member.report.state or None,
-        "silent_ms": member.silent_ms if _is_known(info, member) else None,
+        "last_contact_ms": member.last_contact_ms if _is_known(info, member) else None,
         "lag_entries": member.lag_entries if info.leader_id else None,
-        "disk_free_bytes": member.report.disk_free_bytes or (0 if member.report.disk_is_low else None),
-        "disk_is_low": member.report.disk_is_low,
-        "disk_trouble": member.report.disk_trouble or None,
+        "disk_free_bytes": member.report.disk_free_bytes or (0 if member.report.disk_low else None),
+        "disk_low": member.report.disk_low,
+        "disk_error": member.report.disk_error or None,
         "state_damage": member.report.state_damage or None,
-        "certificate_ends_at": ends_at and ends_at.isoformat(),
+        "certificate_expires_at": ends_at and ends_at.isoformat(),
         "clock_ahead_ms": member.clock_ahead_ms,
         "version": member.version,
         "address": member.address,
         "service_address": member.service_address,
         "sql_address": member.sql_address,
-        "sql_is_away": member.report.sql_is_away,
+        "sql_down": member.report.sql_down,
     }
 
 

@@ -167,15 +167,15 @@ def _show(options: argparse.Namespace) -> None:
 def _set(options: argparse.Namespace) -> None:
     given = {
         "ack_deadline_seconds": _whole(options.ack_deadline, "--ack-deadline"),
-        "attempts_max": options.attempts_max,
-        "backoff_min_ms": _milliseconds(options.backoff_min),
-        "backoff_max_ms": _milliseconds(options.backoff_max),
+        "max_attempts": options.max_attempts,
+        "min_backoff_ms": _milliseconds(options.backoff_min),
+        "max_backoff_ms": _milliseconds(options.backoff_max),
         "backoff_multiplier": options.backoff_multiplier,
         "retention_seconds": _whole(options.retention, "--retention"),
-        "running_max": options.running,
-        "starts_per_second": options.per_second,
-        "key_running_max": options.key_running,
-        "key_starts_per_second": options.key_per_second,
+        "max_concurrency": options.running,
+        "rate_limit": options.per_second,
+        "max_concurrency_per_key": options.key_running,
+        "rate_limit_per_key": options.key_per_second,
     }
     if not any(value is not None for value in given.values()):
         raise CommandError("say what to set, for example --attempts-max 5", USAGE)
@@ -211,14 +211,10 @@ def _remove_limit(options: argparse.Namespace) -> None:
     _change_limit(options, _NO_COUNT, _NO_RATE)
 
 
-def _change_limit(
-    options: argparse.Namespace, running_max: int | None, starts_per_second: float | None
-) -> None:
+def _change_limit(options: argparse.Namespace, max_concurrency: int | None, rate_limit: float | None) -> None:
     name, key = _key_of(options)
     with connect(options, led=True) as client, _saying_if_new(client, name):
-        limit = client.namespaces.set_limit(
-            name, key, running_max=running_max, starts_per_second=starts_per_second
-        )
+        limit = client.namespaces.set_limit(name, key, max_concurrency=max_concurrency, rate_limit=rate_limit)
         _print_limit(options, limit)
 
 

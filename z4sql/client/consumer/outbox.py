@@ -120,14 +120,16 @@ class Outbox:
         # The leader releases all other leases of this session, because their deliveries never arrived.
         start.held[:] = held | self.pending.keys()
         drain = self.is_draining
-        request = pb.ConsumeRequest(start=start, credit=self.credit.grant(), drain=drain, begun=self.begun)
+        request = pb.ConsumeRequest(
+            start=start, credit=self.credit.grant(), drain=drain, started_tokens=self.begun
+        )
         self._begun_unsent.clear()
         self._begun_sent = asyncio.Event()
         await call.write(request.SerializeToString())
         while True:
             self.wake.clear()
             while self._unsent or self.credit.freed or self._begun_unsent or drain != self.is_draining:
-                request = pb.ConsumeRequest(credit=self.credit.grant(), begun=self._begun_unsent)
+                request = pb.ConsumeRequest(credit=self.credit.grant(), started_tokens=self._begun_unsent)
                 if drain != self.is_draining:
                     request.drain = drain = True
                 for _ in range(min(len(self._unsent), _MAX_ITEMS_PER_MESSAGE)):

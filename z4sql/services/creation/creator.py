@@ -288,14 +288,14 @@ def new_task(request: pb.CreateTaskRequest) -> NewTask:
     )
 
 
-def cut(sizes: Sequence[int], tasks_max: int) -> Iterator[tuple[int, int]]:
+def cut(sizes: Sequence[int], max_tasks: int) -> Iterator[tuple[int, int]]:
     """Split tasks with the given encoded sizes into half-open index ranges, one for each command.
 
-    A range ends when it has `tasks_max` tasks or has reached `GROUP_BYTES`.
+    A range ends when it has `max_tasks` tasks or has reached `GROUP_BYTES`.
     """
     lo = size = 0
     for at, of_task in enumerate(sizes):
-        if at - lo >= tasks_max or size >= GROUP_BYTES:
+        if at - lo >= max_tasks or size >= GROUP_BYTES:
             yield lo, at
             lo, size = at, 0
         size += of_task

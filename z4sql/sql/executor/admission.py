@@ -24,16 +24,16 @@ class _User:
 
 
 class Admission:
-    """Allows ``running_max`` queries to run concurrently and ``waiting_max`` more to wait.
+    """Allows ``max_concurrency`` queries to run concurrently and ``waiting_max`` more to wait.
 
     A single user can take only about three quarters of each limit, because a query keeps its slot while its
     client is not reading the results. An instance must be used from a single event loop.
     """
 
-    def __init__(self, running_max: int, waiting_max: int) -> None:
-        self._running_max = running_max
+    def __init__(self, max_concurrency: int, waiting_max: int) -> None:
+        self._max_concurrency = max_concurrency
         self._waiting_max = waiting_max
-        self._turns = asyncio.Semaphore(running_max)
+        self._turns = asyncio.Semaphore(max_concurrency)
         self._waiting = 0
         self._users: dict[str, _User] = {}
 
@@ -48,7 +48,7 @@ class Admission:
             SqlError: If too many queries are already waiting (1040).
             TimedOut: If no slot becomes free in time.
         """
-        share = self._users.setdefault(user, _User(asyncio.Semaphore(_share(self._running_max))))
+        share = self._users.setdefault(user, _User(asyncio.Semaphore(_share(self._max_concurrency))))
         share.present += 1
         try:
             await self._acquire(share.turns, share, remaining_s)

@@ -79,11 +79,11 @@ class QuerySettings:
     """Query concurrency limits.
 
     Attributes:
-        running_max: The maximum number of concurrent queries, each of which uses one thread.
+        max_concurrency: The maximum number of concurrent queries, each of which uses one thread.
         waiting_max: The maximum number of queries that can wait for a slot.
     """
 
-    running_max: int = 8
+    max_concurrency: int = 8
     waiting_max: int = 64
 
 
@@ -110,8 +110,8 @@ class QueryService:
         self._engine = engine
         self._catalog = catalog
         self._settings = settings or QuerySettings()
-        self._threads = ThreadPoolExecutor(self._settings.running_max, thread_name_prefix="query")
-        self._turns = Admission(self._settings.running_max, self._settings.waiting_max)
+        self._threads = ThreadPoolExecutor(self._settings.max_concurrency, thread_name_prefix="query")
+        self._turns = Admission(self._settings.max_concurrency, self._settings.waiting_max)
         self._statements = StatementCache()
         self._builder = SegmentBuilder(copy, engine)
 
@@ -121,8 +121,8 @@ class QueryService:
         The builder runs until `close`. All threads are started up front, because there may not be enough
         memory to start them later.
         """
-        together = threading.Barrier(self._settings.running_max + 1)
-        for _ in range(self._settings.running_max):
+        together = threading.Barrier(self._settings.max_concurrency + 1)
+        for _ in range(self._settings.max_concurrency):
             self._threads.submit(together.wait)
         together.wait()
         self._builder.start()

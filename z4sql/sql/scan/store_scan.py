@@ -462,8 +462,8 @@ def lanes_table(definition: TableDefinition, store: Store) -> pa.Table:
         if of_namespace is None:
             continue
         lane.read_latest(store)
-        rate = lane.starts_per_second or of_namespace.key_starts_per_second
-        running_max = lane.limits(of_namespace).running_max
+        rate = lane.rate_limit or of_namespace.rate_limit_per_key
+        max_concurrency = lane.limits(of_namespace).max_concurrency
         rows.append(
             {
                 "namespace": name,
@@ -471,8 +471,8 @@ def lanes_table(definition: TableDefinition, store: Store) -> pa.Table:
                 "name": lane.text,
                 "running": lane.running,
                 "waiting": lane.waiting,
-                "running_max": None if running_max == UNLIMITED else running_max,
-                "starts_per_second": None if lane.is_group else rate,
+                "max_concurrency": None if max_concurrency == UNLIMITED else max_concurrency,
+                "rate_limit": None if lane.is_group else rate,
                 "next_start_at": clock.shown(lane.next_start_us) if lane.next_start_us else None,
             }
         )

@@ -406,36 +406,36 @@ class RegisterMember(_message.Message):
     def __init__(self, name: _Optional[str] = ..., peer_address: _Optional[str] = ..., service_address: _Optional[str] = ..., sql_address: _Optional[str] = ..., metrics_address: _Optional[str] = ..., version: _Optional[str] = ...) -> None: ...
 
 class SetNamespace(_message.Message):
-    __slots__ = ("namespace", "ack_deadline_seconds", "attempts_max", "backoff_min_ms", "backoff_max_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until_us", "running_max", "starts_per_second", "key_running_max", "key_starts_per_second", "targets")
+    __slots__ = ("namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until_us", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "targets")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     ACK_DEADLINE_SECONDS_FIELD_NUMBER: _ClassVar[int]
-    ATTEMPTS_MAX_FIELD_NUMBER: _ClassVar[int]
-    BACKOFF_MIN_MS_FIELD_NUMBER: _ClassVar[int]
-    BACKOFF_MAX_MS_FIELD_NUMBER: _ClassVar[int]
+    MAX_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
+    MIN_BACKOFF_MS_FIELD_NUMBER: _ClassVar[int]
+    MAX_BACKOFF_MS_FIELD_NUMBER: _ClassVar[int]
     BACKOFF_MULTIPLIER_FIELD_NUMBER: _ClassVar[int]
     RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
     PAUSED_FIELD_NUMBER: _ClassVar[int]
     PAUSED_UNTIL_US_FIELD_NUMBER: _ClassVar[int]
-    RUNNING_MAX_FIELD_NUMBER: _ClassVar[int]
-    STARTS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
-    KEY_RUNNING_MAX_FIELD_NUMBER: _ClassVar[int]
-    KEY_STARTS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    MAX_CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_FIELD_NUMBER: _ClassVar[int]
+    MAX_CONCURRENCY_PER_KEY_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_PER_KEY_FIELD_NUMBER: _ClassVar[int]
     TARGETS_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     ack_deadline_seconds: int
-    attempts_max: int
-    backoff_min_ms: int
-    backoff_max_ms: int
+    max_attempts: int
+    min_backoff_ms: int
+    max_backoff_ms: int
     backoff_multiplier: float
     retention_seconds: int
     paused: bool
     paused_until_us: int
-    running_max: int
-    starts_per_second: float
-    key_running_max: int
-    key_starts_per_second: float
+    max_concurrency: int
+    rate_limit: float
+    max_concurrency_per_key: int
+    rate_limit_per_key: float
     targets: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., attempts_max: _Optional[int] = ..., backoff_min_ms: _Optional[int] = ..., backoff_max_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until_us: _Optional[int] = ..., running_max: _Optional[int] = ..., starts_per_second: _Optional[float] = ..., key_running_max: _Optional[int] = ..., key_starts_per_second: _Optional[float] = ..., targets: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until_us: _Optional[int] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., targets: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DeleteNamespace(_message.Message):
     __slots__ = ("namespace",)
@@ -444,16 +444,16 @@ class DeleteNamespace(_message.Message):
     def __init__(self, namespace: _Optional[str] = ...) -> None: ...
 
 class SetLimit(_message.Message):
-    __slots__ = ("namespace", "limit_key", "running_max", "starts_per_second")
+    __slots__ = ("namespace", "limit_key", "max_concurrency", "rate_limit")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     LIMIT_KEY_FIELD_NUMBER: _ClassVar[int]
-    RUNNING_MAX_FIELD_NUMBER: _ClassVar[int]
-    STARTS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    MAX_CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     limit_key: str
-    running_max: int
-    starts_per_second: float
-    def __init__(self, namespace: _Optional[str] = ..., limit_key: _Optional[str] = ..., running_max: _Optional[int] = ..., starts_per_second: _Optional[float] = ...) -> None: ...
+    max_concurrency: int
+    rate_limit: float
+    def __init__(self, namespace: _Optional[str] = ..., limit_key: _Optional[str] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ...) -> None: ...
 
 class RefreshLanes(_message.Message):
     __slots__ = ("lanes",)

@@ -38,9 +38,9 @@ export const consumersUnknown = ({ code, message }) =>
         ? "Only the leader knows its consumers, and no word of them came in time."
         : message,
   );
-const busiest = (host) => Math.max(host.turnsRatio ?? 0, host.applyingRatio ?? 0, host.flushingRatio ?? 0);
+const busiest = (host) => Math.max(host.raftLoopRatio ?? 0, host.applyingRatio ?? 0, host.flushingRatio ?? 0);
 const sync = (us) => (us ? h("span", { class: us > SLOW_SYNC_US && "warn" }, span(us / 1000)) : "–");
-const disk = ({ diskFreeBytes: free, diskIsLow: low }) =>
+const disk = ({ diskFreeBytes: free, diskLow: low }) =>
   h(
     "span",
     { class: low && "bad" },
@@ -57,11 +57,11 @@ const shards = ({ shards: all = [] }) =>
       "parts of the data, each with a log of its own",
       table(
         ["Shard", "Leader", "Vote", ["Listen", "less"], ["Applied", "num less"]],
-        all.map(({ name, leaderId, memberIds = [], listenerIds = [], appliedIndex }) => [
+        all.map(({ name, leaderId, memberIds = [], learnerIds = [], appliedIndex }) => [
           h("b", {}, name),
           leaderId || h("span", { class: "bad" }, "none"),
           memberIds.join(", "),
-          listenerIds.join(", ") || "–",
+          learnerIds.join(", ") || "–",
           appliedIndex ? count(appliedIndex) : "–",
         ]),
       ),
@@ -88,7 +88,7 @@ export async function cluster(_route, { session, may, act }) {
   ]);
   const planned = [
     ...(plan.steps ?? []).map((step) => `Next: ${step}.`),
-    ...(plan.later ?? []).map((event) => `Later: ${event}.`),
+    ...(plan.deferredSteps ?? []).map((event) => `Later: ${event}.`),
     ...(plan.obstacles ?? []).map((why) => `Not done: ${why}.`),
   ];
   const drain = (memberId, undo) => call("Admin/DrainMember", { memberId, undo });
@@ -210,7 +210,7 @@ export async function cluster(_route, { session, may, act }) {
                 ),
                 peer.id === leader ? "–" : lag === undefined || lag === null ? unknown() : count(lag),
                 host ? meter(busiest(host)) : unknown(),
-                host ? sync(Number(host.logSyncUs ?? 0)) : unknown(),
+                host ? sync(Number(host.logFsyncP99Us ?? 0)) : unknown(),
                 report?.diskFreeBytes ? disk(report) : unknown(),
                 peer.sqlAddress || "–",
                 version || "–",

@@ -139,16 +139,16 @@ export async function namespaces({ query }) {
 
 // Those with a fourth part may be left empty: it is what takes the limit away.
 const SETTINGS = [
-  ["attemptsMax", "Attempts", "at most; then a task is dead"],
+  ["maxAttempts", "Attempts", "at most; then a task is dead"],
   ["ackDeadlineSeconds", "A lease lasts", "seconds, unless the consumer says otherwise"],
-  ["backoffMinMs", "First pause", "milliseconds until the second attempt"],
+  ["minBackoffMs", "First pause", "milliseconds until the second attempt"],
   ["backoffMultiplier", "Each pause is", "times as long as the one before"],
-  ["backoffMaxMs", "Longest pause", "milliseconds"],
+  ["maxBackoffMs", "Longest pause", "milliseconds"],
   ["retentionSeconds", "Ended tasks are kept", "seconds; 0 forgets them at once"],
-  ["runningMax", "Run at once", "at most; 0 holds them all", -1],
-  ["startsPerSecond", "Start a second", "at most", 0],
-  ["keyRunningMax", "Of each limit key", "run at once", -1],
-  ["keyStartsPerSecond", "Of each limit key", "start a second", 0],
+  ["maxConcurrency", "Run at once", "at most; 0 holds them all", -1],
+  ["rateLimit", "Start a second", "at most", 0],
+  ["maxConcurrencyPerKey", "Of each limit key", "run at once", -1],
+  ["rateLimitPerKey", "Of each limit key", "start a second", 0],
 ];
 const given = (settings) => Object.fromEntries(SETTINGS.map(([name, , , none]) => [name, settings[name] ?? none]));
 const limits = (running, starts) =>
@@ -197,10 +197,10 @@ const setting = (name, settings) =>
   });
 
 const LANES =
-  "SELECT kind, name, running, waiting, running_max, starts_per_second FROM lanes WHERE namespace = ? ORDER BY waiting DESC, running DESC, name LIMIT 10";
+  "SELECT kind, name, running, waiting, max_concurrency, rate_limit FROM lanes WHERE namespace = ? ORDER BY waiting DESC, running DESC, name LIMIT 10";
 const KEY_LIMITS = [
-  ["runningMax", "Run at once", "at most; 0 holds them", -1],
-  ["startsPerSecond", "Start a second", "at most", 0],
+  ["maxConcurrency", "Run at once", "at most; 0 holds them", -1],
+  ["rateLimit", "Start a second", "at most", 0],
 ];
 
 // Whose tasks wait for each other: groups run one after another, those under a limit key keep its limits.
@@ -208,7 +208,7 @@ function lanesOf(namespace, lanes, { may, act }) {
   const set = (limitKey, wanted) => call("Admin/SetLimit", { namespace, limitKey, ...wanted });
   const change = async (limitKey) => {
     const [now] = (await call("Admin/ListLimits", { namespace, limitKey })).limits,
-      own = now.isOwn ? now : {};
+      own = now.overridesDefaults ? now : {};
     return act(
       () =>
         asked({
@@ -218,7 +218,7 @@ function lanesOf(namespace, lanes, { may, act }) {
           run: (form) => set(limitKey, numbers(form, KEY_LIMITS)),
         }),
       "Saved",
-      () => set(limitKey, { runningMax: own.runningMax ?? -1, startsPerSecond: own.startsPerSecond ?? 0 }),
+      () => set(limitKey, { maxConcurrency: own.maxConcurrency ?? -1, rateLimit: own.rateLimit ?? 0 }),
     );
   };
   const section = panel(
@@ -226,7 +226,7 @@ function lanesOf(namespace, lanes, { may, act }) {
     "those with most tasks",
     table(
       ["Name", ["Running", "num"], ["Waiting", "num"], ["Limit", "less"], ...(may("operate") ? ["Change"] : [])],
-      lanes.map(({ kind, name, running, waiting, running_max: most, starts_per_second: starts }) => [
+      lanes.map(({ kind, name, running, waiting, max_concurrency: most, rate_limit: starts }) => [
         h(
           "span",
           { class: "named" },
@@ -361,7 +361,7 @@ export async function namespace({ names: [name] }, help) {
             { class: "tag paused" },
             settings.pausedUntil ? `paused until ${clock(read(settings.pausedUntil))}` : "paused",
           ),
-        settings.runningMax === 0 && h("span", { class: "tag paused" }, "held by its limit"),
+        settings.maxConcurrency === 0 && h("span", { class: "tag paused" }, "held by its limit"),
         h("span", { class: "grow" }),
         h("span", { class: "live" }),
         may("operate") && changing(isPaused ? "Resume" : "Pause", () => pause(!isPaused)),
@@ -454,10 +454,10 @@ export async function namespace({ names: [name] }, help) {
             "dl",
             { class: "facts" },
             fact("Lease", span(settings.ackDeadlineSeconds * 1000)),
-            fact("Attempts", `at most ${settings.attemptsMax}`),
+            fact("Attempts", `at most ${settings.maxAttempts}`),
             fact(
               "Between them",
-              `${span(settings.backoffMinMs)} to ${span(settings.backoffMaxMs)}, each ${settings.backoffMultiplier} times the one before`,
+              `${span(settings.minBackoffMs)} to ${span(settings.maxBackoffMs)}, each ${settings.backoffMultiplier} times the one before`,
             ),
             fact(
               "Kept",
@@ -472,8 +472,8 @@ export async function namespace({ names: [name] }, help) {
                   : "nothing yet",
                 `, in ${settings.archive}`,
               ]),
-            fact("Limits", limits(settings.runningMax, settings.startsPerSecond)),
-            fact("Each limit key", limits(settings.keyRunningMax, settings.keyStartsPerSecond)),
+            fact("Limits", limits(settings.maxConcurrency, settings.rateLimit)),
+            fact("Each limit key", limits(settings.maxConcurrencyPerKey, settings.rateLimitPerKey)),
           ),
         ),
       ),

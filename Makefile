@@ -146,7 +146,7 @@ bench-stalls: $(STAMP)
 proto: $(STAMP)
 	proto/generate
 
-## Regenerate docs/settings.md from the declarations in z4sql/server/config.py.
+## Regenerate docs/reference/settings.md from the declarations in z4sql/server/config.py.
 settings-doc: $(STAMP)
 	$(BIN)/python -m tests.documents.settings_reference
 

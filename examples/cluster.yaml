@@ -3,7 +3,7 @@
 
 # data: cluster-data       # where the peers keep what they have; without it nothing is kept
 
-settings:                  # of every peer: the settings of `z4 server`, see docs/operations.md
+settings:                  # of every peer: the settings of `z4 server`, see docs/reference/settings.md
   cluster_name: development
   faults: true             # `z4t fault` may inject faults
 

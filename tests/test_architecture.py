@@ -273,11 +273,12 @@ def defined_in(path: Path) -> set[str]:
     return names
 
 
-def test_architecture_guide_links_to_existing_files_and_names() -> None:
-    """Moving a module or renaming a class fails this test until docs/architecture.md is updated."""
-    guide = ROOT / "docs" / "architecture.md"
+@pytest.mark.parametrize("page", ["concepts/architecture.md", "how-to/extend-z4.md"])
+def test_architecture_guide_links_to_existing_files_and_names(page: str) -> None:
+    """Moving a module or renaming a class fails this test until the page is updated."""
+    guide = ROOT / "docs" / page
     links = re.findall(r"\[([^\]]+)\]\(([^)#]+)\)", guide.read_text())
-    assert len(links) > 40
+    assert len(links) > 20
     for text, target in links:
         path = (guide.parent / target).resolve()
         assert path.exists(), f"[{text}]({target})"
@@ -304,7 +305,7 @@ def test_comments_refer_to_existing_modules_and_members() -> None:
 
 
 def test_architecture_guide_mentions_every_package() -> None:
-    picture = (ROOT / "docs" / "architecture.md").read_text()
+    picture = (ROOT / "docs" / "concepts" / "architecture.md").read_text()
     for path in (ROOT / "z4sql").iterdir():
         if (path / "__init__.py").exists():
-            assert f"z4sql/{path.name}" in picture, f"{path} is not in docs/architecture.md"
+            assert f"z4sql/{path.name}" in picture, f"{path} is not in docs/concepts/architecture.md"

@@ -1,4 +1,4 @@
-"""Tests with a real PostgreSQL that the docs/outbox.md relay creates one task per committed row."""
+"""Tests with a real PostgreSQL that the documented outbox relay creates one task per committed row."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Generates docs/settings.md from the fields of `Settings`. Run it with ``make settings-doc``."""
+"""Generates docs/reference/settings.md from the fields of `Settings`. Run it with ``make settings-doc``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from z4sql.server.config import PREFIX, Settings
 
-REFERENCE = Path(__file__).parents[2] / "docs" / "settings.md"
+REFERENCE = Path(__file__).parents[2] / "docs" / "reference" / "settings.md"
 _INTRODUCTION = """\
 # Settings
 
@@ -20,7 +20,7 @@ FILE` names. For example, `--sql-port`, `Z4_SQL_PORT` and `sql_port` are the sam
 the variable, and the variable overrides the file. An empty value counts as not set. If a value is missing
 or invalid, the peer prints one line that names the setting and exits with code 2.
 
-[Running z4](operations.md) explains how to use the settings together."""
+[Run a cluster](../how-to/run-a-cluster.md) explains how to use the settings together."""
 
 
 def render_reference() -> str:

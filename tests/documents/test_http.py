@@ -1,4 +1,4 @@
-"""Runs the examples in docs/http.md and docs/cluster.md against a peer and checks their output."""
+"""Runs the examples of the HTTP API and key-value store guides against a peer and checks their output."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = ("http.md", "cluster.md")
+PAGES = ("how-to/call-the-http-api.md", "how-to/use-the-key-value-store.md")
 BLOCKS = [
     block
     for page in PAGES

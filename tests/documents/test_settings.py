@@ -1,4 +1,4 @@
-"""docs/settings.md matches the declarations of the settings."""
+"""docs/reference/settings.md matches the declarations of the settings."""
 
 from __future__ import annotations
 
@@ -10,4 +10,4 @@ pytestmark = pytest.mark.fast
 
 
 def test_settings_reference_is_up_to_date() -> None:
-    assert REFERENCE.read_text() == render_reference(), "docs/settings.md is stale: run `make settings-doc`"
+    assert REFERENCE.read_text() == render_reference(), f"{REFERENCE} is stale: run `make settings-doc`"

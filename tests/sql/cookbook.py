@@ -24,7 +24,7 @@ from z4sql.tasks.model import NewTask
 from z4sql.tasks.namespaces import SettingsChange
 from z4sql.versions import NEWEST
 
-PAGE = Path(__file__).parents[2] / "docs" / "cookbook.md"
+PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "query-tasks-with-sql.md"
 NOON_US = 1_649_937_600_000_000
 """2022-04-14 12:00:00 UTC."""
 NOW_US = NOON_US + 3600 * 1_000_000

@@ -1,4 +1,4 @@
-"""Runs every recipe in docs/cookbook.md and compares the result with the documented one.
+"""Runs every recipe in docs/how-to/query-tasks-with-sql.md and compares the result with the documented one.
 
 ``Z4_REWRITE_COOKBOOK=1 pytest tests/sql/test_cookbook.py`` regenerates the documented results. Review the
 diff afterward.

@@ -108,7 +108,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 
 
 def test_documented_fault_commands_print_the_documented_output(cluster: Running) -> None:
-    page = (ROOT / "docs" / "cluster.md").read_text().partition("## Trying your programs")[2]
+    page = (ROOT / "docs/how-to/test-your-application.md").read_text().partition("## Injecting faults")[2]
     shown = re.findall(r"^\$ z4t (fault.*?)(?: +#.*)?\n(.*)$", page.partition("\n## ")[0], re.MULTILINE)
     assert len(shown) > 3
     for command, answer in shown:

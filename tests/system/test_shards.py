@@ -1,4 +1,4 @@
-"""Tests the docs/cluster.md example of a shard on a subset of the peers, including peer failures."""
+"""Tests the documented example of a shard on a subset of the peers, including peer failures."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def places(cluster: LocalCluster, name: str, among: int = 0) -> list[str]:
 
 @pytest.mark.long
 def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: LocalCluster) -> None:
-    page = (ROOT / "docs" / "cluster.md").read_text().partition("## Dedicated stores")[2]
+    page = (ROOT / "docs" / "how-to" / "create-a-dedicated-store.md").read_text()
     block = page.partition("```\n")[2].partition("```")[0]
     shown = re.findall(r"^\$ z4t (.*?)(?: +#.*)?\n((?:(?!\$).*\n)*)", block, re.MULTILINE)
     assert len(shown) > 5

@@ -218,8 +218,8 @@ def _setting(
     Args:
         parse: Converts the value of a flag, a variable or a TOML key, or raises `ValueError`.
         default: The default as a user would write it, None if the field defaults to None, or `_REQUIRED`.
-        summary: The text for ``--help``, which is also the first sentence in ``docs/settings.md``.
-        details: Further sentences for ``docs/settings.md``, in Markdown.
+        summary: The text for ``--help``, which is also the first sentence in ``docs/reference/settings.md``.
+        details: Further sentences for ``docs/reference/settings.md``, in Markdown.
         default_text: A description of the default, if it depends on other settings or on the machine.
     """
     metadata = {"parse": parse, "help": summary, "details": details, "default": default_text or default}
@@ -232,7 +232,7 @@ def _setting(
 class Settings:
     """The settings of a peer. Sizes are in bytes.
 
-    Each field defines a flag, a ``Z4_*`` variable, a TOML key and an entry in ``docs/settings.md``. After
+    Each field defines a flag, a ``Z4_*`` variable, a TOML key and an entry in the settings reference. After
     changing a field, run ``make settings-doc``.
     """
 
@@ -249,13 +249,13 @@ class Settings:
         "",
         "comma-separated HOST:PORT addresses of the peers' peer ports",
         details="Give every peer the same list. The peers form a new cluster, or join the existing one. "
-        "See [A cluster](operations.md#a-cluster).",
+        "See [Start a cluster](../how-to/run-a-cluster.md#start-a-cluster).",
     )
     tags: tuple[str, ...] = _setting(
         _parse_tags,
         "",
         "comma-separated words and NAME=VALUE pairs that describe this peer, such as reader,zone=a",
-        details="See [Hosts](cluster.md#hosts).",
+        details="See [Manage voters and read replicas](../how-to/manage-voters-and-replicas.md).",
     )
     bootstrap_cluster: bool = _setting(
         _parse_boolean,
@@ -275,7 +275,7 @@ class Settings:
         _parse_port,
         "6355",
         "port for gRPC and HTTP clients",
-        details="It also serves the [JSON API, health checks and metrics](http.md).",
+        details="It also serves the [JSON API, health checks and metrics](../how-to/call-the-http-api.md).",
     )
     peer_port: int = _setting(_parse_port, str(_PEER_PORT), "port for gRPC traffic between peers")
     metrics_port: int = _setting(
@@ -309,7 +309,7 @@ class Settings:
         None,
         "file with users, roles, namespaces, and password and token hashes; see `z4 access`",
         details="Without it, every client has full access. See [Users, tokens and "
-        "TLS](operations.md#users-tokens-and-tls).",
+        "TLS](../how-to/secure-a-cluster.md).",
     )
     tls_cert_file: Path | None = _setting(
         _parse_file,
@@ -354,7 +354,7 @@ class Settings:
         _parse_boolean,
         "false",
         "allow a peer without data to join a cluster that still has 0.2.0 peers",
-        details="See [Peer authentication](operations.md#peer-authentication).",
+        details="See [Peer authentication](../how-to/secure-a-cluster.md#peer-authentication).",
     )
     metrics_host: str | None = _setting(
         _parse_ip_address,
@@ -366,7 +366,7 @@ class Settings:
         _parse_origins,
         "",
         "comma-separated origins of other websites that may call this peer, such as https://tools.example",
-        details="See [Web pages](http.md#web-pages).",
+        details="See [Web pages](../how-to/call-the-http-api.md#web-pages).",
     )
     cluster_name: str = _setting(
         _parse_text,
@@ -378,33 +378,34 @@ class Settings:
         _parse_boolean,
         "false",
         "allow `z4t fault` to inject faults into this peer",
-        details="Use it to [test applications](cluster.md#trying-your-programs). It cannot be combined "
+        details="Use it to [test applications](../how-to/test-your-application.md#injecting-faults). "
+        "It cannot be combined "
         "with an access file or certificates.",
     )
     keys_max: int = _setting(
         parse_size,
         "2GiB",
         "maximum total size of the keys and values in a key-value store",
-        details="Use the same value on every peer. See [Keys](cluster.md#keys).",
+        details="Use the same value on every peer. See [Keys](../how-to/use-the-key-value-store.md).",
     )
     disk_reserve: int | None = _setting(
         parse_size,
         None,
         "free space to reserve on each disk, such as 2GB, or 0 for none",
-        details="See [Disks that fill up](operations.md#disks-that-fill-up).",
+        details="See [Disks that fill up](../how-to/recover-from-failures.md#disks-that-fill-up).",
         default_text="depends on the size of the disk",
     )
     scrub_interval: timedelta = _setting(
         _parse_interval,
         "1d",
         "time between checksum verifications of the state, or 0 to disable them",
-        details="See [Damaged states](operations.md#damaged-states).",
+        details="See [Damaged states](../how-to/recover-from-failures.md#damaged-states).",
     )
     rewrite_interval: timedelta = _setting(
         _parse_interval,
         "7d",
         "time between rewrites that erase deleted data from disk, or 0 to disable them",
-        details="See [Erasing deleted data](operations.md#erasing-deleted-data).",
+        details="See [Erasing deleted data](../how-to/erase-deleted-data.md).",
     )
 
     @property

@@ -1,4 +1,4 @@
-// A worker: runs handlers until it is stopped. Its manners are those of the Python worker (docs/client.md).
+// A worker: runs handlers until it is stopped. Its manners are those of the Python worker (docs/how-to/run-a-worker.md).
 
 import { Cluster, pause } from "./cluster.js";
 import { Dead, Refused, Retry, Snooze } from "./errors.js";

@@ -10,7 +10,7 @@ image:
   pullSecrets: []
 
 # Name of a Secret with access.toml, tls.crt, tls.key and ca.crt, and the token of an administrator in admin-token
-# for the backups. docs/operations.md, "As a service", has the commands that make it.
+# for the backups. docs/how-to/deploy-as-a-service.md has the commands that make it.
 # access.toml must contain a peer_token. With a secret, MySQL clients must use TLS unless they connect from loopback.
 secret: ""
 
@@ -31,7 +31,7 @@ resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 4Gi}
 
-# All of them are in docs/operations.md: Z4_DEBUG_LOGGING_ENABLED: "true"
+# All of them are in docs/reference/settings.md: Z4_DEBUG_LOGGING_ENABLED: "true"
 settings: {}
 
 # The whole state as a file for each day of the week. No schedule: no backups.
@@ -42,7 +42,7 @@ backup:
     class: ""
 
 # Name of a backup to put into the volume of the first peer, while no peer runs. Not for an installation: only to render
-# templates/restore.yaml, as docs/operations.md has it.
+# templates/restore.yaml, as docs/how-to/deploy-as-a-service.md has it.
 restore: ""
 
 # For clusters with the Prometheus operator.

@@ -1,6 +1,6 @@
 {{- if .Values.restore }}
 {{- $name := include "z4.name" . }}
-# Puts a backup into the volume of the first peer, while no peer runs: docs/operations.md, "On Kubernetes".
+# Puts a backup into the volume of the first peer, while no peer runs: docs/how-to/deploy-as-a-service.md, "On Kubernetes".
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -1,5 +1,5 @@
 {{- if not (or .Values.secret .Values.insecure) }}
-{{- fail "z4 needs to know its callers: name a Secret with `--set secret=NAME` (docs/operations.md, \"As a service\"), or try it out without credentials: `--set insecure=true`" }}
+{{- fail "z4 needs to know its callers: name a Secret with `--set secret=NAME` (docs/how-to/deploy-as-a-service.md), or try it out without credentials: `--set insecure=true`" }}
 {{- end }}
 {{- if and .Values.clientCertificates (not .Values.secret) }}
 {{- fail "clientCertificates requires a secret: add `--set secret=NAME`" }}

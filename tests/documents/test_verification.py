@@ -1,0 +1,80 @@
+"""Checks that docs/verification.md is complete, cites existing tests, and is the only page with test IDs."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.documents.named_tests import TESTS, is_run_every_time, names_of, require_shown
+
+pytestmark = pytest.mark.fast
+
+DOCS = TESTS.parent / "docs"
+PAGE = DOCS / "verification.md"
+TEXT = PAGE.read_text()
+KILLS = "system/test_kills.py"
+THESIS = "The Raft thesis, rule by rule"
+THESIS_SECTIONS = {"3.3", "3.4", "3.5", "3.6", "3.7", "3.8", "3.10", "4.1", "4.2", "4.3", "5.1", "6.4"}
+CHECKLISTS = {
+    "Delivery scenarios": [*range(1, 27), 35],
+    "Checks of the MySQL endpoint": [*range(1, 31)],
+    "Checks of the Raft implementation": [*range(1, 121)],
+}
+
+
+def read_rows(heading: str) -> list[tuple[str, str, str]]:
+    """Return the number, the text and the tests of each numbered row in a top-level section."""
+    section = TEXT.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    return re.findall(r"^\| (\d[\d.]*) \| (.+?) \| (.+) \|$", section, re.MULTILINE)
+
+
+def test_every_cited_test_exists() -> None:
+    cited = re.findall(r"`([\w/]+\.(?:py|txt))(?:::(\w+))?`", TEXT)
+    assert len(cited) > 500
+    missing = []
+    for file, function in cited:
+        path = TESTS / file.removeprefix("tests/")
+        if not path.is_file() or (function and function not in names_of(path)):
+            missing.append(f"{file}::{function}")
+    assert missing == []
+
+
+def test_no_other_page_cites_tests() -> None:
+    pages = [page for page in DOCS.rglob("*.md") if page != PAGE]
+    assert len(pages) > 30
+    citing = [str(page) for page in pages if re.search(r"::test_|`test_\w+`", page.read_text())]
+    assert citing == [], "move the test IDs to docs/verification.md"
+
+
+@pytest.mark.parametrize("heading", CHECKLISTS)
+def test_every_check_has_one_row_with_tests(heading: str) -> None:
+    rows = read_rows(heading)
+    assert [int(number) for number, _, _ in rows] == CHECKLISTS[heading]
+    for number, _, tests in rows:
+        assert re.fullmatch(r"`[^`]+`(<br>`[^`]+`)*|Left out: .{30,}", tests), number
+
+
+@pytest.mark.parametrize(
+    "heading", ["Checks of the MySQL endpoint", "Checks of the Raft implementation", THESIS]
+)
+def test_no_check_relies_only_on_long_tests_or_the_general_simulation(heading: str) -> None:
+    for _, _, tests in read_rows(heading):
+        if not tests.startswith("Left out: "):
+            require_shown(tests)
+
+
+def test_rules_follow_the_thesis_order_and_cover_all_required_sections() -> None:
+    rows = read_rows(THESIS)
+    found = [section for section, _, _ in rows]
+    assert found == sorted(found, key=lambda section: [int(part) for part in section.split(".")])
+    assert {".".join(section.split(".")[:2]) for section in found} >= THESIS_SECTIONS
+    assert len({text for _, text, _ in rows}) == len(rows)
+
+
+def test_long_tests_are_distinguished_from_regular_tests() -> None:
+    assert not is_run_every_time(f"{KILLS}::test_leader_becomes_a_follower_after_a_ten_second_suspension")
+    assert is_run_every_time(f"{KILLS}::test_acknowledged_writes_survive_3_rounds_of_random_kills")
+    assert is_run_every_time("raftcore/golden/read_index.txt")
+    with pytest.raises(AssertionError, match="make test"):
+        require_shown("`raftcore/sim/test_seeds.py::test_every_seed_is_safe_and_converges`")

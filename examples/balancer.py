@@ -21,10 +21,10 @@ from itertools import count
 from z4sql.client import AsyncClient, PreconditionFailed
 
 SERVERS = [f"10.1.0.{number}:80" for number in range(1, 9)]
-FLOWS_A_SECOND = 500
-FLOW_S = 5.0
+FLOWS_PER_SECOND = 500
+FLOW_LIFETIME_S = 5.0
 """The lifetime of a flow, in seconds."""
-BATCH = 400
+BATCH_SIZE = 400
 
 
 class Balancer:
@@ -40,36 +40,36 @@ class Balancer:
         self.own: dict[str, str] = {}
         """The server and start time of each of this balancer's active flows."""
 
-    def changed(self, flow: str, told: bytes | None) -> None:
-        """Update the statistics after a change of any balancer's flow. `told` is None if it was removed."""
+    def changed(self, flow: str, value: bytes | None) -> None:
+        """Update the statistics after a change of any balancer's flow. `value` is None if it was removed."""
         is_own = flow.startswith(f"flows/{self.name}/")
-        if told is None:
+        if value is None:
             self.lost += is_own and flow in self.own
         elif not is_own:
-            self.delays_s.append(time.time() - float(told.split()[1]))
+            self.delays_s.append(time.time() - float(value.split()[1]))
 
-    async def take(self) -> None:
+    async def simulate_traffic(self) -> None:
         """Simulate incoming traffic. A real balancer would first look up each packet's flow in the table."""
-        began_s, flows = time.time(), deque[tuple[float, str]]()
+        start_s, flows = time.time(), deque[tuple[float, str]]()
         for number in count():
-            came_s = began_s + number / FLOWS_A_SECOND
-            await asyncio.sleep(max(0, came_s - time.time()))
+            arrival_s = start_s + number / FLOWS_PER_SECOND
+            await asyncio.sleep(max(0, arrival_s - time.time()))
             flow = f"flows/{self.name}/{number}"
-            self.own[flow] = self.waiting[flow] = f"{SERVERS[number % len(SERVERS)]} {came_s:.6f}"
-            flows.append((came_s, flow))
-            while came_s - flows[0][0] > FLOW_S:
+            self.own[flow] = self.waiting[flow] = f"{SERVERS[number % len(SERVERS)]} {arrival_s:.6f}"
+            flows.append((arrival_s, flow))
+            while arrival_s - flows[0][0] > FLOW_LIFETIME_S:
                 _, ended = flows.popleft()
                 del self.own[ended]
                 self.waiting[ended] = None
 
-    async def tell(self, client: AsyncClient) -> None:
+    async def publish(self, client: AsyncClient) -> None:
         """Publish this balancer's flows under a lease, in consecutive batches of pending changes."""
         async with client.keys.lease(f"balancer/{self.name}", ttl=timedelta(seconds=3)) as lease:
             while True:
                 if lease.lost.is_set():  # The lease may have expired, and this balancer's flows with it.
                     lease.lost.clear()
                     self.waiting = {**self.own, **self.waiting}
-                batch = {flow: self.waiting.pop(flow) for flow in list(self.waiting)[:BATCH]}
+                batch = {flow: self.waiting.pop(flow) for flow in list(self.waiting)[:BATCH_SIZE]}
                 try:
                     if batch:
                         await client.keys.write(batch, lease=lease.name)
@@ -87,16 +87,16 @@ async def main(name: str, endpoints: str) -> None:
         asyncio.TaskGroup() as tasks,
     ):
         balancer.delays_s.clear()  # Ignore the flows that existed before startup.
-        tasks.create_task(balancer.take())
-        tasks.create_task(balancer.tell(client))
+        tasks.create_task(balancer.simulate_traffic())
+        tasks.create_task(balancer.publish(client))
         while True:
             await asyncio.sleep(1)
             delays_s, balancer.delays_s = sorted(balancer.delays_s), []
-            followed = "nobody else is there"
+            latency = "nobody else is there"
             if delays_s:
                 p99_ms = delays_s[int(len(delays_s) * 0.99)] * 1000
-                followed = f"followed {len(delays_s)} new ones, 99 of 100 within {p99_ms:.0f} ms"
-            print(f"{name}: {len(flows)} flows, {len(balancer.own)} mine, {balancer.lost} lost; {followed}")
+                latency = f"followed {len(delays_s)} new ones, 99 of 100 within {p99_ms:.0f} ms"
+            print(f"{name}: {len(flows)} flows, {len(balancer.own)} mine, {balancer.lost} lost; {latency}")
 
 
 if __name__ == "__main__":

@@ -13,12 +13,12 @@ from datetime import timedelta
 
 import psycopg
 
-from z4sql.client import AccessDenied, Client, Conflict, InvalidTask, NewTask, UnknownToken, Z4Error
+from z4sql.client import AccessDenied, Client, Conflict, InvalidArgument, NewTask, UnknownToken, Z4Error
 
-BATCH = 500
-REST = timedelta(days=30)
+BATCH_SIZE = 500
+DEDUPLICATION_WINDOW = timedelta(days=30)
 """The longest relay outage after which a reprocessed row still creates no duplicate task."""
-TAKE = """
+SELECT_BATCH = """
     SELECT number, key, namespace, coalesce(convert_to(payload_text, 'UTF8'), payload), metadata, deliver_at
     FROM z4_outbox WHERE error IS NULL ORDER BY number LIMIT %s FOR UPDATE SKIP LOCKED
 """
@@ -31,7 +31,7 @@ def relay(database: psycopg.Connection, client: Client) -> int:
     row.
     """
     with database.transaction():
-        rows = database.execute(TAKE, (BATCH,)).fetchall()
+        rows = database.execute(SELECT_BATCH, (BATCH_SIZE,)).fetchall()
         if not rows:
             return 0
         tasks = [
@@ -45,7 +45,7 @@ def relay(database: psycopg.Connection, client: Client) -> int:
                 payload=payload,
                 request_id=str(key),
                 unique_key=f"outbox {key}",
-                unique_for=REST,
+                unique_for=DEDUPLICATION_WINDOW,
             )
             for _, key, namespace, payload, metadata, deliver_at in rows
         ]
@@ -55,10 +55,12 @@ def relay(database: psycopg.Connection, client: Client) -> int:
             raise
         except AccessDenied as denied:  # The relay lacks permission for every namespace in the batch.
             results = [denied] * len(rows)
-        made = [row[0] for row, result in zip(rows, results, strict=True) if isinstance(result, str)]
-        database.execute("DELETE FROM z4_outbox WHERE number = ANY(%s)", (made,))
+        created = [row[0] for row, result in zip(rows, results, strict=True) if isinstance(result, str)]
+        database.execute("DELETE FROM z4_outbox WHERE number = ANY(%s)", (created,))
         for row, result in zip(rows, results, strict=True):
-            if isinstance(result, Z4Error) and not isinstance(result, InvalidTask | Conflict | AccessDenied):
+            if isinstance(result, Z4Error) and not isinstance(
+                result, InvalidArgument | Conflict | AccessDenied
+            ):
                 raise result  # Roll back, so that the whole batch is retried after this transient error.
             if not isinstance(result, str):
                 database.execute("UPDATE z4_outbox SET error = %s WHERE number = %s", (str(result), row[0]))
@@ -77,8 +79,8 @@ def main(address: str, endpoints: str) -> None:
                             pass
                         for _ in database.notifies(timeout=5, stop_after=1):
                             pass
-            except (psycopg.OperationalError, Z4Error) as problem:
-                print(f"trying again: {problem}", file=sys.stderr)
+            except (psycopg.OperationalError, Z4Error) as error:
+                print(f"trying again: {error}", file=sys.stderr)
                 time.sleep(1)
 
 

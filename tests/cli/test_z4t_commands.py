@@ -23,7 +23,7 @@ import pytest
 from tests.system.idle_process import within
 from tests.waiting import wait_for
 from z4sql.cli import z4t
-from z4sql.client import Client, InvalidTask, NewTask, UniqueKeyHeld
+from z4sql.client import Client, InvalidArgument, NewTask, UniqueKeyHeld
 from z4sql.testing import TestCluster
 
 Run = Callable[..., tuple[int, str, str]]
@@ -109,7 +109,7 @@ def test_priorities_groups_and_limits_are_set_shown_and_enforced(run: Run, clien
         assert run(*wrong)[0] == 2
     code, _, err = run("task", "create", "lanes", "--priority", "10")
     assert code == 2 and "priority: must lie between 0 and 9" in err
-    with pytest.raises(InvalidTask, match="a task has a group or a limit key, not both"):
+    with pytest.raises(InvalidArgument, match="a task has a group or a limit key, not both"):
         client.create("lanes", group="a", limit_key="b")
 
 
@@ -170,9 +170,9 @@ def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> No
 def test_invalid_limit_error_uses_the_client_parameter_name(
     client: Client, change: dict[str, float], problem: str
 ) -> None:
-    with pytest.raises(InvalidTask, match=problem):
+    with pytest.raises(InvalidArgument, match=problem):
         client.namespaces.set_limit("words", "key", **change)
-    with pytest.raises(InvalidTask, match="priority: must not be negative, is -1"):
+    with pytest.raises(InvalidArgument, match="priority: must not be negative, is -1"):
         client.create("words", priority=-1)
 
 

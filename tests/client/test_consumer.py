@@ -17,7 +17,7 @@ from z4sql.client import (
     AsyncClient,
     Client,
     Delivery,
-    InvalidTask,
+    InvalidArgument,
     NewTask,
     NotFound,
     Outcome,
@@ -140,7 +140,7 @@ async def test_closing_a_consumer_releases_unsettled_tasks(client: AsyncClient) 
 
 
 async def test_errors_identify_invalid_arguments_and_unreachable_endpoints(client: AsyncClient) -> None:
-    with pytest.raises(InvalidTask, match="namespaces"):
+    with pytest.raises(InvalidArgument, match="namespaces"):
         async with client.consume([]):
             pass
     with pytest.raises(ValueError, match="credit must lie between"):
@@ -164,9 +164,9 @@ async def test_delivery_stays_open_when_a_nack_or_extension_is_rejected(client: 
     async with client.consume("open") as deliveries:
         delivery = await anext(deliveries)
         for delay in (timedelta(seconds=-1), timedelta(days=367)):
-            with pytest.raises(InvalidTask, match="^delay: must not"):
+            with pytest.raises(InvalidArgument, match="^delay: must not"):
                 await delivery.nack("later", delay=delay)
-        with pytest.raises(InvalidTask, match="lease_ms"):
+        with pytest.raises(InvalidArgument, match="lease_ms"):
             await delivery.extend(timedelta(days=8))
         assert await delivery.ack() is Outcome.DONE
         with pytest.raises(RuntimeError, match="entered once"):
@@ -422,7 +422,7 @@ async def test_change_tasks_counts_and_changes_a_time_range(client: AsyncClient)
     assert await client.change_tasks("range", "cancel", **bounds) == 2
     assert [task.state async for task in client.list("range")] == ["scheduled", "canceled", "canceled"]
     assert await client.change_tasks("range", "purge", states=["canceled"]) == 2
-    with pytest.raises(InvalidTask, match="change"):
+    with pytest.raises(InvalidArgument, match="change"):
         await client.change_tasks("range", "explode")
 
 
@@ -441,7 +441,7 @@ async def test_a_paused_namespace_delivers_nothing_until_it_is_resumed(client: A
     assert "paused" in names and names == sorted(names)
     changed = await client.namespaces.set("paused", max_attempts=7)
     assert (changed.max_attempts, changed.ack_deadline_seconds) == (7, 300)
-    with pytest.raises(InvalidTask, match="max_attempts"):
+    with pytest.raises(InvalidArgument, match="max_attempts"):
         await client.namespaces.set("paused", max_attempts=0)
 
 

@@ -6,7 +6,7 @@ import pickle
 
 import pytest
 
-from z4sql.client import Closed, Dead, NotDone, Retry, Snooze, UniqueKeyHeld, UnknownToken
+from z4sql.client import Closed, Dead, Retry, Snooze, TaskFailed, UniqueKeyHeld, UnknownToken
 
 pytestmark = pytest.mark.fast
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.fast
 @pytest.mark.parametrize(
     "error",
     [
-        *(UniqueKeyHeld("taken", "1F"), NotDone("dead", "no route"), Closed(), UnknownToken("who?")),
+        *(UniqueKeyHeld("taken", "1F"), TaskFailed("dead", "no route"), Closed(), UnknownToken("who?")),
         *(Retry("not yet", after_s=3), Snooze(60, "busy"), Snooze(), Dead("hopeless")),
     ],
     ids=lambda error: type(error).__name__,

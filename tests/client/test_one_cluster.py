@@ -136,7 +136,7 @@ async def test_client_rejects_a_cluster_that_takes_over_one_of_its_endpoints(
         async with asyncio.timeout(60):
             while client._connection.current is not None:
                 await asyncio.sleep(0.01)
-            while not all(one in client._connection.search_problem for one in ids):
+            while not all(one in client._connection.search_failure for one in ids):
                 with pytest.raises(Unavailable):
                     await client._connection.call("/z4.Collection/CreateTask", request, Empty, 0.5)
     assert await payloads(other, "takeover") == []

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
-from z4sql.client import Client, NewTask, NotDone
+from z4sql.client import Client, NewTask, TaskFailed
 from z4sql.testing import TestCluster
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -38,7 +38,7 @@ def ended(client: Client, namespace: str, task_id: str) -> str:
     """Wait for a task to finish, and return its result or, if it failed, its state and error."""
     try:
         return client.wait(namespace, task_id, timeout_s=60).decode()
-    except NotDone as problem:
+    except TaskFailed as problem:
         return f"{problem.state}: {problem.last_error}"
 
 

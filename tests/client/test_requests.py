@@ -17,9 +17,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.client.breaking_proxy import pin
-from z4sql.client import AsyncClient, Client, Closed, InvalidTask, NewTask, OutcomeUnknown, Tls, Unavailable
-from z4sql.client.batcher import Batcher, Created, cut
-from z4sql.client.model import lease_milliseconds
+from z4sql.client import (
+    AsyncClient,
+    Client,
+    Closed,
+    InvalidArgument,
+    NewTask,
+    OutcomeUnknown,
+    Tls,
+    Unavailable,
+)
+from z4sql.client.batcher import Batcher, Created, split_requests
+from z4sql.client.model import to_lease_ms
 from z4sql.proto import z4_pb2 as pb
 
 
@@ -33,7 +42,7 @@ def test_delay_is_sent_as_a_relative_time_and_rounded_up(delay: timedelta) -> No
 
 @given(st.timedeltas(timedelta(0), timedelta(days=49)))
 def test_lease_duration_is_rounded_up(lease: timedelta) -> None:
-    sent = timedelta(milliseconds=lease_milliseconds(lease))
+    sent = timedelta(milliseconds=to_lease_ms(lease))
     assert timedelta(0) < sent and lease <= sent <= lease + timedelta(milliseconds=1)
 
 
@@ -41,14 +50,14 @@ def test_lease_duration_is_rounded_up(lease: timedelta) -> None:
     ("fields", "kind", "field"),
     [
         ({"namespace": 5}, TypeError, "namespace"),
-        ({"namespace": "\ud800"}, InvalidTask, "namespace"),
+        ({"namespace": "\ud800"}, InvalidArgument, "namespace"),
         ({"request_id": 5}, TypeError, "request_id"),
         ({"payload": "text"}, TypeError, "payload"),
         ({"metadata": {"a": 1}}, TypeError, "metadata"),
         ({"metadata": {1: "a"}}, TypeError, "metadata"),
         ({"metadata": ["a"]}, TypeError, "metadata"),
-        ({"metadata": {"a": "\ud800"}}, InvalidTask, "metadata"),
-        ({"delay": timedelta(seconds=-1)}, InvalidTask, "delay"),
+        ({"metadata": {"a": "\ud800"}}, InvalidArgument, "metadata"),
+        ({"delay": timedelta(seconds=-1)}, InvalidArgument, "delay"),
         ({"delay": 5}, TypeError, "delay"),
         ({"delay": timedelta(1), "deliver_at": datetime.now(UTC)}, ValueError, "give deliver_at or delay"),
         ({"deliver_at": datetime(2030, 1, 1)}, ValueError, "deliver_at"),  # noqa: DTZ001 - deliberately naive
@@ -84,7 +93,7 @@ def test_out_of_range_number_error_names_the_field(setting: dict[str, Any]) -> N
                 await client.namespaces.set("n", **setting)
 
     (name,) = setting
-    with pytest.raises(InvalidTask, match=rf"^{name}: must (lie between|not|be smaller)"):
+    with pytest.raises(InvalidArgument, match=rf"^{name}: must (lie between|not|be smaller)"):
         _run(ask())
 
 
@@ -116,8 +125,8 @@ def test_invalid_endpoint_is_rejected_before_connecting(endpoint: str) -> None:
     [
         (lambda client: client.get(5, "id"), TypeError, "namespace: must be str, is int"),
         (lambda client: client.get("n", 7), TypeError, "task_id: must be str"),
-        (lambda client: client.get("\ud800", "id"), InvalidTask, "namespace: is not valid Unicode"),
-        (lambda client: client.cancel("n", "id", etag="\ud800"), InvalidTask, "etag"),
+        (lambda client: client.get("\ud800", "id"), InvalidArgument, "namespace: is not valid Unicode"),
+        (lambda client: client.cancel("n", "id", etag="\ud800"), InvalidArgument, "etag"),
         (lambda client: client.update("n", "id", metadata={"a": 1}), TypeError, "metadata"),
         (
             lambda client: client.update("n", "id", payload="text"),
@@ -126,22 +135,26 @@ def test_invalid_endpoint_is_rejected_before_connecting(endpoint: str) -> None:
         ),
         (lambda client: client.change_tasks("n", "purge", states=5), TypeError, "states: must be a sequence"),
         (lambda client: client.change_tasks("n", "purge", states=[5]), TypeError, "states: must be str"),
-        (lambda client: client.change_tasks("n", "purge", states=[]), InvalidTask, "states: selects nothing"),
-        (lambda client: client.change_tasks("n", "purge", task_ids=()), InvalidTask, "task_ids: selects"),
+        (
+            lambda client: client.change_tasks("n", "purge", states=[]),
+            InvalidArgument,
+            "states: selects nothing",
+        ),
+        (lambda client: client.change_tasks("n", "purge", task_ids=()), InvalidArgument, "task_ids: selects"),
         (lambda client: client.change_tasks("n", "purge", task_ids=iter(())), TypeError, "task_ids: must be"),
         (lambda client: client.change_tasks("n", "purge", task_ids=None), TypeError, "task_ids: must be"),
         (lambda client: client.change_tasks("n", "purge", task_ids=""), TypeError, "task_ids: must be a seq"),
-        (lambda client: anext(client.list("n", states=[])), InvalidTask, "states: selects nothing"),
+        (lambda client: anext(client.list("n", states=[])), InvalidArgument, "states: selects nothing"),
         (
             lambda client: anext(client.list("n", page_size=-1)),
-            InvalidTask,
+            InvalidArgument,
             "page_size: must not be negative",
         ),
         (lambda client: client.namespaces.get(5), TypeError, "name"),
-        (lambda client: client.namespaces.pause("\ud800"), InvalidTask, "name"),
+        (lambda client: client.namespaces.pause("\ud800"), InvalidArgument, "name"),
         (lambda client: client.namespaces.set("n", backoff_multiplier="2"), TypeError, "backoff_multiplier"),
         (lambda client: client.consume(5), TypeError, "namespaces: must be a sequence, is int"),
-        (lambda client: client.consume(["\ud800"]), InvalidTask, "namespaces"),
+        (lambda client: client.consume(["\ud800"]), InvalidArgument, "namespaces"),
         (lambda client: client.consume("n", name=5), TypeError, "name: must be str"),
     ],
 )
@@ -169,7 +182,7 @@ def test_batches_of_large_tasks_are_split_by_size() -> None:
         batcher = Batcher(SimpleNamespace(send=send))
         request = NewTask("n", payload=bytes(1 << 20)).to_request()
         assert await asyncio.gather(*(batcher.add(request) for _ in range(40))) == ["t"] * 40
-        with pytest.raises(InvalidTask, match="^payload: is too large"):
+        with pytest.raises(InvalidArgument, match="^payload: is too large"):
             batcher.add(NewTask("n", payload=bytes(5 << 20)).to_request())
 
     _run(create())
@@ -307,7 +320,7 @@ def test_closing_a_client_fails_pending_calls_with_client_errors() -> None:
 
 def test_tasks_are_split_into_commands_by_count_and_size() -> None:
     small = pb.CreateTaskRequest(namespace="a")
-    assert [len(group) for group in cut([small] * 2_001)] == [1_000, 1_000, 1]
+    assert [len(group) for group in split_requests([small] * 2_001)] == [1_000, 1_000, 1]
     large = pb.CreateTaskRequest(namespace="a", payload=bytes(3 << 20))
-    assert [len(group) for group in cut([small, large, large])] == [2, 1]
-    assert [len(group) for group in cut([])] == [0]
+    assert [len(group) for group in split_requests([small, large, large])] == [2, 1]
+    assert [len(group) for group in split_requests([])] == [0]

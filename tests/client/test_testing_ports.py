@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from z4sql.cli.dev.local_cluster import PeerPorts, take
+from z4sql.cli.dev.local_cluster import PeerPorts, lock_port
 from z4sql.testing import ports
 
 
@@ -19,7 +19,7 @@ def test_ports_are_free_distinct_and_not_ephemeral() -> None:
     with socket.socket() as ephemeral:
         ephemeral.bind(("127.0.0.1", 0))
         given = ephemeral.getsockname()[1]
-    own = ports._ephemeral()
+    own = ports._read_ephemeral_range()
     assert given in own
     assert not set(found) & set(own)
     for port in found:
@@ -30,8 +30,10 @@ def test_ports_are_free_distinct_and_not_ephemeral() -> None:
 def test_port_in_use_is_not_allocated(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", ports.free_ports(1)[0])) as server:
         taken = server.getsockname()[1]
-        monkeypatch.setattr(ports, "_candidates", lambda _ephemeral: range(taken, taken + 1))
-        monkeypatch.setattr(ports, "_given", set())
+        monkeypatch.setattr(
+            ports, "_choose_candidates", lambda _read_ephemeral_range: range(taken, taken + 1)
+        )
+        monkeypatch.setattr(ports, "_reserved", set())
         with pytest.raises(ports.NoFreePort, match=str(taken)):
             ports.free_ports(1)
 
@@ -44,11 +46,11 @@ def test_port_is_not_allocated_to_two_live_processes(monkeypatch: pytest.MonkeyP
     program = f"""
 from z4sql.cli.dev.local_cluster import PeerPorts, take
 from z4sql.testing import ports
-ports._candidates = lambda _ephemeral: {some}
+ports._choose_candidates = lambda _ephemeral: {some}
 print(*ports.free_ports(8), flush=True)
 input()
 """
-    monkeypatch.setattr(ports, "_candidates", lambda _ephemeral: some)
+    monkeypatch.setattr(ports, "_choose_candidates", lambda _read_ephemeral_range: some)
     with subprocess.Popen(
         [sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as other:
@@ -56,7 +58,7 @@ input()
         theirs = {int(word) for word in other.stdout.readline().split()}
         with pytest.raises(ports.NoFreePort):
             ports.free_ports(13)
-        assert len(theirs) == 8 and not theirs & ports._given
+        assert len(theirs) == 8 and not theirs & ports._reserved
         other.communicate("\n")
     assert ports.free_ports(1), "what a process had is free when it has ended"
 
@@ -75,9 +77,9 @@ input()
     ) as other:
         assert other.stdout is not None
         theirs = PeerPorts(*map(int, other.stdout.readline().split()))
-        assert take([theirs]) == [theirs.service, theirs.peer, theirs.sql, theirs.metrics]
+        assert lock_port([theirs]) == [theirs.service, theirs.peer, theirs.sql, theirs.metrics]
         other.communicate("\n")
-    assert take([theirs]) == []
+    assert lock_port([theirs]) == []
 
 
 @pytest.mark.parametrize(
@@ -90,4 +92,4 @@ input()
     ],
 )
 def test_ports_are_chosen_below_the_ephemeral_range_or_above_it(ephemeral: range, expected: range) -> None:
-    assert ports._candidates(ephemeral) == expected
+    assert ports._choose_candidates(ephemeral) == expected

@@ -136,4 +136,4 @@ def test_traceparent_reaches_the_handler_without_opentelemetry(
     alone.HandlerSpan(task, context).end(None)
     assert context.run(alone.current_traceparent.get) == TRACEPARENT
     for invalid in ("", "ff" + TRACEPARENT[2:], TRACEPARENT[:-1], TRACEPARENT.replace("0af7", "0AF7")):
-        assert alone.traceparent_of(Task.from_message(pb.Task(metadata={"traceparent": invalid}))) == ""
+        assert alone.get_traceparent(Task.from_message(pb.Task(metadata={"traceparent": invalid}))) == ""

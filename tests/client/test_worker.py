@@ -23,13 +23,13 @@ from tests.client.unruly_handlers import BLOCKING, ENDLESS, KINDS, LEASE_S
 from z4sql.client import (
     Client,
     Dead,
-    NotDone,
     NotFound,
     Retry,
     Snooze,
     Task,
+    TaskFailed,
     Unavailable,
-    Unfinished,
+    WaitTimeout,
     Worker,
 )
 from z4sql.testing import TestCluster
@@ -122,11 +122,11 @@ def test_wait_returns_the_handler_result(cluster: TestCluster) -> None:
 
     contents = (b"text", b"later", b"long", b"other", b"dead")
     ids = {content: client.create("results", payload=content) for content in contents}
-    with pytest.raises(Unfinished, match="scheduled"):
+    with pytest.raises(WaitTimeout, match="scheduled"):
         client.wait("results", ids[b"text"], timeout_s=0.05)
     with running(worker):
         results = [client.wait("results", ids[content]) for content in contents[:-1]]
-        with pytest.raises(NotDone, match="no such address") as ended:
+        with pytest.raises(TaskFailed, match="no such address") as ended:
             client.wait("results", ids[b"dead"])
     assert results == [b"made of text", b"made of later", b"", b""]
     assert ended.value.state == "dead"

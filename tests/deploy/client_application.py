@@ -16,14 +16,14 @@ from z4sql.client import (
     Client,
     Closed,
     Dead,
-    InvalidTask,
+    InvalidArgument,
     NewTask,
-    NotDone,
     NotFound,
     Outcome,
     PreconditionFailed,
     QuotaExceeded,
     Task,
+    TaskFailed,
     Unavailable,
     Worker,
 )
@@ -80,9 +80,9 @@ def check_invalid_arguments(client: Client) -> None:
         client.change_tasks(NAMESPACE, "cancel", states=[1])
     with raises(TypeError, "backoff_multiplier:"):
         client.namespaces.set(NAMESPACE, backoff_multiplier="2")
-    with raises(InvalidTask, "max_attempts:"):
+    with raises(InvalidArgument, "max_attempts:"):
         client.namespaces.set(NAMESPACE, max_attempts=1 << 70)
-    with raises(InvalidTask, "namespace:"):
+    with raises(InvalidArgument, "namespace:"):
         client.create("\ud800")
 
 
@@ -125,7 +125,7 @@ def check_worker(client: Client) -> None:
         ]:
             namespace = f"{NAMESPACE}.{kind}"
             assert client.wait(namespace, client.create(namespace, payload=payload), timeout_s=60) == result
-            with raises(NotDone):
+            with raises(TaskFailed):
                 client.wait(namespace, client.create(namespace, payload=b"dead"), timeout_s=60)
     finally:
         worker.stop()

@@ -20,7 +20,7 @@ from grpc_status import rpc_status
 from tests.delivery.streams import wait_for
 from tests.rpc.plain_calls import call
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
-from z4sql.client import AsyncClient, InvalidTask, NewTask
+from z4sql.client import AsyncClient, InvalidArgument, NewTask
 from z4sql.proto import z4_pb2 as pb
 
 T = TypeVar("T")
@@ -205,7 +205,7 @@ def test_client_creates_batch_larger_than_one_message(peers: Peers, namespace: s
             tasks[9] = NewTask(namespace, payload=b"x" * (LARGE + 1))
             created = await client.create_many(tasks)
             assert [isinstance(one, str) for one in created] == [at != 9 for at in range(20)]
-            assert isinstance(created[9], InvalidTask)
+            assert isinstance(created[9], InvalidArgument)
 
     asyncio.run(create_many())
 

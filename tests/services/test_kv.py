@@ -22,7 +22,7 @@ from tests.delivery.streams import wait_for
 from tests.services.contexts import build_context
 from tests.web.test_app_endpoints import Answer, ask
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
-from z4sql.client import AsyncClient, Client, InvalidTask, PreconditionFailed
+from z4sql.client import AsyncClient, Client, InvalidArgument, PreconditionFailed
 from z4sql.cluster.kv_stores import KeyStores
 from z4sql.cluster.shards import KEYS
 from z4sql.proto import z4_pb2 as pb
@@ -235,7 +235,7 @@ def test_batch_write_is_atomic(port: int, client: Client) -> None:
         client.keys.write({"batch/a": "2", "batch/c": "2"}, expected_versions={"batch/b": 0})
     with pytest.raises(PreconditionFailed, match="there is no 'nobody'"):
         client.keys.write({"batch/a": "2"}, lease="nobody")
-    with pytest.raises(InvalidTask, match=r"operations\[1\]\.key: must have 1 to 1024 bytes"):
+    with pytest.raises(InvalidArgument, match=r"operations\[1\]\.key: must have 1 to 1024 bytes"):
         client.keys.write({"batch/a": "2", "": "2"})
     assert {key.key: key.value for key in client.keys.list("batch/")} == {"batch/a": b"1", "batch/b": b"1"}
     client.keys.write({"batch/a": None, "batch/b": "2"})
@@ -275,8 +275,8 @@ async def test_mirror_tracks_changes_and_keys_are_deleted_with_their_lease(peer:
                 while "mirror/mine" in mirror:
                     await asyncio.sleep(0.01)
         assert changes == [("mirror/before", b"1"), ("mirror/mine", b"2"), ("mirror/mine", None)]
-        with pytest.raises(InvalidTask, match="ttl"):
-            await client.keys.keep_lease("l", timedelta(0))
+        with pytest.raises(InvalidArgument, match="ttl"):
+            await client.keys.renew_lease("l", timedelta(0))
 
 
 def test_sync_client_supports_leases_and_mirrors(client: Client) -> None:

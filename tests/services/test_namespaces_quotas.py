@@ -18,7 +18,7 @@ from tests.cli.called import called
 from tests.delivery.streams import wait_for
 from z4sql.access.users import token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
-from z4sql.client import AccessDenied, Client, Conflict, InvalidTask, NewTask, Quota, QuotaExceeded
+from z4sql.client import AccessDenied, Client, Conflict, InvalidArgument, NewTask, Quota, QuotaExceeded
 from z4sql.proto import z4_pb2 as pb
 
 TOKENS = {name: "z4_" + name[0] * 43 for name in ("root", "a", "b")}
@@ -73,7 +73,7 @@ def test_tenant_cannot_change_or_evade_the_quota_of_a_pattern(peer: PeerProcess)
             a.quotas.set("a_one.2", max_tasks=1_000)
         with pytest.raises(AccessDenied):
             list(b.quotas.list("a_one.1"))
-        with pytest.raises(InvalidTask):
+        with pytest.raises(InvalidArgument):
             root.quotas.set("a_one.*")
         assert not list(b.quotas.list())
         assert [quota.namespace for quota in a.quotas.list("a_one.2")] == ["a_one.*"]

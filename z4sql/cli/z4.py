@@ -154,9 +154,9 @@ def _server(options: argparse.Namespace) -> int:
     with pause_garbage_collection():
         from z4sql.server.main import run
     if options.until_input_ends:
-        from z4sql.testing.peer import stop_with_input
+        from z4sql.testing.peer import stop_on_stdin_eof
 
-        threading.Thread(target=stop_with_input, daemon=True).start()
+        threading.Thread(target=stop_on_stdin_eof, daemon=True).start()
     return run(settings, read_settings=read_settings)
 
 

@@ -16,18 +16,18 @@ from z4sql.client.connection import Access, ClusterConnection, Tls, TokenFile
 from z4sql.client.consumer.consumer import Consumer
 from z4sql.client.consumer.credit import Credit
 from z4sql.client.errors import (
-    InvalidTask,
-    NotDone,
-    Unfinished,
+    InvalidArgument,
+    TaskFailed,
+    WaitTimeout,
 )
 from z4sql.client.keys import AsyncKeys
 from z4sql.client.model import (
     NewTask,
     Task,
-    lease_milliseconds,
-    message_of,
-    milliseconds,
-    set_instant,
+    build_message,
+    set_timestamp,
+    to_lease_ms,
+    to_ms,
 )
 from z4sql.client.namespaces import AsyncNamespaces
 from z4sql.client.quotas import AsyncQuotas
@@ -35,7 +35,7 @@ from z4sql.client.schedules import AsyncSchedules, Schedule
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
-_WAIT_S: Final = 2.0
+_LONG_POLL_S: Final = 2.0
 """The duration of one long poll in `wait`. It is shorter than the timeout for an unresponsive peer."""
 ALL: Final = "all"
 """The value of `states` and `task_ids` that selects all tasks."""
@@ -75,8 +75,8 @@ class AsyncClient:
             OSError: A TLS file cannot be read.
             RuntimeError: Threads or `select` are monkey-patched, for example by gevent.
         """
-        given: object = timeout_s
-        if not isinstance(given, Real) or not timeout_s > 0:
+        value: object = timeout_s
+        if not isinstance(value, Real) or not timeout_s > 0:
             raise ValueError(f"timeout_s must be a number of seconds above 0, is {timeout_s!r}")
         self._connection = ClusterConnection(
             [endpoints] if isinstance(endpoints, str) else endpoints, Access(token, tls)
@@ -109,13 +109,13 @@ class AsyncClient:
         await self._batcher.drain()
         await self._connection.close()
 
-    async def hang_up(self) -> None:
+    async def _close_channels(self) -> None:
         """Close the channels before a fork. Calls in flight are retried on new channels."""
-        await self._connection.hang_up()
+        await self._connection.close_channels()
 
-    def begin_anew(self) -> None:
+    def _reset_after_fork(self) -> None:
         """Reset the client in the child of a fork, and discard the parent's queued creates."""
-        self._connection.begin_anew()
+        self._connection.reset_after_fork()
         self._batcher = Batcher(self._sender)
 
     async def create(
@@ -161,7 +161,7 @@ class AsyncClient:
             The ID of the task, once the task is durable on a majority of the voters.
 
         Raises:
-            InvalidTask: An argument is invalid. The message names it.
+            InvalidArgument: An argument is invalid. The message names it.
             ValueError: Both `deliver_at` and `delay` are given, or a time has no time zone.
             Conflict: `request_id` was already used for a different task.
             UniqueKeyHeld: Another task holds `unique_key`, and `on_existing` is ``refuse``.
@@ -178,7 +178,7 @@ class AsyncClient:
             on_existing=on_existing,
         )
         request = task.to_request()
-        self._connection.enter_loop()
+        self._connection.bind_loop()
         return await self._batcher.add(request)
 
     async def schedule(
@@ -231,22 +231,22 @@ class AsyncClient:
             The stored schedule, including its next run times.
 
         Raises:
-            InvalidTask: An argument is invalid. The message names it.
+            InvalidArgument: An argument is invalid. The message names it.
         """
-        schedule = message_of(
+        schedule = build_message(
             pb.Schedule,
             namespace=namespace,
             name=name,
             cron=cron,
-            every_ms=None if every is None else milliseconds(every, "every"),
+            every_ms=None if every is None else to_ms(every, "every"),
             time_zone=time_zone,
             first_day=None if first_day is None else first_day.isoformat(),
             last_day=None if last_day is None else last_day.isoformat(),
-            jitter_ms=milliseconds(jitter, "jitter"),
+            jitter_ms=to_ms(jitter, "jitter"),
             overlap=overlap,
             catch_up=catch_up,
             catch_up_within_ms=(
-                None if catch_up_within is None else milliseconds(catch_up_within, "catch_up_within")
+                None if catch_up_within is None else to_ms(catch_up_within, "catch_up_within")
             ),
             metadata=metadata or {},
             payload=payload,
@@ -272,7 +272,7 @@ class AsyncClient:
             The ID or the error of each task, in the order of `tasks`.
 
         Raises:
-            InvalidTask: A field of a task cannot be encoded. No task was sent.
+            InvalidArgument: A field of a task cannot be encoded. No task was sent.
             ValueError: A task has both a due time and a delay, or a time without a time zone. No task was
                 sent.
             Z4Error: The first call failed as a whole.
@@ -291,7 +291,7 @@ class AsyncClient:
         Raises:
             NotFound: The task does not exist.
         """
-        request = message_of(
+        request = build_message(
             pb.GetTaskRequest, namespace=namespace, task_id=task_id, linearizable=linearizable
         )
         return Task.from_message(await self._connection.call(Rpc.GET_TASK, request, pb.Task, self._timeout_s))
@@ -308,24 +308,24 @@ class AsyncClient:
             The result that the worker stored, which may be empty.
 
         Raises:
-            NotDone: The task finished in a state other than ``done``.
-            Unfinished: The task did not finish within `timeout_s`.
+            TaskFailed: The task finished in a state other than ``done``.
+            WaitTimeout: The task did not finish within `timeout_s`.
             NotFound: The task does not exist, for example because its retention has expired.
         """
         loop = asyncio.get_running_loop()
-        until_s = math.inf if timeout_s is None else loop.time() + timeout_s
+        deadline_s = math.inf if timeout_s is None else loop.time() + timeout_s
         while True:
-            wait_s = min(max(until_s - loop.time(), 0.001), _WAIT_S)
-            request = message_of(
+            wait_s = min(max(deadline_s - loop.time(), 0.001), _LONG_POLL_S)
+            request = build_message(
                 pb.WaitTaskRequest, namespace=namespace, task_id=task_id, wait_ms=math.ceil(wait_s * 1000)
             )
             task = await self._connection.call(Rpc.WAIT_TASK, request, pb.Task, self._timeout_s + wait_s)
             if task.state == "done":
                 return task.result
             if task.HasField("finished_at"):
-                raise NotDone(task.state, task.last_error)
-            if loop.time() >= until_s:
-                raise Unfinished(f"the task is {task.state}, and not finished within {timeout_s} s")
+                raise TaskFailed(task.state, task.last_error)
+            if loop.time() >= deadline_s:
+                raise WaitTimeout(f"the task is {task.state}, and not finished within {timeout_s} s")
 
     async def list(
         self,
@@ -351,10 +351,10 @@ class AsyncClient:
             Each matching task.
 
         Raises:
-            InvalidTask: `states` is empty, or another argument is invalid.
+            InvalidArgument: `states` is empty, or another argument is invalid.
             ValueError: A time has no time zone.
         """
-        request = message_of(
+        request = build_message(
             pb.ListTasksRequest,
             namespace=namespace,
             states=_encode_selection("states", states),
@@ -411,7 +411,7 @@ class AsyncClient:
             ValueError: `deliver_at` has no time zone.
         """
         request = _build_change(namespace, task_id, etag, request_id)
-        set_instant(request.reschedule, deliver_at, "deliver_at")
+        set_timestamp(request.reschedule, deliver_at, "deliver_at")
         return await self._send_change(request)
 
     async def run_now(self, namespace: str, task_id: str, *, etag: str = "", request_id: str = "") -> Task:
@@ -464,8 +464,8 @@ class AsyncClient:
         request = _build_change(namespace, task_id, etag, request_id)
         pairs = None
         if metadata is not None:
-            pairs = message_of(pb.TaskMetadata, {"pairs": "metadata"}, pairs=metadata)
-        request.update.CopyFrom(message_of(pb.TaskUpdate, metadata=pairs, payload=payload))
+            pairs = build_message(pb.TaskMetadata, {"pairs": "metadata"}, pairs=metadata)
+        request.update.CopyFrom(build_message(pb.TaskUpdate, metadata=pairs, payload=payload))
         return await self._send_change(request)
 
     async def redrive(self, namespace: str, task_id: str, *, etag: str = "", request_id: str = "") -> Task:
@@ -533,10 +533,10 @@ class AsyncClient:
             The number of tasks that were changed, or that would be changed in a dry run.
 
         Raises:
-            InvalidTask: An argument is invalid, or `task_ids` or `states` is empty.
+            InvalidArgument: An argument is invalid, or `task_ids` or `states` is empty.
             OutcomeUnknown: The call was interrupted. Repeat it to change the remaining tasks.
         """
-        request = message_of(
+        request = build_message(
             pb.ChangeTasksRequest,
             namespace=namespace,
             change=change,
@@ -550,7 +550,7 @@ class AsyncClient:
             request,
             pb.ChangeTasksResponse,
             timeout_s or self._timeout_s,
-            patient=True,
+            is_long_running=True,
         )
         return response.changed
 
@@ -582,14 +582,14 @@ class AsyncClient:
 
         Raises:
             ValueError: `credit` or `limit` is out of range.
-            InvalidTask: `lease` is negative or too long.
+            InvalidArgument: `lease` is negative or too long.
         """
-        start = message_of(
+        start = build_message(
             pb.ConsumeStart,
             {"consumer": "name"},
             namespaces=[namespaces] if isinstance(namespaces, str) else namespaces,
             consumer=name,
-            lease_ms=0 if lease is None else lease_milliseconds(lease),
+            lease_ms=0 if lease is None else to_lease_ms(lease),
             report_start=report_start,
         )
         return Consumer(self._connection, start, Credit(credit, limit), self._timeout_s)
@@ -609,7 +609,7 @@ class AsyncClient:
 
 def _build_change(namespace: str, task_id: str, etag: str, request_id: str) -> pb.ChangeTaskRequest:
     """Return a request with a request ID, so that a retry does not apply the change twice."""
-    return message_of(
+    return build_message(
         pb.ChangeTaskRequest,
         request_id=request_id or uuid.uuid4().hex,
         namespace=namespace,
@@ -618,15 +618,15 @@ def _build_change(namespace: str, task_id: str, etag: str, request_id: str) -> p
     )
 
 
-def _encode_selection(field: str, given: Sequence[str]) -> Sequence[str]:
+def _encode_selection(field: str, value: Sequence[str]) -> Sequence[str]:
     """Convert a selection to its form in a request, in which an empty list selects all tasks."""
-    if isinstance(given, str) and given == ALL:
+    if isinstance(value, str) and value == ALL:
         return ()
-    if not isinstance(given, Sequence) or isinstance(given, str | bytes):
-        raise TypeError(f"{field}: must be a sequence, is {type(given).__name__}")
-    if not given:
-        raise InvalidTask(f"{field}: selects nothing; leave it out for all")
-    return given
+    if not isinstance(value, Sequence) or isinstance(value, str | bytes):
+        raise TypeError(f"{field}: must be a sequence, is {type(value).__name__}")
+    if not value:
+        raise InvalidArgument(f"{field}: selects nothing; leave it out for all")
+    return value
 
 
 def _set_range(
@@ -636,6 +636,6 @@ def _set_range(
 ) -> None:
     if deliver_from is not None:
         # `from` is a Python keyword.
-        set_instant(getattr(request, "from"), deliver_from, "deliver_from")
+        set_timestamp(getattr(request, "from"), deliver_from, "deliver_from")
     if deliver_to is not None:
-        set_instant(request.to, deliver_to, "deliver_to")
+        set_timestamp(request.to, deliver_to, "deliver_to")

@@ -10,48 +10,48 @@ from collections.abc import Iterator, Sequence
 from z4sql.client.connection import ClusterConnection
 from z4sql.client.errors import (
     AccessDenied,
-    InvalidTask,
+    InvalidArgument,
     Overloaded,
     UniqueKeyHeld,
     UnknownToken,
     Z4Error,
-    error_of,
+    error_from_status,
 )
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
 Created = list[str | Z4Error]
 """The ID or the error of each task of a batch."""
-_Waiting = tuple[pb.CreateTaskRequest, int, asyncio.Future[str]]
+_QueuedRequest = tuple[pb.CreateTaskRequest, int, asyncio.Future[str]]
 """A queued request, its size in bytes and the future of its task's ID."""
 
-BATCH_TASKS_MAX = 500
-BATCH_BYTES = 4 << 20
+MAX_BATCH_TASKS = 500
+MAX_BATCH_BYTES = 4 << 20
 """The size at which a batch is full. The cluster accepts commands of up to 8 MiB."""
-COMMAND_TASKS_MAX = 1_000
+MAX_COMMAND_TASKS = 1_000
 """The maximum number of tasks that the cluster accepts in one command."""
-BATCHES_IN_FLIGHT_MAX = 2
-QUEUED_TASKS_MAX = 100_000
+MAX_BATCHES_IN_FLIGHT = 2
+MAX_QUEUED_TASKS = 100_000
 
 
-def cut(requests: Sequence[pb.CreateTaskRequest]) -> Iterator[Sequence[pb.CreateTaskRequest]]:
+def split_requests(requests: Sequence[pb.CreateTaskRequest]) -> Iterator[Sequence[pb.CreateTaskRequest]]:
     """Split `requests` into groups that each fit into one command. An empty input gives one empty group."""
-    begin = size = 0
-    for at, request in enumerate(requests):
+    start = size = 0
+    for index, request in enumerate(requests):
         task_bytes = request.ByteSize()
-        if at > begin and (size + task_bytes > BATCH_BYTES or at - begin == COMMAND_TASKS_MAX):
-            yield requests[begin:at]
-            begin, size = at, 0
+        if index > start and (size + task_bytes > MAX_BATCH_BYTES or index - start == MAX_COMMAND_TASKS):
+            yield requests[start:index]
+            start, size = index, 0
         size += task_bytes
-    yield requests[begin:]
+    yield requests[start:]
 
 
-def _find_size_error(request: pb.CreateTaskRequest, size: int) -> InvalidTask | None:
+def _find_size_error(request: pb.CreateTaskRequest, size: int) -> InvalidArgument | None:
     """Return the error for a task that is too large to send. A peer might misreport it as overload."""
-    if size <= BATCH_BYTES:
+    if size <= MAX_BATCH_BYTES:
         return None
     field = "payload" if len(request.payload) > size // 2 else "metadata"
-    return InvalidTask(f"{field}: is too large, it makes a task of {size} bytes")
+    return InvalidArgument(f"{field}: is too large, it makes a task of {size} bytes")
 
 
 class BatchSender:
@@ -65,7 +65,7 @@ class BatchSender:
     async def send_all(self, requests: Sequence[pb.CreateTaskRequest]) -> Created:
         """Create any number of tasks in consecutive calls. See `AsyncClient.create_many`."""
         created: Created = []
-        for group in cut(requests):
+        for group in split_requests(requests):
             if (
                 len(group) == 1
                 and (size_error := _find_size_error(group[0], group[0].ByteSize())) is not None
@@ -114,13 +114,13 @@ class BatchSender:
         created: Created = [denied] * len(requests)
         namespaces = dict.fromkeys(request.namespace for request in requests)
         for namespace in namespaces if len(namespaces) > 1 else ():
-            positions = [at for at, request in enumerate(requests) if request.namespace == namespace]
+            positions = [index for index, request in enumerate(requests) if request.namespace == namespace]
             try:
-                outcomes = await self.send([requests[at] for at in positions])
+                outcomes = await self.send([requests[index] for index in positions])
             except Z4Error as error:
                 outcomes = [error] * len(positions)
-            for at, outcome in zip(positions, outcomes, strict=True):
-                created[at] = outcome
+            for index, outcome in zip(positions, outcomes, strict=True):
+                created[index] = outcome
         if all(isinstance(outcome, AccessDenied) for outcome in created):
             raise denied
         return created
@@ -130,7 +130,7 @@ def _decode_error(result: pb.CreateTaskResult) -> Z4Error:
     """Return the reason why a task of a batch was not created."""
     if result.task_id:
         return UniqueKeyHeld(result.message, result.task_id)
-    return error_of(result.status, result.message, result.reason)
+    return error_from_status(result.status, result.message, result.reason)
 
 
 class Batcher:
@@ -139,7 +139,7 @@ class Batcher:
     def __init__(self, sender: BatchSender) -> None:
         """Create an empty queue whose batches are sent by `sender`."""
         self._sender = sender
-        self._queue: deque[_Waiting] = deque()
+        self._queue: deque[_QueuedRequest] = deque()
         self._in_flight: set[asyncio.Task[None]] = set()
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -151,14 +151,14 @@ class Batcher:
 
         Raises:
             Overloaded: The queue is full.
-            InvalidTask: The task is so large that the cluster would reject its whole batch.
+            InvalidArgument: The task is so large that the cluster would reject its whole batch.
         """
-        self._enter_loop()
+        self._bind_loop()
         size = request.ByteSize()
         if (size_error := _find_size_error(request, size)) is not None:
             raise size_error
-        if len(self._queue) >= QUEUED_TASKS_MAX:
-            raise Overloaded(f"{QUEUED_TASKS_MAX} tasks are waiting to be sent")
+        if len(self._queue) >= MAX_QUEUED_TASKS:
+            raise Overloaded(f"{MAX_QUEUED_TASKS} tasks are waiting to be sent")
         future: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._queue.append((request, size, future))
         self._start_batches()
@@ -166,11 +166,11 @@ class Batcher:
 
     async def drain(self) -> None:
         """Wait until no task is queued or in flight."""
-        self._enter_loop()
+        self._bind_loop()
         while self._in_flight:
             await asyncio.wait(self._in_flight)
 
-    def _enter_loop(self) -> None:
+    def _bind_loop(self) -> None:
         """Discard the work of a previous event loop, because it can never finish."""
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
@@ -179,26 +179,26 @@ class Batcher:
             self._in_flight.clear()
 
     def _start_batches(self) -> None:
-        while self._queue and len(self._in_flight) < BATCHES_IN_FLIGHT_MAX:
+        while self._queue and len(self._in_flight) < MAX_BATCHES_IN_FLIGHT:
             sending = asyncio.create_task(self._run(self._take_batch()))
             self._in_flight.add(sending)
             sending.add_done_callback(self._on_sent)
 
-    def _take_batch(self) -> list[_Waiting]:
+    def _take_batch(self) -> list[_QueuedRequest]:
         """Remove the next batch from the queue and return it."""
-        batch: list[_Waiting] = []
+        batch: list[_QueuedRequest] = []
         size = 0
-        while self._queue and len(batch) < BATCH_TASKS_MAX and size < BATCH_BYTES:
-            one = self._queue.popleft()
-            batch.append(one)
-            size += one[1]
+        while self._queue and len(batch) < MAX_BATCH_TASKS and size < MAX_BATCH_BYTES:
+            queued = self._queue.popleft()
+            batch.append(queued)
+            size += queued[1]
         return batch
 
     def _on_sent(self, sending: asyncio.Task[None]) -> None:
         self._in_flight.discard(sending)
         self._start_batches()
 
-    async def _run(self, batch: list[_Waiting]) -> None:
+    async def _run(self, batch: list[_QueuedRequest]) -> None:
         try:
             created = await self._sender.send([request for request, _, _ in batch])
             for (_, _, future), result in zip(batch, created, strict=True):

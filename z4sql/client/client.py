@@ -21,8 +21,8 @@ from z4sql.client.connection import Tls, TokenFile, check_threads
 from z4sql.client.consumer.consumer import Consumer
 from z4sql.client.consumer.leases import Delivery
 from z4sql.client.errors import Closed
-from z4sql.client.forks import has_channel, take_across
-from z4sql.client.keys import AsyncKeys, KeptLease, Mirror
+from z4sql.client.forks import has_channel, register_fork_participant
+from z4sql.client.keys import AsyncKeys, KeyLease, Mirror
 from z4sql.client.model import NewTask
 from z4sql.client.namespaces import AsyncNamespaces
 from z4sql.client.quotas import AsyncQuotas
@@ -33,7 +33,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-_REST_TIMEOUT_S: Final = 0.5
+_CHANNEL_CLOSE_TIMEOUT_S: Final = 0.5
 _POLL_S: Final = 0.001
 
 
@@ -45,39 +45,39 @@ class _LoopThread:
         self._loop = asyncio.new_event_loop()
         self._lock = threading.RLock()
         """A reentrant lock, because a signal handler or finalizer may run in the thread that holds it."""
-        self._open = True
-        self._thread = threading.Thread(target=_run, args=(self._loop,), name="z4-client", daemon=True)
-        self._process = os.getpid()
-        self._going_on = threading.Event()
-        finalize(self, _abandon, self._loop, self._process).atexit = False
+        self._is_open = True
+        self._thread = threading.Thread(target=_run_loop, args=(self._loop,), name="z4-client", daemon=True)
+        self._pid = os.getpid()
+        self._resumed = threading.Event()
+        finalize(self, _abandon, self._loop, self._pid).atexit = False
 
-    def wait(self, work: Coroutine[Any, Any, T]) -> T:
-        """Return the result of running the coroutine `work` on the loop. An interrupt cancels it.
+    def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Return the result of running the coroutine `coroutine` on the loop. An interrupt cancels it.
 
         Raises:
             Closed: The loop is stopped or belongs to the parent of a fork, or the interpreter is shutting
                 down.
             RuntimeError: The caller is the loop's own thread, which would deadlock.
         """
-        if self._process != os.getpid():
-            work.close()
+        if self._pid != os.getpid():
+            coroutine.close()
             raise Closed("this was begun before a fork, and belongs to the parent process")
         if sys.is_finalizing():
-            work.close()
+            coroutine.close()
             raise Closed("the interpreter ends, and the client's thread has stopped")
         if threading.current_thread() is self._thread:
-            work.close()
+            coroutine.close()
             raise RuntimeError(
                 "this is the client's own thread, which would wait for itself: use another client here, or "
                 "another thread"
             )
         with self._lock:
-            if not self._open:
-                work.close()
+            if not self._is_open:
+                coroutine.close()
                 raise Closed
             if self._thread.ident is None:
                 self._thread.start()
-            future: Future[T] = asyncio.run_coroutine_threadsafe(work, self._loop)
+            future: Future[T] = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         try:
             return future.result()
         except CancelledError:
@@ -94,62 +94,62 @@ class _LoopThread:
             except StopAsyncIteration:
                 return
 
-    def hold(self, hang_up: Callable[[], Coroutine[Any, Any, None]]) -> threading.Event:
-        """Close the channels with `hang_up` before a fork, and block the loop until `go_on` is called.
+    def suspend(self, close_channels: Callable[[], Coroutine[Any, Any, None]]) -> threading.Event:
+        """Call `close_channels` before a fork, and block the loop until `resume` is called.
 
         Returns:
             An event that is set once all gRPC channels are gone, or waiting for that has timed out.
         """
-        held = threading.Event()
+        suspended = threading.Event()
 
-        async def hold() -> None:
-            deadline = self._loop.time() + _REST_TIMEOUT_S
-            await hang_up()
+        async def block() -> None:
+            deadline = self._loop.time() + _CHANNEL_CLOSE_TIMEOUT_S
+            await close_channels()
             while has_channel() and self._loop.time() < deadline:
                 await asyncio.sleep(_POLL_S)
-                await hang_up()
-            held.set()
-            self._going_on.wait()
+                await close_channels()
+            suspended.set()
+            self._resumed.wait()
 
         self._lock.acquire()
-        self._going_on.clear()
-        if self._open and self._thread.ident is not None:
-            asyncio.run_coroutine_threadsafe(hold(), self._loop)
+        self._resumed.clear()
+        if self._is_open and self._thread.ident is not None:
+            asyncio.run_coroutine_threadsafe(block(), self._loop)
         else:
-            held.set()
-        return held
+            suspended.set()
+        return suspended
 
-    def go_on(self) -> None:
-        """Unblock the loop after `hold`."""
-        self._going_on.set()
+    def resume(self) -> None:
+        """Unblock the loop after `suspend`."""
+        self._resumed.set()
         self._lock.release()
 
-    def stop(self, last: Callable[[], Coroutine[Any, Any, None]] | None = None) -> None:
-        """Run the coroutine function `last`, cancel all other work and stop the loop. This is idempotent."""
+    def stop(self, cleanup: Callable[[], Coroutine[Any, Any, None]] | None = None) -> None:
+        """Await ``cleanup()``, cancel all other work and stop the loop. This is idempotent."""
         with self._lock:
-            if not self._open:
+            if not self._is_open:
                 return
-            self._open = False
+            self._is_open = False
         if self._thread.ident is None:
             self._loop.close()
             return
         if sys.is_finalizing():
             # The loop's thread no longer runs during interpreter shutdown, so waiting for it would hang.
             return
-        ending = _end(self._loop, last)
+        shutdown = _schedule_shutdown(self._loop, cleanup)
         if threading.current_thread() is self._thread:
             # The garbage collector may close a client in the loop's own thread, which cannot join itself.
             return
         try:
-            ending.result()
+            shutdown.result()
         except BaseException:
-            ending.cancel()
+            shutdown.cancel()
             raise
         finally:
             self._thread.join()
 
 
-_of_the_parent: list[_LoopThread] = []
+_inherited_threads: list[_LoopThread] = []
 """The loops inherited from the parent of a fork. Closing them would unregister the parent's sockets."""
 
 
@@ -164,26 +164,26 @@ class _Blocking(Generic[A]):
         raise TypeError(f"a {type(self).__name__} stays in its process: make one in each")
 
 
-def _waits(
+def _blocking_call(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[_Blocking[A], P], T]:
     """Wrap an async method as a blocking method with the same signature and docstring."""
 
     @wraps(method)
-    def wait(self: _Blocking[A], /, *arguments: P.args, **named: P.kwargs) -> T:
-        return self._thread.wait(method(self._inner, *arguments, **named))
+    def wait(self: _Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return self._thread.wait(method(self._inner, *args, **kwargs))
 
     return wait
 
 
-def _iterates(
+def _blocking_iterator(
     method: Callable[Concatenate[A, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[_Blocking[A], P], Iterator[T]]:
     """Wrap a method that returns an async iterator as one that returns a blocking iterator."""
 
     @wraps(method)
-    def iterate(self: _Blocking[A], /, *arguments: P.args, **named: P.kwargs) -> Iterator[T]:
-        return self._thread.iterate(method(self._inner, *arguments, **named))
+    def iterate(self: _Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
+        return self._thread.iterate(method(self._inner, *args, **kwargs))
 
     return iterate
 
@@ -218,12 +218,12 @@ class Client(_Blocking[AsyncClient]):
             RuntimeError: Threads or `select` are monkey-patched, for example by gevent.
         """
 
-        async def make() -> AsyncClient:
+        async def create_inner() -> AsyncClient:
             return AsyncClient(endpoints, timeout_s=timeout_s, token=token, tls=tls)
 
         thread = _LoopThread()
         try:
-            super().__init__(thread.wait(make()), thread)
+            super().__init__(thread.wait(create_inner()), thread)
         except BaseException:
             thread.stop()
             raise
@@ -235,30 +235,30 @@ class Client(_Blocking[AsyncClient]):
         """The calls for existing schedules. Use `schedule` to create one."""
         self.keys = BlockingKeys(self._inner.keys, thread)
         """The calls for the key-value store."""
-        take_across(self)
+        register_fork_participant(self)
 
-    def hold(self) -> threading.Event:
-        """Close the connections before a fork, and suspend all calls until `go_on`. The fork hooks call this.
+    def _suspend_for_fork(self) -> threading.Event:
+        """Close the connections before a fork, and suspend all calls until `_resume_after_fork`.
 
         Returns:
             An event that is set once the client is ready for the fork.
         """
-        return self._thread.hold(self._inner.hang_up)
+        return self._thread.suspend(self._inner._close_channels)
 
-    def go_on(self) -> None:
+    def _resume_after_fork(self) -> None:
         """Resume calls in the parent process after a fork. The client reconnects on the next call."""
-        self._thread.go_on()
+        self._thread.resume()
 
-    def begin_anew(self) -> None:
+    def _reset_after_fork(self) -> None:
         """Reset the client in the child of a fork, so that it uses a new thread and new connections."""
-        _of_the_parent.append(self._thread)
-        self._inner.begin_anew()
+        _inherited_threads.append(self._thread)
+        self._inner._reset_after_fork()
         self._thread = _LoopThread()
         parts: tuple[_Blocking[Any], ...] = (
             self.namespaces,
             self.quotas,
             self.schedules,
-            *self.keys.stores(),
+            *self.keys._walk_stores(),
         )
         for part in parts:
             part._thread = self._thread
@@ -278,19 +278,19 @@ class Client(_Blocking[AsyncClient]):
         """Send the queued creates, then close the client. Calls waiting in other threads raise `Z4Error`."""
         self._thread.stop(self._inner.close)
 
-    create = _waits(AsyncClient.create)
-    schedule = _waits(AsyncClient.schedule)
-    get = _waits(AsyncClient.get)
-    wait = _waits(AsyncClient.wait)
-    list = _iterates(AsyncClient.list)
-    cancel = _waits(AsyncClient.cancel)
-    reschedule = _waits(AsyncClient.reschedule)
-    run_now = _waits(AsyncClient.run_now)
-    update = _waits(AsyncClient.update)
-    redrive = _waits(AsyncClient.redrive)
-    remove = _waits(AsyncClient.remove)
-    change_tasks = _waits(AsyncClient.change_tasks)
-    cluster_info = _waits(AsyncClient.cluster_info)
+    create = _blocking_call(AsyncClient.create)
+    schedule = _blocking_call(AsyncClient.schedule)
+    get = _blocking_call(AsyncClient.get)
+    wait = _blocking_call(AsyncClient.wait)
+    list = _blocking_iterator(AsyncClient.list)
+    cancel = _blocking_call(AsyncClient.cancel)
+    reschedule = _blocking_call(AsyncClient.reschedule)
+    run_now = _blocking_call(AsyncClient.run_now)
+    update = _blocking_call(AsyncClient.update)
+    redrive = _blocking_call(AsyncClient.redrive)
+    remove = _blocking_call(AsyncClient.remove)
+    change_tasks = _blocking_call(AsyncClient.change_tasks)
+    cluster_info = _blocking_call(AsyncClient.cluster_info)
 
     def create_many(self, tasks: Iterable[NewTask]) -> Created:
         """Create a batch of tasks. See `AsyncClient.create_many` for details.
@@ -333,47 +333,47 @@ class Client(_Blocking[AsyncClient]):
 
         Raises:
             ValueError: `credit` or `limit` is out of range.
-            InvalidTask: `lease` is negative or too long.
+            InvalidArgument: `lease` is negative or too long.
         """
 
-        async def make() -> Consumer:
+        async def create_inner() -> Consumer:
             return self._inner.consume(namespaces, credit=credit, lease=lease, limit=limit, name=name)
 
-        return BlockingConsumer(self._thread.wait(make()), self._thread)
+        return BlockingConsumer(self._thread.wait(create_inner()), self._thread)
 
 
 class BlockingNamespaces(_Blocking[AsyncNamespaces]):
     """The blocking version of `AsyncNamespaces`, available as ``client.namespaces``."""
 
-    get = _waits(AsyncNamespaces.get)
-    consumers = _waits(AsyncNamespaces.consumers)
-    set = _waits(AsyncNamespaces.set)
-    set_limit = _waits(AsyncNamespaces.set_limit)
-    limit = _waits(AsyncNamespaces.limit)
-    limits = _iterates(AsyncNamespaces.limits)
-    delete = _waits(AsyncNamespaces.delete)
-    pause = _waits(AsyncNamespaces.pause)
-    resume = _waits(AsyncNamespaces.resume)
-    list = _iterates(AsyncNamespaces.list)
+    get = _blocking_call(AsyncNamespaces.get)
+    consumers = _blocking_call(AsyncNamespaces.consumers)
+    set = _blocking_call(AsyncNamespaces.set)
+    set_limit = _blocking_call(AsyncNamespaces.set_limit)
+    limit = _blocking_call(AsyncNamespaces.limit)
+    limits = _blocking_iterator(AsyncNamespaces.limits)
+    delete = _blocking_call(AsyncNamespaces.delete)
+    pause = _blocking_call(AsyncNamespaces.pause)
+    resume = _blocking_call(AsyncNamespaces.resume)
+    list = _blocking_iterator(AsyncNamespaces.list)
 
 
 class BlockingQuotas(_Blocking[AsyncQuotas]):
     """The blocking version of `AsyncQuotas`, available as ``client.quotas``."""
 
-    set = _waits(AsyncQuotas.set)
-    delete = _waits(AsyncQuotas.delete)
-    list = _iterates(AsyncQuotas.list)
+    set = _blocking_call(AsyncQuotas.set)
+    delete = _blocking_call(AsyncQuotas.delete)
+    list = _blocking_iterator(AsyncQuotas.list)
 
 
 class BlockingSchedules(_Blocking[AsyncSchedules]):
     """The blocking version of `AsyncSchedules`, available as ``client.schedules``."""
 
-    get = _waits(AsyncSchedules.get)
-    list = _iterates(AsyncSchedules.list)
-    pause = _waits(AsyncSchedules.pause)
-    resume = _waits(AsyncSchedules.resume)
-    run_now = _waits(AsyncSchedules.run_now)
-    delete = _waits(AsyncSchedules.delete)
+    get = _blocking_call(AsyncSchedules.get)
+    list = _blocking_iterator(AsyncSchedules.list)
+    pause = _blocking_call(AsyncSchedules.pause)
+    resume = _blocking_call(AsyncSchedules.resume)
+    run_now = _blocking_call(AsyncSchedules.run_now)
+    delete = _blocking_call(AsyncSchedules.delete)
 
 
 class BlockingKeys(_Blocking[AsyncKeys]):
@@ -381,16 +381,16 @@ class BlockingKeys(_Blocking[AsyncKeys]):
 
     def __init__(self, inner: AsyncKeys, thread: _LoopThread) -> None:
         super().__init__(inner, thread)
-        self._in_shards: dict[str, BlockingKeys] = {}
+        self._shard_stores: dict[str, BlockingKeys] = {}
 
-    get = _waits(AsyncKeys.get)
-    set = _waits(AsyncKeys.set)
-    delete = _waits(AsyncKeys.delete)
-    write = _waits(AsyncKeys.write)
-    keep_lease = _waits(AsyncKeys.keep_lease)
-    end_lease = _waits(AsyncKeys.end_lease)
-    list = _iterates(AsyncKeys.list)
-    watch = _iterates(AsyncKeys.watch)
+    get = _blocking_call(AsyncKeys.get)
+    set = _blocking_call(AsyncKeys.set)
+    delete = _blocking_call(AsyncKeys.delete)
+    write = _blocking_call(AsyncKeys.write)
+    renew_lease = _blocking_call(AsyncKeys.renew_lease)
+    revoke_lease = _blocking_call(AsyncKeys.revoke_lease)
+    list = _blocking_iterator(AsyncKeys.list)
+    watch = _blocking_iterator(AsyncKeys.watch)
 
     def in_shard(self, name: str) -> BlockingKeys:
         """Return the calls for a separate key-value store.
@@ -398,17 +398,17 @@ class BlockingKeys(_Blocking[AsyncKeys]):
         Args:
             name: The name of a shard that was created with ``z4t shard create``.
         """
-        return self._in_shards.setdefault(name, BlockingKeys(self._inner.in_shard(name), self._thread))
+        return self._shard_stores.setdefault(name, BlockingKeys(self._inner.in_shard(name), self._thread))
 
-    def stores(self) -> Iterator[BlockingKeys]:
+    def _walk_stores(self) -> Iterator[BlockingKeys]:
         """Yield this object and, recursively, every object that its `in_shard` has returned."""
         yield self
-        for store in self._in_shards.values():
-            yield from store.stores()
+        for store in self._shard_stores.values():
+            yield from store._walk_stores()
 
     def lease(
         self, name: str = "", *, ttl: timedelta = timedelta(seconds=10)
-    ) -> AbstractContextManager[KeptLease]:
+    ) -> AbstractContextManager[KeyLease]:
         """Return a context manager that holds a lease and renews it automatically.
 
         Args:
@@ -416,9 +416,9 @@ class BlockingKeys(_Blocking[AsyncKeys]):
             ttl: The time after which the lease expires unless it is renewed (default: 10 seconds).
 
         Returns:
-            A context manager that yields the `KeptLease`, and revokes the lease when it exits.
+            A context manager that yields the `KeyLease`, and revokes the lease when it exits.
         """
-        return self._entered(lambda: self._inner.lease(name, ttl=ttl))
+        return self._enter_context(lambda: self._inner.lease(name, ttl=ttl))
 
     def mirror(
         self, prefix: str = "", on_change: Callable[[str, bytes | None], None] = lambda _key, _value: None
@@ -436,22 +436,22 @@ class BlockingKeys(_Blocking[AsyncKeys]):
             A context manager that yields the `Mirror`. It calls `on_change` in the client's background
             thread.
         """
-        return self._entered(lambda: self._inner.mirror(prefix, on_change))
+        return self._enter_context(lambda: self._inner.mirror(prefix, on_change))
 
     @contextmanager
-    def _entered(self, make: Callable[[], AbstractAsyncContextManager[T]]) -> Iterator[T]:
+    def _enter_context(self, create_inner: Callable[[], AbstractAsyncContextManager[T]]) -> Iterator[T]:
         """Enter a new async context manager on the loop, and yield its value to the calling thread."""
 
         async def enter() -> tuple[AbstractAsyncContextManager[T], T]:
-            made = make()
-            return made, await made.__aenter__()
+            manager = create_inner()
+            return manager, await manager.__aenter__()
 
-        made, entered = self._thread.wait(enter())
+        manager, value = self._thread.wait(enter())
         try:
-            yield entered
+            yield value
         finally:
             with suppress(Closed):
-                self._thread.wait(_left(made))
+                self._thread.wait(_exit_context(manager))
 
 
 class BlockingDelivery(_Blocking[Delivery]):
@@ -463,12 +463,12 @@ class BlockingDelivery(_Blocking[Delivery]):
         self.lost = delivery.lost
         """See `Delivery.lost`. Use `lost.is_set()`; `lost.wait()` is for asyncio only."""
 
-    ack = _waits(Delivery.ack)
-    nack = _waits(Delivery.nack)
-    dead = _waits(Delivery.dead)
-    release = _waits(Delivery.release)
-    snooze = _waits(Delivery.snooze)
-    extend = _waits(Delivery.extend)
+    ack = _blocking_call(Delivery.ack)
+    nack = _blocking_call(Delivery.nack)
+    dead = _blocking_call(Delivery.dead)
+    release = _blocking_call(Delivery.release)
+    snooze = _blocking_call(Delivery.snooze)
+    extend = _blocking_call(Delivery.extend)
 
 
 class BlockingConsumer:
@@ -504,32 +504,32 @@ class BlockingConsumer:
             self._thread.wait(self._consumer.close())
 
 
-def _run(loop: asyncio.AbstractEventLoop) -> None:
+def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
     try:
         loop.run_forever()
     finally:
         loop.close()
 
 
-def _end(
-    loop: asyncio.AbstractEventLoop, last: Callable[[], Coroutine[Any, Any, None]] | None
+def _schedule_shutdown(
+    loop: asyncio.AbstractEventLoop, cleanup: Callable[[], Coroutine[Any, Any, None]] | None
 ) -> Future[None]:
-    """Schedule `last` on `loop`, then cancel its other tasks and stop it. Return the future of that work."""
-    ending = asyncio.run_coroutine_threadsafe(_ended(last), loop)
-    ending.add_done_callback(lambda _: loop.call_soon_threadsafe(loop.stop))
-    return ending
+    """Schedule `cleanup` on `loop`, then cancel its other tasks and stop it. Return the future."""
+    shutdown = asyncio.run_coroutine_threadsafe(_shut_down(cleanup), loop)
+    shutdown.add_done_callback(lambda _: loop.call_soon_threadsafe(loop.stop))
+    return shutdown
 
 
-def _abandon(loop: asyncio.AbstractEventLoop, process: int) -> None:
-    """Stop the loop of an unclosed, garbage-collected client if `process` is this process's ID."""
-    if process == os.getpid() and loop.is_running() and not sys.is_finalizing():
-        _end(loop, None)
+def _abandon(loop: asyncio.AbstractEventLoop, pid: int) -> None:
+    """Stop the loop of an unclosed, garbage-collected client if `pid` is this process's ID."""
+    if pid == os.getpid() and loop.is_running() and not sys.is_finalizing():
+        _schedule_shutdown(loop, None)
 
 
-async def _ended(last: Callable[[], Coroutine[Any, Any, None]] | None) -> None:
+async def _shut_down(cleanup: Callable[[], Coroutine[Any, Any, None]] | None) -> None:
     try:
-        if last is not None:
-            await last()
+        if cleanup is not None:
+            await cleanup()
     finally:
         others = asyncio.all_tasks() - {asyncio.current_task()}
         for task in others:
@@ -541,5 +541,5 @@ async def _next(items: AsyncIterator[T]) -> T:
     return await anext(items)
 
 
-async def _left(context: AbstractAsyncContextManager[Any]) -> None:
+async def _exit_context(context: AbstractAsyncContextManager[Any]) -> None:
     await context.__aexit__(None, None, None)

@@ -34,7 +34,7 @@ from z4sql.client.errors import (
     Overloaded,
     Unavailable,
     Z4Error,
-    error_of,
+    error_from_status,
 )
 from z4sql.client.forks import check_process
 from z4sql.proto import z4_pb2 as pb
@@ -60,8 +60,8 @@ OPTIONS = (
     ("grpc.service_config", json.dumps({"methodConfig": []})),
 )
 
-_TRY_AGAIN = frozenset({StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED})
-_FOR_GOOD = frozenset(
+_RETRYABLE_CODES = frozenset({StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED})
+_PERMANENT_CODES = frozenset(
     {
         StatusCode.INVALID_ARGUMENT,
         StatusCode.FAILED_PRECONDITION,
@@ -71,24 +71,24 @@ _FOR_GOOD = frozenset(
     }
 )
 _WRITES = frozenset(rpc for rpc in Rpc if rpc.declaration.idempotency is not Idempotency.READ_ONLY)
-_BUSY = frozenset({StatusCode.RESOURCE_EXHAUSTED})
+_OVERLOAD_CODES = frozenset({StatusCode.RESOURCE_EXHAUSTED})
 _DETAILS_KEY = "grpc-status-details-bin"
 """The trailer that is present in errors from a peer, and absent in errors that gRPC generates."""
 _STATUS_DETAILS_FIELD = 3
 _NEVER_SENT = ("failed to connect to all addresses", "errors resolving", "DNS resolution failed")
 """The prefixes of gRPC's error messages for a request that was never sent because there was no connection."""
-_UNKNOWN = "the connection failed amid the call: look, or retry with the same request_id"
-_UNKNOWN_CLOSED = "the client was closed amid the call: look, or retry with the same request_id"
+_OUTCOME_UNKNOWN = "the connection failed amid the call: look, or retry with the same request_id"
+_OUTCOME_UNKNOWN_CLOSED = "the client was closed amid the call: look, or retry with the same request_id"
 _PROBE_TIMEOUT_S = 10.0
 _PROBE_GRACE_S = 1.0
 """How long a search waits for further endpoints and verified addresses after its first probe has ended."""
-_TRY_FIRST_S = 3.0
-_PAUSE_FIRST_S = 0.02
-_PAUSE_MAX_S = 0.5
-_PAUSE_HUNG_UP_S = 0.1
+_FIRST_ATTEMPT_TIMEOUT_S = 3.0
+_INITIAL_BACKOFF_S = 0.02
+_MAX_BACKOFF_S = 0.5
+_CHANNEL_CLOSED_BACKOFF_S = 0.1
 
 
-def _said(error: grpc.aio.AioRpcError) -> str:
+def _read_peer_message(error: grpc.aio.AioRpcError) -> str:
     """Return the error message if a peer sent it, or an empty string if gRPC generated the error."""
     if any(key == _DETAILS_KEY for key, _ in error.trailing_metadata() or ()):
         return error.details() or ""
@@ -114,11 +114,11 @@ def is_leader_change(error: grpc.aio.AioRpcError) -> bool:
     return _read_reason(error) in ("LEADERSHIP_MOVED", "STOPPING")
 
 
-def _may_be_done(error: grpc.aio.AioRpcError) -> bool:
+def _may_have_executed(error: grpc.aio.AioRpcError) -> bool:
     """Return True if the attempt that failed with `error` may nevertheless have been executed."""
-    if error.code() not in _TRY_AGAIN:
+    if error.code() not in _RETRYABLE_CODES:
         return False
-    if _said(error):
+    if _read_peer_message(error):
         return error.code() is StatusCode.DEADLINE_EXCEEDED
     return not (error.details() or "").startswith(_NEVER_SENT)
 
@@ -140,8 +140,10 @@ def _check_endpoint(endpoint: str) -> None:
     host, _, port = endpoint.rpartition(":") if isinstance(endpoint, str) else ("", "", "")
     bracketed = host.startswith("[") and host.endswith("]")
     if not host or (":" in host and not bracketed) or not port.isdecimal() or not 0 < int(port) < 1 << 16:
-        shown = Redactor([str(endpoint)]).redact(repr(endpoint))
-        raise ValueError(f"endpoints: {shown} is not HOST:PORT, as in 127.0.0.1:6355; give several as a list")
+        redacted = Redactor([str(endpoint)]).redact(repr(endpoint))
+        raise ValueError(
+            f"endpoints: {redacted} is not HOST:PORT, as in 127.0.0.1:6355; give several as a list"
+        )
 
 
 class ClusterConnection:
@@ -167,7 +169,7 @@ class ClusterConnection:
             _check_endpoint(endpoint)
             access.check(endpoint)
         self._access = access
-        self._tls_mark = None if access.tls is None else access.tls.mark()
+        self._tls_fingerprint = None if access.tls is None else access.tls.fingerprint()
         self._credentials = None if access.tls is None else access.tls.credentials()
         self._discovery = Discovery(endpoints)
         self._probes: dict[str, asyncio.Task[ProbeResult | Z4Error]] = {}
@@ -181,11 +183,11 @@ class ClusterConnection:
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop to which the channels belong."""
         self._current: str | None = None
-        self._finding: asyncio.Task[None] | None = None
-        self._found = asyncio.Event()
+        self._search_task: asyncio.Task[None] | None = None
+        self._search_done = asyncio.Event()
         """Set when the current search has a result. The search then continues in the background."""
-        self._closed = False
-        self._process = os.getpid()
+        self._is_closed = False
+        self._pid = os.getpid()
 
     @property
     def cluster_id(self) -> str:
@@ -207,16 +209,16 @@ class ClusterConnection:
         return self.current if self._current == self._discovery.leader else None
 
     @property
-    def search_problem(self) -> str:
+    def search_failure(self) -> str:
         """Return why the most recent search found no address."""
         return self._discovery.problem or str(self._probe_error or "")
 
     async def close(self) -> None:
         """Abort all calls in flight, and reject further calls."""
-        self._closed = True
-        await self.hang_up()
+        self._is_closed = True
+        await self.close_channels()
 
-    async def hang_up(self) -> None:
+    async def close_channels(self) -> None:
         """Close all channels. Calls in flight are retried on new channels."""
         # Older releases of grpcio leave streams open when their channel is closed.
         while self._streams:
@@ -225,17 +227,17 @@ class ClusterConnection:
             _, channel = self._channels.popitem()
             await channel.close()
 
-    def begin_anew(self) -> None:
-        """Bind the connection to the child process after a fork. The parent must have called `hang_up`."""
-        self._process, self._loop = os.getpid(), None
+    def reset_after_fork(self) -> None:
+        """Bind the connection to the child of a fork. The parent must have called `close_channels`."""
+        self._pid, self._loop = os.getpid(), None
 
-    def enter_loop(self) -> None:
+    def bind_loop(self) -> None:
         """Bind the connection to the running event loop, and discard the channels of a loop that has stopped.
 
         Raises:
             Closed: Another running loop uses this connection, or another process created it.
         """
-        check_process(self._process)
+        check_process(self._pid)
         loop = asyncio.get_running_loop()
         if loop is self._loop:
             return
@@ -244,7 +246,7 @@ class ClusterConnection:
                 "this client is at work on another event loop: make one for each, or use Client, which any "
                 "number of threads may share"
             )
-        self._loop, self._finding = loop, None
+        self._loop, self._search_task = loop, None
         self._channels.clear()
         self._streams.clear()
         self._probes = {}
@@ -256,7 +258,7 @@ class ClusterConnection:
         response: type[R],
         timeout_s: float,
         *,
-        patient: bool = False,
+        is_long_running: bool = False,
     ) -> R:
         """Send a unary call, and retry it with the same bytes until a peer responds or the timeout expires.
 
@@ -268,8 +270,8 @@ class ClusterConnection:
             request: The request message, or its serialized form.
             response: The class of the response message.
             timeout_s: The total timeout in seconds, including retries.
-            patient: If True, one attempt may use the whole timeout, and a write is not retried once a peer
-                may have started to execute it.
+            is_long_running: If True, one attempt may use the whole timeout, and a write is not retried once
+                a peer may have started to execute it.
 
         Returns:
             The peer's response.
@@ -282,49 +284,51 @@ class ClusterConnection:
         data = request if isinstance(request, bytes) else request.SerializeToString()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
-        pause_s = _PAUSE_FIRST_S
-        try_s = timeout_s if patient else _TRY_FIRST_S
-        tried = False
-        problem: Z4Error = self.unanswered(timeout_s)
-        while (left_s := deadline - loop.time()) > 0:
+        backoff_s = _INITIAL_BACKOFF_S
+        attempt_timeout_s = timeout_s if is_long_running else _FIRST_ATTEMPT_TIMEOUT_S
+        is_uncertain = False
+        failure: Z4Error = self.timeout_error(timeout_s)
+        while (remaining_s := deadline - loop.time()) > 0:
             try:
-                endpoint = self.current or await self._find_leader(left_s)
+                endpoint = self.current or await self._find_leader(remaining_s)
                 if endpoint is None:
-                    problem = OutcomeUnknown(_UNKNOWN) if tried else self._search_error(timeout_s)
-                    wait_s, pause_s = pause_s, min(pause_s * 2, _PAUSE_MAX_S)
-                elif (left_s := deadline - loop.time()) <= 0:
+                    failure = (
+                        OutcomeUnknown(_OUTCOME_UNKNOWN) if is_uncertain else self._search_error(timeout_s)
+                    )
+                    wait_s, backoff_s = backoff_s, min(backoff_s * 2, _MAX_BACKOFF_S)
+                elif (remaining_s := deadline - loop.time()) <= 0:
                     break
                 else:
                     metadata = self._access.metadata(endpoint, self.cluster_id)
-                    answer = await self._try(
-                        endpoint, path, data, response, min(left_s, try_s), metadata=metadata
+                    reply = await self._call_once(
+                        endpoint, path, data, response, min(remaining_s, attempt_timeout_s), metadata=metadata
                     )
                     self._discovery.on_call_succeeded()
-                    return answer
+                    return reply
             except (ClusterMismatch, Closed) as error:
-                raise OutcomeUnknown(f"{_UNKNOWN} ({error})") if tried else error from None
+                raise OutcomeUnknown(f"{_OUTCOME_UNKNOWN} ({error})") if is_uncertain else error from None
             except asyncio.CancelledError:
                 # gRPC also raises this error if the channel was closed during the call.
                 task = asyncio.current_task()
                 if task is not None and task.cancelling():
                     raise
-                tried = tried or path in _WRITES
-                if self._closed or (tried and patient):
-                    raise OutcomeUnknown(_UNKNOWN_CLOSED) if path in _WRITES else Closed from None
-                wait_s = _PAUSE_HUNG_UP_S
+                is_uncertain = is_uncertain or path in _WRITES
+                if self._is_closed or (is_uncertain and is_long_running):
+                    raise OutcomeUnknown(_OUTCOME_UNKNOWN_CLOSED) if path in _WRITES else Closed from None
+                wait_s = _CHANNEL_CLOSED_BACKOFF_S
             except grpc.aio.AioRpcError as error:
-                tried = tried or (path in _WRITES and _may_be_done(error))
-                problem = self._problem(error, timeout_s, tried=tried)
-                if error.code() not in _TRY_AGAIN or (tried and patient):
-                    raise problem from None
-                self.lost(endpoint or "", error.code(), reached=False)
-                try_s *= 2
-                wait_s, pause_s = pause_s, min(pause_s * 2, _PAUSE_MAX_S)
+                is_uncertain = is_uncertain or (path in _WRITES and _may_have_executed(error))
+                failure = self._convert_error(error, timeout_s, is_uncertain=is_uncertain)
+                if error.code() not in _RETRYABLE_CODES or (is_uncertain and is_long_running):
+                    raise failure from None
+                self.lost(endpoint or "", error.code(), has_response=False)
+                attempt_timeout_s *= 2
+                wait_s, backoff_s = backoff_s, min(backoff_s * 2, _MAX_BACKOFF_S)
             # Sleep outside the except clause, where the exception would keep its channel alive.
             await asyncio.sleep(min(wait_s, max(0.0, deadline - loop.time())))
-        raise problem
+        raise failure
 
-    async def _try(
+    async def _call_once(
         self,
         endpoint: str,
         path: str,
@@ -336,16 +340,16 @@ class ClusterConnection:
     ) -> R:
         """Send one attempt of a unary call to `endpoint`. Raise `AioRpcError` if it fails."""
         method = self._channel(endpoint).unary_unary(path, response_deserializer=response.FromString)
-        answer: R = await method(data, timeout=timeout_s, metadata=metadata)
-        return answer
+        reply: R = await method(data, timeout=timeout_s, metadata=metadata)
+        return reply
 
     def _search_error(self, timeout_s: float) -> Z4Error:
         """Return the error for a call that found no address. A peer's own explanation takes precedence."""
         if isinstance(self._probe_error, Unavailable) and not self._discovery.problem:
             return Unavailable(str(self._probe_error))
-        return self.unanswered(timeout_s, self.search_problem)
+        return self.timeout_error(timeout_s, self.search_failure)
 
-    def unanswered(self, timeout_s: float, reason: str = "") -> Unavailable:
+    def timeout_error(self, timeout_s: float, reason: str = "") -> Unavailable:
         """Return the error for a call to which no peer responded within `timeout_s`."""
         peers = ", ".join(sorted(self._discovery.endpoints))
         return Unavailable(
@@ -353,33 +357,37 @@ class ClusterConnection:
             "check the endpoints, TLS, and whether the peers run"
         )
 
-    def _problem(self, error: grpc.aio.AioRpcError, timeout_s: float, *, tried: bool) -> Z4Error:
-        """Convert a gRPC error to a client error. `tried` is True if a peer may have executed the write."""
-        code, said = error.code(), _said(error)
-        if code is StatusCode.UNIMPLEMENTED and not said:
-            return error_of(
+    def _convert_error(self, error: grpc.aio.AioRpcError, timeout_s: float, *, is_uncertain: bool) -> Z4Error:
+        """Convert a gRPC error. `is_uncertain` is True if a peer may have executed the write."""
+        code, peer_message = error.code(), _read_peer_message(error)
+        if code is StatusCode.UNIMPLEMENTED and not peer_message:
+            return error_from_status(
                 code.value[0], "the peer does not know this call: is every member of the cluster upgraded?"
             )
-        problem = error_of(code.value[0], error.details() or code.name, _read_reason(error))
-        if tried:
-            unsaid = isinstance(problem, Unavailable | Overloaded) or not said
-            return OutcomeUnknown(_UNKNOWN) if code in _TRY_AGAIN | _BUSY and unsaid else problem
-        if code not in _TRY_AGAIN or (said and code is StatusCode.UNAVAILABLE):
-            return problem
-        return self.unanswered(timeout_s, error.details() or code.name)
+        failure = error_from_status(code.value[0], error.details() or code.name, _read_reason(error))
+        if is_uncertain:
+            is_inconclusive = isinstance(failure, Unavailable | Overloaded) or not peer_message
+            return (
+                OutcomeUnknown(_OUTCOME_UNKNOWN)
+                if code in _RETRYABLE_CODES | _OVERLOAD_CODES and is_inconclusive
+                else failure
+            )
+        if code not in _RETRYABLE_CODES or (peer_message and code is StatusCode.UNAVAILABLE):
+            return failure
+        return self.timeout_error(timeout_s, error.details() or code.name)
 
     async def leader(self, timeout_s: float) -> str | None:
         """Return the current address, or search for one for at most `timeout_s`. See `_find_leader`."""
         return self.current or await self._find_leader(timeout_s)
 
-    async def look_again(self) -> str | None:
+    async def refresh_leader(self) -> str | None:
         """Search for the leader even if the current address has not failed. See `_find_leader`."""
         return await self._find_leader(2 * _PROBE_GRACE_S)
 
     async def ping(self, endpoint: str) -> bool:
         """Return True if the peer at `endpoint` responds. Streams to that peer use the same connection."""
         try:
-            await self._try(endpoint, Rpc.GET_CLUSTER_ID, b"", pb.ClusterId, _PROBE_TIMEOUT_S)
+            await self._call_once(endpoint, Rpc.GET_CLUSTER_ID, b"", pb.ClusterId, _PROBE_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             # Release 0.2.0 does not know the call.
             return error.code() is StatusCode.UNIMPLEMENTED
@@ -393,32 +401,32 @@ class ClusterConnection:
         self._streams.add(call)
         return call
 
-    def lost(self, endpoint: str, code: StatusCode, *, reached: bool) -> bool:
+    def lost(self, endpoint: str, code: StatusCode, *, has_response: bool) -> bool:
         """Record that a call or stream to `endpoint` failed.
 
         Args:
             endpoint: The address of the peer.
             code: The status with which the call failed.
-            reached: Whether the stream received a response before it failed.
+            has_response: Whether the stream received a response before it failed.
 
         Returns:
             True if the call may be retried.
         """
-        if code is StatusCode.UNAUTHENTICATED and reached and isinstance(self._access.token, TokenFile):
+        if code is StatusCode.UNAUTHENTICATED and has_response and isinstance(self._access.token, TokenFile):
             # The token file may have been updated since the stream was opened.
             return True
-        if code in _FOR_GOOD:
+        if code in _PERMANENT_CODES:
             return False
         if self._current == endpoint:
             self._current = None
-        if not reached and code is StatusCode.UNAVAILABLE:
+        if not has_response and code is StatusCode.UNAVAILABLE:
             self._discovery.on_call_rejected(endpoint)
         return True
 
     def _channel(self, endpoint: str) -> grpc.aio.Channel:
-        if self._closed:
+        if self._is_closed:
             raise Closed
-        self.enter_loop()
+        self.bind_loop()
         channel = self._channels.get(endpoint)
         if channel is None:
             if self._credentials is None:
@@ -438,18 +446,18 @@ class ClusterConnection:
             Closed: The client is closed.
             ClusterMismatch: The endpoints belong to different clusters.
         """
-        if self._closed:
+        if self._is_closed:
             raise Closed
-        self.enter_loop()
-        if self._finding is None or self._finding.done() or self._found.is_set():
-            if self._finding is not None:
-                self._finding.cancel()
-            found = self._found = asyncio.Event()
-            self._finding = asyncio.create_task(self._search(found))
-            self._finding.add_done_callback(lambda _: found.set())
+        self.bind_loop()
+        if self._search_task is None or self._search_task.done() or self._search_done.is_set():
+            if self._search_task is not None:
+                self._search_task.cancel()
+            found = self._search_done = asyncio.Event()
+            self._search_task = asyncio.create_task(self._search(found))
+            self._search_task.add_done_callback(lambda _: found.set())
         try:
             async with asyncio.timeout(timeout_s):
-                await self._found.wait()
+                await self._search_done.wait()
         except TimeoutError:
             return None
         if self._mismatch:
@@ -462,12 +470,12 @@ class ClusterConnection:
         The search never waits for an advertised address that is not verified. If the leader responds at such
         an address later, subsequent calls go there.
         """
-        await self._renew_credentials()
+        await self._reload_credentials()
         loop, discovery = asyncio.get_running_loop(), self._discovery
         results: dict[str, ProbeResult] = {}
         probed: set[str] = set()
         grace_end_s = math.inf
-        while not self._closed:
+        while not self._is_closed:
             for address in discovery.addresses:
                 if address not in probed and address not in self._probes:
                     self._probes[address] = asyncio.create_task(self._probe(address))
@@ -523,7 +531,9 @@ class ClusterConnection:
                 info = await self._query(address, Rpc.GET_CLUSTER_INFO, pb.ClusterInfo, metadata)
         except grpc.aio.AioRpcError as error:
             return (
-                Unavailable(_said(error)) if _said(error) else Z4Error(error.details() or error.code().name)
+                Unavailable(_read_peer_message(error))
+                if _read_peer_message(error)
+                else Z4Error(error.details() or error.code().name)
             )
         except Closed:
             return Closed()
@@ -536,23 +546,23 @@ class ClusterConnection:
             grpc.aio.AioRpcError: The peer is unreachable or unavailable.
         """
         try:
-            return await self._try(address, path, b"", response, _PROBE_TIMEOUT_S, metadata=metadata)
+            return await self._call_once(address, path, b"", response, _PROBE_TIMEOUT_S, metadata=metadata)
         except grpc.aio.AioRpcError as error:
-            if error.code() in _TRY_AGAIN:
+            if error.code() in _RETRYABLE_CODES:
                 raise
             return response()
 
-    async def _renew_credentials(self) -> None:
+    async def _reload_credentials(self) -> None:
         """Reload the TLS files if they have changed. If they are unusable, keep the old credentials."""
         tls = self._access.tls
         if tls is None:
             return
         try:
-            mark = tls.mark()
-            if mark != self._tls_mark:
-                self._credentials, self._tls_mark = tls.credentials(), mark
+            fingerprint = tls.fingerprint()
+            if fingerprint != self._tls_fingerprint:
+                self._credentials, self._tls_fingerprint = tls.credentials(), fingerprint
                 # An existing channel would reconnect with the credentials that it was created with.
-                await self.hang_up()
+                await self.close_channels()
         except (OSError, ValueError):
             return
 
@@ -576,15 +586,15 @@ class Tls:
     certificate_file: str | Path | None = None
     key_file: str | Path | None = None
 
-    def mark(self) -> tuple[tuple[int, int, int], ...]:
+    def fingerprint(self) -> tuple[tuple[int, int, int], ...]:
         """Return the inode, modification time and size of each file, to detect that one was replaced.
 
         Raises:
             OSError: A file does not exist or is inaccessible.
         """
-        given = (self.ca_file, self.certificate_file, self.key_file)
-        found = [os.stat(file) for file in given if file is not None]
-        return tuple((one.st_ino, one.st_mtime_ns, one.st_size) for one in found)
+        files = (self.ca_file, self.certificate_file, self.key_file)
+        found = [os.stat(file) for file in files if file is not None]
+        return tuple((stat.st_ino, stat.st_mtime_ns, stat.st_size) for stat in found)
 
     def credentials(self) -> Any:
         """Return gRPC channel credentials with the contents of the files.
@@ -596,9 +606,9 @@ class Tls:
         if (self.certificate_file is None) != (self.key_file is None):
             raise ValueError("give certificate_file and key_file together")
         return grpc.ssl_channel_credentials(
-            _pem("ca_file", self.ca_file),
-            _pem("key_file", self.key_file),
-            _pem("certificate_file", self.certificate_file),
+            _read_pem("ca_file", self.ca_file),
+            _read_pem("key_file", self.key_file),
+            _read_pem("certificate_file", self.certificate_file),
         )
 
 
@@ -618,18 +628,18 @@ class TokenFile:
             OSError: The file cannot be read.
         """
         self._path = Path(path)
-        self._mark = self._look()
+        self._fingerprint = self._read_fingerprint()
         self._token = self._path.read_text().strip()
 
     def __str__(self) -> str:
         with suppress(OSError):
-            if (mark := self._look()) != self._mark:
+            if (fingerprint := self._read_fingerprint()) != self._fingerprint:
                 # The file may be empty while it is being rewritten.
                 self._token = self._path.read_text().strip() or self._token
-                self._mark = mark
+                self._fingerprint = fingerprint
         return self._token
 
-    def _look(self) -> tuple[int, ...]:
+    def _read_fingerprint(self) -> tuple[int, ...]:
         found = self._path.stat()
         # A pipe can be read only once, so it never counts as changed.
         return (found.st_ino, found.st_mtime_ns, found.st_size) if S_ISREG(found.st_mode) else ()
@@ -672,7 +682,7 @@ class Access:
         return grpc.secure_channel(endpoint, self.tls.credentials(), options=OPTIONS)
 
 
-def _pem(name: str, file: str | Path | None) -> bytes | None:
+def _read_pem(name: str, file: str | Path | None) -> bytes | None:
     if file is None:
         return None
     data = Path(file).read_bytes()

@@ -42,7 +42,9 @@ def check_one_cluster(cluster_ids: Mapping[str, str]) -> None:
     """
     if len(set(cluster_ids.values()) - {""}) > 1:
         owners = ", ".join(
-            f"{name} to cluster {found}" for name, found in sorted(cluster_ids.items()) if found
+            f"{name} to cluster {cluster_id}"
+            for name, cluster_id in sorted(cluster_ids.items())
+            if cluster_id
         )
         raise ClusterMismatch(
             f"the endpoints belong to different clusters ({owners}). Pass the endpoints of one cluster only."
@@ -76,7 +78,7 @@ class Discovery:
 
     def trusted(self, addresses: Iterable[str]) -> set[str]:
         """Return the subset of `addresses` that is worth waiting for: endpoints and verified addresses."""
-        return {one for one in addresses if one in self.endpoints or one in self._verified}
+        return {item for item in addresses if item in self.endpoints or item in self._verified}
 
     def on_probe_failed(self, address: str) -> None:
         """Stop waiting for an advertised address until it has responded again."""
@@ -108,18 +110,22 @@ class Discovery:
             ClusterMismatch: The endpoints belong to more than one cluster.
         """
         self.problem = ""
-        given = {address: result for address, result in results.items() if address in self.endpoints}
-        check_one_cluster({address: result.cluster_id for address, result in given.items()})
+        endpoint_results = {
+            address: result for address, result in results.items() if address in self.endpoints
+        }
+        check_one_cluster({address: result.cluster_id for address, result in endpoint_results.items()})
         members = self._find_members(results)
         if not members:
             if awaited:
                 return None
-            self._adopt(given)
+            self._adopt(endpoint_results)
             members = self._find_members(results)
         self._verified = self._verified.difference(results).union(members)
         if not members:
             # A peer without a cluster can still explain why it has none.
-            return next((address for address, result in given.items() if not result.cluster_id), None)
+            return next(
+                (address for address, result in endpoint_results.items() if not result.cluster_id), None
+            )
         return self._choose_member(members, awaited)
 
     def _find_members(self, results: Mapping[str, ProbeResult]) -> dict[str, pb.ClusterInfo]:
@@ -129,13 +135,13 @@ class Discovery:
             if result.cluster_id and result.cluster_id == self.cluster_id
         }
 
-    def _adopt(self, given: Mapping[str, ProbeResult]) -> None:
+    def _adopt(self, endpoint_results: Mapping[str, ProbeResult]) -> None:
         """Adopt the endpoints' cluster, unless it may be an unrelated one that took over some of them."""
-        for address, result in given.items():
+        for address, result in endpoint_results.items():
             if not result.cluster_id:
                 continue
             is_restored = self.cluster_id in result.former_cluster_ids
-            if not self.cluster_id or is_restored or len(given) == len(self.endpoints):
+            if not self.cluster_id or is_restored or len(endpoint_results) == len(self.endpoints):
                 self.cluster_id = result.cluster_id
                 self._advertised.clear()
                 self._verified.clear()
@@ -145,7 +151,7 @@ class Discovery:
 
     def _choose_member(self, members: Mapping[str, pb.ClusterInfo], awaited: Collection[str]) -> str | None:
         for info in members.values():
-            self._advertised.update(one.service_address for one in info.members if one.service_address)
+            self._advertised.update(item.service_address for item in info.members if item.service_address)
         for address, info in members.items():
             # The leader is recognized by name, because a tunnel may lead to it under another address.
             if info.leader_id and info.leader_id == info.server_id and address not in self._avoided:

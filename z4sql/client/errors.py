@@ -3,7 +3,7 @@
 ::
 
     Z4Error
-    ├── InvalidTask         an argument is invalid: correct the field that the message names
+    ├── InvalidArgument     an argument is invalid: correct the field that the message names
     ├── NotFound            the task, namespace or schedule does not exist
     ├── Conflict            the request ID was already used for a different request
     │   └── UniqueKeyHeld   another task holds the unique key: see `task_id`
@@ -13,8 +13,8 @@
     ├── Unavailable         nothing was done within the timeout: safe to retry
     ├── Overloaded          nothing was done because the cluster is busy: retry after a delay
     ├── QuotaExceeded       nothing was done, and a retry fails until tasks are deleted or the quota is raised
-    ├── Unfinished          the awaited task has not finished yet: wait again
-    ├── NotDone             the awaited task finished in a state other than done: see `state`
+    ├── WaitTimeout         the awaited task has not finished yet: wait again
+    ├── TaskFailed          the awaited task finished in a state other than done: see `state`
     ├── ClusterMismatch     the endpoints belong to different clusters
     ├── Closed              the client is closed: calls that were in flight may have been applied
     └── OutcomeUnknown      the write may have been applied: retry with the same request_id
@@ -32,27 +32,27 @@ from typing import Any, Final
 
 from grpc import StatusCode
 
-AFTER_S_MAX: Final = 366 * 86_400
+MAX_DELAY_S: Final = 366 * 86_400
 """The maximum delay of a nack or snooze, in seconds."""
-_TEXT_CHARACTERS_MAX: Final = 2_000
+_MAX_ERROR_CHARACTERS: Final = 2_000
 
 
-class _Portable(Exception):
+class _PicklableError(Exception):
     """An exception that process pools can pickle, regardless of its constructor's signature."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _copy, (type(self), self.args), self.__dict__
+        return _unpickle, (type(self), self.args), self.__dict__
 
 
-def _copy(kind: type[_Portable], arguments: tuple[Any, ...]) -> _Portable:
-    return kind.__new__(kind, *arguments)
+def _unpickle(error_class: type[_PicklableError], args: tuple[Any, ...]) -> _PicklableError:
+    return error_class.__new__(error_class, *args)
 
 
-class Z4Error(_Portable):
+class Z4Error(_PicklableError):
     """The base class of all errors that the client reports."""
 
 
-class InvalidTask(Z4Error):
+class InvalidArgument(Z4Error):
     """An argument is invalid, so a retry would fail too. The message names the field."""
 
 
@@ -100,11 +100,11 @@ class QuotaExceeded(Z4Error):
     """A write does not fit into a quota. The message names the quota, its limit and its usage."""
 
 
-class Unfinished(Z4Error):
+class WaitTimeout(Z4Error):
     """The task that `AsyncClient.wait` was waiting for did not finish within the timeout."""
 
 
-class NotDone(Z4Error):
+class TaskFailed(Z4Error):
     """The task that `AsyncClient.wait` was waiting for finished without succeeding.
 
     Attributes:
@@ -136,7 +136,7 @@ class OutcomeUnknown(Z4Error):
     """A write may or may not have been applied. Check its effect, or retry with the same request ID."""
 
 
-class HandlerVerdict(_Portable):
+class HandlerVerdict(_PicklableError):
     """The base class of the exceptions that a handler raises to decide what happens to its task."""
 
 
@@ -153,7 +153,7 @@ class Retry(HandlerVerdict):
 
     def __init__(self, error: str = "", *, after_s: float | timedelta | None = None) -> None:
         super().__init__(error or "the handler asked for another attempt")
-        self.after_s = seconds_of(after_s)
+        self.after_s = validate_delay_s(after_s)
 
 
 class Snooze(HandlerVerdict):
@@ -169,19 +169,19 @@ class Snooze(HandlerVerdict):
 
     def __init__(self, after_s: float | timedelta | None = None, reason: str = "") -> None:
         super().__init__(reason)
-        self.after_s = seconds_of(after_s)
+        self.after_s = validate_delay_s(after_s)
 
 
-def seconds_of(after: float | timedelta | None) -> float | None:
+def validate_delay_s(after: float | timedelta | None) -> float | None:
     """Return a validated retry delay in seconds, or None if `after` is None.
 
     Raises:
-        ValueError: The delay is negative or longer than `AFTER_S_MAX`.
+        ValueError: The delay is negative or longer than `MAX_DELAY_S`.
         TypeError: `after` is neither a number nor a timedelta.
     """
     after_s = after.total_seconds() if isinstance(after, timedelta) else after
-    if after_s is not None and not 0 <= after_s <= AFTER_S_MAX:
-        raise ValueError(f"after_s must lie between 0 and {AFTER_S_MAX} s, is {after_s}")
+    if after_s is not None and not 0 <= after_s <= MAX_DELAY_S:
+        raise ValueError(f"after_s must lie between 0 and {MAX_DELAY_S} s, is {after_s}")
     return after_s
 
 
@@ -196,8 +196,8 @@ class Dead(HandlerVerdict):
         super().__init__(error)
 
 
-_BY_CODE: dict[int, type[Z4Error]] = {
-    StatusCode.INVALID_ARGUMENT.value[0]: InvalidTask,
+_ERRORS_BY_CODE: dict[int, type[Z4Error]] = {
+    StatusCode.INVALID_ARGUMENT.value[0]: InvalidArgument,
     StatusCode.NOT_FOUND.value[0]: NotFound,
     StatusCode.ALREADY_EXISTS.value[0]: Conflict,
     StatusCode.UNAUTHENTICATED.value[0]: UnknownToken,
@@ -209,14 +209,14 @@ _BY_CODE: dict[int, type[Z4Error]] = {
 }
 
 
-def error_of(code: int, message: str, reason: str = "") -> Z4Error:
+def error_from_status(code: int, message: str, reason: str = "") -> Z4Error:
     """Return the error for a gRPC status code and the reason that the peer reported."""
     if reason == "QUOTA_EXCEEDED":
         return QuotaExceeded(message)
-    return _BY_CODE.get(code, Z4Error)(message)
+    return _ERRORS_BY_CODE.get(code, Z4Error)(message)
 
 
-def error_text(error: object) -> str:
+def format_error(error: object) -> str:
     """Return `error` as valid UTF-8 text of at most 2,000 characters.
 
     This function never raises, so that a broken error message cannot hide the task's actual failure.
@@ -225,4 +225,4 @@ def error_text(error: object) -> str:
         text = str(error)
     except BaseException:  # `__str__` is arbitrary user code.
         text = f"{type(error).__name__} without a text"
-    return text[:_TEXT_CHARACTERS_MAX].encode(errors="replace").decode()
+    return text[:_MAX_ERROR_CHARACTERS].encode(errors="replace").decode()

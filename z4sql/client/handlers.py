@@ -21,8 +21,8 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final, ParamSpec, Protocol, TypeVar
 
-from z4sql.client.consumer.leases import checked_result
-from z4sql.client.errors import InvalidTask, Retry, Snooze, seconds_of
+from z4sql.client.consumer.leases import encode_result
+from z4sql.client.errors import InvalidArgument, Retry, Snooze, validate_delay_s
 from z4sql.client.model import Task
 from z4sql.client.tracing import HandlerSpan
 from z4sql.client.worker_log import log
@@ -30,10 +30,10 @@ from z4sql.client.worker_log import log
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_IDLE_S: Final = 10.0
-_END_S: Final = 1.0
+_IDLE_TIMEOUT_S: Final = 10.0
+_EXIT_TIMEOUT_S: Final = 1.0
 """How long a stopping worker waits for the tasks that handlers left on their loop, in seconds."""
-_OTHER_THREADS_MAX: Final = 32
+_MAX_EXECUTOR_THREADS: Final = 32
 
 
 class Killable(Protocol):
@@ -74,7 +74,7 @@ class HandlerRun:
         self._loop = loop
         self._context = context
         self._span: HandlerSpan | None = None
-        self._process = os.getpid()
+        self._pid = os.getpid()
         self._child = process
         self._running: asyncio.Task[tuple[object, BaseException | None]] | None = None
         self._is_cancelled = False
@@ -83,12 +83,12 @@ class HandlerRun:
         """Whether the handler was stopped because its lease may have ended."""
         call = partial(handler, task)
         if threads is None:
-            self._begin_async(call)
+            self._start_async(call)
         else:
             try:
                 threads.submit(self._run_in_thread, call)
-            except RuntimeError as no_thread:
-                self._tell(no_thread)
+            except RuntimeError as error:
+                self._report_outcome(error)
 
     def cancel(self) -> None:
         """Cancel the handler. A thread cannot be stopped, so it is abandoned and reported as canceled."""
@@ -117,56 +117,56 @@ class HandlerRun:
         try:
             result = self._context.run(call)
         except BaseException as error:
-            self._tell(error)
+            self._report_outcome(error)
             return
         if inspect.isawaitable(result):
             # The handler is a synchronous wrapper around an async function, which has yet to run.
-            self._begin_async(lambda: result)
+            self._start_async(lambda: result)
         else:
             self.returned = result
-            self._tell(None)
+            self._report_outcome(None)
 
-    def _begin_async(self, call: Callable[[], Any]) -> None:
-        def begin() -> None:
+    def _start_async(self, call: Callable[[], Any]) -> None:
+        def start() -> None:
             self._span = self._span or HandlerSpan(self._task, self._context)
-            completing = outcome_of(call)
+            coroutine = capture_outcome(call)
             try:
-                self._running = self._loop.create_task(completing, context=self._context)
-            except BaseException as broken:
+                self._running = self._loop.create_task(coroutine, context=self._context)
+            except BaseException as error:
                 # The loop's task factory is user code and may raise.
-                completing.close()
-                self._tell(broken)
+                coroutine.close()
+                self._report_outcome(error)
                 return
             self._running.add_done_callback(self._on_done)
             if self._is_cancelled:
                 self._running.cancel()
 
         try:
-            self._loop.call_soon_threadsafe(begin)
+            self._loop.call_soon_threadsafe(start)
         except RuntimeError as closed:
-            self._tell(closed)
+            self._report_outcome(closed)
 
     def _on_done(self, running: asyncio.Task[tuple[object, BaseException | None]]) -> None:
         error: BaseException | None = asyncio.CancelledError()
         if not running.cancelled():
             self.returned, error = running.result()
-        self._tell(error)
+        self._report_outcome(error)
 
-    def _tell(self, error: BaseException | None) -> None:
-        if os.getpid() != self._process:
+    def _report_outcome(self, error: BaseException | None) -> None:
+        if os.getpid() != self._pid:
             # The handler forked, and the child returned from it. The child must not act as a second worker.
             os._exit(1)
         if self._span is not None:
             self._span.end(error)
         with suppress(RuntimeError):  # The loop is closed, so the result is not needed.
-            self.ended.get_loop().call_soon_threadsafe(self._end, error)
+            self.ended.get_loop().call_soon_threadsafe(self._set_outcome, error)
 
-    def _end(self, error: BaseException | None) -> None:
+    def _set_outcome(self, error: BaseException | None) -> None:
         if not self.ended.done():
             self.ended.set_result(error)
 
 
-async def outcome_of(call: Callable[[], Awaitable[Any]]) -> tuple[Any, BaseException | None]:
+async def capture_outcome(call: Callable[[], Awaitable[Any]]) -> tuple[Any, BaseException | None]:
     """Await ``call()``, and return ``(result, None)`` on success or ``(None, exception)``."""
     try:
         return await call(), None
@@ -186,11 +186,11 @@ class DaemonThreads(ThreadPoolExecutor):
         self._size = size
         self._jobs: deque[Callable[[], None]] = deque()
         self._changed = threading.Condition()
-        self._started = 0
-        self._open = 0
+        self._thread_count = 0
+        self._pending_jobs = 0
         """The number of jobs that are queued or running."""
 
-    def submit(self, function: Callable[P, T], /, *arguments: P.args, **named: P.kwargs) -> Future[T]:
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule a call of `function`.
 
         Returns:
@@ -205,23 +205,23 @@ class DaemonThreads(ThreadPoolExecutor):
             if not future.set_running_or_notify_cancel():
                 return
             try:
-                result = function(*arguments, **named)
+                result = function(*args, **kwargs)
             except BaseException as error:
                 future.set_exception(error)
             else:
                 future.set_result(result)
 
         with self._changed:
-            if self._started < min(self._size, self._open + 1):
+            if self._thread_count < min(self._size, self._pending_jobs + 1):
                 try:
                     threading.Thread(target=self._work, name=self._name, daemon=True).start()
                 except RuntimeError:
                     # An existing thread will run the job eventually.
-                    if not self._started:
+                    if not self._thread_count:
                         raise
                 else:
-                    self._started += 1
-            self._open += 1
+                    self._thread_count += 1
+            self._pending_jobs += 1
             self._jobs.append(job)
             self._changed.notify()
         return future
@@ -229,14 +229,14 @@ class DaemonThreads(ThreadPoolExecutor):
     def _work(self) -> None:
         while True:
             with self._changed:
-                if not self._changed.wait_for(lambda: self._jobs, _IDLE_S):
-                    self._started -= 1
+                if not self._changed.wait_for(lambda: self._jobs, _IDLE_TIMEOUT_S):
+                    self._thread_count -= 1
                     return
                 job = self._jobs.popleft()
             job()
             del job
             with self._changed:
-                self._open -= 1
+                self._pending_jobs -= 1
 
 
 @contextmanager
@@ -247,29 +247,29 @@ def handler_loop() -> Iterator[asyncio.AbstractEventLoop]:
     after a short wait.
     """
     loop = asyncio.new_event_loop()
-    loop.set_default_executor(DaemonThreads("z4 executor", _OTHER_THREADS_MAX))
-    over = threading.Event()
-    thread = threading.Thread(target=run_handlers, args=(loop, over), name="z4 handlers", daemon=True)
+    loop.set_default_executor(DaemonThreads("z4 executor", _MAX_EXECUTOR_THREADS))
+    finished = threading.Event()
+    thread = threading.Thread(target=run_handlers, args=(loop, finished), name="z4 handlers", daemon=True)
     thread.start()
     try:
         yield loop
     finally:
-        ending = asyncio.run_coroutine_threadsafe(_cancel_others(), loop)
+        cancellation = asyncio.run_coroutine_threadsafe(_cancel_others(), loop)
         with suppress(Exception):  # The wait timed out, or a handler broke the loop.
-            ending.result(_END_S)
-        over.set()
+            cancellation.result(_EXIT_TIMEOUT_S)
+        finished.set()
         loop.call_soon_threadsafe(loop.stop)
-        thread.join(_END_S if ending.done() else 0)
+        thread.join(_EXIT_TIMEOUT_S if cancellation.done() else 0)
         if thread.is_alive():
             log.warning("handlers_left_running: they did not end when they were cancelled")
         else:
             loop.close()
 
 
-def run_handlers(loop: asyncio.AbstractEventLoop, over: threading.Event) -> None:
-    """Run `loop` until `over` is set, and restart it if anything stops it earlier."""
+def run_handlers(loop: asyncio.AbstractEventLoop, finished: threading.Event) -> None:
+    """Run `loop` until `finished` is set, and restart it if anything stops it earlier."""
     asyncio.set_event_loop(loop)
-    while not over.is_set():
+    while not finished.is_set():
         try:
             loop.run_forever()
         except BaseException as error:
@@ -285,27 +285,27 @@ async def _cancel_others() -> None:
     await asyncio.get_running_loop().shutdown_asyncgens()
 
 
-heeded: Final[set[signal.Signals]] = set()
+handled_signals: Final[set[signal.Signals]] = set()
 """The signals whose default Python handlers the worker has replaced in this process."""
 
 
-def _end_by_signals() -> None:
+def _restore_signals() -> None:
     """Restore default signal handling in a forked child, so that a signal stops only the child.
 
     asyncio delivers signals to its loop through a wakeup socket, which the child shares with the worker.
     """
-    if heeded:
+    if handled_signals:
         signal.set_wakeup_fd(-1)
-    for number in heeded:
+    for number in handled_signals:
         signal.signal(number, signal.default_int_handler if number is signal.SIGINT else signal.SIG_DFL)
-    heeded.clear()
+    handled_signals.clear()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_end_by_signals)
+    os.register_at_fork(after_in_child=_restore_signals)
 
 
-def result_of(task: Task, returned: object) -> bytes:
+def to_task_result(task: Task, returned: object) -> bytes:
     """Return the result to store with `task`, given the return value of its handler.
 
     Only strings and bytes are stored. A result that is too long is dropped with a warning, so that the task
@@ -314,20 +314,20 @@ def result_of(task: Task, returned: object) -> bytes:
     if not isinstance(returned, str | bytes):
         return b""
     try:
-        return checked_result(returned)
-    except InvalidTask as problem:
-        log.warning("result_not_kept task=%s: %s", task.id, problem)
+        return encode_result(returned)
+    except InvalidArgument as error:
+        log.warning("result_not_kept task=%s: %s", task.id, error)
         return b""
 
 
-def pause_of(verdict: Retry | Snooze) -> timedelta | None:
+def get_verdict_delay(verdict: Retry | Snooze) -> timedelta | None:
     """Return the delay that `verdict` requests, or None for the default.
 
     A user-defined subclass may have a missing or invalid `after_s`, which also selects the default.
     """
     try:
-        after_s = seconds_of(getattr(verdict, "after_s", None))
-    except (TypeError, ValueError) as problem:
-        log.warning("pause_not_kept by=%s: %s", type(verdict).__name__, problem)
+        after_s = validate_delay_s(getattr(verdict, "after_s", None))
+    except (TypeError, ValueError) as error:
+        log.warning("pause_not_kept by=%s: %s", type(verdict).__name__, error)
         return None
     return None if after_s is None else timedelta(seconds=after_s)

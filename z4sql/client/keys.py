@@ -27,16 +27,23 @@ from typing import Final, Self
 import grpc
 
 from z4sql.client.connection import ClusterConnection
-from z4sql.client.errors import AccessDenied, InvalidTask, NotFound, Unavailable, Z4Error, error_of
+from z4sql.client.errors import (
+    AccessDenied,
+    InvalidArgument,
+    NotFound,
+    Unavailable,
+    Z4Error,
+    error_from_status,
+)
 from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
-from z4sql.client.model import message_of, milliseconds
+from z4sql.client.model import build_message, to_ms
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
-_TTL_S_MAX: Final = 366 * 86_400
-_PAUSE_FIRST_S: Final = 0.02
-_PAUSE_MAX_S: Final = 0.5
-_PAGE: Final = 1_000
+_MAX_TTL_S: Final = 366 * 86_400
+_INITIAL_BACKOFF_S: Final = 0.02
+_MAX_BACKOFF_S: Final = 0.5
+_PAGE_SIZE: Final = 1_000
 
 
 @dataclass(slots=True, frozen=True)
@@ -111,12 +118,12 @@ class AsyncKeys:
         Returns:
             The key with its value and version, or None if it does not exist.
         """
-        request = message_of(pb.GetKeyRequest, key=key, stale=stale, shard=self._shard)
+        request = build_message(pb.GetKeyRequest, key=key, stale=stale, shard=self._shard)
         try:
-            found = await self._connection.call(Rpc.GET_KEY, request, pb.Key, self._timeout_s)
+            message = await self._connection.call(Rpc.GET_KEY, request, pb.Key, self._timeout_s)
         except NotFound:
             return None
-        return Key.from_message(found)
+        return Key.from_message(message)
 
     async def set(
         self,
@@ -144,14 +151,14 @@ class AsyncKeys:
 
         Raises:
             PreconditionFailed: The key does not have `expected_version`, or the lease has ended.
-            InvalidTask: An argument is invalid. The message names it.
+            InvalidArgument: An argument is invalid. The message names it.
         """
-        request = message_of(
+        request = build_message(
             pb.SetKeyRequest,
             request_id=request_id or secrets.token_hex(8),
             key=key,
-            value=_bytes(value),
-            ttl_ms=0 if ttl is None else _ttl_ms(ttl),
+            value=_encode_value(value),
+            ttl_ms=0 if ttl is None else _to_ttl_ms(ttl),
             lease=lease,
             expected_version=expected_version,
             shard=self._shard,
@@ -172,7 +179,7 @@ class AsyncKeys:
         Raises:
             PreconditionFailed: The key does not have `expected_version`.
         """
-        request = message_of(
+        request = build_message(
             pb.DeleteKeyRequest,
             request_id=request_id or secrets.token_hex(8),
             key=key,
@@ -200,19 +207,19 @@ class AsyncKeys:
 
         Raises:
             PreconditionFailed: A key does not have its expected version, or the lease has ended.
-            InvalidTask: An argument is invalid. The message names it.
+            InvalidArgument: An argument is invalid. The message names it.
         """
-        request = message_of(
+        request = build_message(
             pb.WriteKeysRequest, request_id=request_id or secrets.token_hex(8), shard=self._shard
         )
         for key, value in values.items():
             if value is None:
-                request.operations.add(delete=message_of(pb.KeyDelete, key=key))
+                request.operations.add(delete=build_message(pb.KeyDelete, key=key))
             else:
-                wanted = message_of(pb.KeySet, key=key, value=_bytes(value), lease=lease)
-                request.operations.add(set=wanted)
+                operation = build_message(pb.KeySet, key=key, value=_encode_value(value), lease=lease)
+                request.operations.add(set=operation)
         for key, version in (expected_versions or {}).items():
-            request.conditions.append(message_of(pb.KeyCondition, key=key, expected_version=version))
+            request.conditions.append(build_message(pb.KeyCondition, key=key, expected_version=version))
         await self._write(Rpc.WRITE_KEYS, request)
 
     async def list(self, prefix: str = "", *, stale: bool = False) -> AsyncIterator[Key]:
@@ -225,7 +232,9 @@ class AsyncKeys:
         Yields:
             Each key with its value and version.
         """
-        request = message_of(pb.ListKeysRequest, prefix=prefix, limit=_PAGE, stale=stale, shard=self._shard)
+        request = build_message(
+            pb.ListKeysRequest, prefix=prefix, limit=_PAGE_SIZE, stale=stale, shard=self._shard
+        )
         while True:
             page = await self._connection.call(Rpc.LIST_KEYS, request, pb.ListKeysResponse, self._timeout_s)
             for key in page.keys:
@@ -234,7 +243,7 @@ class AsyncKeys:
                 return
             request.after = page.keys[-1].key
 
-    async def keep_lease(self, name: str, ttl: timedelta) -> int:
+    async def renew_lease(self, name: str, ttl: timedelta) -> int:
         """Start or renew a lease.
 
         This call does not watch the lease. The holder may rely on it only for `ttl` from the time at which it
@@ -248,13 +257,13 @@ class AsyncKeys:
             The number of the lease. A new number means that the lease had expired, along with its keys.
 
         Raises:
-            InvalidTask: `name` or `ttl` is invalid.
+            InvalidArgument: `name` or `ttl` is invalid.
         """
-        request = message_of(pb.KeepLeaseRequest, name=name, ttl_ms=_ttl_ms(ttl), shard=self._shard)
-        kept = await self._connection.call(Rpc.KEEP_LEASE, request, pb.KeyLease, self._timeout_s)
-        return kept.number
+        request = build_message(pb.KeepLeaseRequest, name=name, ttl_ms=_to_ttl_ms(ttl), shard=self._shard)
+        lease = await self._connection.call(Rpc.KEEP_LEASE, request, pb.KeyLease, self._timeout_s)
+        return lease.number
 
-    async def end_lease(self, name: str) -> bool:
+    async def revoke_lease(self, name: str) -> bool:
         """Revoke a lease, and delete the keys that are attached to it.
 
         Args:
@@ -263,14 +272,14 @@ class AsyncKeys:
         Returns:
             True if the lease existed.
         """
-        request = message_of(
+        request = build_message(
             pb.EndLeaseRequest, request_id=secrets.token_hex(8), name=name, shard=self._shard
         )
         return (
             await self._connection.call(Rpc.END_LEASE, request, pb.EndLeaseResponse, self._timeout_s)
         ).ended
 
-    def lease(self, name: str = "", *, ttl: timedelta = timedelta(seconds=10)) -> KeptLease:
+    def lease(self, name: str = "", *, ttl: timedelta = timedelta(seconds=10)) -> KeyLease:
         """Return an async context manager that holds a lease and renews it automatically.
 
         Args:
@@ -280,7 +289,7 @@ class AsyncKeys:
         Returns:
             The lease, to be used as ``async with client.keys.lease() as lease``. It is revoked on exit.
         """
-        return KeptLease(self, self._connection, name, ttl)
+        return KeyLease(self, self._connection, name, ttl)
 
     async def watch(self, prefix: str = "") -> AsyncIterator[KeyChange]:
         """Yield a snapshot of the keys with a prefix, and then every change to them.
@@ -298,8 +307,8 @@ class AsyncKeys:
             Unavailable: The first response did not arrive within the client's timeout.
             Z4Error: The cluster rejected the watch.
         """
-        async with aclosing(self.watch_groups(prefix)) as told:
-            async for changes, _ in told:
+        async with aclosing(self.watch_batches(prefix)) as response:
+            async for changes, _ in response:
                 for change in changes:
                     yield change
 
@@ -318,39 +327,41 @@ class AsyncKeys:
         """
         return Mirror(self, prefix, on_change, self._timeout_s)
 
-    async def watch_groups(self, prefix: str) -> AsyncGenerator[tuple[Sequence[KeyChange], bool], None]:
+    async def watch_batches(self, prefix: str) -> AsyncGenerator[tuple[Sequence[KeyChange], bool], None]:
         """Watch the keys with `prefix` like `watch`, but yield the changes of each response together.
 
         Yields:
             The changes, and True if applying them results in a consistent snapshot of the keys.
         """
-        request = message_of(pb.WatchKeysRequest, prefix=prefix, shard=self._shard)
-        pause_s = _PAUSE_FIRST_S
-        first_until_s: float | None = asyncio.get_running_loop().time() + self._timeout_s
+        request = build_message(pb.WatchKeysRequest, prefix=prefix, shard=self._shard)
+        backoff_s = _INITIAL_BACKOFF_S
+        first_deadline_s: float | None = asyncio.get_running_loop().time() + self._timeout_s
         while True:
-            endpoint = await self._find_peer(first_until_s)
+            endpoint = await self._find_peer(first_deadline_s)
             call = self._connection.stream(endpoint, Rpc.WATCH_KEYS, pb.WatchKeysResponse)
-            reached = False
+            has_response = False
             try:
-                async with asyncio.timeout_at(first_until_s):
+                async with asyncio.timeout_at(first_deadline_s):
                     await call.write(request.SerializeToString())
-                    told = await call.read()
-                while told is not grpc.aio.EOF:
-                    reached, first_until_s = True, None
-                    if any(change.kind == "begin" for change in told.changes):
+                    response = await call.read()
+                while response is not grpc.aio.EOF:
+                    has_response, first_deadline_s = True, None
+                    if any(change.kind == "begin" for change in response.changes):
                         # An interrupted snapshot cannot be resumed, so the next stream must restart it.
                         request.from_index = 0
-                    request.store = told.store
-                    yield [_change(one) for one in told.changes], told.index > 0
-                    if told.index:
-                        request.from_index = told.index + 1
-                    told = await call.read()
+                    request.store = response.store
+                    yield [_decode_change(message) for message in response.changes], response.index > 0
+                    if response.index:
+                        request.from_index = response.index + 1
+                    response = await call.read()
                 await call.code()
             except TimeoutError:
-                raise self._connection.unanswered(self._timeout_s) from None
+                raise self._connection.timeout_error(self._timeout_s) from None
             except grpc.aio.AioRpcError as error:
-                if not self._connection.lost(endpoint, error.code(), reached=reached):
-                    raise error_of(error.code().value[0], error.details() or error.code().name) from None
+                if not self._connection.lost(endpoint, error.code(), has_response=has_response):
+                    raise error_from_status(
+                        error.code().value[0], error.details() or error.code().name
+                    ) from None
             except asyncio.CancelledError:
                 # gRPC also raises this error if the channel was closed, for example before a fork.
                 task = asyncio.current_task()
@@ -358,8 +369,8 @@ class AsyncKeys:
                     raise
             finally:
                 call.cancel()
-            pause_s = _PAUSE_FIRST_S if reached else min(pause_s * 2, _PAUSE_MAX_S)
-            await asyncio.sleep(pause_s)
+            backoff_s = _INITIAL_BACKOFF_S if has_response else min(backoff_s * 2, _MAX_BACKOFF_S)
+            await asyncio.sleep(backoff_s)
 
     async def _find_peer(self, deadline_s: float | None) -> str:
         """Wait for an address of the cluster until `deadline_s` on the loop's clock, or forever if None."""
@@ -368,9 +379,9 @@ class AsyncKeys:
                 while True:
                     if (endpoint := await self._connection.leader(self._timeout_s)) is not None:
                         return endpoint
-                    await asyncio.sleep(_PAUSE_MAX_S / 2)
+                    await asyncio.sleep(_MAX_BACKOFF_S / 2)
         except TimeoutError:
-            raise self._connection.unanswered(self._timeout_s, self._connection.search_problem) from None
+            raise self._connection.timeout_error(self._timeout_s, self._connection.search_failure) from None
 
     async def _write(
         self, rpc: Rpc, request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.WriteKeysRequest
@@ -378,7 +389,7 @@ class AsyncKeys:
         return await self._connection.call(rpc, request, pb.WriteKeysResponse, self._timeout_s)
 
 
-class KeptLease:
+class KeyLease:
     """A key lease that is renewed three times per TTL while its context is open. See `AsyncKeys.lease`."""
 
     def __init__(self, keys: AsyncKeys, connection: ClusterConnection, name: str, ttl: timedelta) -> None:
@@ -396,7 +407,7 @@ class KeptLease:
         """The cluster ID and the lease's number. Both stay the same for as long as the lease lasts."""
         self._sent_s = 0.0
         """When the last confirmed renewal was sent, by `lease_clock_s`."""
-        self._keeping: asyncio.Task[None] | None = None
+        self._renewal_task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
         """Acquire the lease, and start renewing it.
@@ -412,7 +423,7 @@ class KeptLease:
             # The first call was slow, for example because it waited for an election.
             await self._renew()
         self.lost.clear()
-        self._keeping = asyncio.create_task(self._keep(), name=f"z4 lease {self.name}")
+        self._renewal_task = asyncio.create_task(self._renew_periodically(), name=f"z4 lease {self.name}")
         return self
 
     async def __aexit__(
@@ -421,22 +432,22 @@ class KeptLease:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if self._keeping is not None:
-            self._keeping.cancel()
-            await asyncio.wait([self._keeping])
+        if self._renewal_task is not None:
+            self._renewal_task.cancel()
+            await asyncio.wait([self._renewal_task])
         with suppress(Z4Error):  # If this fails, the lease expires after its TTL.
-            await self._keys.end_lease(self.name)
+            await self._keys.revoke_lease(self.name)
 
-    async def _keep(self) -> None:
+    async def _renew_periodically(self) -> None:
         interval_s = self._ttl.total_seconds() / 3
         while True:
-            await asyncio.sleep(max(self._sent_s + interval_s - lease_clock_s(), _PAUSE_FIRST_S))
+            await asyncio.sleep(max(self._sent_s + interval_s - lease_clock_s(), _INITIAL_BACKOFF_S))
             try:
                 await self._renew()
             except Z4Error as error:
                 if isinstance(error, AccessDenied):
                     self.lost.set()
-                await asyncio.sleep(min(interval_s, _PAUSE_MAX_S))
+                await asyncio.sleep(min(interval_s, _MAX_BACKOFF_S))
 
     async def _renew(self) -> None:
         """Renew the lease once and move the deadline of `lost`.
@@ -445,7 +456,7 @@ class KeptLease:
             Z4Error: The renewal was not confirmed.
         """
         sent_s = lease_clock_s()
-        number = await self._keys.keep_lease(self.name, self._ttl)
+        number = await self._keys.renew_lease(self.name, self._ttl)
         identity = self._connection.cluster_id, number
         if self.lost.is_set() or identity != self._identity:
             # A deadline that has passed stays reported until the holder clears the event.
@@ -484,10 +495,10 @@ class Mirror(Mapping[str, bytes]):
         self._on_change = on_change
         self._timeout_s = timeout_s
         self._values: dict[str, bytes] = {}
-        self._changing = threading.Lock()
+        self._lock = threading.Lock()
         """The lock for `_values`, which users of the blocking client read from other threads."""
-        self._is_whole = asyncio.Event()
-        self._following: asyncio.Task[None] | None = None
+        self._loaded = asyncio.Event()
+        self._watch_task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
         """Start watching, and wait until the initial snapshot is loaded.
@@ -498,22 +509,22 @@ class Mirror(Mapping[str, bytes]):
         Raises:
             Z4Error: The cluster rejected the watch, or the snapshot did not arrive within the timeout.
         """
-        self._following = asyncio.create_task(self._follow(), name=f"z4 mirror of {self._prefix!r}")
-        waiting = asyncio.create_task(self._is_whole.wait())
+        self._watch_task = asyncio.create_task(self._watch(), name=f"z4 mirror of {self._prefix!r}")
+        pending = asyncio.create_task(self._loaded.wait())
         try:
             await asyncio.wait(
-                (self._following, waiting), timeout=self._timeout_s, return_when=asyncio.FIRST_COMPLETED
+                (self._watch_task, pending), timeout=self._timeout_s, return_when=asyncio.FIRST_COMPLETED
             )
         except asyncio.CancelledError:
             # Otherwise the watch would run and call `on_change` forever.
-            self._following.cancel()
+            self._watch_task.cancel()
             raise
         finally:
-            waiting.cancel()
-        if not self._is_whole.is_set():
-            refusal = self._following.exception() if self._following.done() else None
+            pending.cancel()
+        if not self._loaded.is_set():
+            error = self._watch_task.exception() if self._watch_task.done() else None
             await self.__aexit__(None, None, None)
-            raise refusal or Unavailable(f"no peer told all keys within {self._timeout_s:g} s")
+            raise error or Unavailable(f"no peer told all keys within {self._timeout_s:g} s")
         return self
 
     async def __aexit__(
@@ -522,9 +533,9 @@ class Mirror(Mapping[str, bytes]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if self._following is not None:
-            self._following.cancel()
-            await asyncio.wait([self._following])
+        if self._watch_task is not None:
+            self._watch_task.cancel()
+            await asyncio.wait([self._watch_task])
 
     def __getitem__(self, key: str) -> bytes:
         """Return the value of `key`.
@@ -533,65 +544,65 @@ class Mirror(Mapping[str, bytes]):
             KeyError: The key does not exist.
             Z4Error: The mirror has stopped because the cluster rejected its watch.
         """
-        return self._followed()[key]
+        return self._get_values()[key]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._copied())
+        return iter(self._copy_values())
 
     def items(self) -> ItemsView[str, bytes]:
         """Return a consistent snapshot of the keys and values."""
-        return self._copied().items()
+        return self._copy_values().items()
 
     def values(self) -> ValuesView[bytes]:
         """Return a consistent snapshot of the values."""
-        return self._copied().values()
+        return self._copy_values().values()
 
     def __len__(self) -> int:
-        return len(self._followed())
+        return len(self._get_values())
 
-    def _followed(self) -> dict[str, bytes]:
-        following = self._following
-        if following is not None and following.done() and not following.cancelled():
-            following.result()
+    def _get_values(self) -> dict[str, bytes]:
+        watch_task = self._watch_task
+        if watch_task is not None and watch_task.done() and not watch_task.cancelled():
+            watch_task.result()
         return self._values
 
-    def _copied(self) -> dict[str, bytes]:
+    def _copy_values(self) -> dict[str, bytes]:
         """Return a consistent copy of the mapping, which later changes do not affect."""
-        self._followed()
-        with self._changing:
+        self._get_values()
+        with self._lock:
             return self._values.copy()
 
-    async def _follow(self) -> None:
-        waiting: list[KeyChange] = []
-        async with aclosing(self._keys.watch_groups(self._prefix)) as told:
-            async for changes, is_whole in told:
+    async def _watch(self) -> None:
+        pending: list[KeyChange] = []
+        async with aclosing(self._keys.watch_batches(self._prefix)) as response:
+            async for changes, is_consistent in response:
                 if changes and changes[0].kind == "begin":
-                    waiting.clear()
-                waiting += changes
-                if is_whole:
-                    self._take(waiting)
-                    waiting.clear()
-                    self._is_whole.set()
+                    pending.clear()
+                pending += changes
+                if is_consistent:
+                    self._apply(pending)
+                    pending.clear()
+                    self._loaded.set()
 
-    def _take(self, changes: Sequence[KeyChange]) -> None:
-        taken: list[tuple[str, bytes | None]] = []
-        with self._changing:
+    def _apply(self, changes: Sequence[KeyChange]) -> None:
+        applied: list[tuple[str, bytes | None]] = []
+        with self._lock:
             if changes and changes[0].kind == "begin":
-                former, self._values = self._values, _values_of(changes)
-                taken += [(key, None) for key in former.keys() - self._values.keys()]
-                taken += [each for each in self._values.items() if former.get(each[0]) != each[1]]
+                previous, self._values = self._values, _replay_changes(changes)
+                applied += [(key, None) for key in previous.keys() - self._values.keys()]
+                applied += [item for item in self._values.items() if previous.get(item[0]) != item[1]]
             else:
                 for change in changes:
                     if change.kind == "set":
                         self._values[change.key] = change.value
-                        taken.append((change.key, change.value))
+                        applied.append((change.key, change.value))
                     elif self._values.pop(change.key, None) is not None:
-                        taken.append((change.key, None))
-        for key, value in taken:
+                        applied.append((change.key, None))
+        for key, value in applied:
             self._on_change(key, value)
 
 
-def _values_of(changes: Sequence[KeyChange]) -> dict[str, bytes]:
+def _replay_changes(changes: Sequence[KeyChange]) -> dict[str, bytes]:
     values: dict[str, bytes] = {}
     for change in changes:
         if change.kind == "set":
@@ -601,20 +612,20 @@ def _values_of(changes: Sequence[KeyChange]) -> dict[str, bytes]:
     return values
 
 
-def _change(message: pb.KeyChange) -> KeyChange:
+def _decode_change(message: pb.KeyChange) -> KeyChange:
     return KeyChange(message.kind, message.key, message.value, message.version)
 
 
-def _bytes(value: bytes | str) -> bytes:
+def _encode_value(value: bytes | str) -> bytes:
     """Return `value` as bytes, encoding a string as UTF-8. Raise `TypeError` for any other type."""
     if not isinstance(value, str | bytes):
         raise TypeError(f"value: must be bytes or str, is {type(value).__name__}")
     return value.encode() if isinstance(value, str) else value
 
 
-def _ttl_ms(ttl: timedelta) -> int:
-    """Return `ttl` in milliseconds. Raise `InvalidTask` unless it is positive and at most 366 days."""
-    length_ms = milliseconds(ttl, "ttl", _TTL_S_MAX * 1_000)
-    if not length_ms:
-        raise InvalidTask("ttl: must be a millisecond at least")
-    return length_ms
+def _to_ttl_ms(ttl: timedelta) -> int:
+    """Return `ttl` in milliseconds. Raise `InvalidArgument` unless it is positive and at most 366 days."""
+    ttl_ms = to_ms(ttl, "ttl", _MAX_TTL_S * 1_000)
+    if not ttl_ms:
+        raise InvalidArgument("ttl: must be a millisecond at least")
+    return ttl_ms

@@ -14,7 +14,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from z4sql.client.errors import InvalidTask
+from z4sql.client.errors import InvalidArgument
 from z4sql.proto import z4_pb2 as pb
 
 UINT32_MAX = (1 << 32) - 1
@@ -23,7 +23,7 @@ LIMITS: Final[tuple[Any, ...]] = (
     *("max_concurrency_per_key", "rate_limit_per_key"),
 )
 """The names of the concurrency and rate limits of a namespace."""
-_MS_MAX = timedelta.max // timedelta(milliseconds=1)
+_MAX_MS = timedelta.max // timedelta(milliseconds=1)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -72,11 +72,11 @@ class NewTask:
         """Return the task as a protobuf request. Each error names the offending field.
 
         Raises:
-            InvalidTask: A value is out of range or is not valid Unicode.
+            InvalidArgument: A value is out of range or is not valid Unicode.
             ValueError: Both `deliver_at` and `delay` are set, or a time has no time zone.
             TypeError: A field has the wrong type.
         """
-        request = message_of(
+        request = build_message(
             pb.CreateTaskRequest,
             request_id=self.request_id,
             namespace=self.namespace,
@@ -89,16 +89,16 @@ class NewTask:
             on_existing="" if self.on_existing == "skip" else self.on_existing,
         )
         if self.unique_for is not None:
-            request.unique_for_ms = milliseconds(self.unique_for, "unique_for")
+            request.unique_for_ms = to_ms(self.unique_for, "unique_for")
         if self.delay is not None:
             if self.deliver_at is not None:
                 raise ValueError("give deliver_at or delay, not both")
             # Send a relative delay. If the local clock lags the cluster's, an absolute time would be early.
-            request.tts_seconds, request.tts_ms = divmod(milliseconds(self.delay, "delay"), 1_000)
+            request.tts_seconds, request.tts_ms = divmod(to_ms(self.delay, "delay"), 1_000)
         if self.deliver_at is not None:
-            set_instant(request.deliver_at, self.deliver_at, "deliver_at")
+            set_timestamp(request.deliver_at, self.deliver_at, "deliver_at")
         if self.expire_at is not None:
-            set_instant(request.expire_at, self.expire_at, "expire_at")
+            set_timestamp(request.expire_at, self.expire_at, "expire_at")
         return request
 
 
@@ -186,23 +186,23 @@ class Task:
         return cls(
             id=message.id,
             namespace=message.namespace,
-            deliver_at=instant_of(message.deliver_at),
-            created_at=instant_of(message.created_at),
+            deliver_at=to_datetime(message.deliver_at),
+            created_at=to_datetime(message.created_at),
             metadata=dict(message.metadata),
             payload=message.payload,
             state=message.state,
             attempts=message.attempts,
             last_error=message.last_error,
-            last_attempt_at=_given(message, "last_retry"),
-            next_attempt_at=_given(message, "next_attempt_at"),
+            last_attempt_at=_get_optional_time(message, "last_retry"),
+            next_attempt_at=_get_optional_time(message, "next_attempt_at"),
             lease_owner=message.lease_owner,
-            lease_until=_given(message, "lease_until"),
-            finished_at=_given(message, "finished_at"),
-            expire_at=_given(message, "expire_at"),
+            lease_until=_get_optional_time(message, "lease_until"),
+            finished_at=_get_optional_time(message, "finished_at"),
+            expire_at=_get_optional_time(message, "expire_at"),
             etag=message.etag,
             request_id=message.request_id,
             events=tuple(
-                TaskEvent(event.kind, instant_of(event.at), event.attempt, event.detail)
+                TaskEvent(event.kind, to_datetime(event.at), event.attempt, event.detail)
                 for event in message.events
             ),
             priority=message.priority,
@@ -274,12 +274,12 @@ class Namespace:
             backoff_multiplier=message.backoff_multiplier,
             retention_seconds=message.retention_seconds,
             paused=message.paused,
-            paused_until=_given(message, "paused_until"),
-            created_at=instant_of(message.created_at),
+            paused_until=_get_optional_time(message, "paused_until"),
+            created_at=to_datetime(message.created_at),
             tasks=dict(sorted(message.tasks.items())),
-            due_since=_given(message, "due_since"),
+            due_since=_get_optional_time(message, "due_since"),
             archive=message.archive,
-            archived_until=_given(message, "archived_until"),
+            archived_until=_get_optional_time(message, "archived_until"),
             **{name: getattr(message, name) for name in LIMITS if message.HasField(name)},
         )
 
@@ -346,57 +346,57 @@ class ConnectedConsumer:
         return self.credit > 0 and not self.draining
 
 
-def instant_of(stamp: Timestamp) -> datetime:
+def to_datetime(timestamp: Timestamp) -> datetime:
     """Convert a protobuf timestamp to a UTC datetime, truncated to microseconds."""
-    return _EPOCH + timedelta(seconds=stamp.seconds, microseconds=stamp.nanos // 1000)
+    return _EPOCH + timedelta(seconds=timestamp.seconds, microseconds=timestamp.nanos // 1000)
 
 
-def lease_milliseconds(length: timedelta) -> int:
+def to_lease_ms(duration: timedelta) -> int:
     """Return a lease duration in milliseconds, rounded up to at least 1 because 0 selects the default.
 
     Raises:
-        InvalidTask: `length` is negative or does not fit into 32 bits.
+        InvalidArgument: `duration` is negative or does not fit into 32 bits.
     """
-    return max(1, milliseconds(length, "lease", UINT32_MAX))
+    return max(1, to_ms(duration, "lease", UINT32_MAX))
 
 
-def milliseconds(length: timedelta, field_name: str, limit_ms: int = _MS_MAX) -> int:
-    """Return `length` in whole milliseconds, rounded up. Error messages name `field_name`.
+def to_ms(duration: timedelta, field_name: str, limit_ms: int = _MAX_MS) -> int:
+    """Return `duration` in whole milliseconds, rounded up. Error messages name `field_name`.
 
     Raises:
-        InvalidTask: `length` is negative or exceeds `limit_ms`.
-        TypeError: `length` is not a timedelta.
+        InvalidArgument: `duration` is negative or exceeds `limit_ms`.
+        TypeError: `duration` is not a timedelta.
     """
-    given: object = length
-    if not isinstance(given, timedelta):
-        raise TypeError(f"{field_name}: must be a timedelta, is {type(length).__name__}")
-    whole = -(-length // timedelta(milliseconds=1))
-    if length < timedelta(0):
-        raise InvalidTask(f"{field_name}: must not be negative, is {length.total_seconds():g} s")
-    if whole > limit_ms:
-        raise InvalidTask(f"{field_name}: must not exceed {timedelta(milliseconds=limit_ms)}, is {length}")
-    return whole
+    value: object = duration
+    if not isinstance(value, timedelta):
+        raise TypeError(f"{field_name}: must be a timedelta, is {type(duration).__name__}")
+    duration_ms = -(-duration // timedelta(milliseconds=1))
+    if duration < timedelta(0):
+        raise InvalidArgument(f"{field_name}: must not be negative, is {duration.total_seconds():g} s")
+    if duration_ms > limit_ms:
+        raise InvalidArgument(f"{field_name}: must not exceed {timedelta(to_ms=limit_ms)}, is {duration}")
+    return duration_ms
 
 
-def set_instant(stamp: Timestamp, at: datetime, field_name: str) -> None:
-    """Set the protobuf timestamp `stamp` to `at`. Error messages name `field_name`.
+def set_timestamp(timestamp: Timestamp, at: datetime, field_name: str) -> None:
+    """Set the protobuf timestamp `timestamp` to `at`. Error messages name `field_name`.
 
     Raises:
         ValueError: `at` has no time zone.
         TypeError: `at` is not a datetime.
     """
-    given: object = at
-    if not isinstance(given, datetime):
-        raise TypeError(f"{field_name}: must be a datetime, is {type(given).__name__}")
+    value: object = at
+    if not isinstance(value, datetime):
+        raise TypeError(f"{field_name}: must be a datetime, is {type(value).__name__}")
     if at.tzinfo is None:
         raise ValueError(f"{field_name} needs a time zone, for example datetime.now(UTC)")
     microseconds = (at - _EPOCH) // timedelta(microseconds=1)
-    stamp.seconds, fraction = divmod(microseconds, 1_000_000)
-    stamp.nanos = fraction * 1000
+    timestamp.seconds, fraction = divmod(microseconds, 1_000_000)
+    timestamp.nanos = fraction * 1000
 
 
-def _given(message: Message, field_name: str) -> datetime | None:
-    return instant_of(getattr(message, field_name)) if message.HasField(field_name) else None
+def _get_optional_time(message: Message, field_name: str) -> datetime | None:
+    return to_datetime(getattr(message, field_name)) if message.HasField(field_name) else None
 
 
 M = TypeVar("M", bound=Message)
@@ -410,7 +410,7 @@ _TYPES: Final[Mapping[int, type]] = {
     FieldDescriptor.TYPE_INT32: int,
     FieldDescriptor.TYPE_INT64: int,
 }
-_ENCODED: Final[Mapping[int, tuple[int, int]]] = {
+_INTEGER_RANGES: Final[Mapping[int, tuple[int, int]]] = {
     FieldDescriptor.TYPE_UINT32: (0, (1 << 32) - 1),
     FieldDescriptor.TYPE_UINT64: (0, (1 << 64) - 1),
     FieldDescriptor.TYPE_INT32: (-(1 << 31), (1 << 31) - 1),
@@ -419,7 +419,7 @@ _ENCODED: Final[Mapping[int, tuple[int, int]]] = {
 """The range that each protobuf integer type can encode. The cluster enforces its own, narrower limits."""
 
 
-def message_of(kind: type[M], names: Mapping[str, str] | None = None, **fields: Any) -> M:
+def build_message(kind: type[M], names: Mapping[str, str] | None = None, **fields: Any) -> M:
     """Return a new protobuf message, and name the offending field if a value cannot be encoded.
 
     Args:
@@ -428,7 +428,7 @@ def message_of(kind: type[M], names: Mapping[str, str] | None = None, **fields: 
         **fields: The field values. None leaves a field unset.
 
     Raises:
-        InvalidTask: A number is out of range, or a string is not valid Unicode.
+        InvalidArgument: A number is out of range, or a string is not valid Unicode.
         TypeError: A value has the wrong type.
     """
     try:
@@ -437,12 +437,12 @@ def message_of(kind: type[M], names: Mapping[str, str] | None = None, **fields: 
         for name, value in fields.items():
             if value is not None:
                 field = kind.DESCRIPTOR.fields_by_name[name]
-                _check((names or {}).get(name, name), field, value)  # type: ignore[arg-type]  # one interface
+                _check_field((names or {}).get(name, name), field, value)  # type: ignore[arg-type]  # one interface
         raise
 
 
-def _check(name: str, field: FieldDescriptor, value: object) -> None:
-    """Raise `TypeError` or `InvalidTask`, naming `name`, if `value` cannot be stored in `field`."""
+def _check_field(name: str, field: FieldDescriptor, value: object) -> None:
+    """Raise `TypeError` or `InvalidArgument`, naming `name`, if `value` cannot be stored in `field`."""
     entry = field.message_type
     if entry is not None and entry.GetOptions().map_entry:
         if not isinstance(value, Mapping):
@@ -450,36 +450,36 @@ def _check(name: str, field: FieldDescriptor, value: object) -> None:
         for text in (text for pair in value.items() for text in pair):
             if not isinstance(text, str):
                 raise TypeError(f"{name}: must be a mapping of str to str, holds {text!r}")
-            _check_text(name, text)
+            _check_unicode(name, text)
     elif isinstance(field.default_value, list):
         # The field is repeated. protobuf 5 lacks `is_repeated`, and protobuf 7 lacks `label`.
-        wanted = _TYPES.get(field.type)
+        expected_type = _TYPES.get(field.type)
         if not isinstance(value, Sequence) or isinstance(value, str | bytes):
             raise TypeError(f"{name}: must be a sequence, is {type(value).__name__}")
-        for one in value:
-            if wanted is not None:
-                _check_one(name, field.type, wanted, one)
+        for item in value:
+            if expected_type is not None:
+                _check_scalar(name, field.type, expected_type, item)
     elif field.type in _TYPES:
-        _check_one(name, field.type, _TYPES[field.type], value)
+        _check_scalar(name, field.type, _TYPES[field.type], value)
     elif not isinstance(value, float | int):
         raise TypeError(f"{name}: must be a number, is {type(value).__name__}")
 
 
-def _check_one(name: str, kind: int, wanted: type, value: object) -> None:
-    if not isinstance(value, wanted):
-        raise TypeError(f"{name}: must be {wanted.__name__}, is {type(value).__name__}")
+def _check_scalar(name: str, kind: int, expected_type: type, value: object) -> None:
+    if not isinstance(value, expected_type):
+        raise TypeError(f"{name}: must be {expected_type.__name__}, is {type(value).__name__}")
     if isinstance(value, str):
-        _check_text(name, value)
-    if kind in _ENCODED and isinstance(value, int):
-        least, most = _ENCODED[kind]
-        if value < least:
-            raise InvalidTask(f"{name}: must {'be larger' if least else 'not be negative'}, is {value}")
-        if value > most:
-            raise InvalidTask(f"{name}: must be smaller, is {value}")
+        _check_unicode(name, value)
+    if kind in _INTEGER_RANGES and isinstance(value, int):
+        minimum, maximum = _INTEGER_RANGES[kind]
+        if value < minimum:
+            raise InvalidArgument(f"{name}: must {'be larger' if minimum else 'not be negative'}, is {value}")
+        if value > maximum:
+            raise InvalidArgument(f"{name}: must be smaller, is {value}")
 
 
-def _check_text(name: str, text: str) -> None:
+def _check_unicode(name: str, text: str) -> None:
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise InvalidTask(f"{name}: is not valid Unicode") from None
+        raise InvalidArgument(f"{name}: is not valid Unicode") from None

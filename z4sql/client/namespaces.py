@@ -10,19 +10,19 @@ from typing import Final
 
 from z4sql.client.connection import ClusterConnection
 from z4sql.client.errors import (
-    InvalidTask,
+    InvalidArgument,
 )
 from z4sql.client.model import (
     ConnectedConsumer,
     Limit,
     Namespace,
-    message_of,
-    set_instant,
+    build_message,
+    set_timestamp,
 )
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
-_NAMES: Final = {"namespace": "name"}
+_ARGUMENT_NAMES: Final = {"namespace": "name"}
 
 
 class AsyncNamespaces:
@@ -45,7 +45,7 @@ class AsyncNamespaces:
         return Namespace.from_message(
             await self._connection.call(
                 Rpc.GET_NAMESPACE,
-                message_of(pb.GetNamespaceRequest, _NAMES, namespace=name),
+                build_message(pb.GetNamespaceRequest, _ARGUMENT_NAMES, namespace=name),
                 pb.Namespace,
                 self._timeout_s,
             )
@@ -62,15 +62,15 @@ class AsyncNamespaces:
         """
         response = await self._connection.call(
             Rpc.GET_ROWS,
-            message_of(pb.GetRowsRequest, _NAMES, table="consumers", namespace=name),
+            build_message(pb.GetRowsRequest, _ARGUMENT_NAMES, table="consumers", namespace=name),
             pb.GetRowsResponse,
             self._timeout_s,
         )
-        found = [
+        consumers = [
             ConnectedConsumer(row["name"], row["leases"], row["credit"], row["draining"])
             for row in json.loads(response.rows)
         ]
-        return sorted(found, key=lambda one: one.name)
+        return sorted(consumers, key=lambda consumer: consumer.name)
 
     async def set(
         self,
@@ -110,12 +110,12 @@ class AsyncNamespaces:
             The namespace after the change.
 
         Raises:
-            InvalidTask: A setting is out of range. The message names it.
+            InvalidArgument: A setting is out of range. The message names it.
         """
         return await self._update(
-            message_of(
+            build_message(
                 pb.UpdateNamespaceRequest,
-                _NAMES,
+                _ARGUMENT_NAMES,
                 namespace=name,
                 ack_deadline_seconds=ack_deadline_seconds,
                 max_attempts=max_attempts,
@@ -152,11 +152,11 @@ class AsyncNamespaces:
             The limits and usage of the key after the change.
 
         Raises:
-            InvalidTask: An argument is invalid. The message names it.
+            InvalidArgument: An argument is invalid. The message names it.
         """
-        request = message_of(
+        request = build_message(
             pb.SetLimitRequest,
-            _NAMES,
+            _ARGUMENT_NAMES,
             namespace=name,
             limit_key=limit_key,
             max_concurrency=max_concurrency,
@@ -173,12 +173,12 @@ class AsyncNamespaces:
             limit_key: The limit key.
 
         Raises:
-            InvalidTask: `limit_key` is empty.
+            InvalidArgument: `limit_key` is empty.
         """
-        request = message_of(pb.ListLimitsRequest, _NAMES, namespace=name, limit_key=limit_key)
+        request = build_message(pb.ListLimitsRequest, _ARGUMENT_NAMES, namespace=name, limit_key=limit_key)
         if not limit_key:
-            raise InvalidTask("limit_key: is required")
-        return Limit.from_message((await self._limits(request)).limits[0])
+            raise InvalidArgument("limit_key: is required")
+        return Limit.from_message((await self._list_limits(request)).limits[0])
 
     async def limits(self, name: str) -> AsyncIterator[Limit]:
         """Iterate over the limit keys that have overrides or unfinished tasks.
@@ -189,16 +189,16 @@ class AsyncNamespaces:
         Yields:
             The limits and usage of each key, shortest name first.
         """
-        request = message_of(pb.ListLimitsRequest, _NAMES, namespace=name)
+        request = build_message(pb.ListLimitsRequest, _ARGUMENT_NAMES, namespace=name)
         while True:
-            page = await self._limits(request)
+            page = await self._list_limits(request)
             for message in page.limits:
                 yield Limit.from_message(message)
             request.page_token = page.next_page_token
             if not request.page_token:
                 return
 
-    async def _limits(self, request: pb.ListLimitsRequest) -> pb.ListLimitsResponse:
+    async def _list_limits(self, request: pb.ListLimitsRequest) -> pb.ListLimitsResponse:
         return await self._connection.call(Rpc.LIST_LIMITS, request, pb.ListLimitsResponse, self._timeout_s)
 
     async def delete(self, name: str, *, timeout_s: float | None = None) -> int:
@@ -217,10 +217,10 @@ class AsyncNamespaces:
         """
         response = await self._connection.call(
             Rpc.DELETE_NAMESPACE,
-            message_of(pb.DeleteNamespaceRequest, _NAMES, namespace=name),
+            build_message(pb.DeleteNamespaceRequest, _ARGUMENT_NAMES, namespace=name),
             pb.DeleteNamespaceResponse,
             timeout_s or self._timeout_s,
-            patient=True,
+            is_long_running=True,
         )
         return response.tasks
 
@@ -237,11 +237,11 @@ class AsyncNamespaces:
         Raises:
             ValueError: `until` has no time zone.
         """
-        request = message_of(pb.UpdateNamespaceRequest, _NAMES, namespace=name, paused=True)
+        request = build_message(pb.UpdateNamespaceRequest, _ARGUMENT_NAMES, namespace=name, paused=True)
         # The epoch means an indefinite pause. It overwrites the end time of an earlier pause.
         request.paused_until.seconds = 0
         if until is not None:
-            set_instant(request.paused_until, until, "until")
+            set_timestamp(request.paused_until, until, "until")
         return await self._update(request)
 
     async def resume(self, name: str) -> Namespace:
@@ -253,7 +253,9 @@ class AsyncNamespaces:
         Returns:
             The namespace after the change.
         """
-        return await self._update(message_of(pb.UpdateNamespaceRequest, _NAMES, namespace=name, paused=False))
+        return await self._update(
+            build_message(pb.UpdateNamespaceRequest, _ARGUMENT_NAMES, namespace=name, paused=False)
+        )
 
     async def list(self, *, page_size: int = 100) -> AsyncIterator[Namespace]:
         """Iterate over all namespaces.
@@ -265,7 +267,7 @@ class AsyncNamespaces:
             Each namespace, sorted by name.
 
         Raises:
-            InvalidTask: `page_size` is out of range.
+            InvalidArgument: `page_size` is out of range.
         """
         token = ""
         while True:

@@ -24,24 +24,30 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, Self
 from weakref import WeakSet
 
-from z4sql.client.errors import Dead, Retry, Snooze, error_text
-from z4sql.client.handlers import heeded, outcome_of, pause_of, result_of, run_handlers
+from z4sql.client.errors import Dead, Retry, Snooze, format_error
+from z4sql.client.handlers import (
+    capture_outcome,
+    get_verdict_delay,
+    handled_signals,
+    run_handlers,
+    to_task_result,
+)
 from z4sql.client.model import Task
-from z4sql.client.tracing import carried_trace, continue_trace, flush_spans
+from z4sql.client.tracing import continue_trace, export_trace_context, flush_spans
 from z4sql.client.worker_log import log
 
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection
 
-_END_S: Final = 1.0
+_EXIT_TIMEOUT_S: Final = 1.0
 """How long a stopping worker waits for idle processes to exit, in seconds."""
 _NUMBER_BYTES: Final = 8
-_END: Final = bytes(_NUMBER_BYTES)
-_TRACE_CHARACTERS_MAX: Final = 10_000
+_SHUTDOWN_MESSAGE: Final = bytes(_NUMBER_BYTES)
+_MAX_TRACEBACK_CHARACTERS: Final = 10_000
 _PR_SET_CHILD_SUBREAPER: Final = 36
 
 
-def check_forks() -> None:
+def check_fork_support() -> None:
     """Check that handlers can run in child processes.
 
     Raises:
@@ -57,11 +63,11 @@ def check_forks() -> None:
         )
 
 
-class ProcessEnded(Retry):
+class ProcessExited(Retry):
     """The handler's process exited before the handler finished."""
 
 
-class NoProcess(Snooze):
+class ProcessStartFailed(Snooze):
     """The handler did not start because no process could be created for it."""
 
 
@@ -81,7 +87,7 @@ class HandlerProcesses:
         self._idle: dict[int, list[_Process]] = {id(function): [] for function in functions}
         """The idle processes by the `id` of their function, which is the same in all forked processes."""
         self._numbers = count(1)
-        self._control, theirs = socket.socketpair()
+        self._control, child_end = socket.socketpair()
         _controls.add(self._control)
         for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):
@@ -91,10 +97,10 @@ class HandlerProcesses:
         try:
             self._template = os.fork()
             if self._template == 0:
-                _exit_after(lambda: _Template(theirs, {id(one): one for one in functions}, mask).run())
+                _exit_after(lambda: _Template(child_end, {id(item): item for item in functions}, mask).run())
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-            theirs.close()
+            child_end.close()
 
     def __enter__(self) -> Self:
         return self
@@ -103,11 +109,11 @@ class HandlerProcesses:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Let the idle processes exit normally, and kill the others."""
-        for process in (one for idle in self._idle.values() for one in idle):
+        for process in (item for idle in self._idle.values() for item in idle):
             process.connection.close()
-        self._control.settimeout(_END_S)
+        self._control.settimeout(_EXIT_TIMEOUT_S)
         with self._control, suppress(OSError):
-            self._control.sendall(_END)
+            self._control.sendall(_SHUTDOWN_MESSAGE)
             with suppress(TimeoutError):
                 self._control.recv(1)
             self._control.shutdown(socket.SHUT_WR)
@@ -120,18 +126,18 @@ class HandlerProcesses:
         """Set `is_lost` and call `on_lost` on the running loop if the template process dies."""
         loop = asyncio.get_running_loop()
 
-        def lose() -> None:
+        def on_readable() -> None:
             loop.remove_reader(self._control)
             self.is_lost = True
             on_lost()
 
-        loop.add_reader(self._control, lose)
+        loop.add_reader(self._control, on_readable)
 
-    def take(self, function: Callable[[Task], Any]) -> _Process:
+    def acquire(self, function: Callable[[Task], Any]) -> _Process:
         """Return an idle process for `function`, or start a new one.
 
         Raises:
-            NoProcess: The new process could not be requested from the template.
+            ProcessStartFailed: The new process could not be requested from the template.
         """
         with suppress(IndexError):
             while (process := self._idle[id(function)].pop()).connection.poll():
@@ -140,17 +146,17 @@ class HandlerProcesses:
             return process
         number = next(self._numbers)
         try:
-            ours, theirs = socket.socketpair()
-            with ours, theirs:
-                for end in (ours, theirs):
+            parent_end, child_end = socket.socketpair()
+            with parent_end, child_end:
+                for end in (parent_end, child_end):
                     # gevent creates non-blocking sockets.
                     os.set_blocking(end.fileno(), True)
-                socket.send_fds(self._control, [number.to_bytes(_NUMBER_BYTES)], [theirs.fileno()])
-                return _Process(number, _connection(ours.detach()))
+                socket.send_fds(self._control, [number.to_bytes(_NUMBER_BYTES)], [child_end.fileno()])
+                return _Process(number, _open_connection(parent_end.detach()))
         except OSError as error:
-            raise _not_started(error) from error
+            raise _build_start_error(error) from error
 
-    def give_back(self, function: Callable[[Task], Any], process: _Process) -> None:
+    def release(self, function: Callable[[Task], Any], process: _Process) -> None:
         """Return `process` to the idle processes of `function`."""
         self._idle[id(function)].append(process)
 
@@ -178,40 +184,40 @@ class ProcessCall:
             The result to store with the task.
 
         Raises:
-            NoProcess: No process could be started.
-            ProcessEnded: The process exited before the handler finished.
+            ProcessStartFailed: No process could be started.
+            ProcessExited: The process exited before the handler finished.
             asyncio.CancelledError: `kill` terminated the process.
             BaseException: An equivalent of the exception that the handler raised.
         """
         try:
             return self._call(task)
-        except (NoProcess, ProcessEnded) as problem:
-            log.warning("handler_process_failed task=%s: %s", task.id, problem)
+        except (ProcessStartFailed, ProcessExited) as failure:
+            log.warning("handler_process_failed task=%s: %s", task.id, failure)
             raise
 
     def _call(self, task: Task) -> bytes:
-        process = self._processes.take(self._function)
+        process = self._processes.acquire(self._function)
         with self._lock:
             self._process = process
             if self._is_killed:
                 self._processes.kill(process)
         with suppress(OSError):  # If the process has exited, its exit report can still be read.
-            process.connection.send((id(self._function), task, carried_trace()))
+            process.connection.send((id(self._function), task, export_trace_context()))
         returned: bytes = b""
         error: BaseException | None
         try:
             returned, error = process.connection.recv()
         except Exception:
             # The template was killed first, or the handler wrote to the connection's file descriptor.
-            error = ProcessEnded("the handler's process has gone")
+            error = ProcessExited("the handler's process has gone")
         with self._lock:
             self._process = None
-        if self._is_killed or isinstance(error, ProcessEnded):
+        if self._is_killed or isinstance(error, ProcessExited):
             self._processes.kill(process)
             process.connection.close()
         else:
-            self._processes.give_back(self._function, process)
-        if self._is_killed and isinstance(error, ProcessEnded):
+            self._processes.release(self._function, process)
+        if self._is_killed and isinstance(error, ProcessExited):
             raise asyncio.CancelledError
         if error is not None:
             raise error
@@ -229,14 +235,14 @@ _controls: WeakSet[socket.socket] = WeakSet()
 """The sockets to template processes. A template detects the worker's exit when all copies are closed."""
 
 
-def _hang_up() -> None:
+def _close_controls() -> None:
     for control in _controls:
         control.close()
     _controls.clear()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_hang_up)
+    os.register_at_fork(after_in_child=_close_controls)
 
 
 def _exit_after(work: Callable[[], object]) -> NoReturn:
@@ -250,7 +256,7 @@ def _exit_after(work: Callable[[], object]) -> NoReturn:
         os._exit(0)
 
 
-def _connection(descriptor: int) -> Connection:
+def _open_connection(descriptor: int) -> Connection:
     # The import is slow, and most programs never need it.
     from multiprocessing.connection import Connection
 
@@ -277,19 +283,19 @@ class _Template:
         """Serve the worker until it disconnects, or until it has announced its exit and no child remains."""
         os.setsid()
         _adopt_orphans()
-        woken, waking = os.pipe()
-        os.set_blocking(waking, False)
-        signal.set_wakeup_fd(waking)
-        self._on_child_end = signal.signal(signal.SIGCHLD, lambda *_: None)
+        wakeup_reader, wakeup_writer = os.pipe()
+        os.set_blocking(wakeup_writer, False)
+        signal.set_wakeup_fd(wakeup_writer)
+        self._previous_sigchld_handler = signal.signal(signal.SIGCHLD, lambda *_: None)
         signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - {signal.SIGCHLD})
         poll = select.poll()
-        poll.register(woken, select.POLLIN)
+        poll.register(wakeup_reader, select.POLLIN)
         poll.register(self._control, select.POLLIN)
-        is_ending = False
-        while self._children or not is_ending:
+        is_stopping = False
+        while self._children or not is_stopping:
             ready = {descriptor for descriptor, _ in poll.poll()}
-            if woken in ready:
-                os.read(woken, select.PIPE_BUF)
+            if wakeup_reader in ready:
+                os.read(wakeup_reader, select.PIPE_BUF)
                 self._reap()
             if self._control.fileno() not in ready:
                 continue
@@ -297,11 +303,11 @@ class _Template:
             number = int.from_bytes(message)
             if descriptors:
                 os.set_inheritable(descriptors[0], False)
-                self._start(_Process(number, _connection(descriptors[0])))
+                self._start(_Process(number, _open_connection(descriptors[0])))
             elif number:
                 self._kill(number)
             elif message:
-                is_ending = True
+                is_stopping = True
             else:
                 break
         for child in self._children.values():
@@ -311,25 +317,25 @@ class _Template:
         try:
             child = os.fork()
         except OSError as error:
-            _tell_last(process.connection, _not_started(error))
+            _send_final_error(process.connection, _build_start_error(error))
             return
         if child == 0:
-            _exit_after(lambda: self._become(process.connection))
+            _exit_after(lambda: self._run_child(process.connection))
         self._children[child] = process
 
-    def _become(self, connection: Connection) -> None:
+    def _run_child(self, connection: Connection) -> None:
         """Undo the template's signal and socket setup in a new child, and then handle tasks."""
         os.setpgid(0, 0)
         self._control.close()
         for other in self._children.values():
             other.connection.close()
         signal.set_wakeup_fd(-1)
-        signal.signal(signal.SIGCHLD, self._on_child_end or signal.SIG_DFL)
+        signal.signal(signal.SIGCHLD, self._previous_sigchld_handler or signal.SIG_DFL)
         # A service manager may signal all processes of the service, but the worker decides when this one
         # exits.
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: None)
-            heeded.add(number)
+            handled_signals.add(number)
         signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
         _handle_tasks(connection, self._functions)
 
@@ -342,12 +348,14 @@ class _Template:
 
     def _reap(self) -> None:
         with suppress(ChildProcessError):
-            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-                child, status = ended
+            while (exited := os.waitpid(-1, os.WNOHANG))[0]:
+                child, status = exited
                 if child not in self._children:
                     continue  # An adopted orphan.
                 _kill_group(child)
-                _tell_last(self._children.pop(child).connection, _end_of(os.waitstatus_to_exitcode(status)))
+                _send_final_error(
+                    self._children.pop(child).connection, _build_exit_error(os.waitstatus_to_exitcode(status))
+                )
 
 
 def _adopt_orphans() -> None:
@@ -364,22 +372,22 @@ def _kill_group(leader: int) -> None:
         os.killpg(leader, signal.SIGKILL)
 
 
-def _tell_last(connection: Connection, error: BaseException) -> None:
+def _send_final_error(connection: Connection, error: BaseException) -> None:
     """Send `error` on behalf of a dead or unstarted process, and shut down all copies of its socket."""
     with suppress(OSError), connection, socket.socket(fileno=os.dup(connection.fileno())) as end:
         connection.send((b"", error))
         end.shutdown(socket.SHUT_RDWR)
 
 
-def _not_started(error: OSError) -> NoProcess:
-    return NoProcess(None, f"no process could be started for the handler: {error.strerror}")
+def _build_start_error(error: OSError) -> ProcessStartFailed:
+    return ProcessStartFailed(None, f"no process could be started for the handler: {error.strerror}")
 
 
-def _end_of(code: int) -> ProcessEnded:
+def _build_exit_error(code: int) -> ProcessExited:
     if code >= 0:
-        return ProcessEnded(f"the handler's process ended with exit status {code}")
-    names = {one.value: one.name for one in signal.Signals}
-    return ProcessEnded(f"the handler's process was ended by {names.get(-code, f'signal {-code}')}")
+        return ProcessExited(f"the handler's process ended with exit status {code}")
+    names = {item.value: item.name for item in signal.Signals}
+    return ProcessExited(f"the handler's process was ended by {names.get(-code, f'signal {-code}')}")
 
 
 def _handle_tasks(connection: Connection, functions: Mapping[int, Callable[[Task], Any]]) -> None:
@@ -410,57 +418,57 @@ def _handle(
         continue_trace(task, trace)
         returned = function(task)
         if inspect.isawaitable(returned):
-            returned = _complete(returned, loop)
-        return result_of(task, returned), None
+            returned = _run_to_completion(returned, loop)
+        return to_task_result(task, returned), None
     except BaseException as error:
-        portable = _portable(error)
+        picklable = _to_picklable(error)
         with suppress(Exception):
-            text = "".join(traceback.format_exception(error))[-_TRACE_CHARACTERS_MAX:]
-            portable.add_note(text.encode(errors="replace").decode())
-        return b"", portable
+            text = "".join(traceback.format_exception(error))[-_MAX_TRACEBACK_CHARACTERS:]
+            picklable.add_note(text.encode(errors="replace").decode())
+        return b"", picklable
 
 
-def _complete(awaitable: Awaitable[object], loop: asyncio.AbstractEventLoop) -> object:
-    over = threading.Event()
+def _run_to_completion(awaitable: Awaitable[object], loop: asyncio.AbstractEventLoop) -> object:
+    finished = threading.Event()
 
     def end(_: object) -> None:
-        over.set()
+        finished.set()
         loop.stop()
 
-    running = loop.create_task(outcome_of(lambda: awaitable))
+    running = loop.create_task(capture_outcome(lambda: awaitable))
     running.add_done_callback(end)
-    run_handlers(loop, over)
+    run_handlers(loop, finished)
     returned, error = running.result()
     if error is not None:
         raise error
     return returned
 
 
-def _portable(error: BaseException) -> BaseException:
+def _to_picklable(error: BaseException) -> BaseException:
     """Return a picklable exception that the worker treats like `error`.
 
     The worker may lack the original's class, and the original may not be picklable.
     """
-    text = error_text(error)
+    text = format_error(error)
     match error:
         case BaseExceptionGroup():
-            return BaseExceptionGroup(error.message, [_portable(one) for one in error.exceptions])
+            return BaseExceptionGroup(error.message, [_to_picklable(item) for item in error.exceptions])
         case Dead():
             return Dead(text)
         case Retry():
-            return Retry(text, after_s=pause_of(error))
+            return Retry(text, after_s=get_verdict_delay(error))
         case Snooze():
-            return Snooze(pause_of(error), text)
+            return Snooze(get_verdict_delay(error), text)
         case asyncio.CancelledError():
             return asyncio.CancelledError(text)
-    return _namesake(type(error).__module__, type(error).__qualname__, text)
+    return _build_surrogate(type(error).__module__, type(error).__qualname__, text)
 
 
-def _namesake(module: str, name: str, text: str) -> Exception:
+def _build_surrogate(module: str, name: str, text: str) -> Exception:
     """Return a picklable exception with the message `text`, of a new class with the given module and name."""
 
     def copy(self: Exception) -> tuple[Any, ...]:
-        return _namesake, (module, name, text), self.__dict__
+        return _build_surrogate, (module, name, text), self.__dict__
 
     kind: type[Exception] = type(name, (Exception,), {"__module__": module, "__reduce__": copy})
     return kind(text)

@@ -8,8 +8,8 @@ from types import EllipsisType
 from typing import Final
 
 from z4sql.client.connection import ClusterConnection
-from z4sql.client.errors import InvalidTask
-from z4sql.client.model import message_of
+from z4sql.client.errors import InvalidArgument
+from z4sql.client.model import build_message
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
@@ -76,16 +76,18 @@ class AsyncQuotas:
 
         Raises:
             AccessDenied: If the caller is not an administrator.
-            InvalidTask: If the name is invalid, a limit is negative, or both limits are omitted.
+            InvalidArgument: If the name is invalid, a limit is negative, or both limits are omitted.
             PreconditionFailed: If the cluster still has members that run 0.2.0.
         """
         limits = {}
         for name, limit in (("max_tasks", max_tasks), ("max_bytes", max_bytes)):
             if isinstance(limit, int) and limit < 0:
-                raise InvalidTask(f"{name}: must be at least 0, or None to remove the limit, but is {limit}")
+                raise InvalidArgument(
+                    f"{name}: must be at least 0, or None to remove the limit, but is {limit}"
+                )
             if limit is not ...:
                 limits[name] = _NO_LIMIT if limit is None else limit
-        request = message_of(pb.SetQuotaRequest, None, namespace=namespace, **limits)
+        request = build_message(pb.SetQuotaRequest, None, namespace=namespace, **limits)
         return Quota.from_message(
             await self._connection.call(Rpc.SET_QUOTA, request, pb.Quota, self._timeout_s)
         )
@@ -98,7 +100,7 @@ class AsyncQuotas:
 
         Raises:
             AccessDenied: If the caller is not an administrator.
-            InvalidTask: If the name is invalid.
+            InvalidArgument: If the name is invalid.
             PreconditionFailed: If the cluster still has members that run 0.2.0.
         """
         await self.set(namespace, max_tasks=None, max_bytes=None)
@@ -113,7 +115,7 @@ class AsyncQuotas:
         Raises:
             AccessDenied: If the caller lacks the read role for ``namespace``.
         """
-        request = message_of(pb.ListQuotasRequest, namespace=namespace)
+        request = build_message(pb.ListQuotasRequest, namespace=namespace)
         while True:
             page = await self._connection.call(
                 Rpc.LIST_QUOTAS, request, pb.ListQuotasResponse, self._timeout_s

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 
 from z4sql.client.connection import ClusterConnection
-from z4sql.client.model import instant_of, message_of
+from z4sql.client.model import build_message, to_datetime
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
@@ -95,9 +95,9 @@ class Schedule:
             group=message.group,
             limit_key=message.limit_key,
             paused=message.paused,
-            created_at=instant_of(message.created_at),
-            last_at=instant_of(message.last_at) if message.HasField("last_at") else None,
-            next_times=tuple(map(instant_of, message.next_times)),
+            created_at=to_datetime(message.created_at),
+            last_at=to_datetime(message.last_at) if message.HasField("last_at") else None,
+            next_times=tuple(map(to_datetime, message.next_times)),
             tasks=message.tasks,
             error=message.error,
             lateness=timedelta(milliseconds=message.lateness_ms),
@@ -125,7 +125,7 @@ class AsyncSchedules:
         Raises:
             NotFound: The schedule does not exist.
         """
-        request = message_of(pb.GetScheduleRequest, namespace=namespace, name=name)
+        request = build_message(pb.GetScheduleRequest, namespace=namespace, name=name)
         return Schedule.from_message(
             await self._connection.call(Rpc.GET_SCHEDULE, request, pb.Schedule, self._timeout_s)
         )
@@ -140,7 +140,7 @@ class AsyncSchedules:
         Yields:
             Each schedule.
         """
-        request = message_of(pb.ListSchedulesRequest, namespace=namespace, page_size=page_size)
+        request = build_message(pb.ListSchedulesRequest, namespace=namespace, page_size=page_size)
         while True:
             page = await self._connection.call(
                 Rpc.LIST_SCHEDULES, request, pb.ListSchedulesResponse, self._timeout_s
@@ -210,7 +210,7 @@ class AsyncSchedules:
         await self._change(namespace, name, "delete")
 
     async def _change(self, namespace: str, name: str, change: str) -> pb.ChangeScheduleResponse:
-        request = message_of(
+        request = build_message(
             pb.ChangeScheduleRequest, request_id=uuid.uuid4().hex, namespace=namespace, name=name
         )
         getattr(request, change).SetInParent()

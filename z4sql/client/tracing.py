@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from typing import Final
 
-from z4sql.client.errors import error_text
+from z4sql.client.errors import format_error
 from z4sql.client.model import Task
 from z4sql.client.worker_log import log
 
@@ -24,16 +24,18 @@ except ImportError:
 else:
     _IS_INSTALLED = True
 
-_VALID: Final = re.compile("(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(-.*)?")
+_TRACEPARENT: Final = re.compile(
+    "(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(-.*)?"
+)
 
 current_traceparent: ContextVar[str] = ContextVar("current_traceparent", default="")
 """The W3C ``traceparent`` of the running handler's task. It is empty if the task has no valid one."""
 
 
-def traceparent_of(task: Task) -> str:
+def get_traceparent(task: Task) -> str:
     """Return the ``traceparent`` in the task's metadata, or an empty string if it is missing or invalid."""
-    given = task.metadata.get("traceparent", "")
-    return given if _VALID.fullmatch(given) else ""
+    traceparent = task.metadata.get("traceparent", "")
+    return traceparent if _TRACEPARENT.fullmatch(traceparent) else ""
 
 
 class HandlerSpan:
@@ -45,13 +47,13 @@ class HandlerSpan:
 
     def __init__(self, task: Task, context: Context) -> None:
         """Start a span for `task`, and make it current in `context`, in which the handler will run."""
-        context.run(current_traceparent.set, traceparent_of(task))
+        context.run(current_traceparent.set, get_traceparent(task))
         self._span: trace.Span | None = None
         if _IS_INSTALLED:
-            with _harmless():
-                self._begin(task, context)
+            with _suppress_errors():
+                self._start(task, context)
 
-    def _begin(self, task: Task, context: Context) -> None:
+    def _start(self, task: Task, context: Context) -> None:
         creation = propagate.extract(task.metadata, telemetry.Context())
         origin = trace.get_current_span(creation).get_span_context()
         self._span = trace.get_tracer("z4").start_span(
@@ -76,16 +78,16 @@ class HandlerSpan:
         if self._span is None:
             return
         if error is not None:
-            with _harmless():
+            with _suppress_errors():
                 self._span.set_attribute("error.type", type(error).__qualname__)
-                self._span.set_status(trace.StatusCode.ERROR, error_text(error))
+                self._span.set_status(trace.StatusCode.ERROR, format_error(error))
                 self._span.record_exception(error)
-        with _harmless():
+        with _suppress_errors():
             self._span.end()
 
 
 @contextmanager
-def _harmless() -> Iterator[None]:
+def _suppress_errors() -> Iterator[None]:
     """Log and suppress any exception, because samplers, processors, exporters and `__str__` are user code."""
     try:
         yield
@@ -93,26 +95,26 @@ def _harmless() -> Iterator[None]:
         log.warning("tracing_failed", exc_info=error)
 
 
-def carried_trace() -> dict[str, str]:
+def export_trace_context() -> dict[str, str]:
     """Serialize the current trace context for `continue_trace` in another process."""
     carrier: dict[str, str] = {}
     if _IS_INSTALLED:
-        with _harmless():
+        with _suppress_errors():
             propagate.inject(carrier)
     return carrier
 
 
 def continue_trace(task: Task, carrier: dict[str, str]) -> None:
-    """Set the current trace context for a handler of `task`, using the result of `carried_trace`."""
-    current_traceparent.set(traceparent_of(task))
+    """Set the current trace context for a handler of `task`, using the result of `export_trace_context`."""
+    current_traceparent.set(get_traceparent(task))
     if _IS_INSTALLED:
-        with _harmless():
+        with _suppress_errors():
             telemetry.attach(propagate.extract(carrier))
 
 
 def flush_spans() -> None:
     """Export the buffered spans. Call this before a process exits without running its exit hooks."""
     if _IS_INSTALLED:
-        with _harmless():
+        with _suppress_errors():
             # Only the SDK's tracer provider has `force_flush`.
             getattr(trace.get_tracer_provider(), "force_flush", bool)()

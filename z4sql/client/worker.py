@@ -24,20 +24,27 @@ from typing import Final, TypeVar
 from z4sql.client.async_client import AsyncClient
 from z4sql.client.connection import Tls, TokenFile, check_threads
 from z4sql.client.consumer.consumer import Consumer
-from z4sql.client.consumer.credit import CREDIT_MAX
+from z4sql.client.consumer.credit import MAX_PREFETCH
 from z4sql.client.consumer.leases import INTERRUPTED, Delivery, LeaseRenewer
 from z4sql.client.consumer.outbox import Outcome
-from z4sql.client.errors import Dead, NotFound, Retry, Snooze, Z4Error, error_text
-from z4sql.client.handlers import DaemonThreads, HandlerRun, handler_loop, heeded, pause_of, result_of
+from z4sql.client.errors import Dead, NotFound, Retry, Snooze, Z4Error, format_error
+from z4sql.client.handlers import (
+    DaemonThreads,
+    HandlerRun,
+    get_verdict_delay,
+    handled_signals,
+    handler_loop,
+    to_task_result,
+)
 from z4sql.client.lease_loss import current_lease_loss
 from z4sql.client.model import Task
-from z4sql.client.processes import HandlerProcesses, ProcessCall, check_forks
+from z4sql.client.processes import HandlerProcesses, ProcessCall, check_fork_support
 from z4sql.client.worker_log import log
 
 Handler = TypeVar("Handler", bound=Callable[[Task], object])
 
-_LATE_S: Final = 0.1
-_CANCEL_S: Final = 1.0
+_DRAIN_POLL_S: Final = 0.1
+_CANCEL_TIMEOUT_S: Final = 1.0
 """How long to wait for a canceled handler to exit, in seconds."""
 _STOPPED: Final = "given back: the worker stopped before it was done"
 _CANCELLED: Final = "the handler was cancelled"
@@ -97,8 +104,8 @@ class Worker:
         self._tls = tls
         self._registrations: list[_Registration] = []
         self._lock = threading.Lock()
-        self._running: _Stopping | None = None
-        self._stop_first = False
+        self._running: _Shutdown | None = None
+        self._is_stop_pending = False
         """Whether `stop` was called before the worker started running."""
 
     def handler(
@@ -133,10 +140,10 @@ class Worker:
         """
         if not isinstance(namespace, str):
             raise TypeError('name the namespace: @worker.handler("NAMESPACE")')
-        if not 1 <= concurrency <= CREDIT_MAX:
-            raise ValueError(f"concurrency must lie between 1 and {CREDIT_MAX}")
+        if not 1 <= concurrency <= MAX_PREFETCH:
+            raise ValueError(f"concurrency must lie between 1 and {MAX_PREFETCH}")
         if process:
-            check_forks()
+            check_fork_support()
 
         def register(function: Handler) -> Handler:
             if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
@@ -176,7 +183,7 @@ class Worker:
         """
         with self._lock:
             if self._running is None:
-                self._stop_first = True
+                self._is_stop_pending = True
             else:
                 self._running.stop()
 
@@ -197,22 +204,22 @@ class Worker:
         """
         check_threads()
         handlers, context = asyncio.get_running_loop(), copy_context()
-        ended: Future[None] = Future()
-        forked = self._processes()
+        finished: Future[None] = Future()
+        process_pool = self._processes()
 
         def serve() -> None:
             try:
-                with forked as processes:
+                with process_pool as processes:
                     asyncio.run(self._serve(handlers, context, processes))
             except BaseException as error:
                 log.flush()
-                ended.set_exception(error)
+                finished.set_exception(error)
             else:
                 log.flush()
-                ended.set_result(None)
+                finished.set_result(None)
 
-        waiting = asyncio.wrap_future(ended)
-        with _heeded(self._interrupt) if signals else nullcontext():
+        waiting = asyncio.wrap_future(finished)
+        with _handle_signals(self._interrupt) if signals else nullcontext():
             # Use a separate thread, so that handlers that block the caller's loop cannot delay lease renewals
             # and keepalives.
             threading.Thread(target=serve, name="z4 worker", daemon=True).start()
@@ -220,10 +227,10 @@ class Worker:
                 await asyncio.wait([waiting])
             except asyncio.CancelledError:
                 self._interrupt()
-                if not await _outlived(waiting):
+                if not await _wait_unless_canceled(waiting):
                     self._interrupt()
                     # anyio's cancel scopes cancel again on every loop iteration until this returns.
-                    while not await _outlived(waiting):
+                    while not await _wait_unless_canceled(waiting):
                         pass
                 raise
             waiting.result()
@@ -239,7 +246,7 @@ class Worker:
 
     def _processes(self) -> AbstractContextManager[HandlerProcesses | None]:
         """Return the process pool for handlers with ``process=True``, forked now, or a null context."""
-        functions = [one.function for one in self._registrations if one.process]
+        functions = [item.function for item in self._registrations if item.process]
         return HandlerProcesses(functions) if functions else nullcontext()
 
     async def _serve(
@@ -253,15 +260,15 @@ class Worker:
         """Receive and settle tasks on the current loop, while async handlers run on the loop `handlers`."""
         if not self._registrations:
             raise ValueError("the worker has no handlers: register some with @worker.handler(NAMESPACE)")
-        stopping = _Stopping()
+        shutdown = _Shutdown()
         with self._lock:
             if self._running is not None:
                 raise RuntimeError("the worker runs already")
-            self._running = stopping
-            if self._stop_first:
-                stopping.begun.set()
+            self._running = shutdown
+            if self._is_stop_pending:
+                shutdown.requested.set()
         try:
-            with _heeded(stopping.interrupt) if signals else nullcontext():
+            with _handle_signals(shutdown.interrupt) if signals else nullcontext():
                 async with AsyncExitStack() as stack:
                     client = await stack.enter_async_context(
                         AsyncClient(
@@ -269,9 +276,11 @@ class Worker:
                         )
                     )
                     if processes is not None:
-                        processes.watch(stopping.stop)
-                    crew_of = partial(_Crew, handlers=handlers, context=context, processes=processes)
-                    await self._work(client, stack, crew_of, stopping)
+                        processes.watch(shutdown.stop)
+                    create_runner = partial(
+                        _HandlerRunner, handlers=handlers, context=context, processes=processes
+                    )
+                    await self._work(client, stack, create_runner, shutdown)
                     log.info("worker_stopped")
             if processes is not None and processes.is_lost:
                 raise RuntimeError(
@@ -280,21 +289,21 @@ class Worker:
         finally:
             with self._lock:
                 self._running = None
-                self._stop_first = False
+                self._is_stop_pending = False
 
     async def _work(
         self,
         client: AsyncClient,
         stack: AsyncExitStack,
-        crew_of: Callable[[_Registration, Consumer], _Crew],
-        stopping: _Stopping,
+        create_runner: Callable[[_Registration, Consumer], _HandlerRunner],
+        shutdown: _Shutdown,
     ) -> None:
         """Process tasks until the worker is stopped or rejected. `stack` closes the consumers."""
-        crews, taking = [], []
-        stopped = asyncio.create_task(stopping.begun.wait())
+        runners, consume_tasks = [], []
+        stopped = asyncio.create_task(shutdown.requested.wait())
         try:
             for registration in self._registrations:
-                if stopping.begun.is_set():
+                if shutdown.requested.is_set():
                     break
                 consumer = client.consume(
                     registration.namespace,
@@ -303,17 +312,17 @@ class Worker:
                     name=self._name,
                     report_start=True,
                 )
-                crews.append(crew_of(registration, await stack.enter_async_context(consumer)))
+                runners.append(create_runner(registration, await stack.enter_async_context(consumer)))
                 # Start immediately, so that its leases do not run down while other consumers connect.
-                taking.append(asyncio.create_task(crews[-1].take()))
-            log.info("worker_started handlers=%d", len(crews))
-            started = self._registrations[: len(crews)]
-            await asyncio.gather(*(_warn_of_unknown(client, one.namespace) for one in started))
-            await asyncio.wait([*taking, stopped], return_when=asyncio.FIRST_COMPLETED)
+                consume_tasks.append(asyncio.create_task(runners[-1].consume()))
+            log.info("worker_started handlers=%d", len(runners))
+            started = self._registrations[: len(runners)]
+            await asyncio.gather(*(_warn_if_unknown(client, item.namespace) for item in started))
+            await asyncio.wait([*consume_tasks, stopped], return_when=asyncio.FIRST_COMPLETED)
         finally:
             stopped.cancel()
-            await asyncio.gather(*(crew.finish(self._grace_s, stopping.at_once) for crew in crews))
-            results = await asyncio.gather(*taking, return_exceptions=True)
+            await asyncio.gather(*(runner.finish(self._grace_s, shutdown.forced) for runner in runners))
+            results = await asyncio.gather(*consume_tasks, return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException):
                 raise result
@@ -328,56 +337,56 @@ def _has_loop() -> bool:
     return True
 
 
-async def _outlived(ended: asyncio.Future[None]) -> bool:
-    """Wait for `ended`. Return False if the calling task is canceled before `ended` is done."""
+async def _wait_unless_canceled(finished: asyncio.Future[None]) -> bool:
+    """Wait for `finished`. Return False if the calling task is canceled before `finished` is done."""
     try:
-        await asyncio.wait([ended])
+        await asyncio.wait([finished])
     except asyncio.CancelledError:
-        return ended.done()
+        return finished.done()
     return True
 
 
-class _Stopping:
+class _Shutdown:
     """The shutdown state of a worker.
 
     It belongs to the loop that created it, but its methods are thread-safe.
     """
 
     def __init__(self) -> None:
-        self.begun = asyncio.Event()
-        self.at_once = asyncio.Event()
+        self.requested = asyncio.Event()
+        self.forced = asyncio.Event()
         self._loop = asyncio.get_running_loop()
 
     def stop(self) -> None:
         """Start a graceful shutdown."""
-        self._loop.call_soon_threadsafe(self.begun.set)
+        self._loop.call_soon_threadsafe(self.requested.set)
 
     def interrupt(self) -> None:
         """Start a graceful shutdown or, if one is already in progress, cut its grace period short."""
         self._loop.call_soon_threadsafe(self._interrupt)
 
     def _interrupt(self) -> None:
-        if self.begun.is_set():
-            self.at_once.set()
-        self.begun.set()
+        if self.requested.is_set():
+            self.forced.set()
+        self.requested.set()
 
 
 @contextmanager
-def _heeded(on_signal: Callable[[], None]) -> Iterator[None]:
+def _handle_signals(on_signal: Callable[[], None]) -> Iterator[None]:
     """Call `on_signal` on the running loop for each SIGTERM and SIGINT while the context is open."""
     loop, numbers = asyncio.get_running_loop(), (signal.SIGTERM, signal.SIGINT)
     for number in numbers:
         loop.add_signal_handler(number, on_signal)
-    heeded.update(numbers)
+    handled_signals.update(numbers)
     try:
         yield
     finally:
         for number in numbers:
             loop.remove_signal_handler(number)
-        heeded.difference_update(numbers)
+        handled_signals.difference_update(numbers)
 
 
-class _Crew:
+class _HandlerRunner:
     """The consumer of one registered handler, and the handler's runs that are in progress."""
 
     def __init__(
@@ -404,7 +413,7 @@ class _Crew:
             else None
         )
 
-    async def take(self) -> None:
+    async def consume(self) -> None:
         """Start the handler for each delivery. The consumer's credit limits the concurrency.
 
         While the consumer is draining, this returns once no delivery is buffered, and it may be called again.
@@ -414,24 +423,24 @@ class _Crew:
             self._running.add(running)
             running.add_done_callback(self._running.discard)
 
-    async def finish(self, grace_s: float, at_once: asyncio.Event) -> None:
-        """Drain the consumer, wait for running handlers until `grace_s` or `at_once`, and cancel the rest."""
+    async def finish(self, grace_s: float, forced: asyncio.Event) -> None:
+        """Drain the consumer, wait for running handlers until `grace_s` or `forced`, and cancel the rest."""
         await self._consumer.drain()
-        hurry = asyncio.create_task(at_once.wait())
+        forced_wait = asyncio.create_task(forced.wait())
         deadline = asyncio.get_running_loop().time() + grace_s
-        while self._running and not at_once.is_set():
-            left_s = deadline - asyncio.get_running_loop().time()
-            if left_s <= 0:
+        while self._running and not forced.is_set():
+            remaining_s = deadline - asyncio.get_running_loop().time()
+            if remaining_s <= 0:
                 break
             await asyncio.wait(
-                [*self._running, hurry],
-                timeout=min(left_s, _LATE_S),
+                [*self._running, forced_wait],
+                timeout=min(remaining_s, _DRAIN_POLL_S),
                 return_when=asyncio.FIRST_COMPLETED,
             )
             with suppress(Z4Error):
                 # Start the deliveries that were in flight when the consumer started draining.
-                await self.take()
-        hurry.cancel()
+                await self.consume()
+        forced_wait.cancel()
         for running in self._running:
             running.cancel()
         if self._running:
@@ -448,7 +457,7 @@ class _Crew:
         process = None if self._processes is None else ProcessCall(self._processes, self._function)
         context = self._context.copy()
         context.run(current_lease_loss.set, delivery.lost)
-        handling = HandlerRun(
+        run = HandlerRun(
             process or self._function,
             delivery.task,
             loop=self._handlers,
@@ -456,29 +465,29 @@ class _Crew:
             context=context,
             process=process,
         )
-        renewer = LeaseRenewer(delivery, handling)
+        renewer = LeaseRenewer(delivery, run)
         try:
-            await asyncio.wait([handling.ended])
+            await asyncio.wait([run.ended])
             renewer.stop()
-            await _settle(delivery, handling)
+            await _settle(delivery, run)
         except Z4Error as error:
             log.error("settling_failed task=%s", delivery.task.id, exc_info=error)
         except asyncio.CancelledError:
             # The worker is stopping.
-            handling.cancel()
-            await asyncio.wait([handling.ended], timeout=_CANCEL_S)
+            run.cancel()
+            await asyncio.wait([run.ended], timeout=_CANCEL_TIMEOUT_S)
             renewer.stop()
             if delivery.ended:
                 return
-            if not handling.ended.done():
+            if not run.ended.done():
                 log.warning("handler_left_running task=%s: it does not end", delivery.task.id)
-            if not handling.ended.done() or isinstance(handling.ended.result(), asyncio.CancelledError):
+            if not run.ended.done() or isinstance(run.ended.result(), asyncio.CancelledError):
                 await delivery.nack(_STOPPED, delay=timedelta(0))
             else:
-                await _settle(delivery, handling)
+                await _settle(delivery, run)
 
 
-async def _warn_of_unknown(client: AsyncClient, namespace: str) -> None:
+async def _warn_if_unknown(client: AsyncClient, namespace: str) -> None:
     """Log a warning if `namespace` does not exist. It may be created later, but it may also be a typo."""
     if namespace.endswith("*"):
         return
@@ -491,36 +500,38 @@ async def _warn_of_unknown(client: AsyncClient, namespace: str) -> None:
         return
 
 
-async def _settle(delivery: Delivery, handled: HandlerRun) -> None:
+async def _settle(delivery: Delivery, run: HandlerRun) -> None:
     """Ack, nack or snooze `delivery` according to what its handler returned or raised."""
-    error = handled.ended.result()
+    error = run.ended.result()
     if error is None:
-        outcome = await delivery.ack(result_of(delivery.task, handled.returned))
+        outcome = await delivery.ack(to_task_result(delivery.task, run.returned))
         if outcome is not Outcome.DONE:
             log.warning("ack_%s task=%s", outcome.value, delivery.task.id)
         return
-    if handled.is_interrupted:
+    if run.is_interrupted:
         # If the lease is still valid, the interruption must not cost the task an attempt.
         await delivery.snooze(timedelta(0), INTERRUPTED)
         return
-    errors = _leaves(error)
-    verdict = next((one for kind in (Dead, Retry, Snooze) for one in errors if isinstance(one, kind)), None)
+    errors = _flatten_errors(error)
+    verdict = next(
+        (item for kind in (Dead, Retry, Snooze) for item in errors if isinstance(item, kind)), None
+    )
     match verdict:
         case Dead():
-            await delivery.dead(error_text(verdict))
+            await delivery.dead(format_error(verdict))
         case Retry():
-            await delivery.nack(error_text(verdict), delay=pause_of(verdict))
+            await delivery.nack(format_error(verdict), delay=get_verdict_delay(verdict))
         case Snooze():
-            await delivery.snooze(pause_of(verdict), error_text(verdict))
+            await delivery.snooze(get_verdict_delay(verdict), format_error(verdict))
         case _ if isinstance(error, asyncio.CancelledError):
             await delivery.nack(_CANCELLED)
         case _:
             log.warning("handler_failed task=%s", delivery.task.id, exc_info=error)
-            await delivery.nack("; ".join(f"{type(one).__name__}: {error_text(one)}" for one in errors))
+            await delivery.nack("; ".join(f"{type(item).__name__}: {format_error(item)}" for item in errors))
 
 
-def _leaves(error: BaseException) -> list[BaseException]:
+def _flatten_errors(error: BaseException) -> list[BaseException]:
     """Return the exceptions in a possibly nested exception group, or ``[error]`` if it is not a group."""
     if not isinstance(error, BaseExceptionGroup):
         return [error]
-    return [leaf for one in error.exceptions for leaf in _leaves(one)]
+    return [leaf for item in error.exceptions for leaf in _flatten_errors(item)]

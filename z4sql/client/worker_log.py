@@ -16,57 +16,57 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-_WAITING_MAX: Final = 1_000
+_MAX_QUEUED_RECORDS: Final = 1_000
 """The maximum number of queued log records. Further records are dropped."""
-_FLUSH_S: Final = 1.0
+_FLUSH_TIMEOUT_S: Final = 1.0
 
 
 class _WorkerLog(logging.LoggerAdapter[logging.Logger]):
     def __init__(self, logger: logging.Logger) -> None:
         super().__init__(logger)
-        self._begin()
+        self._reset()
         if hasattr(os, "register_at_fork"):
-            os.register_at_fork(after_in_child=self._begin)
+            os.register_at_fork(after_in_child=self._reset)
 
-    def _begin(self) -> None:
-        self._waiting: deque[Callable[[], object]] = deque()
+    def _reset(self) -> None:
+        self._queue: deque[Callable[[], object]] = deque()
         self._changed = threading.Condition()
-        """Guards `_waiting`. A standard queue would not work across threads once gevent has patched it."""
+        """Guards `_queue`. A standard queue would not work across threads once gevent has patched it."""
         self._is_started = False
 
-    def log(self, level: int, msg: object, *args: object, **named: Any) -> None:
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
         """Queue a log record for the background thread, without waiting for it to be written."""
         if self.isEnabledFor(level):
-            self._do(partial(self.logger.log, level, msg, *args, **named))
+            self._enqueue(partial(self.logger.log, level, msg, *args, **kwargs))
 
     def flush(self) -> None:
-        """Wait up to `_FLUSH_S` seconds until all queued records are written."""
+        """Wait up to `_FLUSH_TIMEOUT_S` seconds until all queued records are written."""
         written = threading.Event()
-        if self._is_started and self._do(written.set):
-            written.wait(_FLUSH_S)
+        if self._is_started and self._enqueue(written.set):
+            written.wait(_FLUSH_TIMEOUT_S)
 
-    def _do(self, job: Callable[[], object]) -> bool:
+    def _enqueue(self, job: Callable[[], object]) -> bool:
         """Queue `job` for the log thread. Return False if the queue is full or the thread cannot start."""
         with self._changed:
             if not self._is_started:
-                waiting = self._waiting, self._changed
+                queue = self._queue, self._changed
                 try:
-                    threading.Thread(target=_write, args=waiting, name="z4 log", daemon=True).start()
+                    threading.Thread(target=_write, args=queue, name="z4 log", daemon=True).start()
                 except RuntimeError:
                     return False
                 self._is_started = True
-            if len(self._waiting) >= _WAITING_MAX:
+            if len(self._queue) >= _MAX_QUEUED_RECORDS:
                 return False
-            self._waiting.append(job)
+            self._queue.append(job)
             self._changed.notify()
         return True
 
 
-def _write(waiting: deque[Callable[[], object]], changed: threading.Condition) -> None:
+def _write(queue: deque[Callable[[], object]], changed: threading.Condition) -> None:
     while True:
         with changed:
-            changed.wait_for(lambda: waiting)
-            job = waiting.popleft()
+            changed.wait_for(lambda: queue)
+            job = queue.popleft()
         try:
             job()
         except BaseException:

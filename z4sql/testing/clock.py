@@ -23,15 +23,15 @@ class Clock:
     real time and cannot be set back, so a task that has become due stays due.
     """
 
-    def __init__(self, path: Path, on_move: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, path: Path, on_advance: Callable[[], None] = lambda: None) -> None:
         """Open the clock.
 
         Args:
             path: The file that stores the offset. It is created with an offset of zero if it does not exist.
-            on_move: A function that `advance` calls after each change, in the caller's thread.
+            on_advance: A function that `advance` calls after each change, in the caller's thread.
         """
         self._lock = threading.Lock()
-        self._on_move = on_move
+        self._on_advance = on_advance
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             if os.fstat(file).st_size < _OFFSET.size:
@@ -83,7 +83,7 @@ class Clock:
         with self._lock:
             (offset_us,) = _OFFSET.unpack_from(self._memory)
             _OFFSET.pack_into(self._memory, 0, offset_us + by // timedelta(microseconds=1))
-        self._on_move()
+        self._on_advance()
         return self.now()
 
     def advance_to(self, at: datetime) -> datetime:

@@ -19,7 +19,7 @@ from z4sql.server.config import without_settings
 from z4sql.testing.clock import Clock
 from z4sql.testing.ports import free_ports
 
-_STARTS_MAX: Final = 3
+_MAX_START_ATTEMPTS: Final = 3
 _READY_TIMEOUT_S: Final = 60.0
 _STOP_TIMEOUT_S: Final = 10.0
 
@@ -58,7 +58,7 @@ class TestCluster:
         self._log: IO[bytes] | None = None
         self._client: Client | None = None
         self._ports = [0, 0, 0, 0]
-        self.clock = Clock(self._directory / "clock", self._on_move)
+        self.clock = Clock(self._directory / "clock", self._on_advance)
         """The cluster's adjustable clock. Network timeouts and elections still use real time."""
 
     def __enter__(self) -> Self:
@@ -100,12 +100,12 @@ class TestCluster:
         Raises:
             ClusterFailed: The peer exited, was not ready within 60 seconds, or could not bind its ports.
         """
-        for _ in range(_STARTS_MAX):
+        for _ in range(_MAX_START_ATTEMPTS):
             self._ports = free_ports(len(self._ports))
             if self._start_once():
                 return
         self.stop()
-        raise ClusterFailed(f"the peer did not find free ports in {_STARTS_MAX} tries")
+        raise ClusterFailed(f"the peer did not find free ports in {_MAX_START_ATTEMPTS} tries")
 
     def restart(self, *, crash: bool = False) -> None:
         """Restart the peer with its data and addresses unchanged. Existing clients reconnect automatically.
@@ -117,7 +117,7 @@ class TestCluster:
             ClusterFailed: The peer did not start again, for example because another program took one of its
                 ports.
         """
-        self._end_process(crash=crash)
+        self._stop_process(crash=crash)
         if not self._start_once():
             raise ClusterFailed("another program took a port of the peer while it was down")
 
@@ -126,7 +126,7 @@ class TestCluster:
         client, self._client = self._client, None
         if client is not None:
             client.close()
-        self._end_process()
+        self._stop_process()
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def _start_once(self) -> bool:
@@ -143,7 +143,7 @@ class TestCluster:
         if self._wait_ready():
             return True
         text = (self._directory / "log").read_text(errors="replace")
-        self._end_process()
+        self._stop_process()
         if "cannot listen on" in text:
             return False
         self.stop()
@@ -172,7 +172,7 @@ class TestCluster:
                     return True
         return False
 
-    def _end_process(self, *, crash: bool = False) -> None:
+    def _stop_process(self, *, crash: bool = False) -> None:
         process, self._process = self._process, None
         if process is not None:
             process.send_signal(signal.SIGKILL if crash else signal.SIGTERM)
@@ -187,7 +187,7 @@ class TestCluster:
             self._log.close()
             self._log = None
 
-    def _on_move(self) -> None:
+    def _on_advance(self) -> None:
         """Send an empty update for each namespace, which makes the leader check for due tasks immediately."""
         if self._process is None:
             return

@@ -43,12 +43,12 @@ def main(directory: Path, ports: list[int]) -> int:
         },
         os.environ,
     )
-    threading.Thread(target=stop_with_input, daemon=True).start()
+    threading.Thread(target=stop_on_stdin_eof, daemon=True).start()
     now_us = Clock(directory / "clock").now_us
     return run(settings, clocks=HostClocks(now_us, now_us), formation_wait_s=0)
 
 
-def stop_with_input() -> None:
+def stop_on_stdin_eof() -> None:
     """Block until standard input is closed, then send SIGTERM to this process.
 
     Run this in a thread, so that the process does not outlive the parent that is responsible for stopping it.

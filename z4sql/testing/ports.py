@@ -21,12 +21,12 @@ from typing import Final
 _EPHEMERAL_FILE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _EPHEMERAL: Final = range(32_768, 61_000)
 """Linux's default ephemeral port range, which is assumed if the actual range cannot be read."""
-_FIRST: Final = 10_000
+_MIN_PORT: Final = 10_000
 """The lowest port to choose. Lower ports are often used by well-known services."""
-_ENOUGH: Final = 2_000
-_TRIES_MAX: Final = 10_000
+_MIN_CANDIDATES: Final = 2_000
+_MAX_ATTEMPTS: Final = 10_000
 
-_given: set[int] = set()
+_reserved: set[int] = set()
 
 
 class NoFreePort(Exception):
@@ -45,14 +45,14 @@ def free_ports(count: int) -> list[int]:
     Raises:
         NoFreePort: Not enough free ports were found.
     """
-    candidates = _candidates(_ephemeral())
+    candidates = _choose_candidates(_read_ephemeral_range())
     found: list[int] = []
-    for _ in range(_TRIES_MAX):
+    for _ in range(_MAX_ATTEMPTS):
         if len(found) == count:
             return found
         port = secrets.choice(candidates)
-        if port not in _given and take(port) and _is_free(port):
-            _given.add(port)
+        if port not in _reserved and lock_port(port) and _is_free(port):
+            _reserved.add(port)
             found.append(port)
     raise NoFreePort(f"no {count} free ports among {candidates.start} to {candidates.stop - 1}")
 
@@ -67,29 +67,31 @@ def free_address() -> str:
     return f"127.0.0.1:{port}"
 
 
-def _ephemeral() -> range:
+def _read_ephemeral_range() -> range:
     with suppress(OSError, ValueError):
         first, last = map(int, _EPHEMERAL_FILE.read_text().split())
         return range(first, last + 1)
     return _EPHEMERAL
 
 
-def _candidates(ephemeral: range) -> range:
+def _choose_candidates(ephemeral: range) -> range:
     """Return the ports below the ephemeral range, or else above it. If both are too few, ignore the range."""
-    below, above = range(_FIRST, ephemeral.start), range(max(_FIRST, ephemeral.stop), 1 << 16)
-    return next((ports for ports in (below, above) if len(ports) >= _ENOUGH), range(_FIRST, 1 << 16))
+    below, above = range(_MIN_PORT, ephemeral.start), range(max(_MIN_PORT, ephemeral.stop), 1 << 16)
+    return next(
+        (ports for ports in (below, above) if len(ports) >= _MIN_CANDIDATES), range(_MIN_PORT, 1 << 16)
+    )
 
 
 @cache
-def _locks(_process: int) -> int:
+def _open_lock_file(_process: int) -> int:
     """Open the lock file, which has one byte per port. Closing it would release all locks."""
     path = Path(tempfile.gettempdir(), f"z4-test-ports-{os.getuid()}")
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
 
 
-def take(port: int) -> bool:
+def lock_port(port: int) -> bool:
     """Reserve `port` against other processes that use this module. Return False if one of them holds it."""
-    file = _locks(os.getpid())
+    file = _open_lock_file(os.getpid())
     try:
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
     except OSError:

@@ -18,7 +18,7 @@ import pytest
 from standardwebhooks import Webhook
 
 from z4sql.cli.tasks.push import retry_after_s
-from z4sql.client import Client, NotDone
+from z4sql.client import Client, TaskFailed
 from z4sql.testing import TestCluster
 from z4sql.testing.ports import free_ports
 
@@ -77,7 +77,7 @@ def cluster() -> Iterator[TestCluster]:
 def ended(client: Client, task_id: str) -> str:
     try:
         return client.wait("hooks", task_id, timeout_s=30).decode()
-    except NotDone as problem:
+    except TaskFailed as problem:
         return f"{problem.state}: {problem.last_error}"
 
 

@@ -74,21 +74,21 @@ def choose_exit_code(error: Exception) -> int:
         AccessDenied,
         ClusterMismatch,
         Conflict,
-        InvalidTask,
+        InvalidArgument,
         NotFound,
         OutcomeUnknown,
         Overloaded,
         PreconditionFailed,
         Unavailable,
-        Unfinished,
+        WaitTimeout,
     )
 
     match error:
-        case InvalidTask() | ClusterMismatch():
+        case InvalidArgument() | ClusterMismatch():
             return USAGE
         case NotFound():
             return NOT_FOUND
-        case Unavailable() | Overloaded() | OutcomeUnknown() | Unfinished():
+        case Unavailable() | Overloaded() | OutcomeUnknown() | WaitTimeout():
             return UNAVAILABLE
         case AccessDenied():
             return DENIED

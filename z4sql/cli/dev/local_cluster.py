@@ -17,7 +17,7 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.server.config import without_settings
 from z4sql.testing import ClusterFailed
 from z4sql.testing.ports import free_ports as free_port_numbers
-from z4sql.testing.ports import take as take_port
+from z4sql.testing.ports import lock_port
 
 _READY_TIMEOUT_S = 60.0
 _STOP_TIMEOUT_S = 30.0
@@ -268,7 +268,7 @@ def take(ports: list[PeerPorts]) -> list[int]:
     that start concurrently would both find the same ports free.
     """
     busy = taken(ports)
-    return [number for number in _numbers(ports) if not take_port(number) or number in busy]
+    return [number for number in _numbers(ports) if not lock_port(number) or number in busy]
 
 
 def _numbers(ports: list[PeerPorts]) -> list[int]:

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from z4sql.client import Delivery, Task
 from z4sql.client.consumer.leases import INTERRUPTED, LeaseRenewer
 from z4sql.client.handlers import DaemonThreads
-from z4sql.client.tracing import traceparent_of
+from z4sql.client.tracing import get_traceparent
 from z4sql.times import format_instant
 
 _KILL_AFTER_S: Final = 2.0
@@ -131,7 +131,7 @@ def environment(task: Task) -> dict[str, str]:
         "Z4_TASK_ATTEMPT": str(task.attempts),
         "Z4_TASK_DELIVER_AT": format_instant(task.deliver_at),
         "Z4_TASK_METADATA": json.dumps(task.metadata, ensure_ascii=False, sort_keys=True),
-        "TRACEPARENT": traceparent_of(task),
+        "TRACEPARENT": get_traceparent(task),
     }
 
 

@@ -177,7 +177,7 @@ def headers_of(task: Task, secrets: Sequence[bytes], at_s: int) -> dict[str, str
 
     `at_s` is the Unix time of the request. ``webhook-id`` is the task ID, so it is the same for all attempts.
     """
-    from z4sql.client.tracing import traceparent_of
+    from z4sql.client.tracing import get_traceparent
 
     signed = f"{task.id}.{at_s}.".encode() + task.payload
     signatures = (b64encode(hmac.digest(secret, signed, "sha256")).decode() for secret in secrets)
@@ -191,7 +191,7 @@ def headers_of(task: Task, secrets: Sequence[bytes], at_s: int) -> dict[str, str
     }
     if len(metadata := json.dumps(task.metadata)) <= _METADATA_MAX:
         headers["z4-metadata"] = metadata
-    if traceparent := traceparent_of(task):
+    if traceparent := get_traceparent(task):
         headers["traceparent"] = traceparent
     return headers
 
@@ -201,7 +201,7 @@ def retry_after_s(header: str | None, now: datetime) -> float | None:
 
     The header holds either a number of seconds or a date (RFC 9110 §10.2.3).
     """
-    from z4sql.client.errors import AFTER_S_MAX
+    from z4sql.client.errors import MAX_DELAY_S
 
     if header is None:
         return None
@@ -211,7 +211,7 @@ def retry_after_s(header: str | None, now: datetime) -> float | None:
         )
     except (ValueError, TypeError):
         return None
-    return min(max(after_s, 0.0), AFTER_S_MAX)
+    return min(max(after_s, 0.0), MAX_DELAY_S)
 
 
 def _content_type(task: Task) -> str:

@@ -367,13 +367,13 @@ def _each(
     namespace: str,
     ids: Iterable[str],
 ) -> int:
-    from z4sql.client import InvalidTask, NotFound, PreconditionFailed
+    from z4sql.client import InvalidArgument, NotFound, PreconditionFailed
 
     worst = OK
     for task_id in ids:
         try:
             task = change(client, namespace, task_id)
-        except (InvalidTask, NotFound, PreconditionFailed) as problem:
+        except (InvalidArgument, NotFound, PreconditionFailed) as problem:
             text = str(problem)
             report(text if task_id in text else f"{task_id}: {text}")
             worst = choose_exit_code(problem) if worst in (OK, choose_exit_code(problem)) else FAILED

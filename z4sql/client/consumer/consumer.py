@@ -78,8 +78,8 @@ class Consumer:
             raise
         if not has_started:
             await self.close()
-            problem = self._stream.problem or self._connection.search_problem
-            raise self._connection.unanswered(self._timeout_s, problem)
+            problem = self._stream.problem or self._connection.search_failure
+            raise self._connection.timeout_error(self._timeout_s, problem)
         if self._failure is not None:
             await self.close()
             raise self._failure

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-CREDIT_MAX: Final = 10_000
+MAX_PREFETCH: Final = 10_000
 
 
 class Credit:
@@ -16,8 +16,8 @@ class Credit:
         Raises:
             ValueError: `size` or `limit` is out of range.
         """
-        if not 1 <= size <= CREDIT_MAX:
-            raise ValueError(f"credit must lie between 1 and {CREDIT_MAX}")
+        if not 1 <= size <= MAX_PREFETCH:
+            raise ValueError(f"credit must lie between 1 and {MAX_PREFETCH}")
         if limit is not None and limit < 0:
             raise ValueError(f"limit must not be negative, is {limit}")
         self.remaining = float("inf") if limit is None else limit

@@ -9,13 +9,13 @@ from typing import Final, Protocol
 
 from z4sql.client.consumer.outbox import Outbox, Outcome
 from z4sql.client.consumer.stalls import StallDetector
-from z4sql.client.errors import AFTER_S_MAX, InvalidTask, error_text
+from z4sql.client.errors import MAX_DELAY_S, InvalidArgument, format_error
 from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
-from z4sql.client.model import Task, lease_milliseconds, milliseconds
+from z4sql.client.model import Task, to_lease_ms, to_ms
 from z4sql.client.worker_log import log
 from z4sql.proto import z4_pb2 as pb
 
-RESULT_BYTES_MAX: Final = 4096
+MAX_RESULT_BYTES: Final = 4096
 INTERRUPTED: Final = "the handler was stopped because its lease could not be confirmed"
 """The reason with which a worker snoozes such a task."""
 _FIRST_SAFE_FRACTION: Final = 0.8
@@ -78,7 +78,7 @@ class Delivery:
         """
         if not self.leases.is_open(self):
             return False
-        await self.leases.outbox.report_begun(self.token)
+        await self.leases.outbox.report_start(self.token)
         # If this process has stalled, only an extension can show whether the lease is still valid.
         if not self.lost.is_set() or await self.extend() is not Outcome.STALE:
             return True
@@ -96,11 +96,11 @@ class Delivery:
             Whether the change was applied. See `Outcome`.
 
         Raises:
-            InvalidTask: `result` is too long.
+            InvalidArgument: `result` is too long.
             TypeError: `result` is neither bytes nor a string.
             RuntimeError: The task is already settled.
         """
-        return await self._settle(pb.Ack(lease_token=self.token, result=checked_result(result)))
+        return await self._settle(pb.Ack(lease_token=self.token, result=encode_result(result)))
 
     async def nack(self, error: str = "", *, delay: timedelta | None = None) -> Outcome:
         """Fail this attempt. The task is retried unless it has used all of its attempts.
@@ -113,7 +113,7 @@ class Delivery:
             Whether the change was applied. See `Outcome`.
 
         Raises:
-            InvalidTask: `delay` is negative or longer than 366 days.
+            InvalidArgument: `delay` is negative or longer than 366 days.
             RuntimeError: The task is already settled.
         """
         return await self._settle(self._build_nack(error, delay))
@@ -154,7 +154,7 @@ class Delivery:
             Whether the change was applied. See `Outcome`.
 
         Raises:
-            InvalidTask: `delay` is negative or longer than 366 days.
+            InvalidArgument: `delay` is negative or longer than 366 days.
             RuntimeError: The task is already settled.
         """
         return await self._settle(self._build_nack(reason, delay, snooze=True))
@@ -169,10 +169,10 @@ class Delivery:
             Whether the change was applied. See `Outcome`.
 
         Raises:
-            InvalidTask: `lease` is negative or too long.
+            InvalidArgument: `lease` is negative or too long.
             RuntimeError: The task is already settled.
         """
-        lease_ms = 0 if lease is None else lease_milliseconds(lease)
+        lease_ms = 0 if lease is None else to_lease_ms(lease)
         self._check_unsettled()
         if not self.leases.is_open(self):
             return Outcome.STALE
@@ -192,8 +192,8 @@ class Delivery:
     def _build_nack(
         self, error: str, delay: timedelta | None, *, dead: bool = False, snooze: bool = False
     ) -> pb.Nack:
-        delay_ms = None if delay is None else milliseconds(delay, "delay", AFTER_S_MAX * 1_000)
-        text = error_text(error)
+        delay_ms = None if delay is None else to_ms(delay, "delay", MAX_DELAY_S * 1_000)
+        text = format_error(error)
         return pb.Nack(lease_token=self.token, error=text, delay_ms=delay_ms, dead=dead, snooze=snooze)
 
     def _check_unsettled(self) -> None:
@@ -205,19 +205,19 @@ class Delivery:
         return await self.leases.outbox.submit(message) if self.leases.remove(self) else Outcome.STALE
 
 
-def checked_result(result: bytes | str) -> bytes:
+def encode_result(result: bytes | str) -> bytes:
     """Return a task's result as bytes.
 
     Raises:
         TypeError: `result` is neither bytes nor a string.
-        InvalidTask: `result` is longer than `RESULT_BYTES_MAX`.
+        InvalidArgument: `result` is longer than `MAX_RESULT_BYTES`.
     """
-    given: object = result
-    if not isinstance(given, bytes | str):
-        raise TypeError(f"result: must be bytes or str, is {type(given).__name__}")
-    content = given.encode(errors="replace") if isinstance(given, str) else given
-    if len(content) > RESULT_BYTES_MAX:
-        raise InvalidTask(f"result: has {len(content)} bytes; the limit is {RESULT_BYTES_MAX}")
+    value: object = result
+    if not isinstance(value, bytes | str):
+        raise TypeError(f"result: must be bytes or str, is {type(value).__name__}")
+    content = value.encode(errors="replace") if isinstance(value, str) else value
+    if len(content) > MAX_RESULT_BYTES:
+        raise InvalidArgument(f"result: has {len(content)} bytes; the limit is {MAX_RESULT_BYTES}")
     return content
 
 

@@ -17,7 +17,7 @@ from typing import Final
 import grpc
 
 from z4sql.client.consumer.credit import Credit
-from z4sql.client.errors import error_of
+from z4sql.client.errors import error_from_status
 from z4sql.proto import z4_pb2 as pb
 
 _MAX_ITEMS_PER_MESSAGE: Final = 1_000
@@ -78,9 +78,9 @@ class Outbox:
         """The lease tokens of the tasks on which work has started."""
         self._timeout_s = timeout_s
         self._unsent: deque[_Request] = deque()
-        self._begun_unsent: list[int] = []
-        self._begun_sent: asyncio.Event | None = None
-        """Set once `_begun_unsent` has been sent. It is None while there is no stream."""
+        self._unsent_starts: list[int] = []
+        self._starts_sent: asyncio.Event | None = None
+        """Set once `_unsent_starts` has been sent. It is None while there is no stream."""
 
     def submit(self, message: pb.Ack | pb.Nack | pb.Extension) -> asyncio.Future[Outcome]:
         """Queue `message` after the earlier requests for its lease, and return the future of its outcome."""
@@ -96,13 +96,13 @@ class Outbox:
             self.wake.set()
         return request.outcome
 
-    async def report_begun(self, token: int) -> None:
+    async def report_start(self, token: int) -> None:
         """Report that work on a task has started. If a stream is open, wait until the report is sent."""
         self.begun.add(token)
-        if self._begun_sent is not None:
-            self._begun_unsent.append(token)
+        if self._starts_sent is not None:
+            self._unsent_starts.append(token)
             self.wake.set()
-            await self._begun_sent.wait()
+            await self._starts_sent.wait()
 
     async def write(self, call: grpc.aio.StreamStreamCall, start: pb.ConsumeStart, held: Set[int]) -> None:
         """Write to a new stream until the consumer closes, with one message per loop iteration.
@@ -123,33 +123,33 @@ class Outbox:
         request = pb.ConsumeRequest(
             start=start, credit=self.credit.grant(), drain=drain, started_tokens=self.begun
         )
-        self._begun_unsent.clear()
-        self._begun_sent = asyncio.Event()
+        self._unsent_starts.clear()
+        self._starts_sent = asyncio.Event()
         await call.write(request.SerializeToString())
         while True:
             self.wake.clear()
-            while self._unsent or self.credit.freed or self._begun_unsent or drain != self.is_draining:
-                request = pb.ConsumeRequest(credit=self.credit.grant(), started_tokens=self._begun_unsent)
+            while self._unsent or self.credit.freed or self._unsent_starts or drain != self.is_draining:
+                request = pb.ConsumeRequest(credit=self.credit.grant(), started_tokens=self._unsent_starts)
                 if drain != self.is_draining:
                     request.drain = drain = True
                 for _ in range(min(len(self._unsent), _MAX_ITEMS_PER_MESSAGE)):
                     self._unsent.popleft().add_to(request)
-                self._begun_unsent.clear()
-                begun_sent, self._begun_sent = self._begun_sent, asyncio.Event()
+                self._unsent_starts.clear()
+                starts_sent, self._starts_sent = self._starts_sent, asyncio.Event()
                 try:
                     await call.write(request.SerializeToString())
                 finally:
-                    begun_sent.set()
+                    starts_sent.set()
             if self.is_closing and not self.pending:
                 await call.done_writing()
                 return
             await self.wake.wait()
 
     def on_stream_closed(self) -> None:
-        """Unblock the callers of `report_begun`. The next stream sends their reports."""
-        if self._begun_sent is not None:
-            self._begun_sent.set()
-            self._begun_sent = None
+        """Unblock the callers of `report_start`. The next stream sends their reports."""
+        if self._starts_sent is not None:
+            self._starts_sent.set()
+            self._starts_sent = None
 
     def on_settlement(self, settlement: pb.Settlement) -> None:
         """Resolve the request to which the leader has responded."""
@@ -165,7 +165,7 @@ class Outbox:
             is_uncertain = request.is_resent and not request.is_extension
             request.resolve(Outcome.UNKNOWN if is_uncertain else Outcome.STALE)
         elif not request.outcome.done():
-            request.outcome.set_exception(error_of(settlement.status, settlement.message))
+            request.outcome.set_exception(error_from_status(settlement.status, settlement.message))
         self._advance(settlement.lease_token)
 
     def expire(self, now_s: float) -> None:

@@ -14,14 +14,14 @@ from z4sql.client.connection import ClusterConnection, is_leader_change
 from z4sql.client.consumer.inbox import Inbox
 from z4sql.client.consumer.leases import LeaseTable
 from z4sql.client.consumer.stalls import POLL_S, SUSPECT_S
-from z4sql.client.errors import Z4Error, error_of
+from z4sql.client.errors import Z4Error, error_from_status
 from z4sql.client.lease_loss import lease_clock_s
 from z4sql.client.worker_log import log
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
-_FIRST_PAUSE_S: Final = 0.02
-_MAX_PAUSE_S: Final = 0.25
+_INITIAL_BACKOFF_S: Final = 0.02
+_MAX_BACKOFF_S: Final = 0.25
 _OUTAGE_S: Final = 5.0
 """How long the cluster must be unreachable before a warning is logged. An election takes less time."""
 _WARNING_INTERVAL_S: Final = 60.0
@@ -78,19 +78,19 @@ class ConsumeStream:
         Raises:
             Z4Error: The cluster rejected the consumer permanently.
         """
-        pause_s = _FIRST_PAUSE_S
+        backoff_s = _INITIAL_BACKOFF_S
         while True:
             self._has_response = False
             endpoint = await self._connection.leader(timeout_s)
             if endpoint is None:
-                self.problem = self._connection.search_problem
+                self.problem = self._connection.search_failure
             else:
                 await self._run_call(endpoint)
             if self._outbox.is_closing:
                 return
             self._log_outage()
-            pause_s = _FIRST_PAUSE_S if self._has_response else min(pause_s * 2, _MAX_PAUSE_S)
-            await asyncio.sleep(pause_s)
+            backoff_s = _INITIAL_BACKOFF_S if self._has_response else min(backoff_s * 2, _MAX_BACKOFF_S)
+            await asyncio.sleep(backoff_s)
 
     async def _run_call(self, endpoint: str) -> None:
         """Open a call to `endpoint` and serve it until it closes."""
@@ -104,8 +104,8 @@ class ConsumeStream:
         try:
             await self._serve(call)
         except grpc.aio.AioRpcError as error:
-            if not self._connection.lost(endpoint, error.code(), reached=self._has_response):
-                raise error_of(error.code().value[0], error.details() or error.code().name) from None
+            if not self._connection.lost(endpoint, error.code(), has_response=self._has_response):
+                raise error_from_status(error.code().value[0], error.details() or error.code().name) from None
             self.problem = error.details() or error.code().name
             is_broken = not is_leader_change(error)
             if error.code() is grpc.StatusCode.ABORTED:
@@ -238,6 +238,6 @@ class ConsumeStream:
         if current is None:
             return
         with contextlib.suppress(Z4Error):  # The next search in `run` raises the error again.
-            leader = await self._connection.look_again()
+            leader = await self._connection.refresh_leader()
             if current is self._current and leader not in (None, current[0]):
                 current[1].cancel()

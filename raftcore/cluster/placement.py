@@ -211,7 +211,7 @@ def plan(desired: DesiredState, observed: ObservedState, now: int) -> PlacementP
         if shard in observed.others and wanted.copies:
             obstacles += _Copies(shard, desired, observed, hosts).obstacles()
         elif shard in observed.created and wanted.copies:
-            obstacles.append(f"{wanted.name} has no leader: see `z4t shards`")
+            obstacles.append(f"{wanted.name} has no leader: see `z4t shard list`")
     return PlacementPlan(steps, tuple(obstacles), replaced_in_us)
 
 

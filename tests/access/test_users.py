@@ -128,7 +128,7 @@ def test_z4_access_prints_valid_access_file_table(
     import io
 
     monkeypatch.setattr("sys.stdin", io.StringIO("s3cret\n"))
-    arguments = ["access", "who", "--role", "read", "--namespace", "a_*", "--password", "--token"]
+    arguments = ["user", "add", "who", "--role", "read", "--namespace", "a_*", "--password", "--token"]
     assert z4.main(arguments) == 0
     said = capsys.readouterr()
     path = tmp_path / "access.toml"
@@ -149,7 +149,7 @@ def test_adding_tokens_to_user_preserves_access_file(tmp_path: Path) -> None:
 
     def access(*words: str, code: int = 0) -> str:
         with path.open("a") as appended:
-            command = [sys.executable, "-m", "z4sql.cli.z4", "access", *words]
+            command = [sys.executable, "-m", "z4sql.cli.z4", "user", "add", *words]
             done = subprocess.run(command, stdout=appended, stderr=subprocess.PIPE, text=True, check=False)
         assert done.returncode == code, done.stderr
         return done.stderr.strip()
@@ -158,7 +158,7 @@ def test_adding_tokens_to_user_preserves_access_file(tmp_path: Path) -> None:
     whole = path.read_text()
     refusal = access("mailer", "--token", code=2)
     assert path.read_text() == whole
-    remedy = refusal.rpartition("z4 access ")[2].split()
+    remedy = refusal.rpartition("z4 user add ")[2].split()
     tokens.append(access(*remedy).rsplit(" ", 1)[1])
     owner = os.getuid() or 1234
     os.chown(path, owner, -1)

@@ -130,7 +130,7 @@ def test_without_a_command_the_help_is_shown(program: str) -> None:
 def test_misspelled_server_flag_suggests_the_correct_one() -> None:
     done = called("z4", "server", "--peer-id", "peer1", "--sql-prot", "5")
     assert done.returncode == 2 and "'--sql-prot' is no flag, did you mean '--sql-port'" in done.stderr
-    assert "choose from 'read', 'produce'" in called("z4", "access", "ada", "--role", "odd").stderr
+    assert "choose from 'read', 'produce'" in called("z4", "user", "add", "ada", "--role", "odd").stderr
 
 
 def test_no_command_argument_shares_a_destination_with_a_global_flag() -> None:

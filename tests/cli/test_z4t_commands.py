@@ -72,7 +72,7 @@ def states(client: Client, namespace: str) -> list[str]:
 
 
 def test_priorities_groups_and_limits_are_set_shown_and_enforced(run: Run, client: Client) -> None:
-    code, out, err = run("limit", "set", "lanes", "acme", "--running", "0", "-o", "json")
+    code, out, err = run("limit", "set", "lanes", "acme", "--max-concurrency", "0", "-o", "json")
     assert (code, err) == (0, "z4t: 'lanes' is a new namespace\n")
     held = {"namespace": "lanes", "limit_key": "acme", "max_concurrency": 0, "running": 0, "waiting": 0}
     assert json.loads(out) == held | {"overrides_defaults": True, "group_tasks": 0}
@@ -96,16 +96,19 @@ def test_priorities_groups_and_limits_are_set_shown_and_enforced(run: Run, clien
         last = next(coming)
         assert last.task.id == second
         last.ack()
-        code, out, _ = run("limit", "set", "lanes", "acme", "--running", "none", "--per-second", "10")
+        code, out, _ = run("limit", "set", "lanes", "acme", "--max-concurrency", "none", "--rate-limit", "10")
         assert code == 0 and re.search(r"limits +10 a second", out)
         released = next(coming)
         assert (released.task.id, released.task.priority, released.task.limit_key) == (waits, 9, "acme")
         released.ack()
-    code, out, _ = run("namespace", "set", "lanes", "--running", "5", "--key-per-second", "0.5")
+    code, out, _ = run("namespace", "set", "lanes", "--max-concurrency", "5", "--rate-limit-per-key", "0.5")
     assert re.search(r"limits +5 at once\n", out) and re.search(r"limits of a key +0.5 a second\n", out)
-    code, out, _ = run("namespace", "set", "lanes", "--running", "none", "-o", "json")
+    code, out, _ = run("namespace", "set", "lanes", "--max-concurrency", "none", "-o", "json")
     assert "max_concurrency" not in json.loads(out) and json.loads(out)["rate_limit_per_key"] == 0.5
-    for wrong in (("limit", "set", "lanes", "acme"), ("limit", "set", "lanes", "k", "--running", "-1")):
+    for wrong in (
+        ("limit", "set", "lanes", "acme"),
+        ("limit", "set", "lanes", "k", "--max-concurrency", "-1"),
+    ):
         assert run(*wrong)[0] == 2
     code, _, err = run("task", "create", "lanes", "--priority", "10")
     assert code == 2 and "priority: must lie between 0 and 9" in err
@@ -136,9 +139,9 @@ def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> No
     for key in ("busy", "b"):
         client.create("keyed", limit_key=key)
     client.create("keyed", group="account")
-    code, out, err = run("limit", "set", "keyed", "account", "--running", "0")
+    code, out, err = run("limit", "set", "keyed", "account", "--max-concurrency", "0")
     assert code == 0 and "'account' is a group with 1 task, which the limits of a key do not hold" in err
-    run("limit", "set", "keyed", "acme", "--per-second", "10")
+    run("limit", "set", "keyed", "acme", "--rate-limit", "10")
     _, out, _ = run("limit", "list", "keyed")
     assert [line.split() for line in out.splitlines()[1:]] == [
         ["b", "3", "at", "once", "each", "key", "0", "1"],
@@ -146,8 +149,8 @@ def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> No
         ["busy", "3", "at", "once", "each", "key", "0", "1"],
         ["account", "0", "at", "once", "this", "key", "0", "0"],
     ]
-    assert run("limit", "remove", "keyed", "acme")[0] == 0
-    code, out, _ = run("limit", "show", "keyed", "acme", "-o", "json")
+    assert run("limit", "delete", "keyed", "acme")[0] == 0
+    code, out, _ = run("limit", "get", "keyed", "acme", "-o", "json")
     shown = json.loads(out)
     assert (shown["max_concurrency"], shown["overrides_defaults"], "rate_limit" in shown) == (3, False, False)
     many = [NewTask("many-keys", limit_key=f"key {number}") for number in range(250)]
@@ -155,7 +158,7 @@ def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> No
     found = [limit.limit_key for limit in client.namespaces.limits("many-keys")]
     assert sorted(found) == sorted(task.limit_key for task in many)
     assert run("limit", "list", "mispelt-keys")[0] == 3
-    assert run("limit", "show", "keyed", "")[0] == 2
+    assert run("limit", "get", "keyed", "")[0] == 2
 
 
 @pytest.mark.parametrize(
@@ -225,7 +228,7 @@ def test_schedule_is_created_shown_paused_and_deleted(run: Run, client: Client) 
     code, out, _ = run("schedule", "resume", "reports")
     assert re.search(r"next at +\S+T10:00:00Z", out)
     assert run("schedule", "delete", "reports")[0] == 0
-    assert run("schedule", "show", "reports")[0] == 3
+    assert run("schedule", "get", "reports")[0] == 3
     interval = ("--every", "90m", "--jitter", "5m", "--catch-up", "all", "--catch-up-within", "1d")
     code, out, _ = run("schedule", "create", "reports", "feed", *interval)
     shown = dict(re.split("  +", line, maxsplit=1) for line in out.splitlines() if line[0] != " ")
@@ -254,7 +257,7 @@ def test_schedule_creates_a_task_at_each_occurrence(client: Client) -> None:
 
 def test_namespaces_are_configured_by_pattern_and_deleted_permanently(run: Run, client: Client) -> None:
     client.create("shop.eu", unique_key="k")
-    assert run("namespace", "set", "shop.*", "--attempts-max", "3", "--running", "7")[::2] == (0, "")
+    assert run("namespace", "set", "shop.*", "--max-attempts", "3", "--max-concurrency", "7")[::2] == (0, "")
     client.create("shop.us")
     client.create("shopping")
     found = {one.name: (one.max_attempts, one.max_concurrency) for one in client.namespaces.list()}
@@ -264,7 +267,7 @@ def test_namespaces_are_configured_by_pattern_and_deleted_permanently(run: Run, 
     assert code == 2 and "delete 'shop.eu' with 1 task?" in err
     code, out, _ = run("namespace", "delete", "shop.eu", "--yes")
     assert (code, out) == (0, "'shop.eu' is deleted, with 1 task\n")
-    assert run("namespace", "show", "shop.eu")[0] == run("namespace", "delete", "shop.eu", "--yes")[0] == 3
+    assert run("namespace", "get", "shop.eu")[0] == run("namespace", "delete", "shop.eu", "--yes")[0] == 3
     assert list(client.schedules.list("shop.eu")) == []
     for command in ("namespace purge", "task list", "export", "task create", "limit list"):
         code, _, err = run(*command.split(), "shop.*")
@@ -294,13 +297,13 @@ def test_a_task_is_created_read_and_changed(run: Run, client: Client) -> None:
     assert code == 0 and "metadata         a=b=c, user=42" in out and "created" in out
     code, out, _ = run("task", "reschedule", f"made/{task_id}", "--at", "2099-01-01 10:00")
     assert code == 0 and out.startswith(f"{task_id} scheduled, due 2099-01-01T10:00:00Z (in ")
-    code, out, _ = run("task", "run", "made", task_id, "-o", "json")
+    code, out, _ = run("task", "run-now", "made", task_id, "-o", "json")
     assert code == 0 and json.loads(out)["next_attempt_at"] < "2099"
     assert run("task", "cancel", "made", task_id)[:2] == (0, f"{task_id} canceled\n")
-    code, out, err = run("task", "run", "made", task_id)
+    code, out, err = run("task", "run-now", "made", task_id)
     assert (code, out) == (5, "") and "canceled" in err and err.count("\n") == 1
     assert run("dead", "redrive", "made", task_id)[0] == 0
-    assert run("task", "remove", "made", task_id)[:2] == (0, f"{task_id} removed\n")
+    assert run("task", "delete", "made", task_id)[:2] == (0, f"{task_id} removed\n")
     code, out, err = run("task", "get", "made", task_id)
     assert (code, out) == (3, "") and err.startswith("z4t: task not found") and err.count("\n") == 1
 
@@ -340,7 +343,7 @@ def test_explain_describes_each_stage_of_the_task_lifecycle(run: Run, client: Cl
     task_id = client.create("why", delay=timedelta(hours=1))
     out = run("task", "explain", "why", task_id)[1]
     assert "It is not due yet: it will be due at" in out and "No consumer of 'why' is connected now" in out
-    run("task", "run", "why", task_id)
+    run("task", "run-now", "why", task_id)
     client.namespaces.pause("why")
     assert "'why' is paused" in run("task", "explain", "why", task_id)[1]
     client.namespaces.resume("why")
@@ -370,21 +373,21 @@ def test_explain_describes_each_stage_of_the_task_lifecycle(run: Run, client: Cl
 
 
 def test_namespaces_are_set_paused_and_shown(run: Run, client: Client) -> None:
-    code, _, err = run("namespace", "show", "settings")
+    code, _, err = run("namespace", "get", "settings")
     assert code == 3 and "not found" in err
     code, out, _ = run(
         *(
             "namespace",
             "set",
             "settings",
-            "--attempts-max",
+            "--max-attempts",
             "7",
             "--ack-deadline",
             "90s",
             "--retention",
             "7d",
         ),
-        *("--backoff-min", "250ms", "--backoff-max", "1m", "--backoff-multiplier", "1.5", "-o", "json"),
+        *("--min-backoff", "250ms", "--max-backoff", "1m", "--backoff-multiplier", "1.5", "-o", "json"),
     )
     shown = json.loads(out)
     assert (shown["max_attempts"], shown["ack_deadline_seconds"], shown["retention_seconds"]) == (
@@ -415,7 +418,7 @@ def test_namespaces_are_set_paused_and_shown(run: Run, client: Client) -> None:
 @pytest.mark.parametrize(
     ("words", "field"),
     [
-        (("namespace", "set", "wide", "--attempts-max", "99999999999"), "max_attempts"),
+        (("namespace", "set", "wide", "--max-attempts", "99999999999"), "max_attempts"),
         (("namespace", "set", "wide", "--retention", "99999999999"), "retention_seconds"),
         (("consume", "wide", "--lease", "999d"), "lease"),
     ],
@@ -792,7 +795,7 @@ def test_unknown_namespace_is_reported_as_not_found_instead_of_empty(run: Run, c
         assert (code, out) == (3, "") and err.startswith("z4t: namespace not found: 'mispelt'"), command
     code, _, err = run("namespace", "pause", "mispelt", "--for", "1h")
     assert (code, err) == (0, "z4t: 'mispelt' is a new namespace\n")
-    code, _, err = run("namespace", "set", "mispelt", "--attempts-max", "5")
+    code, _, err = run("namespace", "set", "mispelt", "--max-attempts", "5")
     assert (code, err) == (0, "")
 
 

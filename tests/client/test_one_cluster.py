@@ -87,8 +87,8 @@ async def test_calls_stay_at_the_endpoint_when_the_advertised_address_leads_else
             async with client.keys.mirror(namespace) as keys, client.consume(namespace) as deliveries:
                 assert dict(keys) == {namespace: b"ours"}
                 assert (await anext(deliveries)).task.payload == b"ours"
-        for command in ("status", "members", "check"):
-            assert (await z4t(ours.service_address, command)).returncode == 0, command
+        for command in ("status", "member list", "check"):
+            assert (await z4t(ours.service_address, *command.split())).returncode == 0, command
         purge = await z4t(ours.service_address, "namespace", "purge", namespace, "--yes")
         assert purge.returncode == 0, purge.stderr
         assert b"authorization" not in elsewhere.received

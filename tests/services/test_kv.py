@@ -310,7 +310,7 @@ def test_kv_commands_return_expected_output_and_exit_codes(peer: PeerProcess) ->
     assert run("set", "verbs/a", "1") == (0, b"")
     assert run("get", "verbs/a") == (0, b"1\n")
     assert run("set", "verbs/b", "-", given=b"\xff") == (0, b"")
-    assert run("scan", "verbs/") == (0, b"verbs/a\nverbs/b\n")
+    assert run("list", "verbs/") == (0, b"verbs/a\nverbs/b\n")
     assert run("delete", "verbs/a") == (0, b"1\n")
     assert run("delete", "verbs/a") == (1, b"")
     assert run("get", "verbs/a") == (1, b"")

@@ -143,7 +143,7 @@ def test_schedule_at_the_quota_is_reported_and_catches_up(peer: PeerProcess) -> 
 
         wait_for(lambda: "a_ticks" in find_troubles("a"), 60, "the report in the overview")
         assert "a_ticks" not in find_troubles("b")
-        shown = json.loads(run_z4t(peer, "schedule", "show", "a_ticks", "-o", "json")[1])
+        shown = json.loads(run_z4t(peer, "schedule", "get", "a_ticks", "-o", "json")[1])
         assert "max_tasks" in shown["error"] and shown["lateness_seconds"] >= 10
         assert peer.log.read_text().count("schedule_failed") == 1
         metrics = dict(line.rsplit(" ", 1) for line in post(peer, "root", "metrics")[1].splitlines())

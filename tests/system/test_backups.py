@@ -76,7 +76,7 @@ def members_by_shard(peer: PeerProcess) -> list[set[str]]:
 def create_store(cluster: LocalCluster) -> str:
     """Create the key-value shard "sessions" with one replica, and return the name of its peer."""
     words = ("-t", cluster.peers[0].service_address, "--timeout", "60s")
-    created = called("z4t", *words, "shard", "create", "sessions", "--copies", "1")
+    created = called("z4t", *words, "shard", "create", "sessions", "--replicas", "1")
     assert created.returncode == 0, created.stderr
     return created.stdout.removeprefix("sessions is on ").strip()
 

@@ -53,7 +53,7 @@ class Running:
         probed = readiness(self.peers[name]).strip()
         with grpc.insecure_channel(self.peers[name].service_address) as channel:
             answer = health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=60)
-        members = map(json.loads, self.z4t("-o", "json", "members").splitlines())
+        members = map(json.loads, self.z4t("-o", "json", "member", "list").splitlines())
         (reported,) = [member["state"] for member in members if member["id"] == name]
         return probed.partition(":")[0], answer.status == health_pb2.HealthCheckResponse.SERVING, reported
 
@@ -122,7 +122,9 @@ def test_reader_serves_queries_and_does_not_delay_writes(cluster: Running, tmp_p
         info = client.cluster_info()
         assert [member.id for member in info.members if not member.voter] == [READER]
         client.create("read")
-    wait_for(lambda: f"{READER}  reader    ready" in cluster.z4t("members"), 10, "it is called a reader")
+    wait_for(
+        lambda: f"{READER}  reader    ready" in cluster.z4t("member", "list"), 10, "it is called a reader"
+    )
     connection = pymysql.connect(host="127.0.0.1", port=reader.ports.sql, user="root", database="z4")
     with connection, connection.cursor() as cursor:
         cursor.execute("SELECT role, state FROM members WHERE id = %s", (READER,))
@@ -132,7 +134,9 @@ def test_reader_serves_queries_and_does_not_delay_writes(cluster: Running, tmp_p
         assert cursor.fetchone() == (1,)
 
     def listeners() -> list[list[str]]:
-        return [json.loads(line)["listeners"] for line in cluster.z4t("-o", "json", "shards").splitlines()]
+        return [
+            json.loads(line)["listeners"] for line in cluster.z4t("-o", "json", "shard", "list").splitlines()
+        ]
 
     wait_for(lambda: listeners() == [[READER]] * 3, 10, "it listens in every shard")
     copy = str(tmp_path / "copy")
@@ -170,7 +174,7 @@ def test_isolated_leader_is_replaced_and_recovers_when_the_fault_is_cleared(
     wait_for(lambda: readiness(cluster.peers[leader]).startswith("leaderless: "), 20, "it knows no leader")
     wait_for(lambda: f"{leader} IS MADE SICK: it is cut off" in cluster.z4t("status"), 20, "status says so")
     assert " 0 MB free" not in cluster.z4t("status"), "it is asked itself"
-    assert cluster.z4t("fault", "none") == "every peer is well\n"
+    assert cluster.z4t("fault", "clear") == "every peer is well\n"
     cluster.until_ready()
     wait_for(lambda: "SICK" not in cluster.z4t("status"), 10, "status says so")
 
@@ -192,7 +196,9 @@ def test_grpc_fault_rejects_clients_until_the_peer_restarts(cluster: Running) ->
             lambda: next(stream),
             lambda: channel.unary_unary("/z4.Collection/CreateTask")(b"", timeout=60),
         ):
-            with pytest.raises(grpc.RpcError, match="has peer. refuse its clients: `z4t fault none` ends it"):
+            with pytest.raises(
+                grpc.RpcError, match="has peer. refuse its clients: `z4t fault clear` ends it"
+            ):
                 refused()
         is_over.set()
     os.kill(cluster.pid(sick), signal.SIGKILL)
@@ -208,7 +214,7 @@ def test_leader_with_a_grpc_fault_still_serves_forwarded_calls(cluster: Running)
             client.create("passed")
             client.keys.set("passed", "on")
     finally:
-        cluster.z4t("fault", "none")
+        cluster.z4t("fault", "clear")
 
 
 def test_delay_fault_slows_peer_messages_in_both_directions(cluster: Running) -> None:
@@ -223,7 +229,7 @@ def test_delay_fault_slows_peer_messages_in_both_directions(cluster: Running) ->
         begun_s = time.monotonic()
         client.create("late")
         assert time.monotonic() - begun_s > 0.12
-    cluster.z4t("fault", "none")
+    cluster.z4t("fault", "clear")
 
 
 @pytest.mark.parametrize(

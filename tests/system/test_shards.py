@@ -52,10 +52,10 @@ def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: 
     wait_for(lambda: told(cluster, "info").count("zone=") == len(ZONES), 20, "every peer has said what it is")
     for command, answer in shown:
         assert without_indexes(told(cluster, *shlex.split(command))) == without_indexes(answer)
-    told(cluster, "replica", "remove", "sessions", "--on", "peer4")
-    told(cluster, "shard", "set", "sessions", "--copies", "1")
+    told(cluster, "replica", "delete", "sessions", "--on", "peer4")
+    told(cluster, "shard", "set", "sessions", "--replicas", "1")
     wait_for(lambda: places(cluster, "sessions") == ["peer1"], 20, "one copy")
-    told(cluster, "shard", "set", "sessions", "--copies", "3")
+    told(cluster, "shard", "set", "sessions", "--replicas", "3")
     wait_for(lambda: places(cluster, "sessions") == ["peer1", "peer2", "peer3"], 20, "three again")
     told(cluster, "voters", "all", "--replace-after", "3s")
     lost = cluster.peers[2]
@@ -68,21 +68,23 @@ def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: 
     lost.start()
     cluster.wait_healthy(lost)
     wait_for(lambda: not [*lost.directory.glob("db/state-4-*")], 30, "it gives its copy up")
-    told(cluster, "shard", "create", "second", "--copies", "1")
+    told(cluster, "shard", "create", "second", "--replicas", "1")
     told(cluster, "replica", "add", "second", "--on", "peer4")
-    told(cluster, "shard", "set", "second", "--copies", "1")
-    told(cluster, "shard", "create", "third", "--copies", "1", "--on", "zone=a")
-    told(cluster, "shard", "set", "third", "--copies", "1", "--on", "zone=b")
+    told(cluster, "shard", "set", "second", "--replicas", "1")
+    told(cluster, "shard", "create", "third", "--replicas", "1", "--on", "zone=a")
+    told(cluster, "shard", "set", "third", "--replicas", "1", "--on", "zone=b")
     wait_for(lambda: places(cluster, "third") == ["peer2"], 20, "it moves to a peer with the other tag")
-    told(cluster, "shard", "set", "third", "--copies", "2", "--on", "any")
+    told(cluster, "shard", "set", "third", "--replicas", "2", "--on", "any")
     wait_for(lambda: len(places(cluster, "third")) == 2, 20, "a copy on a peer without that tag")
     told(cluster, "-id", "peer4", "remove-peer")
     wait_for(lambda: places(cluster, "sessions") == ["peer1", "peer2", "peer3"], 30, "another one takes over")
-    gives_up = told(cluster, "replica", "remove", "second", "--on", "peer4")
+    gives_up = told(cluster, "replica", "delete", "second", "--on", "peer4")
     assert gives_up == "peer4 gives its copy of second up\n"
-    (second,) = (line for line in told(cluster, "-o", "json", "shards").splitlines() if '"second"' in line)
+    (second,) = (
+        line for line in told(cluster, "-o", "json", "shard", "list").splitlines() if '"second"' in line
+    )
     assert json.loads(second)["replicas"] == 1
-    told(cluster, "shard", "create", "fourth", "--copies", "2")
+    told(cluster, "shard", "create", "fourth", "--replicas", "2")
     wait_for(
         lambda: told(cluster, "kv", "--shard", "fourth", "set", "ada", "lovelace") == "", 20, "it is there"
     )
@@ -93,11 +95,13 @@ def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: 
     assert told(cluster, "shard", "delete", "fourth", "--yes") == "fourth is deleted\n"
     # The killed peer may not be detected as down yet, so place the only replica on a live peer.
     (zone,) = (zone for peer, zone in zip(cluster.peers, ZONES, strict=True) if peer.name == kept_name)
-    anew = ("shard", "create", "fourth", "--copies", "1", "--on", f"zone={zone}")
+    anew = ("shard", "create", "fourth", "--replicas", "1", "--on", f"zone={zone}")
     wait_for(lambda: told(cluster, *anew).startswith("fourth is on"), 20, "anew")
     for peer in cluster.peers[1:]:
         peer.stop()
     wait_for(
-        lambda: "hears no leader: this is what it knew last" in told(cluster, "shards"), 20, "an old map"
+        lambda: "hears no leader: this is what it knew last" in told(cluster, "shard", "list"),
+        20,
+        "an old map",
     )
     assert places(cluster, "sessions") == ["peer1", "peer2", "peer3"]

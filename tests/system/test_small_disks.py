@@ -109,7 +109,7 @@ def test_creates_are_rejected_until_a_purge_when_a_majority_is_low_on_disk(clust
             )
         due = client.create("due", payload=b"now")
         kept = client.create("due", deliver_at=later)
-        store = ("shard", "create", "sessions", "--copies", "3")
+        store = ("shard", "create", "sessions", "--replicas", "3")
         assert z4t.main(["-t", first.service_address, "--timeout", "60s", *store]) == 0
         sessions = client.keys.in_shard("sessions")
         sessions.set("ada", "7")

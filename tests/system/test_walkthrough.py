@@ -81,7 +81,7 @@ def test_every_peer_lists_the_tasks_and_keys_shards(cluster: LocalCluster) -> No
     peers = [peer.name for peer in cluster.peers]
 
     def shards(peer: PeerProcess) -> dict[str, dict[str, object]]:
-        done = called("z4t", "-t", peer.service_address, "-o", "json", "shards")
+        done = called("z4t", "-t", peer.service_address, "-o", "json", "shard", "list")
         assert done.returncode == 0, done.stderr
         return {shard["name"]: shard for shard in map(json.loads, done.stdout.splitlines())}
 
@@ -92,7 +92,7 @@ def test_every_peer_lists_the_tasks_and_keys_shards(cluster: LocalCluster) -> No
 
     for peer in cluster.peers:
         wait_for(lambda at=peer: are_alike(at), 10, "keys on all peers, led as the tasks are")
-    shown = called("z4t", "-t", cluster.peers[0].service_address, "shards")
+    shown = called("z4t", "-t", cluster.peers[0].service_address, "shard", "list")
     assert shown.stdout.split()[:4] == ["SHARD", "LEADER", "APPLIED", "MEMBERS"]
 
 
@@ -253,10 +253,10 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
         )
 
     first = cluster.peers[0]
-    created = told(first, "shard", "create", "sessions", "--copies", "2")
+    created = told(first, "shard", "create", "sessions", "--replicas", "2")
     having = set(created.removeprefix("sessions is on ").split())
     assert len(having) == 2 and having < names
-    assert told(first, "shard", "create", "sessions", "--copies", "2") == created
+    assert told(first, "shard", "create", "sessions", "--replicas", "2") == created
     (without,) = (peer for peer in cluster.peers if peer.name not in having)
     wait_for(lambda: place(without)[1] == having, 10, "who has no copy knows who does")
     told(without, "kv", "--shard", "sessions", "set", "ada", "7")
@@ -269,7 +269,7 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
     assert told(without, "kv", "watch", "--shard", "sessions", "--count", "1") == "set ada 7\n"
     version = json.loads(told(without, "bus", "propose", "sessions", '{"set": {"key": "b", "value": "1"}}'))
     assert version["done"] is True
-    asked = told(without, "bus", "query", "sessions", '{"get": {"key": "b"}}', "--linear")
+    asked = told(without, "bus", "query", "sessions", '{"get": {"key": "b"}}', "--linearizable")
     assert json.loads(asked)["items"][0]["value"] == "1"
     refused = told(without, "bus", "propose", "sessions", '{"sweep": {}}', code=2)
     assert "operation: must be one that clients may ask for" in refused
@@ -281,7 +281,7 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
         read_backup(copied, tmp_path / "files")
     assert [*(tmp_path / "files").glob("shard-4.*")], "it came from a peer that has it"
     assert "sessions" in told(first, "check")
-    adding = ("replica", "add", "sessions", "--on", without.name, "--reader")
+    adding = ("replica", "add", "sessions", "--on", without.name, "--learner")
     told(first, "drain", without.name)
     assert f"{without.name} is to be emptied" in told(first, *adding, code=2)
     told(first, "drain", without.name, "--undo")

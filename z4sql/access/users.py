@@ -7,11 +7,11 @@ The access file is TOML::
     [users.grafana]
     roles = ["read"]                        # read, produce, consume, operate, admin
     namespaces = ["welcome_emails", "billing_*"]
-    passwords = ["<64 hex>:<40 hex>"]       # as printed by `z4 access`
+    passwords = ["<64 hex>:<40 hex>"]       # as printed by `z4 user add`
     tokens = ["<64 hex>"]
     connections_max = 20
 
-The file is reloaded when it changes. User passwords and tokens are stored only as hashes, which `z4 access`
+The file is reloaded when it changes. User passwords and tokens are stored only as hashes, which `z4 user add`
 generates. The peer token is stored in plain text, so only the peer should be able to read the file.
 """
 
@@ -305,7 +305,7 @@ def _texts(entry: Mapping[str, object], key: str, default: list[str]) -> list[st
 def _password(text: str) -> PasswordHashes:
     sha2, colon, native = text.partition(":")
     if not colon:
-        raise ValueError("passwords: each is two hashes with a colon between, as `z4 access` prints them")
+        raise ValueError("passwords: each is two hashes with a colon between, as `z4 user add` prints them")
     return PasswordHashes(_hex("passwords", sha2, 32), _hex("passwords", native, 20))
 
 
@@ -316,7 +316,7 @@ def _hex(key: str, text: str, size: int) -> bytes:
         value = b""
     if len(value) != size:
         raise ValueError(
-            f"{key}: a hash of {2 * size} hexadecimal digits is wanted, as `z4 access` prints it"
+            f"{key}: a hash of {2 * size} hexadecimal digits is wanted, as `z4 user add` prints it"
         )
     return value
 

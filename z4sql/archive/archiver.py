@@ -278,7 +278,7 @@ class Archiver:
         archive = await self._get(namespace)
         if archive.revision and archive.location != self._destination.location:
             raise ArchiveProblem(
-                f"{namespace!r} is archived to {archive.location!r}: go on there, or end that first (--end)"
+                f"{namespace!r} is archived to {archive.location!r}: use that location, or --disable it first"
             )
         if not archive.revision:
             # Check before registering the archive, because retention then waits until tasks are written.

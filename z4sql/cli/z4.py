@@ -83,8 +83,11 @@ def _run(arguments: Sequence[str] | None) -> int:
         allow_abbrev=False,
     )
     archive.add_flags(archiving)
-    users = commands.add_parser("access", help="make a user for the access file", allow_abbrev=False)
-    _add_access(users)
+    user = commands.add_parser("user", help="manage the users in the access file", allow_abbrev=False)
+    verbs = user.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
+    user_add = verbs.add_parser("add", help="add a user, or a credential to a user", allow_abbrev=False)
+    user_add.set_defaults(parser=user_add)
+    _add_access(user_add)
     certificates = commands.add_parser("certs", help="make certificates for development", allow_abbrev=False)
     _add_certs(certificates)
     for command in commands.choices.values():
@@ -109,7 +112,7 @@ def _run(arguments: Sequence[str] | None) -> int:
         case "archive":
             with escaped_output():
                 return archive.run(options)
-        case "access":
+        case "user":
             return _access(options)
         case _:
             return _certs(options)
@@ -120,7 +123,7 @@ def _add_server(parser: argparse.ArgumentParser) -> None:
 
     add_flags(parser)
     parser.add_argument(
-        "--until-input-ends",
+        "--exit-on-stdin-close",
         action="store_true",
         help="stop when standard input ends: for programs that run a peer and may die",
     )
@@ -153,7 +156,7 @@ def _server(options: argparse.Namespace) -> int:
         return 2
     with pause_garbage_collection():
         from z4sql.server.main import run
-    if options.until_input_ends:
+    if options.exit_on_stdin_close:
         from z4sql.testing.peer import stop_on_stdin_eof
 
         threading.Thread(target=stop_on_stdin_eof, daemon=True).start()
@@ -211,8 +214,8 @@ def _access(options: argparse.Namespace) -> int:
     name = options.user
     taken = None if options.file else _appended_to(name)
     if taken:
-        again = f"z4 access {name} --file {taken} {'--password' if options.password else '--token'}"
-        print(f"z4 access: {taken} has {name} already; to add to it: {again}", file=sys.stderr)
+        again = f"z4 user add {name} --file {taken} {'--password' if options.password else '--token'}"
+        print(f"z4 user add: {taken} has {name} already; to add to it: {again}", file=sys.stderr)
         return 2
     entry: dict[str, str | list[str]] = {}
     if options.role or not options.file:
@@ -224,7 +227,7 @@ def _access(options: argparse.Namespace) -> int:
         try:
             entry["passwords"] = [password_text(password_hashes(password))]
         except ValueError as problem:
-            print(f"z4 access: {problem}", file=sys.stderr)
+            print(f"z4 user add: {problem}", file=sys.stderr)
             return 2
     token = new_token() if options.token else ""
     if token:
@@ -233,7 +236,7 @@ def _access(options: argparse.Namespace) -> int:
         try:
             is_new = add_to_file(options.file, name, entry)
         except AccessFileError as problem:
-            print(f"z4 access: {problem}; nothing was changed", file=sys.stderr)
+            print(f"z4 user add: {problem}; nothing was changed", file=sys.stderr)
             return 1
         if is_new and not options.role:
             where = " and ".join(options.namespace) or "all namespaces"

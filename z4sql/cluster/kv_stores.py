@@ -97,7 +97,7 @@ class KeyStores:
             shard = self._registry.shard(name)
         if shard is None:
             # Do not use NOT_FOUND, which a client would mistake for a missing key.
-            raise invalid("shard", f"there is no key-value store called {name!r}: see `z4t shards`")
+            raise invalid("shard", f"there is no key-value store called {name!r}: see `z4t shard list`")
         return shard
 
     def leader(self, shard: ShardId) -> grpc.aio.Channel | None:

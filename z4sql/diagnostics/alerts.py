@@ -231,7 +231,7 @@ def of_peers(peers: Sequence[PeerNow], voters: Collection[str], now: datetime) -
     spare = there - (len(voters) // 2 + 1)
     for peer in peers:
         if peer.faults:
-            text = f"is made sick: {', '.join(peer.faults)}; `z4t fault none` ends it"
+            text = f"is made sick: {', '.join(peer.faults)}; `z4t fault clear` ends it"
             found.append(Trouble("peer", peer.name, text, 0))
         if peer.silent_since is not None:
             if peer.name not in voters:

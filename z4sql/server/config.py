@@ -307,7 +307,7 @@ class Settings:
     access_file: Path | None = _setting(
         _parse_file,
         None,
-        "file with users, roles, namespaces, and password and token hashes; see `z4 access`",
+        "file with users, roles, namespaces, and password and token hashes; see `z4 user add`",
         details="Without it, every client has full access. See [Users, tokens and "
         "TLS](../how-to/secure-a-cluster.md).",
     )

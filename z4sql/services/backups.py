@@ -184,7 +184,7 @@ class Backups:
                 call.cancel()
         raise CallError(
             StatusCode.UNAVAILABLE,
-            f"no peer answers that has a copy of {name}, and it would be missing: see `z4t shards`",
+            f"no peer answers that has a copy of {name}, and it would be missing: see `z4t shard list`",
             reason=SHARD_MISSING,
         )
 

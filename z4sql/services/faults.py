@@ -65,7 +65,7 @@ class FaultSwitches:
             return None
         return CallError(
             StatusCode.UNAVAILABLE,
-            f"a fault that was asked for has {self._name} refuse its clients: `z4t fault none` ends it",
+            f"a fault that was asked for has {self._name} refuse its clients: `z4t fault clear` ends it",
             reason="FAULT",
         )
 
@@ -152,5 +152,5 @@ class FaultSwitches:
 
     def _remind(self) -> None:
         """Log the active faults now and every minute, so that operators do not search for another cause."""
-        _log.warning("faults_on", peer=self._name, faults=list(self.told()), remedy="z4t fault none")
+        _log.warning("faults_on", peer=self._name, faults=list(self.told()), remedy="z4t fault clear")
         self._reminder = asyncio.get_running_loop().call_later(_REMIND_S, self._remind)

@@ -113,7 +113,7 @@ class ShardCalls:
             raise invalid(
                 "replicas",
                 f"{len(former.voters)} were placed by name, on {' and '.join(sorted(former.voters))}: "
-                "`z4t replica remove` comes first",
+                "`z4t replica delete` comes first",
             )
         wanted = replace(
             former,
@@ -209,7 +209,7 @@ class ShardCalls:
             everywhere = ", which is on every peer" if name in NAMES.values() else ""
             raise CallError(
                 StatusCode.NOT_FOUND,
-                f"{field}: nobody created a shard {name!r}{everywhere}: see `z4t shards`",
+                f"{field}: nobody created a shard {name!r}{everywhere}: see `z4t shard list`",
                 reason="UNKNOWN_SHARD",
                 field=field,
             )
@@ -252,7 +252,7 @@ def _with(
     if name in wanted.readers | wanted.voters:
         if (name in wanted.readers) == is_reader:
             return wanted
-        raise invalid("member_id", f"{name} has a copy of another kind: `z4t replica remove` comes first")
+        raise invalid("member_id", f"{name} has a copy of another kind: `z4t replica delete` comes first")
     if name in place.voters:
         raise invalid("member_id", f"{name} has a copy of {wanted.name}, and votes there")
     if host.is_draining:
@@ -260,7 +260,7 @@ def _with(
     if is_reader:
         return replace(wanted, readers=wanted.readers | {name})
     if READER in host.tags:
-        raise invalid("member_id", f"{name} never votes: say --reader")
+        raise invalid("member_id", f"{name} never votes: say --learner")
     if wanted.copies == _VOTERS_MAX:
         raise invalid("shard", f"{wanted.name} has {_VOTERS_MAX} copies that vote, which is the most")
     return replace(

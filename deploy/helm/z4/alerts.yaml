@@ -125,7 +125,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Tasks of {{ $labels.task_namespace }} are due since {{ $value | humanizeDuration }}"
-          action: "Nobody takes them: are its workers running? `z4t namespace show` tells whether it is paused."
+          action: "Nobody takes them: are its workers running? `z4t namespace get` tells whether it is paused."
 
       - alert: Z4SchedulesLate
         expr: max by (job) (z4_schedule_lateness_seconds) > 60
@@ -133,7 +133,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A schedule in {{ $labels.job }} is {{ $value | humanizeDuration }} late"
-          action: "Find it in the console's overview or with `z4t schedule list`. `z4t schedule show` prints its error."
+          action: "Find it in the console's overview or with `z4t schedule list`. `z4t schedule get` prints its error."
 
       - alert: Z4TasksDie
         expr: >-

@@ -57,7 +57,7 @@ def test_no_command_sends_control_characters_to_a_terminal(
         *(f"export hostile --format {name}" for name in ("csv", "jsonl")),
         "consume hostile --count 1",
         "kv get hostile",
-        "kv scan hostile -o json",
+        "kv list hostile -o json",
         "kv watch hostile --count 1",
         "top --once",
     ):

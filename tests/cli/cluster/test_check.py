@@ -52,7 +52,9 @@ def test_check_distinguishes_a_missing_shard_from_concurrent_writes(
 ) -> None:
     monkeypatch.setattr(members, "_ask_all", lambda *_: [A9, B9, KEYS_A])
     assert check("127.0.0.1:1", 0) == NOT_COMPARED
-    assert "not compared: what others have of keys is not on b: see `z4t shards`" in capsys.readouterr().err
+    assert (
+        "not compared: what others have of keys is not on b: see `z4t shard list`" in capsys.readouterr().err
+    )
     monkeypatch.setattr(members, "_ask_all", lambda *_: [A8, B9])
     assert check("127.0.0.1:1", 0) == NOT_COMPARED
     assert "stop the writers" in capsys.readouterr().err

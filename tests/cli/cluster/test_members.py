@@ -214,7 +214,7 @@ def test_quorum_error_names_the_member_that_lost_its_data(
             servers.append(server)
             server.start()
         assert z4t.main(["-t", survivor.members[0].service_address, "kv", "get", "a"]) == 4
-        assert z4t.main(["-t", survivor.members[0].service_address, "members"]) == 0
+        assert z4t.main(["-t", survivor.members[0].service_address, "member", "list"]) == 0
         for server in servers:
             server.stop(0)
     said = capsys.readouterr()
@@ -247,7 +247,7 @@ def test_peer_without_a_cluster_reports_that_it_is_waiting_to_be_added(
 def test_members_fails_when_a_new_peer_knows_no_members_yet(capsys: pytest.CaptureFixture[str]) -> None:
     """The peer has just joined, and there is no leader to send it the membership."""
     with answering({"GetClusterInfo": pb.ClusterInfo(server_id="peer4").SerializeToString()}) as address:
-        assert z4t.main(["-t", address, "members"]) == 4
+        assert z4t.main(["-t", address, "member", "list"]) == 4
     said = capsys.readouterr()
     assert "peer4 has only just joined, and does not know the other members yet" in said.err
     assert not said.out
@@ -257,5 +257,5 @@ def test_shards_fails_when_the_peer_has_no_shard_information(capsys: pytest.Capt
     """During an upgrade, the response may come from a peer that runs the previous release."""
     led = pb.ClusterInfo(server_id="peer1", leader_address="peer1:6356").SerializeToString()
     with answering({"GetClusterInfo": led}) as address:
-        assert z4t.main(["-t", address, "shards"]) == 4
+        assert z4t.main(["-t", address, "shard", "list"]) == 4
     assert "peer1 has no shard information" in capsys.readouterr().err

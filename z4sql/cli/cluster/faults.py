@@ -36,7 +36,7 @@ def add(commands: Commands) -> None:
     delaying.add_argument("delay", type=parse_duration_argument, metavar="DURATION", help="200ms")
     for parser in (dropping, delaying):
         parser.add_argument("--from", dest="other", default="", metavar="PEER", help="between these two only")
-    ending = add_command(switches, "none", _none, "end the faults of a peer, or of all")
+    ending = add_command(switches, "clear", _none, "end the faults of a peer, or of all")
     ending.add_argument("peer", nargs="?", default="", metavar="PEER")
 
 

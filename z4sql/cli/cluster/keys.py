@@ -40,7 +40,7 @@ def add(commands: Commands) -> None:
     getting = add_command(verbs, "get", _get, "print a key's value; exit code 1 when it is not there")
     getting.add_argument("key", metavar="KEY")
     scanning = add_command(
-        verbs, "scan", _scan, "print keys that begin with a prefix", example="z4t kv scan a"
+        verbs, "list", _scan, "print keys that begin with a prefix", example="z4t kv list a"
     )
     scanning.add_argument("prefix", nargs="?", default="", metavar="PREFIX")
     scanning.add_argument("--limit", type=parse_count_argument, metavar="N", help="no more than these")

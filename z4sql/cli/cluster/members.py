@@ -1,6 +1,6 @@
 """Commands that inspect a cluster and change its membership.
 
-They are ``z4t info``, ``health``, ``shards``, ``add-peer``, ``remove-peer`` and ``check``.
+They are ``z4t info``, ``health``, ``add-peer``, ``remove-peer`` and ``check``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from z4sql.cli.base.connection import (
     read_access,
     wait_for_leader,
 )
-from z4sql.cli.base.errors import UNAVAILABLE, CommandError
+from z4sql.cli.base.errors import NOT_FOUND, UNAVAILABLE, CommandError
 from z4sql.cli.base.output import print_json, print_table
 from z4sql.cli.base.parser import Commands, add_command
 from z4sql.proto.rpcs import Idempotency, Rpc
@@ -39,16 +39,13 @@ _AGAIN_S = 3.0
 
 
 def add(commands: Commands) -> None:
-    """Register ``info``, ``health``, ``add-peer``, ``shards``, ``remove-peer`` and ``check``."""
+    """Register ``info``, ``health``, ``add-peer``, ``remove-peer`` and ``check``."""
     add_command(commands, "info", _info, "print members and leader as JSON")
     add_command(commands, "health", _health, "succeed while the peer knows a leader")
     adding = add_command(
         commands, "add-peer", _add_peer, "add a peer (-p, -id) and wait until it votes",
         example="z4t -t 127.0.0.1:6355 -p peer2:6356 -id peer2 add-peer",
     )  # fmt: skip
-    add_command(
-        commands, "shards", _shards, "show the parts of the cluster's data, who leads them, who has them"
-    )
     removing = add_command(commands, "remove-peer", _remove_peer, "remove a peer (-id)")
     removing.add_argument("--force", action="store_true", help="also when no majority would be left")
     for parser in (adding, removing):
@@ -96,7 +93,12 @@ def _info(options: argparse.Namespace) -> None:
     print_json(shown)
 
 
-def _shards(options: argparse.Namespace) -> None:
+def list_shards(options: argparse.Namespace) -> None:
+    """Print all shards, or only `options.shard` if it is set.
+
+    Raises:
+        CommandError: The peer has no shard information yet, or the shard does not exist.
+    """
     from z4sql.proto import z4_pb2 as pb
 
     info = pb.ClusterInfo()
@@ -107,8 +109,11 @@ def _shards(options: argparse.Namespace) -> None:
             "Use -t to query another peer",
             UNAVAILABLE,
         )
+    shards = [shard for shard in info.shards if options.shard in ("", shard.name)]
+    if not shards:
+        raise CommandError(f"unknown shard {options.shard!r}; see `z4t shard list`", NOT_FOUND)
     if options.output == "json":
-        for shard in info.shards:
+        for shard in shards:
             print_json(
                 {
                     "name": shard.name,
@@ -121,7 +126,7 @@ def _shards(options: argparse.Namespace) -> None:
                 lines=True,
             )
         return
-    has_listeners = any(shard.learner_ids for shard in info.shards)
+    has_listeners = any(shard.learner_ids for shard in shards)
     print_table(
         ("SHARD", "LEADER", "APPLIED", "MEMBERS", *(["LISTENING"] if has_listeners else [])),
         (
@@ -132,12 +137,12 @@ def _shards(options: argparse.Namespace) -> None:
                 " ".join(shard.member_ids),
                 *([" ".join(shard.learner_ids)] if has_listeners else []),
             )
-            for shard in info.shards
+            for shard in shards
         ),
     )
     if not info.leader_id:
         print(f"{info.server_id} hears no leader: this is what it knew last", file=sys.stderr)
-    elif missed := [shard.name for shard in info.shards if not shard.leader_id]:
+    elif missed := [shard.name for shard in shards if not shard.leader_id]:
         print(f"nobody leads {' and '.join(missed)}: who had it last is shown", file=sys.stderr)
 
 
@@ -324,7 +329,7 @@ def _obstacle(answers: Sequence[MemberState]) -> str:
     if problem := next((answer.problem for answer in answers if answer.problem), ""):
         return problem
     for shard, lacking in _lacking(answers).items():
-        return f"what others have of {shard} is not on {' and '.join(sorted(lacking))}: see `z4t shards`"
+        return f"what others have of {shard} is not on {' and '.join(sorted(lacking))}: see `z4t shard list`"
     return "the members did not stand at one applied index: stop the writers"
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from z4sql.cli.base.errors import USAGE, CommandError
 from z4sql.cli.base.output import confirm, format_count, print_json
 from z4sql.cli.base.parser import Commands, add_command, parse_count_argument
-from z4sql.cli.cluster.members import call_admin
+from z4sql.cli.cluster.members import call_admin, list_shards
 from z4sql.cli.cluster.placement import planned, recorded
 from z4sql.proto.rpcs import Rpc
 
@@ -31,17 +31,29 @@ _ANY: Final = "any"
 def add(commands: Commands) -> None:
     """Register ``shard``, ``replica`` and ``bus`` with their subcommands."""
     verbs = _group(commands, "shard", "make a key-value store of its own, on some of the peers")
+    listing = add_command(
+        verbs,
+        "list",
+        list_shards,
+        "list the shards with their leaders and replicas",
+        example="z4t shard list",
+    )
+    listing.set_defaults(shard="")
+    getting = add_command(
+        verbs, "get", list_shards, "show the leader and replicas of a shard", example="z4t shard get sessions"
+    )
+    getting.add_argument("shard", metavar="NAME")
     creating = add_command(
         verbs, "create", _create, "create one, and wait until it is there",
-        example="z4t shard create sessions --copies 3 --spread zone",
+        example="z4t shard create sessions --replicas 3 --spread zone",
     )  # fmt: skip
     creating.add_argument("shard", metavar="NAME")
     creating.add_argument(
-        "--copies", type=parse_count_argument, default=3, metavar="N", help="how many peers have it (3)"
+        "--replicas", type=parse_count_argument, default=3, metavar="N", help="how many peers have it (3)"
     )
     setting = add_command(verbs, "set", _set, "have more copies of one, or fewer, or have them elsewhere")
     setting.add_argument("shard", metavar="NAME")
-    setting.add_argument("--copies", type=parse_count_argument, required=True, metavar="N")
+    setting.add_argument("--replicas", type=parse_count_argument, required=True, metavar="N")
     for parser, usual in ((creating, " (zone)"), (setting, "")):
         parser.add_argument(
             "--spread", default="", metavar="TAG", help=f"on peers whose tags TAG=... differ{usual}"
@@ -59,12 +71,12 @@ def add(commands: Commands) -> None:
     verbs = _group(commands, "replica", "say which peers have a copy of such a store")
     for name, run, explanation in (
         ("add", _add, "have one more copy of a shard, on a peer"),
-        ("remove", _remove, "take a copy back that was added so"),
+        ("delete", _remove, "take a copy back that was added so"),
     ):
         placing = add_command(verbs, name, run, explanation)
         placing.add_argument("shard", metavar="SHARD")
         placing.add_argument("--on", required=True, metavar="PEER")
-    verbs.choices["add"].add_argument("--reader", action="store_true", help="a copy that does not vote")
+    verbs.choices["add"].add_argument("--learner", action="store_true", help="a copy that does not vote")
     verbs = _group(commands, "bus", "send commands to such a store, and questions, as its machine takes them")
     proposing = add_command(
         verbs, "propose", _propose, "have a command carried out, and print its result",
@@ -84,7 +96,9 @@ def add(commands: Commands) -> None:
     asking.add_argument("shard", metavar="SHARD")
     asking.add_argument("question", metavar="QUESTION", help="as JSON: get or scan")
     asking.add_argument(
-        "--linear", action="store_true", help="see all that was carried out before, not what one copy has"
+        "--linearizable",
+        action="store_true",
+        help="see all that was carried out before, not what one copy has",
     )
 
 
@@ -101,9 +115,9 @@ def _create(options: argparse.Namespace) -> None:
         print(f"{options.shard} is not there yet: see `z4t plan`", file=sys.stderr)
         return
     print(f"{options.shard} is on {' '.join(found.member_ids)}")
-    if len(found.member_ids) < options.copies:
+    if len(found.member_ids) < options.replicas:
         print(
-            f"{len(found.member_ids)} of {options.copies} copies: no other peer can take one, see `z4t plan`",
+            f"{len(found.member_ids)} of {options.replicas} replicas placed: no other peer is eligible",
             file=sys.stderr,
         )
 
@@ -118,7 +132,7 @@ def _wanted(options: argparse.Namespace, *, change: bool = False) -> pb.CreateSh
     is_any = options.on == (_ANY,)
     return pb.CreateShardRequest(
         name=options.shard,
-        replicas=options.copies,
+        replicas=options.replicas,
         spread=options.spread,
         tags=() if is_any else options.on,
         any_tags=is_any,
@@ -143,7 +157,7 @@ def _placed(options: argparse.Namespace) -> pb.Shard | None:
         )
         if found is None or planned(options).steps:
             rests_from_s = now_s
-        elif len(found.member_ids) >= options.copies or now_s - rests_from_s > _TOLD_S:
+        elif len(found.member_ids) >= options.replicas or now_s - rests_from_s > _TOLD_S:
             return found
         time.sleep(_POLL_S)
         now_s = time.monotonic()
@@ -152,7 +166,7 @@ def _placed(options: argparse.Namespace) -> pb.Shard | None:
 
 def _set(options: argparse.Namespace) -> None:
     recorded(options, Rpc.CREATE_SHARD, _wanted(options, change=True))
-    print(f"{options.shard} is to be on {format_count(options.copies, 'peer')}: see `z4t plan`")
+    print(f"{options.shard} is to be on {format_count(options.replicas, 'peer')}: see `z4t plan`")
 
 
 def _delete(options: argparse.Namespace) -> None:
@@ -164,8 +178,8 @@ def _delete(options: argparse.Namespace) -> None:
 
 
 def _add(options: argparse.Namespace) -> None:
-    _place(options, reader=options.reader)
-    print(f"{options.on} gets a copy of {options.shard}{', which does not vote' if options.reader else ''}")
+    _place(options, reader=options.learner)
+    print(f"{options.on} gets a copy of {options.shard}{', which does not vote' if options.learner else ''}")
 
 
 def _remove(options: argparse.Namespace) -> None:
@@ -198,7 +212,7 @@ def _query(options: argparse.Namespace) -> None:
     question = kv.Request()
     _read(question, options.question)
     found = kv.Items()
-    _call(options, Rpc.QUERY_SHARD, question, found, stale=not options.linear)
+    _call(options, Rpc.QUERY_SHARD, question, found, stale=not options.linearizable)
     print_json(_shown(found), lines=True)
 
 

@@ -1,4 +1,4 @@
-"""``z4t status`` and ``z4t members``: summarize the health of peers and the backlog of tasks."""
+"""``z4t status`` and ``z4t member list``: summarize the health of peers and the backlog of tasks."""
 
 from __future__ import annotations
 
@@ -32,14 +32,22 @@ _SHOWN_MAX = 20
 
 
 def add(commands: Commands) -> None:
-    """Register ``status`` and ``members``."""
+    """Register ``status`` and ``member list``."""
     add_command(
         commands,
         "status",
         _status,
         "show members and namespaces; exit with 1 if a peer or leader is missing, damaged or low on disk",
     )
-    add_command(commands, "members", _members, "show who leads, votes or reads, and how each peer stands")
+    member = add_command(commands, "member", None, "inspect the members of the cluster")
+    verbs = member.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
+    add_command(
+        verbs,
+        "list",
+        _members,
+        "list the peers with their roles, states and replication lag",
+        example="z4t member list",
+    )
 
 
 def _status(options: argparse.Namespace) -> int:
@@ -202,7 +210,7 @@ def print_status(info: pb.ClusterInfo, namespaces: list[Namespace]) -> None:
 def _print_members(info: pb.ClusterInfo, now: datetime) -> None:
     for member in info.members:
         if member.report.faults:
-            print(f"{member.id} IS MADE SICK: {', '.join(member.report.faults)}; `z4t fault none` ends it\n")
+            print(f"{member.id} IS MADE SICK: {', '.join(member.report.faults)}; `z4t fault clear` ends it\n")
         if member.report.state_damage:
             print(f"{member.id} IS DAMAGED: {member.report.state_damage}")
             print("It restores itself as soon as it can reach a peer with an intact copy.\n")
@@ -212,7 +220,9 @@ def _print_members(info: pb.ClusterInfo, now: datetime) -> None:
     if not info.leader_id:
         print("there is no leader: nothing is written or delivered\n")
     elif missed := _leaderless(info):
-        print(f"nobody leads {' and '.join(missed)}: nothing there is read or written; see `z4t shards`\n")
+        print(
+            f"nobody leads {' and '.join(missed)}: nothing there is read or written; see `z4t shard list`\n"
+        )
     print_table(
         ("PEER", "ROLE", "STATE", "BEHIND", "DISK", "CERTIFICATE", "VERSION", "SERVICE", "SQL"),
         (

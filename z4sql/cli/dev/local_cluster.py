@@ -63,7 +63,7 @@ class PeerProcess:
 
     def command(self) -> list[str]:
         """Return the command line with which `start` runs the peer."""
-        bound = ["--until-input-ends"] if self.ends_with_us else []
+        bound = ["--exit-on-stdin-close"] if self.ends_with_us else []
         return [sys.executable, "-P", "-m", "z4sql.cli.z4", "server", *bound]
 
     def start(self) -> None:

@@ -40,7 +40,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     how = parser.add_mutually_exclusive_group()
     how.add_argument("--once", action="store_true", help="archive what has finished by now, and stop")
     how.add_argument(
-        "--end", action="store_true", help="archive these no more: finished tasks are forgotten again"
+        "--disable", action="store_true", help="archive these no more: finished tasks are forgotten again"
     )
 
 
@@ -83,7 +83,7 @@ async def _run(options: argparse.Namespace) -> int:
     connection = ClusterConnection(await asyncio.to_thread(order_endpoints, options), read_access(options))
     try:
         archiver = Archiver(connection, destination)
-        if options.end:
+        if options.disable:
             for namespace in options.names or await archiver.namespaces():
                 if await archiver.end(namespace):
                     print(f"{namespace!r} is archived no more", flush=True)

@@ -53,30 +53,30 @@ def add(commands: Commands) -> None:
     parser = add_command(commands, "namespace", None, "show and set how tasks are delivered and kept")
     nouns = parser.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
     add_command(nouns, "list", _list, "print all namespaces")
-    _named(nouns, "show", _show, "print the settings of a namespace")
+    _named(nouns, "get", _show, "print the settings of a namespace")
     setting = _named(
         nouns, "set", _set, "change settings; the namespace comes into being if it is new",
-        example="z4t namespace set welcome_emails --attempts-max 5 --ack-deadline 30s --retention 7d",
+        example="z4t namespace set welcome_emails --max-attempts 5 --ack-deadline 30s --retention 7d",
     )  # fmt: skip
     setting.add_argument(
         "--ack-deadline", type=parse_duration_argument, metavar="DURATION", help="how long a lease lasts"
     )
-    setting.add_argument("--attempts-max", type=parse_count_argument, metavar="N", help="then a task is dead")
+    setting.add_argument("--max-attempts", type=parse_count_argument, metavar="N", help="then a task is dead")
     setting.add_argument(
-        "--backoff-min",
+        "--min-backoff",
         type=parse_duration_argument,
         metavar="DURATION",
         help="pause after the first failure",
     )
     setting.add_argument(
-        "--backoff-max", type=parse_duration_argument, metavar="DURATION", help="the longest pause"
+        "--max-backoff", type=parse_duration_argument, metavar="DURATION", help="the longest pause"
     )
     setting.add_argument("--backoff-multiplier", type=float, metavar="X", help="growth of the pause")
     setting.add_argument(
         "--retention", type=parse_duration_argument, metavar="DURATION", help="keep finished tasks so long"
     )
     _add_limits(setting, "", "of the namespace")
-    _add_limits(setting, "key-", "under each limit key")
+    _add_limits(setting, "-per-key", "under each limit key")
     pause = _named(nouns, "pause", _pause, "deliver nothing until resumed")
     until = pause.add_mutually_exclusive_group()
     until.add_argument("--until", type=parse_time_argument, metavar="TIME", help="resume by itself then")
@@ -100,31 +100,34 @@ def add(commands: Commands) -> None:
     limit = add_command(commands, "limit", None, "limit the tasks under one key")
     nouns = limit.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
     _named(nouns, "list", _list_limits, "print the keys that have limits of their own, or unfinished tasks")
-    _of_key(nouns, "show", _show_limit, "print what may run under a key, and what does")
+    _of_key(nouns, "get", _show_limit, "print what may run under a key, and what does")
     limit_set = _of_key(
         nouns, "set", _set_limit, "so many at once, so many starts a second; 0 at once holds them",
-        example="z4t limit set webhooks acme --running 5 --per-second 10",
+        example="z4t limit set webhooks acme --max-concurrency 5 --rate-limit 10",
     )  # fmt: skip
     _add_limits(limit_set, "", "under this key", none="as the namespace says for each key")
-    _of_key(nouns, "remove", _remove_limit, "limit a key as the namespace says for each")
+    _of_key(nouns, "delete", _remove_limit, "limit a key as the namespace says for each")
 
 
 def _add_limits(
-    parser: argparse.ArgumentParser, prefix: str, whose: str, *, none: str = "any number"
+    parser: argparse.ArgumentParser, suffix: str, whose: str, *, none: str = "any number"
 ) -> None:
     """Add the flags for a concurrency limit and a rate limit.
 
     Args:
         parser: The parser of the command.
-        prefix: The prefix of the flag names.
+        suffix: The suffix of the flag names.
         whose: Help text that describes which tasks are limited.
         none: Help text that describes the effect of the value ``none``.
     """
     parser.add_argument(
-        f"--{prefix}running", type=_count, metavar="N", help=f"run so many {whose} at once; none: {none}"
+        f"--max-concurrency{suffix}",
+        type=_count,
+        metavar="N",
+        help=f"run so many {whose} at once; none: {none}",
     )
     parser.add_argument(
-        f"--{prefix}per-second", type=_rate, metavar="X", help=f"start so many {whose} a second; none: {none}"
+        f"--rate-limit{suffix}", type=_rate, metavar="X", help=f"start so many {whose} a second; none: {none}"
     )
 
 
@@ -168,17 +171,17 @@ def _set(options: argparse.Namespace) -> None:
     given = {
         "ack_deadline_seconds": _whole(options.ack_deadline, "--ack-deadline"),
         "max_attempts": options.max_attempts,
-        "min_backoff_ms": _milliseconds(options.backoff_min),
-        "max_backoff_ms": _milliseconds(options.backoff_max),
+        "min_backoff_ms": _milliseconds(options.min_backoff),
+        "max_backoff_ms": _milliseconds(options.max_backoff),
         "backoff_multiplier": options.backoff_multiplier,
         "retention_seconds": _whole(options.retention, "--retention"),
-        "max_concurrency": options.running,
-        "rate_limit": options.per_second,
-        "max_concurrency_per_key": options.key_running,
-        "rate_limit_per_key": options.key_per_second,
+        "max_concurrency": options.max_concurrency,
+        "rate_limit": options.rate_limit,
+        "max_concurrency_per_key": options.max_concurrency_per_key,
+        "rate_limit_per_key": options.rate_limit_per_key,
     }
     if not any(value is not None for value in given.values()):
-        raise CommandError("say what to set, for example --attempts-max 5", USAGE)
+        raise CommandError("say what to set, for example --max-attempts 5", USAGE)
     with connect(options, led=True) as client:
         _change(options, client, lambda name: client.namespaces.set(name, **given))
 
@@ -202,9 +205,9 @@ def _show_limit(options: argparse.Namespace) -> None:
 
 
 def _set_limit(options: argparse.Namespace) -> None:
-    if options.running is None and options.per_second is None:
-        raise CommandError("say what to set, for example --running 5", USAGE)
-    _change_limit(options, options.running, options.per_second)
+    if options.max_concurrency is None and options.rate_limit is None:
+        raise CommandError("say what to set, for example --max-concurrency 5", USAGE)
+    _change_limit(options, options.max_concurrency, options.rate_limit)
 
 
 def _remove_limit(options: argparse.Namespace) -> None:

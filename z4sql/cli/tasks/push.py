@@ -57,7 +57,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         "--concurrency", type=parse_count_argument, default=10, metavar="N", help="requests at once"
     )
     parser.add_argument(
-        "--answer-within",
+        "--request-timeout",
         type=parse_duration_argument,
         default=_ANSWER,
         metavar="DURATION",
@@ -72,7 +72,7 @@ def run(options: argparse.Namespace) -> int:
     try:
         namespace = read_namespace(options, options.name)
         endpoint = Endpoint(
-            options.to, signing(options), options.answer_within.total_seconds(), options.concurrency
+            options.to, signing(options), options.request_timeout.total_seconds(), options.concurrency
         )
         shown = read_access(options)
         worker = Worker(

@@ -70,7 +70,7 @@ def add(commands: Commands) -> None:
     add_content_flags(create)
     listing = add_command(nouns, "list", _list, "print the schedules of a namespace, or all")
     listing.add_argument("name", nargs="?", metavar="NAMESPACE")
-    _named(nouns, "show", _show, "print a schedule and its next times")
+    _named(nouns, "get", _show, "print a schedule and its next times")
     _named(nouns, "pause", _pause, "make no tasks until it is resumed; what is missed is not made up for")
     _named(nouns, "resume", _resume, "go on with the next time from now")
     _named(nouns, "run-now", _run_now, "make a task beside those of its times, and print its id")

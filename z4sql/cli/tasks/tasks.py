@@ -101,8 +101,8 @@ def _add_task_commands(commands: Commands) -> None:
     )
     for name, change, explanation in (
         ("cancel", _cancel, "cancel tasks that are not finished"),
-        ("run", _run_now, "make tasks due at once"),
-        ("remove", _remove, "forget tasks, whatever their state"),
+        ("run-now", _run_now, "make tasks due at once"),
+        ("delete", _remove, "forget tasks, whatever their state"),
     ):
         parser = add_command(commands, name, change, explanation)
         _add_references(parser)

@@ -471,7 +471,7 @@ function signIn(problem) {
           "p",
           {},
           "With a token, as ",
-          h("code", {}, "z4 access"),
+          h("code", {}, "z4 user add"),
           " prints it, or as in SQL. It stays in this browser's memory and is gone with the last tab.",
         ),
         fields,

@@ -84,7 +84,7 @@ def main() -> None:
             page.add_init_script(f"{{ const now = Date.now; Date.now = () => now() + {ahead_ms}; }}")
             page.goto(f"http://{cluster.address}/")
             # The charts are computed in the background, and can lag far behind on a busy machine.
-            page.get_by_text("2 things need attention").wait_for(timeout=120_000)
+            page.get_by_text("2 alerts").wait_for(timeout=120_000)
             PICTURE.write_bytes(webp(page))
             browser.close()
         working.stop()

@@ -272,8 +272,8 @@ def test_01_search_by_email_finds_task_and_explains_its_next_step(shop: Shop, de
     expect(rows(page)).to_have_count(1)
     rows(page).get_by_role("link").first.click()
     expect(title(page)).to_contain_text("It waits for its next attempt, at")
-    expect(page.locator(".answer code")).to_contain_text(ERROR)
-    press(page, "Copy answer")
+    expect(page.locator(".explanation code")).to_contain_text(ERROR)
+    press(page, "Copy explanation")
     expect(page.get_by_role("status")).to_contain_text("Copied")
     text = copied(page)
     assert (
@@ -292,14 +292,14 @@ def test_01_search_by_email_finds_task_and_explains_its_next_step(shop: Shop, de
 def test_02_missing_worker_raises_alert_that_clears_when_it_returns(shop: Shop, desk: Desk) -> None:
     shop.client.create_many([NewTask("payouts")] * 3)
     page = desk.open()
-    expect(title(page)).to_have_text("1 thing needs attention", timeout=70_000 + PATIENCE_MS)
+    expect(title(page)).to_have_text("1 alert", timeout=70_000 + PATIENCE_MS)
     expect(page.locator(".alerts li")).to_contain_text("payouts has no consumer: 3 tasks are overdue")
     assert page.title().startswith("(1) ")
-    page.get_by_role("link", name="See the tasks").click()
+    page.get_by_role("link", name="View tasks").click()
     expect(rows(page)).to_have_count(3)
     with shop.working("payouts", lambda _task: None):
         page.get_by_role("link", name="Overview").click()
-        expect(title(page)).to_have_text("Nothing needs attention", timeout=10_000 + PATIENCE_MS)
+        expect(title(page)).to_have_text("No alerts", timeout=10_000 + PATIENCE_MS)
 
 
 @pytest.mark.long
@@ -348,15 +348,15 @@ def test_04_bulk_change_affects_only_the_counted_tasks(shop: Shop, desk: Desk) -
     line = page.locator(".errors li").filter(has_text=ERROR)
     expect(line).to_have_count(1, timeout=60_000 + PATIENCE_MS)
     see(page, "#/tasks?ns=mail_bulk&state=failing")
-    page.get_by_label("Pick this page").check()
-    press(page, "Pick all 5,000 that match")
+    page.get_by_label("Select this page").check()
+    press(page, "Select all 5,000 matching tasks")
     press(page, "Run now")
     dialog = page.get_by_role("dialog")
-    expect(dialog.get_by_role("heading")).to_have_text("Run 5,000 tasks of mail_bulk?")
-    expect(dialog).to_contain_text("No consumer is connected: they wait until one is.")
+    expect(dialog.get_by_role("heading")).to_have_text("Run 5,000 tasks in mail_bulk?")
+    expect(dialog).to_contain_text("No consumers are connected. The tasks will wait until one connects.")
     shop.fail("mail_bulk", 10)
     dialog.get_by_role("button", name="Run 5,000 tasks").click()
-    expect(page.get_by_role("status")).to_have_text("5,000 run", timeout=60_000)
+    expect(page.get_by_role("status")).to_have_text("5,000 set to run", timeout=60_000)
     assert shop.count("next_attempt_at <= NOW(6)", "mail_bulk") == 5000
     assert shop.count("next_attempt_at > NOW(6)", "mail_bulk") == 10
 
@@ -373,13 +373,11 @@ def test_05_purged_tasks_can_be_restored_from_downloaded_file(shop: Shop, desk: 
         )
         wait_for(lambda: shop.count("state = 'dead'", "mail_dead") == 41, 60, "41 dead tasks")
     page = desk.open("#/tasks?ns=mail_dead&state=dead")
-    page.get_by_label("Pick this page").check()
+    page.get_by_label("Select this page").check()
     press(page, "Purge")
     dialog = page.get_by_role("dialog")
-    expect(dialog).to_contain_text("what was due is due at once")
-    assert dialog.get_by_role("button", name="Leave it").evaluate(
-        "button => button === document.activeElement"
-    )
+    expect(dialog).to_contain_text("can recreate them from the file")
+    assert dialog.get_by_role("button", name="Close").evaluate("button => button === document.activeElement")
     with page.expect_download() as saved:
         dialog.get_by_role("button", name="Purge 41 tasks").click()
     expect(page.get_by_role("status")).to_contain_text("41 purged")
@@ -402,7 +400,7 @@ def test_06_readers_cannot_make_changes_and_teams_see_only_their_namespaces(shop
     shop.client.schedule("billing", cron="0 0 1 1 *")
     shop.client.namespaces.set_limit("billing", "acme", max_concurrency=0)
     changing = re.compile(
-        "^(Run now|Cancel|Edit|Resch|Pause|Resume|Purge|Change|Redrive|Send|Remove|Drain|Lead|New|Delete)"
+        "^(Run now|Cancel|Edit|Resch|Pause|Resume|Purge|Redrive|Send|Remove|Drain|Make leader|New|Delete)"
     )
     for address in views(shop, "billing"):
         see(page, address)
@@ -428,8 +426,8 @@ def test_09_rejected_query_runs_after_suggested_correction(desk: Desk) -> None:
     page.get_by_label("Query").press("Control+A")
     page.keyboard.type("SELECT * FROM tasks WHERE namespace = 'welcome_emails'")
     page.keyboard.press("Control+Enter")
-    expect(page.locator(".notice")).to_contain_text("Refused (1104)")
-    press(page, "Use the corrected one")
+    expect(page.locator(".notice")).to_contain_text("Error 1104")
+    press(page, "Run the corrected query")
     expect(page.locator(".pager")).to_contain_text(re.compile("rows? in"))
     # An unexecuted query is preserved after a visit to another view.
     page.get_by_label("Query").press("Control+A")
@@ -485,7 +483,7 @@ ROUNDS = """async (address) => {
   location.hash = address;
   const end = await shown, asked = [];
   for (const { name, startTime, responseEnd } of performance.getEntriesByType("resource"))
-    // Who leads is asked beside every view.
+    // The leader is polled independently of the view.
     if (startTime >= begun && responseEnd <= end && !/GetClusterInfo|icon/.test(name)) {
       const before = asked.filter((other) => other.responseEnd <= startTime);
       asked.push({ responseEnd, round: 1 + Math.max(0, ...before.map(({ round }) => round)) });
@@ -528,7 +526,7 @@ def test_10_views_of_many_namespaces_need_little_cpu_and_two_round_trips(
         expect(title(page)).to_be_visible()
         # The overview is computed once for all viewers, and its charts once a minute, so warm them up.
         see(page, "#/")
-        expect(title(page)).to_contain_text("attention", timeout=3 * PATIENCE_MS)
+        expect(title(page)).to_contain_text(re.compile("alerts?$"), timeout=3 * PATIENCE_MS)
         assert peer.pid is not None
         # Measure the peer's idle CPU usage, so that it can be subtracted however long a view takes.
         before_s, begun_s = cpu_s(peer.pid), time.monotonic()
@@ -615,7 +613,7 @@ def test_13_views_support_keyboard_fit_screen_and_pass_axe_checks(
     shop: Shop, desk: Desk, width: int, dark: bool
 ) -> None:
     if not AXE.exists():
-        pytest.skip("axe-core is not there: make test-console brings it")
+        pytest.skip("axe-core is not installed; run `make test-console` to install it")
     if not shop.count("last_error <> ''", "welcome_emails"):
         shop.fail("welcome_emails", 1)
     shop.client.schedule("welcome_emails", cron="0 0 1 1 *")
@@ -625,7 +623,7 @@ def test_13_views_support_keyboard_fit_screen_and_pass_axe_checks(
     expect(rows(page).first).to_be_visible()
     page.keyboard.press("j")
     page.keyboard.press("Enter")
-    expect(page.get_by_role("heading", name="What happened")).to_be_visible()
+    expect(page.get_by_role("heading", name="History")).to_be_visible()
     for address in views(shop, "welcome_emails"):
         see(page, address)
         assert fits(page), address
@@ -679,7 +677,7 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(shop: Shop, desk
     dialog.get_by_label("Value").first.fill("mine")
     shop.client.update("mail_edit", later, metadata={"a": "1", "b": "theirs", "c": "3"})
     press(page, "Save")
-    expect(dialog.get_by_role("alert")).to_contain_text("somebody else changed b, c")
+    expect(dialog.get_by_role("alert")).to_contain_text("Another user changed b, c")
     press(page, "Save")
     expect(dialog).to_have_count(0)
     assert shop.client.get("mail_edit", later).metadata == {"a": "mine", "b": "theirs", "c": "3"}
@@ -703,7 +701,7 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(shop: Shop, desk
 
     # An invalid or past time is rejected and does not make the task due.
     press(page, "Reschedule")
-    for text, answer in (("30.12.2090", "is no time"), ("2020-01-01 9:00", "is over")):
+    for text, answer in (("30.12.2090", "Invalid time"), ("2020-01-01 9:00", "is in the past")):
         page.get_by_label("Due at").fill(text)
         press(page, "Set")
         expect(said).to_contain_text(answer)
@@ -722,8 +720,8 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(shop: Shop, desk
     assert shop.client.get("mail_failed", failed.id).next_attempt_at == failed.next_attempt_at
 
     see(page, "#/namespaces/mail_edit")
-    press(page, "Change")
-    attempts = dialog.get_by_label("Attempts")
+    press(page, "Edit")
+    attempts = dialog.get_by_label("Max attempts")
     attempts.fill("0")
     press(page, "Save")
     expect(dialog.get_by_role("alert")).to_contain_text("max_attempts")
@@ -770,7 +768,7 @@ def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(shop: Sh
     expect(title(page)).to_contain_text("in its group 'order 7' the task")
     title(page).get_by_role("link", name=first).click()
     expect(page.locator(".crumbs")).to_contain_text(first)
-    page.get_by_text("order 7find others").get_by_role("link").click()
+    page.get_by_text("order 7find matching").get_by_role("link").click()
     expect(rows(page)).to_have_count(2)
     expect(rows(page).first).to_contain_text("in the group order 7")
 
@@ -778,19 +776,19 @@ def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(shop: Sh
     said = page.get_by_role("status")
     dialog = page.get_by_role("dialog")
     key = rows(page).filter(has_text="acme")
-    expect(key).to_contain_text("held")
-    key.get_by_role("button", name="Change").click()
-    dialog.get_by_label("Run at once").fill("3")
+    expect(key).to_contain_text("paused")
+    key.get_by_role("button", name="Edit").click()
+    dialog.get_by_label("Max concurrency").fill("3")
     press(page, "Save")
-    expect(key).to_contain_text("3 at once")
+    expect(key).to_contain_text("3 concurrent")
     assert shop.client.namespaces.limit("held", "acme").max_concurrency == 3
     press(page, "Undo")
-    expect(key).to_contain_text("held")
+    expect(key).to_contain_text("paused")
 
-    page.locator("header", has_text="Settings").get_by_role("button", name="Change").click()
-    dialog.get_by_label("Run at once").first.fill("5")
+    page.locator("header", has_text="Settings").get_by_role("button", name="Edit").click()
+    dialog.get_by_label("Max concurrency").first.fill("5")
     press(page, "Save")
-    expect(page.locator(".facts")).to_contain_text("5 at once")
+    expect(page.locator(".facts")).to_contain_text("5 concurrent")
     now = shop.client.namespaces.get("held")
     assert (now.max_concurrency, now.rate_limit, now.max_concurrency_per_key) == (5, None, None)
     press(page, "Undo")
@@ -798,7 +796,7 @@ def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(shop: Sh
     assert shop.client.namespaces.get("held").max_concurrency is None
     shop.client.namespaces.set("held", max_concurrency=0)
     see(page, "#/namespaces/held")
-    expect(page.locator(".top")).to_contain_text("held by its limit")
+    expect(page.locator(".top")).to_contain_text("paused by concurrency limit")
 
 
 @pytest.mark.long
@@ -836,7 +834,7 @@ def test_search_accepts_metadata_errors_ids_and_links(shop: Shop, desk: Desk) ->
         expect(rows(page).filter(has_text=found[-7:]), text).to_have_count(1)
         see(page, "#/cluster")
     find(page, "finder")
-    page.get_by_role("link", name="Look for values that contain finder").click()
+    page.get_by_role("link", name="Search for values that contain finder").click()
     expect(rows(page)).to_have_count(1)
     for text in (found, page.url.partition("#")[0] + f"#/tasks/found/{found}"):
         page.keyboard.press("/")
@@ -860,7 +858,7 @@ def test_export_includes_all_tasks_when_results_are_paginated(shop: Shop, desk: 
     page.route("**/v1/sql", answer)
     with page.expect_download() as saved:
         press(page, "Export")
-    expect(page.get_by_role("status")).to_contain_text("5 tasks saved in tasks.csv")
+    expect(page.get_by_role("status")).to_contain_text("5 tasks exported to tasks.csv")
     # The file starts with a byte order mark, from which Excel detects UTF-8.
     with saved.value.path().open(encoding="utf-8-sig", newline="") as file:
         found = list(csv.DictReader(file))
@@ -939,20 +937,20 @@ def test_users_can_sign_in_with_token_or_password_and_sign_out(shop: Shop, desk:
     expect(page.locator("main pre")).to_have_count(0)
     # An application's token can sign in but not view anything, and the user can sign out again.
     page = desk.open(token=MAILER)
-    expect(title(page)).to_have_text("You may not see this")
-    expect(page.locator(".foot")).to_contain_text("mailer, may")
+    expect(title(page)).to_have_text("Permission denied")
+    expect(page.locator(".foot")).to_contain_text("mailer (roles:")
     press(page, "Sign out")
     expect(page.get_by_label("Token")).to_be_visible()
     page = desk.visit("#/cluster")
-    press(page, "With a password instead")
+    press(page, "Use a password instead")
     page.get_by_label("User").fill("reader")
     page.get_by_label("Password").fill("wrong")
     page.get_by_label("Password").press("Enter")
-    expect(page.get_by_role("alert").filter(has_text="No user has this name and password")).to_be_visible()
+    expect(page.get_by_role("alert").filter(has_text="Invalid user name or password")).to_be_visible()
     page.get_by_label("Password").fill(PASSWORD)
     page.get_by_label("Password").press("Enter")
-    expect(page.locator(".foot")).to_contain_text("reader, may read")
-    expect(title(page)).to_contain_text("All 3 peers are in touch")
+    expect(page.locator(".foot")).to_contain_text("reader (roles: read)")
+    expect(title(page)).to_contain_text("All 3 peers are reachable")
     press(page, "Sign out")
     expect(page.get_by_label("Token")).to_be_visible()
 
@@ -966,7 +964,7 @@ def test_slow_view_can_be_stopped_and_reloaded(desk: Desk) -> None:
     press(page, "Stop")
     expect(title(page)).to_have_text("Stopped")
     page.unroute("**/v1/sql")
-    press(page, "Read it again")
+    press(page, "Reload")
     expect(title(page)).to_have_text("Namespaces")
 
 
@@ -981,7 +979,7 @@ def test_search_has_longer_timeout_than_automatic_queries(shop: Shop, desk: Desk
 
     shop.client.create("slow", metadata={"user_id": "slow@example.com"})
     page = desk.open("#/tasks?ns=slow&from=-2d&to=-1d")
-    expect(page.locator("main")).to_contain_text("No such task")
+    expect(page.locator("main")).to_contain_text("No matching tasks")
     expect(page.locator("main")).not_to_contain_text("undefined")
     page.route("**/v1/sql", answer)
     see(page, "#/tasks?ns=slow&q=slow@example.com")
@@ -989,7 +987,7 @@ def test_search_has_longer_timeout_than_automatic_queries(shop: Shop, desk: Desk
     # If one section of a view times out, the other sections are still shown.
     see(page, "#/namespaces/slow")
     expect(title(page)).to_have_text("slow")
-    expect(page.locator("section", has_text="Latest errors")).to_contain_text("Reading them took too long")
+    expect(page.locator("section", has_text="Recent errors")).to_contain_text("The query timed out")
 
 
 @pytest.mark.long
@@ -1051,7 +1049,7 @@ def test_schedules_can_be_run_and_paused_from_namespace_view(shop: Shop, desk: D
     page = desk.open("#/namespaces/weekly")
     row = page.locator("section", has_text="Schedules").get_by_role("row", name="0 9 * * MON Europe/Berlin")
     row.get_by_role("button", name="Run now").click()
-    expect(page.get_by_text("A task is made")).to_be_visible()
+    expect(page.get_by_text("Task created")).to_be_visible()
     wait_for(lambda: len(list(shop.client.list("weekly"))) == 1, 10, "the task")
     row.get_by_role("button", name="Pause").click()
     expect(row).to_contain_text("paused")
@@ -1067,10 +1065,10 @@ def test_namespace_view_shows_archive_progress(shop: Shop, desk: Desk) -> None:
     archive = {"namespace": "invoices", "location": "/var/archive"}
     assert shop.ask("/z4.Archives/SetArchive", {"archive": archive}).status == 200
     page = desk.open("#/namespaces/invoices")
-    expect(page.get_by_text("nothing yet, in /var/archive")).to_be_visible()
+    expect(page.get_by_text("nothing archived yet, in /var/archive")).to_be_visible()
     shop.client.namespaces.set("invoices", retention_seconds=0)
     see(page, "#/namespaces/invoices")
-    expect(page.locator(".facts")).to_contain_text("not after the end")
+    expect(page.locator(".facts")).to_contain_text("none (finished tasks are deleted)")
 
 
 @pytest.mark.long
@@ -1101,7 +1099,7 @@ def test_keys_are_read_edited_and_deleted(shop: Shop, desk: Desk) -> None:
     see(page, "#/keys?prefix=flows/&key=flows/b")
     press(page, "Edit")
     press(page, "Save")
-    expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("takes the place of its value")
+    expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("replace the binary value")
 
 
 @pytest.mark.long
@@ -1109,12 +1107,10 @@ def test_peer_can_be_drained_and_returned_to_service(shop: Shop, desk: Desk) -> 
     page = desk.open("#/cluster")
     peer = rows(page).filter(has_text="peer2").first
     peer.get_by_role("button", name="Drain").click()
-    expect(page.locator("main")).to_contain_text(
-        "Not done: peer2 keeps its vote: no other host can take it over."
-    )
+    expect(page.locator("main")).to_contain_text("Blocked: peer2")
     assert [member["id"] for member in members(shop) if member.get("draining")] == ["peer2"]
     expect(peer).to_contain_text(", draining")
-    peer.get_by_role("button", name="Use again").click()
+    peer.get_by_role("button", name="Undrain").click()
     expect(peer.get_by_role("button", name="Drain")).to_be_visible()
     assert not any(member.get("draining") for member in members(shop))
 
@@ -1125,8 +1121,8 @@ def test_another_peer_can_be_made_the_leader(shop: Shop, desk: Desk) -> None:
     expect(page.locator("section", has_text="Shards").get_by_role("row", name="keys")).to_be_visible()
     follower = page.get_by_role("row").filter(has_text="follower").first
     name = follower.locator(".peer b").inner_text()
-    follower.get_by_role("button", name="Lead").click()
-    expect(page.get_by_role("status")).to_contain_text(f"{name} leads")
+    follower.get_by_role("button", name="Make leader").click()
+    expect(page.get_by_role("status")).to_contain_text(f"{name} is now the leader")
     expect(page.get_by_role("row").filter(has_text=name).first).to_contain_text("leader")
 
 
@@ -1179,14 +1175,14 @@ def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(shop: Sho
     outage = page.get_by_role("alert").first
     peers[first].kill()
     # A new leader may be elected before the page polls again.
-    expect(page.locator(".foot")).to_contain_text(re.compile(f"(?!{peers[first].name})peer. leads"))
+    expect(page.locator(".foot")).to_contain_text(re.compile(f"leader (?!{peers[first].name})peer."))
     expect(outage).to_be_empty()
     expect(field).to_have_value("half of a word")
     second = next(at for at in range(3) if at not in (first, served))
     peers[second].kill()
-    expect(outage).to_contain_text(re.compile("No leader since .* until 2 of the 3 peers are in touch"))
+    expect(outage).to_contain_text(re.compile("No leader since .* 2 of 3 peers"))
     see(page, "#/namespaces/welcome_emails")
-    expect(page.locator("main")).to_contain_text("Only the leader knows its consumers")
+    expect(page.locator("main")).to_contain_text("Only the leader can list consumers")
     for at in (first, second):
         peers[at].start()
     for at in (first, second):
@@ -1194,8 +1190,8 @@ def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(shop: Sho
         wait_sql(shop, at)
     expect(outage).to_be_empty()
     peers[served].kill()
-    expect(outage).to_contain_text("This peer does not answer")
-    expect(page.locator(".live")).to_contain_text("Out of touch")
+    expect(outage).to_contain_text("This peer is not responding")
+    expect(page.locator(".live")).to_contain_text("Disconnected")
     expect(page.get_by_role("button", name="Pause", exact=True).first).to_be_disabled()
     outage.get_by_role("link").first.click()
     page.get_by_label("Token").fill(ADMIN)
@@ -1206,5 +1202,5 @@ def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(shop: Sho
     row = rows(page).filter(has=page.locator(".peer", has_text=lost))
     row.get_by_role("button", name="Remove").click()
     press(page, f"Remove {lost}")
-    expect(page.get_by_role("status")).to_contain_text(f"{lost} is removed")
-    expect(title(page)).to_contain_text("All 2 peers are in touch: none may fail")
+    expect(page.get_by_role("status")).to_contain_text(f"Removed {lost}")
+    expect(title(page)).to_contain_text("All 2 peers are reachable: the cluster can tolerate no failures")

@@ -1,4 +1,4 @@
-// Changes of many tasks: their ids are read and counted first, and then just those are changed.
+// Bulk actions on tasks. The matching IDs are read and counted first, and only those tasks are changed.
 
 import { asked, h } from "./dom.js";
 import { download } from "./files.js";
@@ -17,16 +17,17 @@ export const CHANGES = {
   run_now: {
     button: "Run now",
     deed: "Run",
-    done: "run",
+    done: "set to run",
     states: ["scheduled"],
-    says: async (names) => `They are due at once. ${await takers(names)}`,
+    says: async (names) => `These tasks become due immediately. ${await takers(names)}`,
   },
   redrive: {
     button: "Redrive",
     deed: "Redrive",
     done: "redriven",
     states: ENDED,
-    says: async (names) => `They are due at once, with attempts from 0. ${await takers(names)}`,
+    says: async (names) =>
+      `These tasks become due immediately, and their attempt counts are reset. ${await takers(names)}`,
   },
   cancel: {
     button: "Cancel",
@@ -34,7 +35,7 @@ export const CHANGES = {
     done: "canceled",
     danger: true,
     states: OPEN,
-    says: () => "They are not delivered any more. They can be redriven later, and are then due at once.",
+    says: () => "These tasks will not be delivered. You can redrive them later, which makes them due immediately.",
   },
   purge: {
     button: "Purge",
@@ -42,7 +43,7 @@ export const CHANGES = {
     done: "purged",
     danger: true,
     states: [...OPEN, "done", ...ENDED],
-    says: () => "They are gone for good.",
+    says: () => "These tasks are deleted permanently.",
   },
 };
 
@@ -55,18 +56,18 @@ async function takers(names) {
   return n === null
     ? ""
     : Number(n)
-      ? `${plural(n, "consumer")} will take them.`
-      : "No consumer is connected: they wait until one is.";
+      ? `${plural(n, "consumer")} connected.`
+      : "No consumers are connected. The tasks will wait until one connects.";
 }
 
-// All that a search finds in states that allow the change, as they are now.
+// Return the tasks that match the searches and whose current state allows the action.
 export function found(searches, state, change) {
   const { states } = CHANGES[change];
   const further = [`${ofState(state)} AND state IN (${places(states)})`, states];
   return tasksOf(searches, "namespace, id, state, deliver_at", IDS_MAX, further);
 }
 
-// By namespace and state: a task that went another way since it was counted is left alone.
+// Split tasks into batches by namespace and state, so that the peer can skip tasks whose state has since changed.
 function groups(tasks, most) {
   const together = new Map();
   for (const task of tasks) {
@@ -78,8 +79,8 @@ function groups(tasks, most) {
   );
 }
 
-// As `z4t produce` reads them. Without their request ids, by which creating them again would be no more than a retry.
-// What is over has given its unique key back: several may have had it.
+// Download the tasks in the input format of `z4t produce`. Request IDs are omitted, because recreating the tasks would
+// otherwise be treated as a retry. Unique keys of finished tasks are omitted, because several may share one.
 async function save(tasks) {
   const lines = [];
   for (const some of groups(tasks, SAVED_AT_ONCE)) {
@@ -105,7 +106,7 @@ async function save(tasks) {
             payload_base64: payload,
           }),
         );
-      // What is not told any more is gone; large payloads come in several answers.
+      // Tasks missing from the response have been deleted. Large payloads can require several requests.
       left = page.length ? left.filter(({ id }) => !seen.has(id) && id > page.at(-1).id) : [];
     }
   }
@@ -114,19 +115,19 @@ async function save(tasks) {
   return name;
 }
 
-// Asks, changes, and resolves to what came of it, in words; to null when nothing was changed.
+// Ask for confirmation and apply the action. Resolves to a summary message, or to null if the user dismissed the
+// dialog.
 export async function changeMany(change, tasks) {
   const { deed, done, danger, states, says } = CHANGES[change],
     fitting = tasks.filter(({ state }) => states.includes(state));
-  if (!fitting.length)
-    throw new Error(`None of them can be ${done}: that needs tasks that are ${states.join(" or ")}.`);
+  if (!fitting.length) throw new Error(`The selected tasks cannot be ${done}. Only ${states.join(" or ")} tasks can.`);
   const names = [...new Set(fitting.map(({ namespace }) => namespace))],
     number = plural(fitting.length, "task"),
     typed = change === "purge" && fitting.length > TYPED_ABOVE;
   const progress = h("progress", { max: fitting.length, value: 0, hidden: true, "aria-label": "Progress" });
   const of = names.length === 1 ? names[0] : plural(names.length, "namespace");
   return asked({
-    title: `${deed} ${number} of ${of}?`,
+    title: `${deed} ${number} in ${of}?`,
     deed: `${deed} ${number}`,
     danger,
     body: [
@@ -134,11 +135,15 @@ export async function changeMany(change, tasks) {
       h(
         "p",
         {},
-        "Just these are changed: what begins to match later is left alone, and so is what goes another way meanwhile.",
+        "Only these tasks are affected. Tasks that match the search later, or that change state in the meantime, are skipped.",
       ),
       tasks.length > fitting.length &&
-        h("p", {}, `${count(tasks.length - fitting.length)} more are in a state that does not allow it.`),
-      tasks.length >= IDS_MAX && h("p", {}, "There are more: ask again for the rest."),
+        h(
+          "p",
+          {},
+          `${count(tasks.length - fitting.length)} more will be skipped because their state does not allow this action.`,
+        ),
+      tasks.length >= IDS_MAX && h("p", {}, "More tasks may match. Repeat the action to process the rest."),
       change === "purge" &&
         h(
           "label",
@@ -147,9 +152,9 @@ export async function changeMany(change, tasks) {
           h(
             "span",
             {},
-            "Save them to a file first. ",
+            "Export the tasks to a file first. ",
             h("code", {}, "z4t produce"),
-            " creates them again from it, under new ids; what was due is due at once",
+            " can recreate them from the file with new IDs. Tasks whose due time has passed become due immediately.",
           ),
         ),
       typed &&
@@ -157,7 +162,7 @@ export async function changeMany(change, tasks) {
       progress,
     ],
     run: async (form, dialog) => {
-      if (typed && form.get("typed").trim() !== of) throw new Error(`Type ${of} to purge so many.`);
+      if (typed && form.get("typed").trim() !== of) throw new Error(`Type ${of} to confirm the purge.`);
       progress.hidden = false;
       const file = form.get("save") && (await save(fitting));
       let changed = 0,
@@ -178,7 +183,7 @@ export async function changeMany(change, tasks) {
       }
       const left = seen - changed,
         stopped = fitting.length - seen;
-      return `${count(changed)} ${done}${left ? `, ${count(left)} had changed and were left alone` : ""}${stopped ? `, stopped before ${count(stopped)}` : ""}${file ? `; saved in ${file}` : ""}`;
+      return `${count(changed)} ${done}${left ? `, ${count(left)} skipped because their state changed` : ""}${stopped ? `, stopped with ${count(stopped)} remaining` : ""}${file ? `; exported to ${file}` : ""}`;
     },
   });
 }

@@ -1,4 +1,4 @@
-// Charts in SVG: what was delivered stands solid left of now, what will be due stands outlined right of it.
+// SVG charts. Delivered tasks are drawn as solid bars, and tasks that are still due as outlined bars.
 
 import { draw, h } from "./dom.js";
 import { clock, count, day, hour, span } from "./times.js";
@@ -25,7 +25,7 @@ const round = (n) => {
     [1, 2, 5, 10].map((part) => part * power).find((each) => each >= n / 3),
   );
 };
-// A width to draw in before the figure has one: the page's own, without the side bar.
+// Estimate a chart's width before layout, as the width of the page without the sidebar.
 const WIDTH = () =>
   Math.max(
     300,
@@ -40,7 +40,7 @@ const KINDS = [
   ["dead", "bar-dead"],
 ];
 
-// Sums rows of (slot, state, tried, n) into bars of `step_s` seconds; slots are of `slot_s`.
+// Aggregate rows of (slot, state, tried, n) into bars of `step_s` seconds. Each slot is `slot_s` seconds wide.
 export const barsOf = (found, from, to, step_s, slot_s = step_s) => {
   const first = Math.floor(from / 1000 / step_s),
     last = Math.ceil(to / 1000 / step_s);
@@ -56,7 +56,7 @@ export const barsOf = (found, from, to, step_s, slot_s = step_s) => {
   return { bars, from: first * step_s * 1000, to: (first + bars.length) * step_s * 1000 };
 };
 
-// The same of what a peer summed: by slot of `step_s` how many are done, due, failing, dead; `together` slots make a bar.
+// Build bars from the overview's [done, due, failing, dead] counts per slot. One bar covers `slotsPerBar` slots.
 export const ofSlots = (slots, from, to, step_s, together = 1) => {
   const first = Math.floor(from / 1000 / step_s),
     bars = Array.from({ length: Math.ceil((to / 1000 / step_s - first) / together) }, () => ({
@@ -75,7 +75,7 @@ export const ofSlots = (slots, from, to, step_s, together = 1) => {
   return { bars, from: first * step_s * 1000, to: (first + bars.length * together) * step_s * 1000 };
 };
 
-// `choose` is given the time that a reader drags over, or that of the bar that is clicked.
+// Draw task counts over time. `onSelect` receives the time range that the user drags over, or that of a clicked bar.
 export function horizon({ bars, from, to }, { part = 1, height = 176, choose } = {}) {
   const width = Math.round(WIDTH() * part),
     left = 36,
@@ -157,7 +157,7 @@ export function horizon({ bars, from, to }, { part = 1, height = 176, choose } =
   return h("figure", { class: "chart" }, svg);
 }
 
-// One task's life: when its attempts began, how they ended, and the next one.
+// Draw the timeline of one task, with the start and outcome of each attempt and the next scheduled attempt.
 export function moments(marks, from, to) {
   const width = Math.round(WIDTH() * (document.documentElement.clientWidth > 1100 ? 0.6 : 1)),
     room = Math.max(1000, to - from),
@@ -170,7 +170,7 @@ export function moments(marks, from, to) {
       height: 64,
       viewBox: `0 0 ${width} 64`,
       role: "img",
-      "aria-label": `${marks.length} moments from ${hour(from)} to ${hour(to)}`,
+      "aria-label": `Timeline of ${marks.length} events from ${hour(from)} to ${hour(to)}`,
     },
     hatch(),
     draw("line", { x1: 4, x2: width - 4, y1: middle, y2: middle, class: "grid" }),
@@ -249,8 +249,7 @@ export function spark({ bars, from, to }) {
   return svg;
 }
 
-// Lines on a scale of powers of ten: such times lie between a tenth of a millisecond and an hour. The one that ends
-// highest stands out.
+// Draw latencies on a log scale, since they range from 0.1 ms to an hour. The line that ends highest is emphasized.
 export function overTime(lines, from, to, { says = "", part = 0.66 } = {}) {
   const width = Math.round(WIDTH() * (document.documentElement.clientWidth > 1100 ? part : 1)),
     height = 176,

@@ -1,16 +1,16 @@
-// Cluster: how many peers may fail, how each of them stands, and who consumes.
+// The cluster view, which shows fault tolerance, the status of each peer and shard, and the connected consumers.
 
 import { overTime } from "./charts.js";
 import { changing, confirmed, empty, h, mark, panel, table } from "./dom.js";
 import { toNamespace, toNamespaces, toSql } from "./links.js";
 import { TOOK_TOO_LONG, call, history, rows } from "./peer.js";
-import { clock, count, read, span, zone } from "./times.js";
+import { clock, count, plural, read, span, zone } from "./times.js";
 
 const CONSUMERS = "SELECT name, namespace, leases, credit, draining FROM consumers ORDER BY leases DESC, name LIMIT 50";
 const BUSY = 0.8,
   SLOW_SYNC_US = 20_000;
 
-// How the peers stand, as this one knows them; `brief`: without what it saw of them before.
+// Fetch the status of all peers as this peer sees it. `brief` omits the history.
 export async function members(brief = false) {
   const [info, past] = await Promise.all([call("Admin/GetClusterInfo"), history(brief)]);
   const peers = (info.members ?? []).map((member) => ({ ...member, ...past.peers[member.id] })),
@@ -25,17 +25,17 @@ const meter = (part) => {
   filled.style.setProperty("--part", `${Math.round(part * 100)}%`);
   return h("span", { class: `meter${part > BUSY ? " high" : ""}` }, filled, `${Math.round(part * 100)} %`);
 };
-// A consumer may take all namespaces that begin alike.
+// A consumer can subscribe to a namespace prefix, which ends in `*`.
 const toConsumed = (name) => (name.endsWith("*") ? toNamespaces({ name: name.slice(0, -1) }) : toNamespace(name));
-const unknown = () => h("span", { class: "muted" }, "not known");
-// Instead of consumers, when `error` kept them from being read.
+const unknown = () => h("span", { class: "muted" }, "unknown");
+// Render the placeholder that replaces the consumer list if its query failed.
 export const consumersUnknown = ({ code, message }) =>
   empty(
-    "Not known",
+    "Unavailable",
     code === TOOK_TOO_LONG
-      ? "Reading them took too long; tried again by itself."
+      ? "The query timed out. Retrying automatically."
       : code
-        ? "Only the leader knows its consumers, and no word of them came in time."
+        ? "Only the leader can list consumers, and it did not respond in time."
         : message,
   );
 const busiest = (host) => Math.max(host.raftLoopRatio ?? 0, host.applyingRatio ?? 0, host.flushingRatio ?? 0);
@@ -47,16 +47,16 @@ const disk = ({ diskFreeBytes: free, diskLow: low }) =>
     free >= 1e10 ? `${count(Math.round(free / 1e9))} GB` : `${count(Math.round(free / 1e6))} MB`,
   );
 
-// The parts of the data, each with a log and a leader of its own.
+// Render the table of shards, with the leader and replicas of each.
 const shards = ({ shards: all = [] }) =>
   h(
     "div",
     { class: "next" },
     panel(
       "Shards",
-      "parts of the data, each with a log of its own",
+      "each shard is a separate Raft group",
       table(
-        ["Shard", "Leader", "Vote", ["Listen", "less"], ["Applied", "num less"]],
+        ["Shard", "Leader", "Voters", ["Learners", "less"], ["Applied index", "num less"]],
         all.map(({ name, leaderId, memberIds = [], learnerIds = [], appliedIndex }) => [
           h("b", {}, name),
           leaderId || h("span", { class: "bad" }, "none"),
@@ -68,7 +68,7 @@ const shards = ({ shards: all = [] }) =>
     ),
   );
 
-// How long the log took to reach the disk of each peer, over a day.
+// Chart each peer's Raft log fsync latency over the last day.
 function syncs({ points, peers }) {
   const times = points.map(read),
     lines = Object.entries(peers).map(([name, { sync_us }]) => ({
@@ -77,7 +77,7 @@ function syncs({ points, peers }) {
     }));
   return lines.some((line) => line.points.length > 1)
     ? overTime(lines, times[0], times.at(-1))
-    : empty("Not yet", "There is a point for each minute that this peer runs.");
+    : empty("No data yet", "This peer records one data point per minute.");
 }
 
 export async function cluster(_route, { session, may, act }) {
@@ -89,16 +89,18 @@ export async function cluster(_route, { session, may, act }) {
   const planned = [
     ...(plan.steps ?? []).map((step) => `Next: ${step}.`),
     ...(plan.deferredSteps ?? []).map((event) => `Later: ${event}.`),
-    ...(plan.obstacles ?? []).map((why) => `Not done: ${why}.`),
+    ...(plan.obstacles ?? []).map((why) => `Blocked: ${why}.`),
   ];
   const drain = (memberId, undo) => call("Admin/DrainMember", { memberId, undo });
   const emptying = ({ id, draining }) =>
     changing(
-      draining ? "Use again" : "Drain",
+      draining ? "Undrain" : "Drain",
       () =>
         act(
           () => drain(id, draining),
-          draining ? `${id} is used again` : `${id} is being emptied: others lead and vote in its place`,
+          draining
+            ? `${id} is back in service`
+            : `Draining ${id}: its leader and voter roles are moving to other peers`,
           () => drain(id, !draining),
         ),
       "quiet",
@@ -106,16 +108,16 @@ export async function cluster(_route, { session, may, act }) {
   const leader = info.leaderId;
   const lead = ({ id }) =>
     changing(
-      "Lead",
+      "Make leader",
       () =>
         act(
           () => call("Admin/MoveLeader", { memberId: id }),
-          ({ leaderId }) => `${leaderId} leads`,
+          ({ leaderId }) => `${leaderId} is now the leader`,
           () => call("Admin/MoveLeader", { memberId: leader }),
         ),
       "quiet",
     );
-  // For a peer that was emptied, or is lost.
+  // This button is offered only for draining or unreachable peers.
   const remove = ({ id }) =>
     changing(
       "Remove",
@@ -124,22 +126,22 @@ export async function cluster(_route, { session, may, act }) {
           async () =>
             (await confirmed(
               `Remove ${id}?`,
-              "The cluster goes on without it, and its copy of the data ends. It comes back when it starts with empty directories.",
+              "The peer leaves the cluster and its replicas are discarded. To add it again, start it with empty data directories.",
               `Remove ${id}`,
             ))
               ? call("Admin/RemoveClusterMember", { memberId: id })
               : null,
-          `${id} is removed`,
+          `Removed ${id}`,
         ),
       "quiet danger",
     );
   const title = !leader
-    ? "No leader: nothing is written or delivered"
+    ? "No leader: writes and deliveries are stopped"
     : silent.length
-      ? `${silent.map(({ id }) => id).join(" and ")} ${silent.length === 1 ? "is" : "are"} silent: ${spare > 0 ? `${spare} more may fail` : "none other may fail"}`
+      ? `${silent.map(({ id }) => id).join(" and ")} ${silent.length === 1 ? "is" : "are"} unreachable: ${spare > 0 ? `the cluster can tolerate ${plural(spare, "more failure")}` : "the cluster cannot tolerate another failure"}`
       : peers.length === 1
-        ? "One peer: none may fail"
-        : `All ${peers.length} peers are in touch: ${spare === 0 ? "none" : spare === 1 ? "one" : spare} may fail`;
+        ? "Single peer: no fault tolerance"
+        : `All ${peers.length} peers are reachable: the cluster can tolerate ${spare === 0 ? "no failures" : plural(spare, "failure")}`;
   return {
     title: "Cluster",
     every_s: 5,
@@ -158,7 +160,7 @@ export async function cluster(_route, { session, may, act }) {
           h(
             "p",
             { class: "muted" },
-            `${leader} leads, in term ${info.term}${past.leader === leader && past.leads_since ? `, since ${clock(read(past.leads_since))} or before` : ""}.`,
+            `${leader} is the leader in term ${info.term}${past.leader === leader && past.leads_since ? `, since at least ${clock(read(past.leads_since))}` : ""}.`,
           ),
         planned.map((text) => h("p", { class: "muted" }, text)),
       ),
@@ -172,13 +174,13 @@ export async function cluster(_route, { session, may, act }) {
             [
               "Peer",
               "Role",
-              ["Behind", "num"],
-              ["Busy", "less"],
-              ["Log to disk", "num less"],
+              ["Replication lag", "num"],
+              ["Utilization", "less"],
+              ["Fsync latency", "num less"],
               ["Disk free", "num less"],
               ["SQL", "less"],
               ["Version", "less"],
-              ...(may("admin") ? ["Change"] : []),
+              ...(may("admin") ? ["Actions"] : []),
             ],
             peers.map((peer) => {
               const { host, report, version, lag_entries: lag } = peer;
@@ -191,24 +193,28 @@ export async function cluster(_route, { session, may, act }) {
                     "span",
                     {},
                     peer.address,
-                    peer.id === session.peer && ", this page",
+                    peer.id === session.peer && ", serving this page",
                     report?.state && report.state !== "ready" && `, ${report.state}`,
                   ),
                 ),
                 h(
                   "span",
-                  { class: `tag ${peer.id === leader ? "lead" : silent.includes(peer) ? "silent" : ""}` },
+                  { class: `tag ${peer.id === leader ? "lead" : silent.includes(peer) ? "unreachable" : ""}` },
                   peer.id === leader
                     ? "leader"
                     : silent.includes(peer)
-                      ? "silent"
+                      ? "unreachable"
                       : peer.voter
                         ? "follower"
                         : (peer.tags ?? []).includes("reader")
                           ? "reader"
-                          : "listener",
+                          : "learner",
                 ),
-                peer.id === leader ? "–" : lag === undefined || lag === null ? unknown() : count(lag),
+                peer.id === leader
+                  ? "–"
+                  : lag === undefined || lag === null
+                    ? unknown()
+                    : plural(lag, "entry", "entries"),
                 host ? meter(busiest(host)) : unknown(),
                 host ? sync(Number(host.logFsyncP99Us ?? 0)) : unknown(),
                 report?.diskFreeBytes ? disk(report) : unknown(),
@@ -233,9 +239,9 @@ export async function cluster(_route, { session, may, act }) {
       h(
         "div",
         { class: "columns wide-left" },
-        panel("Log to disk", "99 of 100 times within", syncs(past)),
+        panel("Fsync latency", "p99, Raft log", syncs(past)),
         panel(
-          `Seen by ${session.peer}`,
+          `Events observed by ${session.peer}`,
           zone(),
           past.events.length
             ? h(
@@ -245,7 +251,7 @@ export async function cluster(_route, { session, may, act }) {
                   .slice(0, 8)
                   .map(({ at, text }) => h("li", {}, h("span", {}, text), h("span", {}, clock(read(at))))),
               )
-            : empty("Nothing happened", "since this peer started."),
+            : empty("No events", "Nothing has changed since this peer started."),
         ),
       ),
       h(
@@ -255,23 +261,23 @@ export async function cluster(_route, { session, may, act }) {
           "header",
           {},
           h("h2", {}, "Consumers"),
-          h("span", { class: "muted" }, Array.isArray(consumers) ? "those that hold most first" : ""),
+          h("span", { class: "muted" }, Array.isArray(consumers) ? "sorted by number of leases" : ""),
           h("span", { class: "grow" }),
           h("a", { href: toSql(CONSUMERS) }, "Open as SQL"),
         ),
         !Array.isArray(consumers)
           ? consumersUnknown(consumers)
           : !consumers.length
-            ? empty("No consumer is connected", "Tasks that become due wait until one is.")
+            ? empty("No consumers connected", "Due tasks wait until a consumer connects.")
             : table(
-                ["Consumer", "Namespace", ["Holds", "num"], ["Would take", "num less"], "Room"],
+                ["Consumer", "Namespace", ["Leases", "num"], ["Free slots", "num less"], "Status"],
                 consumers.map((each) => [
                   each.name,
                   h("a", { href: toConsumed(each.namespace) }, each.namespace),
                   count(each.leases),
                   count(each.credit),
                   each.draining
-                    ? h("span", { class: "muted" }, "leaving")
+                    ? h("span", { class: "muted" }, "draining")
                     : each.credit < 1
                       ? h("span", { class: "warn" }, "full")
                       : "",

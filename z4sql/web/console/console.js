@@ -1,4 +1,4 @@
-// The console's frame: side bar, signing in, the view that the address names, and asking again while it is seen.
+// The console's entry point. It renders the sidebar, handles sign-in and routing, and refreshes the visible view.
 
 import { cluster, members } from "./cluster.js";
 import { h, hinder, icon, logo, mark } from "./dom.js";
@@ -25,7 +25,7 @@ import { task } from "./task.js";
 import { tasks } from "./tasks.js";
 import { clock, count, isLocal, setLocal } from "./times.js";
 
-// By the first part of their addresses. Those with a title stand in the side bar; `g` and the key lead there.
+// The views, keyed by the first segment of their URL. Pressing `g` and then a view's `key` opens it.
 const VIEWS = {
   overview: {
     show: overview,
@@ -83,7 +83,7 @@ let session = null,
   leader = null,
   silent = false,
   placed = "",
-  // Whether there is nothing of the view yet but why it could not be read.
+  // True if the view has never loaded and only an error message is displayed.
   unread = false,
   others = [];
 const main = h("main", { id: "main", tabindex: -1 }),
@@ -123,16 +123,16 @@ const copy = async (text) => {
     await navigator.clipboard.writeText(text);
     note("Copied");
   } catch {
-    // Browsers give pages without TLS no clipboard.
+    // The Clipboard API is unavailable on pages that are served without TLS.
     const area = h("textarea", {}, text);
     document.body.append(area);
     area.select();
-    note(document.execCommand("copy") ? "Copied" : "This browser does not let pages copy");
+    note(document.execCommand("copy") ? "Copied" : "This browser does not allow access to the clipboard");
     area.remove();
   }
 };
-// Carries out a change, says how it went, and shows what came of it. `change` resolves to null when it was left.
-// `done`, as a function, and `undo` get what it resolved to.
+// Run `change`, report the outcome in a toast and refresh the view. `change` resolves to null if the user dismissed its
+// dialog. Its result is passed to `undo`, and to `done` if that is a function.
 async function act(change, done, undo) {
   const begun = location.hash;
   try {
@@ -143,7 +143,7 @@ async function act(change, done, undo) {
     note(error.message);
     return show();
   }
-  // A reader who went on meanwhile may be typing there.
+  // Do not force a refresh if the user has navigated away, because they may be typing in the new view.
   show({ anew: location.hash === begun });
 }
 
@@ -160,12 +160,12 @@ const busy = () => {
     (!selected.isCollapsed && main.contains(selected.anchorNode))
   );
 };
-// Beside "Live" stands the time of the data.
+// Update the "Live" indicator, which shows the timestamp of the displayed data.
 const lively = (rests) => {
   const [look, words] = silent
-    ? ["lost", "Out of touch, data of"]
+    ? ["lost", "Disconnected, last updated"]
     : rests
-      ? ["rests", "Rests, data of"]
+      ? ["rests", "Refresh paused, last updated"]
       : ["", "Live,"];
   for (const live of main.querySelectorAll(".live")) {
     live.className = `live ${look}`;
@@ -173,7 +173,7 @@ const lively = (rests) => {
   }
 };
 
-// Where one is, and how many things wait there.
+// Render the navigation links, with the current view highlighted and the alert and namespace counts.
 const mapped = (view) =>
   nav.replaceChildren(
     ...Object.entries(VIEWS).map(([name, { title, href, sign }]) =>
@@ -251,8 +251,8 @@ async function show({ anew = false } = {}) {
   let every_s = EVERY_S,
     rests = SHARE;
   if (anew || !busy()) {
-    // What belongs to another address goes when its successor takes long.
-    const progress = h("span", { role: "status" }, "Reading ...");
+    // If the new view is slow to load, replace the previous one with a progress message.
+    const progress = h("span", { role: "status" }, "Loading...");
     const reading =
       (location.hash !== placed || !main.firstChild) &&
       setTimeout(() => {
@@ -311,8 +311,8 @@ const stopped = (at) =>
   place(
     instead(
       "Stopped",
-      h("p", {}, "This view was not read to its end."),
-      h("button", { type: "button", class: "button", onclick: () => show({ anew: true }) }, "Read it again"),
+      h("p", {}, "Loading was stopped before the view was complete."),
+      h("button", { type: "button", class: "button", onclick: () => show({ anew: true }) }, "Reload"),
     ),
     at,
     true,
@@ -323,13 +323,9 @@ function failed(error, at, anew) {
   if (anew || unread) {
     place(
       instead(
-        error.status === 404
-          ? "There is no such thing here"
-          : error.status === 403
-            ? "You may not see this"
-            : "This could not be read",
+        error.status === 404 ? "Not found" : error.status === 403 ? "Permission denied" : "Cannot load this view",
         h("p", {}, said),
-        h("p", {}, "Tried again by itself."),
+        h("p", {}, "Retrying automatically."),
       ),
       at,
       anew,
@@ -337,11 +333,16 @@ function failed(error, at, anew) {
     unread = true;
   } else if (!(error instanceof Silent))
     stale.replaceChildren(
-      h("div", { class: "notice bad-notice" }, mark("dead"), `${said} What you see is older; tried again by itself.`),
+      h(
+        "div",
+        { class: "notice bad-notice" },
+        mark("dead"),
+        `${said} The data shown may be stale. Retrying automatically.`,
+      ),
     );
 }
 
-// A red line above every view while this peer, or the cluster's leader, is missing. It ends by itself.
+// Poll the cluster, and show a banner above the view while this peer is unreachable or there is no leader.
 async function watch() {
   const former = leader,
     wasSilent = silent;
@@ -354,7 +355,7 @@ async function watch() {
       others = info.members.filter(({ id, serviceAddress }) => id !== session.peer && serviceAddress);
       problem = leader
         ? null
-        : `No leader since ${clock(Date.now())}. Nothing is written or delivered until ${Math.floor(info.members.filter(({ voter }) => voter).length / 2) + 1} of the ${info.members.length} peers are in touch.`;
+        : `No leader since ${clock(Date.now())}. Writes and deliveries are stopped until a quorum (${Math.floor(info.members.filter(({ voter }) => voter).length / 2) + 1} of ${info.members.length} peers) is reachable.`;
     }
   } catch (error) {
     if (error instanceof Silent) {
@@ -374,7 +375,10 @@ async function watch() {
           id,
         ),
       ]);
-      problem = ["This peer does not answer; tried again by itself.", links.length > 0 && [" The same view at", links]];
+      problem = [
+        "This peer is not responding. Retrying automatically.",
+        links.length > 0 && [" Open this view on", links],
+      ];
     }
   }
   const changed = former !== leader || wasSilent !== silent;
@@ -382,7 +386,7 @@ async function watch() {
     outage.replaceChildren(
       ...(problem ? [h("div", { class: "notice bad-notice" }, mark("dead"), h("span", {}, problem))] : []),
     );
-    hinder(problem && (silent ? "This peer does not answer" : "Nothing can be changed while there is no leader"));
+    hinder(problem && (silent ? "This peer is not responding" : "Changes are disabled while there is no leader"));
   }
   if (wasSilent !== silent) lively(false);
   if (former !== null && changed) show();
@@ -395,13 +399,13 @@ const reader = () =>
     {},
     session.user
       ? [
-          `${session.user}, may ${may("admin") ? "do everything" : session.roles.join(", ") || "nothing"}. `,
+          `${session.user} (roles: ${may("admin") ? "admin" : session.roles.join(", ") || "none"}). `,
           h("button", { type: "button", class: "button quiet", onclick: leave }, "Sign out"),
         ]
-      : "no users: everybody may do everything",
+      : "Authentication is disabled",
   );
 
-// Who leads, who is silent, and who asks: in the corner.
+// Show the leader, the number of reachable peers and the current user at the bottom of the sidebar.
 async function standing() {
   try {
     const { info, peers, silent } = await members(true);
@@ -410,16 +414,16 @@ async function standing() {
         "div",
         {},
         h("b", {}, info.leaderId ? `${peers.length - silent.length} of ${peers.length} peers` : "No leader"),
-        info.leaderId ? `, ${info.leaderId} leads` : ` of ${peers.length} peers`,
+        info.leaderId ? `, leader ${info.leaderId}` : ` (${peers.length} peers)`,
       ),
-      h("div", {}, `From ${session.peer}, z4 ${session.version}`),
+      h("div", {}, `Served by ${session.peer}, z4 ${session.version}`),
       reader(),
     );
   } catch (error) {
     foot.replaceChildren(
       error instanceof Refused
-        ? h("div", {}, `From ${session.peer}, z4 ${session.version}`)
-        : h("div", { class: "bad" }, "This peer does not answer"),
+        ? h("div", {}, `Served by ${session.peer}, z4 ${session.version}`)
+        : h("div", { class: "bad" }, "This peer is not responding"),
       reader(),
     );
   }
@@ -442,7 +446,7 @@ function signIn(problem) {
       h(
         "button",
         { type: "button", class: "button quiet", onclick: () => choose(way === "token" ? "password" : "token") },
-        way === "token" ? "With a password instead" : "With a token instead",
+        way === "token" ? "Use a password instead" : "Use a token instead",
       ),
     );
     fields.querySelector("input").focus();
@@ -454,7 +458,7 @@ function signIn(problem) {
       session = await identify({ ...given, token: given.token?.trim() });
       signedIn();
     } catch (error) {
-      const unknown = given.token ? "This token is not known here." : "No user has this name and password.";
+      const unknown = given.token ? "Invalid token." : "Invalid user name or password.";
       refusal.replaceChildren(error.status === 401 ? unknown : error.message);
     }
   };
@@ -470,9 +474,9 @@ function signIn(problem) {
         h(
           "p",
           {},
-          "With a token, as ",
+          "Use a token from ",
           h("code", {}, "z4 user add"),
-          " prints it, or as in SQL. It stays in this browser's memory and is gone with the last tab.",
+          ", or your SQL user name and password. Credentials are stored only in this browser's memory, until you close the last tab.",
         ),
         fields,
         refusal,
@@ -483,7 +487,7 @@ function signIn(problem) {
   choose("token");
 }
 
-// In all tabs: they ask for a token with their next question.
+// Sign out in all tabs. The other tabs show the sign-in form after their next request.
 function leave() {
   signOut();
   clearTimeout(timer);
@@ -541,7 +545,7 @@ function frame() {
             main.focus();
           },
         },
-        "To the content",
+        "Skip to content",
       ),
       h("a", { class: "brand", href: "#/" }, logo(), h("div", {}, h("b", {}, "z4"), whose)),
       h(
@@ -550,7 +554,7 @@ function frame() {
         h("input", {
           name: "find",
           placeholder: "Find a task",
-          "aria-label": "Find a task by an address, an id, or any value",
+          "aria-label": "Find a task by ID, link or metadata value",
           autocomplete: "off",
         }),
         h("kbd", {}, "/"),
@@ -577,7 +581,7 @@ function frame() {
             },
           ),
           choice(
-            "Colours",
+            "Theme",
             [
               ["light", "☀", "Light"],
               ["dark", "☾", "Dark"],
@@ -598,7 +602,7 @@ function frame() {
 
 listen(main, Object.values(VIEWS));
 addEventListener("hashchange", () => {
-  // A dialog is about what was there before, and so is what is still being read.
+  // Open dialogs and in-flight requests belong to the previous view.
   document.querySelectorAll("dialog[open]").forEach((dialog) => dialog.close());
   stopReading();
   scrollTo(0, 0);
@@ -614,7 +618,7 @@ async function start() {
     session = await askSession();
   } catch (error) {
     if (error.status !== 401) {
-      main.replaceChildren(h("p", {}, `${error.message} Tried again by itself.`));
+      main.replaceChildren(h("p", {}, `${error.message} Retrying automatically.`));
       return setTimeout(start, 2000);
     }
     if (await askOtherTabs()) session = await askSession().catch(() => null);

@@ -1,4 +1,4 @@
-// Elements, marks of states and icons. Whatever comes from a peer becomes text, never markup.
+// Helpers that build elements, icons and dialogs. Data from the server is always inserted as text, never as markup.
 
 const SVG = "http://www.w3.org/2000/svg";
 
@@ -16,7 +16,7 @@ const fill = (element, attributes, children) => {
 export const h = (tag, attributes, ...children) => fill(document.createElement(tag), attributes, children);
 export const draw = (tag, attributes, ...children) => fill(document.createElementNS(SVG, tag), attributes, children);
 
-// A state is told by its word and its shape; the colour only helps.
+// Each state has a label and a shape, so that it is not conveyed by color alone.
 const CIRCLE = "M7 1.75a5.25 5.25 0 1 0 0 10.5a5.25 5.25 0 1 0 0-10.5";
 const MARKS = {
   scheduled: `${CIRCLE}M7 4v3l2 1.4`,
@@ -44,7 +44,7 @@ export const mark = (name) =>
     { width: 14, height: 14, viewBox: "0 0 14 14", "aria-hidden": "true", class: `s-${name}` },
     line(MARKS[name] ?? MARKS.scheduled, name === "done" || name === "dead" ? 2 : 1.5),
   );
-// What a namespace in trouble has beside its name.
+// The badge labels for a namespace that has an alert.
 const TROUBLES = { late: "overdue", failing: "failing", dead: "dead" };
 export const trouble = (kind) => h("span", { class: `state s-${kind}` }, mark(kind), TROUBLES[kind]);
 export const state = (name) => h("span", { class: `state s-${name}` }, mark(name), name);
@@ -65,7 +65,7 @@ export const logo = () =>
     ),
   );
 
-// A button that changes something. While `hinder` was told why nothing can be changed, they are off and say so.
+// Why action buttons are disabled, shown as their tooltip. Empty if they are enabled.
 let hindrance = "";
 const hindered = (button) => {
   button.disabled = Boolean(hindrance);
@@ -89,7 +89,7 @@ export const panel = (title, note, ...children) =>
     children,
   );
 
-// `columns`: heads, as text or [text, class of the column]; `rows`: cells, or a whole tr.
+// Render a table. Each column is a heading or a [heading, CSS class] pair. Each row is a list of cells or a `tr`.
 export const table = (columns, rows) => {
   const kinds = columns.map((column) => (Array.isArray(column) ? column[1] : undefined));
   return h(
@@ -129,14 +129,15 @@ export const table = (columns, rows) => {
 };
 export const empty = (title, ...text) => h("div", { class: "empty" }, h("h2", {}, title), h("p", {}, text));
 
-// Asks before a deed, or for what it needs. `run` gets the form and the dialog; what it throws is shown, and what was
-// typed stays. Resolves to what `run` returned, null when the dialog was left. The safe button has the focus.
+// Show a modal form. On submit, `run` receives the form data and the dialog. If it throws, the error is shown and the
+// input is preserved. Resolves to the result of `run`, or to null if the dialog is dismissed. The dismiss button has
+// the initial focus.
 export const asked = ({ title, body, deed, danger = false, run = () => true }) =>
   new Promise((resolve) => {
     let running = null;
     const problem = h("p", { class: "bad", role: "alert" }),
       doing = h("button", { class: `button main ${danger ? "danger" : ""}` }, deed),
-      leave = h("button", { type: "button", class: "button", autofocus: true }, "Leave it");
+      leave = h("button", { type: "button", class: "button", autofocus: true }, "Close");
     const submitted = async (event) => {
       event.preventDefault();
       if (running) return;
@@ -151,7 +152,7 @@ export const asked = ({ title, body, deed, danger = false, run = () => true }) =
         running = null;
         problem.replaceChildren(error.message);
         doing.disabled = false;
-        leave.textContent = "Leave it";
+        leave.textContent = "Close";
       }
     };
     const dialog = h(

@@ -1,4 +1,4 @@
-// The field for queries: CodeMirror, within a shadow root, where the page's policy lets it bring its styles.
+// The SQL editor. CodeMirror runs in a shadow root, where the Content Security Policy permits its styles.
 
 import {
   EditorView,
@@ -48,7 +48,8 @@ const LOOK = EditorView.theme({
   },
 });
 
-// What is typed over a selection the browser would give the look of what was there, as a style that the policy refuses.
+// When the user types over a selection, the browser copies its formatting into an inline style, which the Content
+// Security Policy blocks. Insert the text directly instead.
 const typeOver = EditorView.domEventHandlers({
   beforeinput: (event, view) => {
     if (
@@ -64,7 +65,7 @@ const typeOver = EditorView.domEventHandlers({
   },
 });
 
-// `schema`: columns by table. `run` is called for Ctrl+Enter, `changed` with each text that is typed.
+// Create the editor. `schema` maps tables to columns. `run` is called on Ctrl+Enter, and `onChange` after each edit.
 export function editor(text, { schema, run, changed }) {
   const node = h("div", { class: "code" }),
     root = node.attachShadow({ mode: "open", delegatesFocus: true });
@@ -73,7 +74,7 @@ export function editor(text, { schema, run, changed }) {
     parent: root,
     root,
     extensions: [
-      // Before the usual keys, of which one makes a new line.
+      // This must precede the default keymap, in which Mod-Enter inserts a blank line.
       keymap.of([
         {
           key: "Mod-Enter",

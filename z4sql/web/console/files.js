@@ -1,6 +1,6 @@
-// Files that a reader takes home.
+// CSV export and file downloads.
 
-// A spreadsheet takes what begins like a formula for one, whoever wrote it. A negative number is none.
+// Prefix values that a spreadsheet would evaluate as formulas (CSV injection). Negative numbers are left unchanged.
 const harmless = (text) => (/^([\t\r\n]|\s*[=+@]|\s*-(?!\d*\.?\d+$))/.test(text) ? `'${text}` : text);
 const quoted = (value) => {
   const text = value === null || value === undefined ? "" : typeof value === "string" ? harmless(value) : String(value);
@@ -8,7 +8,7 @@ const quoted = (value) => {
 };
 export const csv = (names, rows) => [names, ...rows].map((row) => row.map(quoted).join(",")).join("\r\n");
 
-// Without the mark before a table Excel reads its letters as those of another alphabet.
+// Download `text` as a file. CSV files get a byte order mark, which Excel needs to detect UTF-8.
 export function download(name, text, type = "text/csv") {
   const address = URL.createObjectURL(new Blob([type === "text/csv" ? "\ufeff" : "", text], { type }));
   const link = document.createElement("a");

@@ -1,4 +1,4 @@
-// Keys: to search, to go to a view, through the rows of a list. None of them changes a task.
+// Keyboard shortcuts for searching and navigating. No shortcut modifies a task.
 
 import { h } from "./dom.js";
 
@@ -6,11 +6,11 @@ const PAUSE_MS = 1500;
 const keysOf = (views) => [
   ["/", "Find a task"],
   ...views.map(({ key, title }) => [`g ${key}`, title]),
-  ["j  k", "Next row, row before"],
-  ["x", "Pick the row"],
-  ["Enter", "Open it"],
+  ["j  k", "Next or previous row"],
+  ["x", "Select the row"],
+  ["Enter", "Open the row"],
   ["Ctrl Enter", "Run the query"],
-  ["?", "These keys"],
+  ["?", "Show keyboard shortcuts"],
 ];
 const isOn = () => localStorage.getItem("z4-keys") !== "off";
 
@@ -22,17 +22,17 @@ function help(views) {
   });
   const dialog = h(
     "dialog",
-    { "aria-label": "Keys", onclose: () => dialog.remove() },
+    { "aria-label": "Keyboard shortcuts", onclose: () => dialog.remove() },
     h(
       "form",
       { method: "dialog" },
-      h("h1", {}, "Keys"),
+      h("h1", {}, "Keyboard shortcuts"),
       h(
         "dl",
         { class: "facts keys" },
         keysOf(views).map(([key, what]) => [h("dt", {}, h("kbd", {}, key)), h("dd", {}, what)]),
       ),
-      h("label", { class: "check" }, only, h("span", {}, "Single keys do this")),
+      h("label", { class: "check" }, only, h("span", {}, "Enable single-key shortcuts")),
       h("div", { class: "acts" }, h("button", { class: "button", autofocus: true }, "Close")),
     ),
   );
@@ -40,7 +40,7 @@ function help(views) {
   dialog.showModal();
 }
 
-// `views`: those of the side bar.
+// Install the shortcuts. `views` are the entries of the sidebar.
 export function listen(main, views) {
   let going = 0;
   const rows = () => [...main.querySelectorAll("tbody tr")].filter((row) => row.querySelector("a"));

@@ -1,4 +1,4 @@
-// Keys that programs share through the cluster: those that begin with a prefix, and beside them the one that was picked.
+// The key-value view, which lists keys by prefix and shows the selected key.
 
 import { asked, changing, confirmed, empty, h, panel, table } from "./dom.js";
 import { toKeys } from "./links.js";
@@ -10,22 +10,22 @@ const SHOWN = 200,
   CUT = 160,
   WHOLE_MAX = 65_536;
 
-// Of users with some namespaces the first of these: they may not see all keys.
+// Default to the user's first namespace, because a user restricted to some namespaces cannot list all keys.
 const ownPrefix = ({ namespaces }) => (namespaces.includes("*") ? "" : (namespaces[0] ?? "").replace(/\*$/, ""));
 
 const writing = (found, run) => {
   const { editable } = found ? payloadOf({ payload: found.value }) : { editable: "" };
   const value = field(editable ?? "", "value", { rows: 8, spellcheck: "false", "aria-label": "Value" });
   return asked({
-    title: found ? `Edit ${found.key}` : "A new key",
+    title: found ? `Edit ${found.key}` : "New key",
     deed: "Save",
     body: [
       !found && h("label", { class: "typed" }, "Key", h("input", { name: "key", required: true, autocomplete: "off" })),
       h("label", { class: "typed" }, "Value", value),
-      editable === null && h("p", {}, "What it has is no text; this takes its place."),
+      editable === null && h("p", {}, "The current value is binary. Saving replaces it with this text."),
     ],
     run: async (form) => {
-      if (editable === null && !value.text()) throw new Error("Write what takes the place of its value.");
+      if (editable === null && !value.text()) throw new Error("Enter a new value to replace the binary value.");
       return run({ key: found?.key ?? form.get("key"), valueText: value.text() });
     },
   });
@@ -45,16 +45,16 @@ function one(found, { may, act, again }) {
   const remove = () =>
     act(
       async () =>
-        (await confirmed(`Delete ${found.key}?`, "Programs that watch it are told at once.", "Delete")) &&
+        (await confirmed(`Delete ${found.key}?`, "Clients that watch this key are notified immediately.", "Delete")) &&
         call("KeyValue/DeleteKey", { key: found.key, expectedVersion: found.version }),
       "Deleted",
       () => set({ ...former, expectedVersion: 0 }),
     );
   const ending = found.lease
-    ? `with the lease ${found.lease}, when nobody keeps that`
+    ? `when the lease ${found.lease} expires`
     : Number(found.ttlMs)
       ? `${span(Number(found.ttlMs))} after it was set`
-      : "when it is deleted";
+      : "never";
   return panel(
     found.key,
     kind,
@@ -64,7 +64,7 @@ function one(found, { may, act, again }) {
       { class: "facts" },
       h("dt", {}, "Version"),
       h("dd", {}, count(found.version)),
-      h("dt", {}, "Ends"),
+      h("dt", {}, "Expires"),
       h("dd", {}, ending),
     ),
     may("produce") && h("div", { class: "pager" }, changing("Edit", edit), changing("Delete", remove, "danger")),
@@ -106,12 +106,12 @@ export async function keys({ query }, help) {
   };
   const list = h(
     "section",
-    { class: "panel", "aria-label": "Keys found" },
+    { class: "panel", "aria-label": "Matching keys" },
     page.keys.length
       ? table(["Key", "Value", ["Version", "num less"], ["Lease", "less"]], page.keys.map(row))
       : empty(
-          prefix ? "No such key" : "No keys yet",
-          prefix ? `None begins with ${prefix}.` : "Programs keep here what they share. Try ",
+          prefix ? "No matching keys" : "No keys yet",
+          prefix ? `No key starts with ${prefix}.` : "Applications can store shared configuration here. Try ",
           !prefix && h("code", {}, "z4t kv set greeting hello"),
         ),
     (page.keys.length > 0 || after) &&
@@ -120,7 +120,7 @@ export async function keys({ query }, help) {
         { class: "pager" },
         plural(page.keys.length, "key"),
         page.more && h("a", { href: toKeys({ prefix, after: page.keys.at(-1).key }) }, "Next"),
-        after && h("a", { href: toKeys({ prefix }) }, "From the beginning"),
+        after && h("a", { href: toKeys({ prefix }) }, "First page"),
       ),
   );
   return {
@@ -144,7 +144,7 @@ export async function keys({ query }, help) {
             location.hash = toKeys({ prefix: new FormData(event.target).get("prefix") });
           },
         },
-        h("label", { class: "field grow" }, "Begins with", h("input", { name: "prefix", value: prefix })),
+        h("label", { class: "field grow" }, "Prefix", h("input", { name: "prefix", value: prefix })),
         h("button", { class: "button" }, "Search"),
       ),
       picked
@@ -152,7 +152,7 @@ export async function keys({ query }, help) {
             "div",
             { class: "columns task" },
             list,
-            found ? one(found, help) : panel(picked, "", empty("Not there", "It was deleted, or has ended.")),
+            found ? one(found, help) : panel(picked, "", empty("Key not found", "The key was deleted or has expired.")),
           )
         : list,
     ],

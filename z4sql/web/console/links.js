@@ -1,4 +1,4 @@
-// Addresses of views. They stand behind `#`: no proxy's log ever holds what was searched for.
+// URLs of the views. Routes are stored in the fragment, so search terms never appear in proxy logs.
 
 const decoded = (text) => {
   try {
@@ -7,7 +7,7 @@ const decoded = (text) => {
     return text;
   }
 };
-// Of a list each value stands for itself.
+// Build a URL fragment. An array in `query` becomes a repeated parameter.
 const address = (path, query = {}) => {
   const given = Object.entries(query)
     .flatMap(([name, value]) => [value].flat().map((each) => [name, each]))
@@ -17,10 +17,10 @@ const address = (path, query = {}) => {
 };
 export const toTasks = (query) => address(["tasks"], query);
 export const toTask = (namespace, id) => address(["tasks", namespace, id]);
-// Names may hold commas, which stand between several.
+// Escape commas in a name, because commas separate the names in a list.
 export const inQuery = (name) => name.replaceAll("%", "%25").replaceAll(",", "%2C");
 export const fromQuery = (text) => text.split(",").map(decoded);
-// Those that are due in a time, which stays where it is.
+// Link to the tasks that are due in a fixed time range.
 export const toTasksBetween = (from, to, query) => {
   const instant = (ms) => new Date(Math.round(ms / 1000) * 1000).toISOString();
   return toTasks({ ...query, from: instant(from), to: instant(to) });

@@ -1,4 +1,4 @@
-// Namespaces: all of them; and one, with its tasks around now, consumers and settings.
+// The namespace list, and the detail view with a namespace's tasks, consumers and settings.
 
 import { barsOf, horizon, key } from "./charts.js";
 import { consumersUnknown } from "./cluster.js";
@@ -74,7 +74,7 @@ export async function namespaces({ query }) {
           "label",
           { class: "field grow" },
           "Name",
-          h("input", { name: "name", value: name, placeholder: "a part of it" }),
+          h("input", { name: "name", value: name, placeholder: "contains..." }),
         ),
         h("button", { class: "button" }, "Search"),
       ),
@@ -85,7 +85,7 @@ export async function namespaces({ query }) {
           "div",
           { class: "tabs" },
           choice("All", "", !only ? fitting : name ? null : all),
-          choice("In trouble", "trouble", troubled.length),
+          choice("With alerts", "trouble", troubled.length),
         ),
         found.length
           ? table(
@@ -96,7 +96,7 @@ export async function namespaces({ query }) {
                 ["Done", "num less"],
                 ["Dead", "num"],
                 ["Consumers", "num less"],
-                ["Kept for", "num less"],
+                ["Retention", "num less"],
               ],
               found.map((each) => [
                 h(
@@ -117,44 +117,48 @@ export async function namespaces({ query }) {
                       count(each.tasks_dead),
                     )
                   : number(0),
-                consumers ? number(consumers.get(each.name) ?? 0) : h("span", { class: "muted" }, "not known"),
-                each.retention_seconds ? span(each.retention_seconds * 1000) : "not kept",
+                consumers ? number(consumers.get(each.name) ?? 0) : h("span", { class: "muted" }, "unknown"),
+                each.retention_seconds ? span(each.retention_seconds * 1000) : "none",
               ]),
             )
           : empty(
-              "No such namespace",
+              "No namespaces found",
               only
-                ? "Nothing needs attention."
+                ? "No namespace has alerts."
                 : name
-                  ? `None of ${count(all)} has ${name} in its name.`
-                  : "The first task makes one.",
+                  ? `None of the ${count(all)} namespaces contains ${name} in its name.`
+                  : "A namespace is created with its first task.",
             ),
         !only &&
           fitting > SHOWN &&
-          h("div", { class: "pager" }, `The ${SHOWN} largest of ${count(fitting)}: search for a name`),
+          h(
+            "div",
+            { class: "pager" },
+            `Showing the largest ${SHOWN} of ${count(fitting)}. Search by name to find others.`,
+          ),
       ),
     ],
   };
 }
 
-// Those with a fourth part may be left empty: it is what takes the limit away.
+// Each entry is [field, label, hint]. Optional settings have a fourth element, the value that removes the limit.
 const SETTINGS = [
-  ["maxAttempts", "Attempts", "at most; then a task is dead"],
-  ["ackDeadlineSeconds", "A lease lasts", "seconds, unless the consumer says otherwise"],
-  ["minBackoffMs", "First pause", "milliseconds until the second attempt"],
-  ["backoffMultiplier", "Each pause is", "times as long as the one before"],
-  ["maxBackoffMs", "Longest pause", "milliseconds"],
-  ["retentionSeconds", "Ended tasks are kept", "seconds; 0 forgets them at once"],
-  ["maxConcurrency", "Run at once", "at most; 0 holds them all", -1],
-  ["rateLimit", "Start a second", "at most", 0],
-  ["maxConcurrencyPerKey", "Of each limit key", "run at once", -1],
-  ["rateLimitPerKey", "Of each limit key", "start a second", 0],
+  ["maxAttempts", "Max attempts", "before a task is marked dead"],
+  ["ackDeadlineSeconds", "Lease duration", "seconds; a consumer can override it"],
+  ["minBackoffMs", "Min backoff", "milliseconds before the first retry"],
+  ["backoffMultiplier", "Backoff multiplier", "applied after each retry"],
+  ["maxBackoffMs", "Max backoff", "milliseconds"],
+  ["retentionSeconds", "Retention", "seconds; 0 deletes finished tasks immediately"],
+  ["maxConcurrency", "Max concurrency", "running tasks; 0 pauses delivery", -1],
+  ["rateLimit", "Rate limit", "tasks per second", 0],
+  ["maxConcurrencyPerKey", "Max concurrency per key", "running tasks per limit key", -1],
+  ["rateLimitPerKey", "Rate limit per key", "tasks per second per limit key", 0],
 ];
 const given = (settings) => Object.fromEntries(SETTINGS.map(([name, , , none]) => [name, settings[name] ?? none]));
 const limits = (running, starts) =>
   [
-    running !== undefined && (running ? `${count(running)} at once` : "none may run"),
-    starts !== undefined && `${plural(starts, "start")} a second`,
+    running !== undefined && (running ? `${count(running)} concurrent` : "paused (concurrency 0)"),
+    starts !== undefined && `${plural(starts, "task")} per second`,
   ]
     .filter(Boolean)
     .join(", ") || "none";
@@ -185,10 +189,10 @@ const numberFields = (fields, now) =>
   );
 const setting = (name, settings) =>
   asked({
-    title: `Settings of ${name}`,
+    title: `Settings for ${name}`,
     deed: "Save",
     body: numberFields(SETTINGS, settings),
-    // What was left as it was may be another by now.
+    // Send only the edited fields, so that concurrent changes to the others are preserved.
     run: (form) => {
       const before = given(settings),
         changed = Object.entries(numbers(form, SETTINGS)).filter(([field, value]) => value !== before[field]);
@@ -199,11 +203,11 @@ const setting = (name, settings) =>
 const LANES =
   "SELECT kind, name, running, waiting, max_concurrency, rate_limit FROM lanes WHERE namespace = ? ORDER BY waiting DESC, running DESC, name LIMIT 10";
 const KEY_LIMITS = [
-  ["maxConcurrency", "Run at once", "at most; 0 holds them", -1],
-  ["rateLimit", "Start a second", "at most", 0],
+  ["maxConcurrency", "Max concurrency", "running tasks; 0 pauses the key", -1],
+  ["rateLimit", "Rate limit", "tasks per second", 0],
 ];
 
-// Whose tasks wait for each other: groups run one after another, those under a limit key keep its limits.
+// Render the groups, whose tasks run sequentially, and the limit keys, whose tasks share concurrency and rate limits.
 function lanesOf(namespace, lanes, { may, act }) {
   const set = (limitKey, wanted) => call("Admin/SetLimit", { namespace, limitKey, ...wanted });
   const change = async (limitKey) => {
@@ -212,9 +216,12 @@ function lanesOf(namespace, lanes, { may, act }) {
     return act(
       () =>
         asked({
-          title: `Limits of ${limitKey}`,
+          title: `Limits for ${limitKey}`,
           deed: "Save",
-          body: [h("p", {}, "What is left empty is as for each limit key."), numberFields(KEY_LIMITS, own)],
+          body: [
+            h("p", {}, "Leave a field empty to use the namespace's per-key limit."),
+            numberFields(KEY_LIMITS, own),
+          ],
           run: (form) => set(limitKey, numbers(form, KEY_LIMITS)),
         }),
       "Saved",
@@ -223,22 +230,22 @@ function lanesOf(namespace, lanes, { may, act }) {
   };
   const section = panel(
     "Groups and limit keys",
-    "those with most tasks",
+    "sorted by waiting tasks",
     table(
-      ["Name", ["Running", "num"], ["Waiting", "num"], ["Limit", "less"], ...(may("operate") ? ["Change"] : [])],
+      ["Name", ["Running", "num"], ["Waiting", "num"], ["Limit", "less"], ...(may("operate") ? ["Actions"] : [])],
       lanes.map(({ kind, name, running, waiting, max_concurrency: most, rate_limit: starts }) => [
         h(
           "span",
           { class: "named" },
           h("a", { href: toTasks({ ns: inQuery(namespace), from: "-7d", to: "+7d", q: exactly(name) }) }, name),
           most === 0
-            ? h("span", { class: "warn" }, "held")
+            ? h("span", { class: "warn" }, "paused")
             : h("span", { class: "muted less" }, kind === "group" ? "group" : "limit key"),
         ),
         number(running),
         number(waiting),
-        kind === "group" ? "one after another" : limits(most ?? undefined, starts ?? undefined),
-        ...(may("operate") ? [kind !== "group" && changing("Change", () => change(name), "quiet")] : []),
+        kind === "group" ? "sequential" : limits(most ?? undefined, starts ?? undefined),
+        ...(may("operate") ? [kind !== "group" && changing("Edit", () => change(name), "quiet")] : []),
       ]),
     ),
   );
@@ -246,13 +253,13 @@ function lanesOf(namespace, lanes, { may, act }) {
   return section;
 }
 
-// Those of one namespace, and what can be done with each.
+// Render a namespace's schedules and their action buttons.
 function schedulesOf({ schedules, nextPageToken }, { may, act }) {
   const change = ({ namespace, name }, kind) => call("Schedules/ChangeSchedule", { namespace, name, [kind]: {} });
   const pause = (each) => {
     const [kind, back, said] = each.paused
-      ? ["resume", "pause", "Resumed: it goes on with its next time"]
-      : ["pause", "resume", "Paused: it makes no tasks"];
+      ? ["resume", "pause", "Schedule resumed"]
+      : ["pause", "resume", "Schedule paused"];
     return act(
       () => change(each, kind),
       said,
@@ -260,12 +267,12 @@ function schedulesOf({ schedules, nextPageToken }, { may, act }) {
     );
   };
   const next = ({ paused, nextTimes: [first] }) =>
-    paused ? h("span", { class: "tag paused" }, "paused") : first ? clock(read(first)) : "over";
+    paused ? h("span", { class: "tag paused" }, "paused") : first ? clock(read(first)) : "finished";
   const section = panel(
     "Schedules",
-    nextPageToken ? `the first ${count(schedules.length)}` : plural(schedules.length, "schedule"),
+    nextPageToken ? `showing the first ${count(schedules.length)}` : plural(schedules.length, "schedule"),
     table(
-      ["Name", ["When", "less"], "Next", ["Tasks", "num less"], ...(may("produce") ? ["Change"] : [])],
+      ["Name", ["Schedule", "less"], "Next", ["Tasks", "num less"], ...(may("produce") ? ["Actions"] : [])],
       schedules.map((each) => [
         each.name,
         each.cron ? `${each.cron} ${each.timeZone || "UTC"}` : `every ${span(Number(each.everyMs))}`,
@@ -275,7 +282,7 @@ function schedulesOf({ schedules, nextPageToken }, { may, act }) {
           ? [
               [
                 changing(each.paused ? "Resume" : "Pause", () => pause(each), "quiet"),
-                changing("Run now", () => act(() => change(each, "runNow"), "A task is made"), "quiet"),
+                changing("Run now", () => act(() => change(each, "runNow"), "Task created"), "quiet"),
               ],
             ]
           : []),
@@ -286,13 +293,13 @@ function schedulesOf({ schedules, nextPageToken }, { may, act }) {
   return section;
 }
 
-// Of what takes long to count the rest of the view does not wait: null then.
+// Resolve to null if a query times out, so that the rest of the view still renders.
 const inTime = (asked) =>
   asked.catch((error) => {
     if (error.code !== TOOK_TOO_LONG) throw error;
     return null;
   });
-const tooLate = () => empty("Not known", "Reading them took too long; tried again by itself.");
+const tooLate = () => empty("Unavailable", "The query timed out. Retrying automatically.");
 
 export async function namespace({ names: [name] }, help) {
   const { may, act } = help;
@@ -323,7 +330,7 @@ export async function namespace({ names: [name] }, help) {
     inTime(rows(LANES, [name])),
   ]);
   const isPaused = settings.paused && !(settings.pausedUntil && read(settings.pausedUntil) <= now);
-  // The epoch stands for no end: that of a former pause must not stay.
+  // The epoch means "indefinitely". It must be sent to clear the end time of a previous pause.
   const set = (paused, pausedUntil = new Date(0).toISOString()) =>
     call("Admin/UpdateNamespace", { namespace: name, paused, ...(paused && { pausedUntil }) });
   const change = () =>
@@ -335,7 +342,7 @@ export async function namespace({ names: [name] }, help) {
   const pause = (paused) =>
     act(
       () => set(paused),
-      paused ? "Paused: nothing of it is delivered" : "Resumed",
+      paused ? "Namespace paused: its tasks will not be delivered" : "Resumed",
       () => set(!paused, settings.pausedUntil),
     );
   const figure = (title, n, state) =>
@@ -361,11 +368,11 @@ export async function namespace({ names: [name] }, help) {
             { class: "tag paused" },
             settings.pausedUntil ? `paused until ${clock(read(settings.pausedUntil))}` : "paused",
           ),
-        settings.maxConcurrency === 0 && h("span", { class: "tag paused" }, "held by its limit"),
+        settings.maxConcurrency === 0 && h("span", { class: "tag paused" }, "paused by concurrency limit"),
         h("span", { class: "grow" }),
         h("span", { class: "live" }),
         may("operate") && changing(isPaused ? "Resume" : "Pause", () => pause(!isPaused)),
-        h("a", { class: "button", href: toTasks({ ns: inQuery(name) }) }, "Its tasks"),
+        h("a", { class: "button", href: toTasks({ ns: inQuery(name) }) }, "View tasks"),
       ),
       h(
         "dl",
@@ -383,7 +390,7 @@ export async function namespace({ names: [name] }, help) {
           "header",
           {},
           h("h2", {}, "Delivered and due"),
-          h("span", { class: "muted" }, "tasks in 10 minutes"),
+          h("span", { class: "muted" }, "tasks per 10 minutes"),
           h("span", { class: "grow" }),
           key(),
         ),
@@ -408,19 +415,19 @@ export async function namespace({ names: [name] }, help) {
               ? consumersUnknown(consumers)
               : consumers.length
                 ? table(
-                    ["Name", ["Holds", "num"], ["Would take", "num"], "Room"],
+                    ["Name", ["Leases", "num"], ["Free slots", "num"], "Status"],
                     consumers.map((each) => [
                       each.name,
                       number(each.leases),
                       number(each.credit),
                       each.draining
-                        ? h("span", { class: "muted" }, "leaving")
+                        ? h("span", { class: "muted" }, "draining")
                         : each.credit < 1
                           ? h("span", { class: "warn" }, "full")
                           : "",
                     ]),
                   )
-                : empty("No consumer is connected", "Nothing of this namespace is delivered until one is."),
+                : empty("No consumers connected", "Tasks in this namespace wait until a consumer connects."),
           ),
           planned.schedules.length > 0 && schedulesOf(planned, help),
           lanes?.length > 0 && lanesOf(name, lanes, help),
@@ -430,14 +437,14 @@ export async function namespace({ names: [name] }, help) {
             h(
               "header",
               {},
-              h("h2", {}, "Latest errors"),
-              h("span", { class: "muted" }, "of tasks due 6 hours around now"),
+              h("h2", {}, "Recent errors"),
+              h("span", { class: "muted" }, "tasks due within 6 hours of now"),
             ),
             !latest
               ? tooLate()
               : latest.length
                 ? taskTable(latest, { withNamespace: false, keysMax: 1 })
-                : h("div", { class: "empty" }, h("p", {}, mark("done"), "None")),
+                : h("div", { class: "empty" }, h("p", {}, mark("done"), "No errors")),
           ),
         ),
         h(
@@ -448,32 +455,32 @@ export async function namespace({ names: [name] }, help) {
             {},
             h("h2", {}, "Settings"),
             h("span", { class: "grow" }),
-            may("operate") && changing("Change", change, "quiet"),
+            may("operate") && changing("Edit", change, "quiet"),
           ),
           h(
             "dl",
             { class: "facts" },
             fact("Lease", span(settings.ackDeadlineSeconds * 1000)),
-            fact("Attempts", `at most ${settings.maxAttempts}`),
+            fact("Max attempts", settings.maxAttempts),
             fact(
-              "Between them",
-              `${span(settings.minBackoffMs)} to ${span(settings.maxBackoffMs)}, each ${settings.backoffMultiplier} times the one before`,
+              "Backoff",
+              `${span(settings.minBackoffMs)} to ${span(settings.maxBackoffMs)}, multiplier ${settings.backoffMultiplier}`,
             ),
             fact(
-              "Kept",
+              "Retention",
               settings.retentionSeconds
-                ? `${span(settings.retentionSeconds * 1000)} after the end`
-                : "not after the end",
+                ? `${span(settings.retentionSeconds * 1000)} after a task finishes`
+                : "none (finished tasks are deleted)",
             ),
             settings.archive &&
-              fact("Archived", [
+              fact("Archive", [
                 settings.archivedUntil
-                  ? `until ${clock(read(settings.archivedUntil))} (${away(read(settings.archivedUntil))})`
-                  : "nothing yet",
+                  ? `complete up to ${clock(read(settings.archivedUntil))} (${away(read(settings.archivedUntil))})`
+                  : "nothing archived yet",
                 `, in ${settings.archive}`,
               ]),
             fact("Limits", limits(settings.maxConcurrency, settings.rateLimit)),
-            fact("Each limit key", limits(settings.maxConcurrencyPerKey, settings.rateLimitPerKey)),
+            fact("Per-key limits", limits(settings.maxConcurrencyPerKey, settings.rateLimitPerKey)),
           ),
         ),
       ),

@@ -1,4 +1,4 @@
-// Overview: what needs attention, first; then figures, the hours around now, namespaces and errors.
+// The overview, which shows alerts, key statistics, charts of the hours around now, namespaces and errors.
 
 import { horizon, key, ofSlots, overTime, spark } from "./charts.js";
 import { changing, empty, h, mark, panel, table, trouble } from "./dom.js";
@@ -11,7 +11,7 @@ const OVERDUE_MS = 60_000,
   TROUBLES = 5,
   ERRORS = 8,
   SPARK_STEPS = 3;
-const unknown = h("span", { class: "muted" }, "not known");
+const unknown = h("span", { class: "muted" }, "unknown");
 const zeroes = (n) => (Number(n) ? count(n) : h("span", { class: "zero" }, "0"));
 const LOOKS = { peer: "late" };
 
@@ -30,10 +30,11 @@ const noTasks = ({ session, may }) => ({
           "p",
           {},
           may("produce")
-            ? "The first one makes its namespace:"
-            : "They appear here as soon as somebody who may creates one.",
+            ? "Create the first task. Its namespace is created automatically:"
+            : "Tasks appear here once a user with the produce role creates one.",
         ),
-        !session.namespaces.includes("*") && h("p", {}, `You see the namespaces ${session.namespaces.join(", ")}.`),
+        !session.namespaces.includes("*") &&
+          h("p", {}, `You have access to these namespaces: ${session.namespaces.join(", ")}.`),
         may("produce") &&
           h(
             "pre",
@@ -44,7 +45,7 @@ const noTasks = ({ session, may }) => ({
     ),
   ],
 });
-// A name that this reader may use: the first that is granted.
+// Return an example namespace that this user is permitted to use.
 const ownName = ({ namespaces: [first] }) => (first === "*" ? "reminders" : first.replace("*", "reminders"));
 
 export async function overview(_at, { session, may, act }) {
@@ -54,19 +55,19 @@ export async function overview(_at, { session, may, act }) {
     to = read(now.to),
     { troubles, step_s } = now;
   const oldest = now.oldest_due && at - read(now.oldest_due.at),
-    // The newest slot is not over yet: its middle may be ahead.
+    // The newest slot is still in progress, so its midpoint may be in the future.
     points = now.lateness.map(({ at: when, half_ms: half, most_ms: high }) => ({
       at: Math.min(read(when), at),
       half,
       high,
     }));
   const isCounting = !now.is_complete && !now.problem,
-    notYet = isCounting ? "being counted" : "not known";
-  // A cluster that has just begun has no hours to show but the last one.
+    notYet = isCounting ? "computing..." : "unknown";
+  // Start the charts at the oldest data, but show at least one hour.
   const first = Math.min(at - HOUR, ...Object.keys(now.bars).map((slot) => slot * step_s * 1000)),
     from = Math.max(read(now.from), first);
   const newest = points.filter((point) => point.at > at - HOUR).sort((a, b) => b.high - a.high)[0];
-  // `search`: the tasks that a figure counts. Those that were run before their time are due later.
+  // `search` links to the tasks that the statistic counts. Tasks that were run early can have a future due time.
   const figure = (name, value, note, search, alarm) =>
     h(
       "div",
@@ -78,7 +79,7 @@ export async function overview(_at, { session, may, act }) {
   const pause = (name) =>
     act(
       () => call("Admin/UpdateNamespace", { namespace: name, paused: true, pausedUntil: new Date(0).toISOString() }),
-      `${name} is paused: nothing of it is delivered`,
+      `Paused ${name}: its tasks will not be delivered`,
       () => call("Admin/UpdateNamespace", { namespace: name, paused: false }),
     );
   const paused = new Set(now.namespaces.filter((each) => each.paused).map(({ name }) => name));
@@ -91,12 +92,12 @@ export async function overview(_at, { session, may, act }) {
       h(
         "span",
         { class: "acts" },
-        h("a", { href: search ? toTasks(search) : toCluster() }, search ? "See the tasks" : "See the peers"),
+        h("a", { href: search ? toTasks(search) : toCluster() }, search ? "View tasks" : "View peers"),
         kind === "failing" &&
           namespaces.length === 1 &&
           (paused.has(about)
             ? h("span", { class: "tag paused" }, "paused")
-            : may("operate") && changing("Pause it", () => pause(about), "quiet")),
+            : may("operate") && changing("Pause", () => pause(about), "quiet")),
       ),
     );
   return {
@@ -104,7 +105,7 @@ export async function overview(_at, { session, may, act }) {
     alerts: troubles.length,
     namespaces: now.namespaces_total,
     every_s: isCounting ? 1 : 5,
-    // The peer took its time to wait for the charts, not to work.
+    // The response was slow because the peer waited for the charts, so do not reduce the refresh rate.
     waited: isCounting,
     at,
     nodes: [
@@ -120,18 +121,18 @@ export async function overview(_at, { session, may, act }) {
             !troubles.length && now.is_complete && mark("done"),
             !troubles.length
               ? now.is_complete
-                ? "Nothing needs attention"
+                ? "No alerts"
                 : isCounting
-                  ? "Counting the tasks"
-                  : "Not all is known"
+                  ? "Computing statistics"
+                  : "Statistics are incomplete"
               : troubles.length === 1
-                ? "1 thing needs attention"
-                : `${troubles.length} things need attention`,
+                ? "1 alert"
+                : `${troubles.length} alerts`,
           ),
           h("span", { class: "grow" }),
           h("span", { class: "live" }),
         ),
-        now.problem && h("p", { class: "muted" }, `Charts, errors and lateness are missing or old: ${now.problem}.`),
+        now.problem && h("p", { class: "muted" }, `Charts, errors and lateness are missing or stale: ${now.problem}.`),
         troubles.length > 0 &&
           h(
             "ul",
@@ -156,35 +157,35 @@ export async function overview(_at, { session, may, act }) {
         figure(
           "Overdue",
           `${count(now.overdue)}${now.overdue_is_all ? "" : "+"}`,
-          now.overdue ? `oldest by ${span(oldest)}, ${now.oldest_due.namespace}` : "nobody is behind",
+          now.overdue ? `oldest by ${span(oldest)}, in ${now.oldest_due.namespace}` : "no backlog",
           { state: "overdue", from: "-7d" },
           now.overdue > 0 && oldest > OVERDUE_MS,
         ),
         figure(
           "Running now",
           count(now.running),
-          now.consumers === null ? "consumers not known" : plural(now.consumers, "consumer"),
+          now.consumers === null ? "consumer count unknown" : plural(now.consumers, "consumer"),
           { state: "leased", from: "-7d", to: "+7d" },
         ),
         figure(
-          "Done, due in the last hour",
+          "Done (due in the last hour)",
           now.done_last_hour || now.is_complete ? count(now.done_last_hour) : "–",
           !now.done_last_hour && !now.is_complete
             ? notYet
             : now.done_last_hour >= 3600
-              ? `${count(Math.round(now.done_last_hour / 3600))} a second`
-              : `${(now.done_last_hour / 60).toFixed(1)} a minute`,
+              ? `${count(Math.round(now.done_last_hour / 3600))} per second`
+              : `${(now.done_last_hour / 60).toFixed(1)} per minute`,
           { state: "done", from: "-1h", to: "+0s" },
         ),
         figure(
-          "Lateness, 99 of 100",
+          "Lateness p99",
           newest ? span(newest.high) : "–",
-          newest ? `half within ${span(newest.half)}` : now.is_complete ? "nothing was delivered" : notYet,
+          newest ? `median ${span(newest.half)}` : now.is_complete ? "no deliveries" : notYet,
         ),
         figure(
           "Dead",
           count(now.dead),
-          now.most_dead?.tasks ? `${count(now.most_dead.tasks)} of them ${now.most_dead.namespace}` : "none",
+          now.most_dead?.tasks ? `${count(now.most_dead.tasks)} in ${now.most_dead.namespace}` : "none",
           { state: "dead", from: "-7d", to: "+7d" },
         ),
       ),
@@ -201,7 +202,7 @@ export async function overview(_at, { session, may, act }) {
             h(
               "span",
               { class: "muted" },
-              `tasks in ${step_s / 60} minutes${now.namespaces_total > now.charted ? `, ${plural(now.charted, "namespace")}` : ""}`,
+              `tasks per ${step_s / 60} minutes${now.namespaces_total > now.charted ? `, ${plural(now.charted, "namespace")}` : ""}`,
             ),
             h("span", { class: "grow" }),
             key(),
@@ -213,24 +214,24 @@ export async function overview(_at, { session, may, act }) {
                 },
                 part: document.documentElement.clientWidth > 1100 ? 0.66 : 1,
               })
-            : empty(isCounting ? "Not yet counted" : "Not known"),
+            : empty(isCounting ? "Computing..." : "Unavailable"),
         ),
         panel(
           "Lateness",
-          "from due to delivered",
+          "from due time to delivery",
           points.length
             ? overTime(
                 [
-                  { name: "99 %", points: points.map(({ at: when, high: ms }) => ({ at: when, ms })) },
-                  { name: "half", points: points.map(({ at: when, half: ms }) => ({ at: when, ms })) },
+                  { name: "p99", points: points.map(({ at: when, high: ms }) => ({ at: when, ms })) },
+                  { name: "p50", points: points.map(({ at: when, half: ms }) => ({ at: when, ms })) },
                 ],
                 from,
                 at,
-                { says: "How late tasks were delivered: half of them, and 99 of 100", part: 0.33 },
+                { says: "Delivery lateness: median and 99th percentile", part: 0.33 },
               )
             : now.is_complete
-              ? empty("Nothing was delivered", "in the last 6 hours")
-              : empty(isCounting ? "Not yet counted" : "Not known"),
+              ? empty("No deliveries", "in the last 6 hours")
+              : empty(isCounting ? "Computing..." : "Unavailable"),
         ),
       ),
       h(
@@ -243,18 +244,18 @@ export async function overview(_at, { session, may, act }) {
             "header",
             {},
             h("h2", {}, "Namespaces"),
-            h("span", { class: "muted" }, "those in trouble first, then the largest"),
+            h("span", { class: "muted" }, "sorted by alerts, then by size"),
             h("span", { class: "grow" }),
             h("a", { href: toNamespaces() }, `All ${count(now.namespaces_total)}`),
           ),
           table(
             [
               "Name",
-              ["Around now", "less"],
+              ["Activity", "less"],
               ["Waiting", "num"],
               ["Running", "num less"],
               ["Dead", "num"],
-              ["Oldest due", "num less"],
+              ["Overdue by", "num less"],
               ["Consumers", "num less"],
             ],
             now.namespaces.map((each) => {
@@ -278,7 +279,7 @@ export async function overview(_at, { session, may, act }) {
         ),
         panel(
           "Errors",
-          "of tasks due 6 hours around now",
+          "tasks due within 6 hours of now",
           now.errors.length
             ? h(
                 "ol",
@@ -301,8 +302,8 @@ export async function overview(_at, { session, may, act }) {
                   ),
               )
             : now.is_complete
-              ? empty("No errors", "Nothing that was due in these hours failed.")
-              : empty(isCounting ? "Not yet counted" : "Not known"),
+              ? empty("No errors", "No task due in this period has failed.")
+              : empty(isCounting ? "Computing..." : "Unavailable"),
         ),
       ),
     ],

@@ -1,7 +1,7 @@
-// Asks the peer that served this page: calls as JSON, and SQL. What the reader signed in with is kept in memory, shared
+// The client for the JSON and SQL APIs of the peer that served this page. Credentials are stored in memory and shared
 // with other tabs.
 
-// The value of the `authorization` header.
+// The value of the `authorization` header, or null if the user is not signed in.
 let shown = null;
 const tabs = new BroadcastChannel("z4-authorization");
 tabs.addEventListener("message", ({ data }) => {
@@ -12,7 +12,7 @@ tabs.addEventListener("message", ({ data }) => {
 const bytes = (text) => Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");
 export const base64 = (text) => btoa(bytes(text));
 export const bytesOf = (coded) => Uint8Array.from(atob(coded), (letter) => letter.charCodeAt(0));
-// Null for bytes that are no text.
+// Decode base64 to a string, or return null if the bytes are not valid UTF-8.
 export const textOf = (coded) => {
   try {
     return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytesOf(coded));
@@ -20,7 +20,7 @@ export const textOf = (coded) => {
     return null;
   }
 };
-// Resolves to who that is. A password is shown once: the answer has a token for all else.
+// Sign in and resolve to the session. A password is sent only once, in exchange for a session token.
 export const signIn = async ({ token, user, password }) => {
   shown = token ? `Bearer ${token}` : `Basic ${base64(`${user}:${password}`)}`;
   try {
@@ -37,7 +37,7 @@ export const signOut = () => {
   shown = null;
   tabs.postMessage("signed out");
 };
-// Another tab has a tenth of a second to hand it on.
+// Request credentials from other tabs, waiting 100 ms. Resolves to true if there are credentials.
 export const askOtherTabs = async () => {
   tabs.postMessage("wanted");
   await new Promise((resolve) => setTimeout(resolve, 100));
@@ -46,23 +46,27 @@ export const askOtherTabs = async () => {
 
 export class Refused extends Error {
   constructor(status, told) {
-    super(told.message ?? `the peer answered with status ${status}`);
+    super(told.message ?? `the peer responded with HTTP status ${status}`);
     Object.assign(this, { status, code: told.code, reason: told.reason, corrected: told.corrected });
   }
 }
-// The code of a query that had no more time.
+// The MySQL error code for a query timeout.
 export const TOOK_TOO_LONG = 3024;
 export class Silent extends Error {}
 export class Stopped extends Error {}
 
-// What a view reads ends with it: the peer ends a query whose client is gone.
+// Aborts the current view's requests. The peer cancels a query when its client disconnects.
 let view = new AbortController();
 export const stopReading = () => {
   view.abort();
   view = new AbortController();
 };
 
-async function ask(path, body, { ofView = false, patience_ms = 35_000, silence = "This peer does not answer." } = {}) {
+async function ask(
+  path,
+  body,
+  { ofView = false, patience_ms = 35_000, silence = "This peer is not responding." } = {},
+) {
   const headers = shown ? { authorization: shown } : {},
     signal = AbortSignal.timeout(patience_ms),
     ends = ofView ? view.signal : null;
@@ -96,17 +100,17 @@ export const history = (brief = false) => ask(`v1/cluster/history${brief ? "?poi
 export const explain = (namespace, id) =>
   ask(`v1/explain?${new URLSearchParams({ namespace, task_id: id })}`, undefined, { ofView: true });
 export const call = (method, request = {}, patience_ms) => ask(`z4.${method}`, request, { patience_ms });
-// SQL is a process of its own: it may hang while the peer goes on.
+// SQL runs in a separate process, which can hang while the peer itself still responds.
 export const sql = (query, params = [], { ofView = true, timeout_ms = 2000, ...options } = {}) =>
   ask(
     "v1/sql",
     { query, params, timeout_ms, ...options },
-    { ofView, patience_ms: timeout_ms + 8000, silence: "SQL does not answer on this peer." },
+    { ofView, patience_ms: timeout_ms + 8000, silence: "The SQL process on this peer is not responding." },
   );
 const named = ({ columns, rows: found }) =>
   found.map((row) => Object.fromEntries(row.map((cell, at) => [columns[at].name, cell])));
 export const rows = async (query, params, options) => named(await sql(query, params, options));
-// The same with whether there are more: an answer ends at 16 MiB, too.
+// Return [rows, truncated]. A response is truncated at the row limit or at 16 MiB.
 export const rowsAndMore = async (query, params, options) => {
   const answer = await sql(query, params, options);
   return [named(answer), answer.truncated];

@@ -1,4 +1,4 @@
-// Views that a reader pinned: links in the side bar, kept in this browser. Lists of tasks have their count.
+// Pinned views, which are stored in the browser and listed in the sidebar. Pinned task searches show a count.
 
 import { h } from "./dom.js";
 import { route } from "./links.js";
@@ -26,7 +26,7 @@ export const isPinned = (href) => kept().some((pin) => pin.href === href);
 export const pin = (href, name) => keep([...kept().filter((each) => each.href !== href), { href, name }]);
 export const unpin = (href) => keep(kept().filter((each) => each.href !== href));
 
-// Once a minute, and only what can be counted in one go.
+// Update a pin's task count at most once a minute, and only if a single query suffices.
 async function counted(href, shown) {
   const { view, names, query } = route(href),
     last = counts.get(href);
@@ -45,7 +45,7 @@ async function counted(href, shown) {
     shown.textContent = count(n);
     counts.set(href, { at: Date.now(), text: shown.textContent });
   } catch {
-    // The link is as good without it.
+    // The link still works without a count.
   }
 }
 

@@ -1,4 +1,4 @@
-// From what a reader typed or a link says to conditions on `tasks`. Each statement names its namespaces and a time.
+// Translates search input and URL parameters into SQL on `tasks`. Each query is bounded by namespace and time range.
 
 import { fromQuery } from "./links.js";
 import { places, rows, rowsAndMore } from "./peer.js";
@@ -13,9 +13,10 @@ export const escaped = (text) => text.replace(/[\\%_]/g, "\\$&");
 
 export const isId = (text) => ID.test(text.trim());
 
-// A text that is typed has terms, which all have to fit: `key:value`, `key:10*`, `error:text`; or the value of any key, a
-// piece of an error, the end of an id. Blanks and quotes belong to them: a term ends where another `key:value` begins. Amid
-// a text, a number behind a colon is a port. What stands in quotes ends with them; those inside are doubled.
+// A search consists of terms that must all match. A term is `key:value`, `key:prefix*`, `error:text`, or plain text,
+// which matches any metadata value, part of an error or the end of an ID. A term can contain spaces and quotes, and
+// ends where the next `key:value` starts. In plain text, a number after a colon is a port. A quoted term ends at its
+// closing quote, and quotes inside it are doubled.
 const QUOTED = String.raw`"(?:[^"]|"")*"`,
   KEY = String.raw`(?:[^\s":@/]+|${QUOTED}):`,
   VALUE = String.raw`[^\s/]`;
@@ -37,13 +38,13 @@ const terms = (text) =>
     text: exact ? unquoted(exact) : (value ?? plain).trim(),
     isQuoted: Boolean(exact),
   }));
-// Finds just this text, or just this value of a key.
+// Build a term that matches exactly `text`, optionally only as the value of `key`.
 export const exactly = (text, key) =>
   `${key === undefined ? "" : `${key && !/[\s":@/]/.test(key) ? key : quoted(key)}:`}${quoted(text)}`;
 
-// Whoever types an address may write its letters large or small. What stands in quotes is taken as it is.
+// Unquoted terms are case-insensitive, because users type email addresses in any case.
 const ANY_CASE = " COLLATE utf8mb4_0900_ai_ci";
-// Unless it stands in quotes, a star at the beginning or the end is any text.
+// In an unquoted term, a leading or trailing `*` is a wildcard.
 const like = (value) => {
   const [, before, text, after] = /^(\*?)(.*?)(\*?)$/s.exec(value);
   return { text, isPart: Boolean(before || after), pattern: `${before && "%"}${escaped(text)}${after && "%"}` };
@@ -86,7 +87,8 @@ function condition({ key, text: value, isQuoted }) {
   const words = value.split(/(?<=\S)\s+(?=\S)/);
   if (isQuoted) return [`${path} = ?`, [value]];
   if (words.length === 1 && !/^\d/.test(value)) return is(value);
-  // "localhost:587 refused" is a piece of an error, "city:New York ana@example.com" a key's value and another text.
+  // The term is ambiguous: "localhost:587 refused" is part of an error, whereas "city:New York ana@example.com" is a
+  // metadata value followed by plain text. Match any of these readings.
   const parts = words.slice(1, SPLIT_MAX).map((_, at) => [words.slice(0, at + 1), words.slice(at + 1)]);
   return either(
     is(value),
@@ -95,7 +97,7 @@ function condition({ key, text: value, isQuoted }) {
   );
 }
 
-// What was copied from somewhere may look like terms, and is none: it is looked for as it stands, too.
+// Pasted text can look like search syntax, so also search for it literally.
 function fitting(typed) {
   const text = typed.trim(),
     read = terms(text),
@@ -111,7 +113,7 @@ const OF_STATE = {
 export const ofState = (name) =>
   !name ? "" : ` AND ${OF_STATE[name] ?? (STATES.includes(name) ? `state = '${name}'` : "TRUE")}`;
 
-// The same for a reader's own client, with the values in their places.
+// Substitute the parameters into a query, so that the user can run it in another client.
 export const spelled = (query, params) => {
   let at = 0;
   return query.replace(/'(?:[^'\\]|\\.)*'|\?/gs, (found) => {
@@ -121,7 +123,7 @@ export const spelled = (query, params) => {
   });
 };
 
-// All there are, the largest first.
+// Return all namespaces, largest first.
 export async function namespaces() {
   const found = [];
   for (let after = ""; after !== null;) {
@@ -136,7 +138,7 @@ export async function namespaces() {
   return found.sort((one, other) => Number(other.size) - Number(one.size));
 }
 
-// The views of SQL that have the tasks of a state, of all namespaces: the 2 000 nearest to now.
+// The SQL view for each state. A view contains the 2,000 tasks closest to now, across all namespaces.
 const NEAREST = {
   scheduled: "due_next",
   overdue: "due_next",
@@ -153,7 +155,7 @@ const areMany = (all) =>
   all.length > MANY_NAMES ||
   all.reduce((n, { size, tasks_done: done }) => n + Number(size) + Number(done), 0) > MANY_TASKS;
 
-// In all namespaces nobody is behind with what is to wait: as the overview counts them.
+// Tasks in paused namespaces do not count as overdue, which matches the overview.
 const NOT_PAUSED =
   " AND namespace NOT IN (SELECT name FROM namespaces WHERE paused AND (paused_until IS NULL OR paused_until > NOW(6)))";
 
@@ -166,8 +168,8 @@ export class Search {
   }
 }
 
-// One search for each part of the namespaces that a statement may name; the largest first. Where these hold very many
-// tasks, those of one state are looked for among the nearest to now, unless it has to be `all`.
+// Plan a search as one query per batch of namespaces, largest first. On a large cluster, a search by state alone reads
+// only the tasks closest to now, unless `all` is set.
 export async function searches(query, { all: isWhole = false } = {}) {
   const now = Date.now(),
     texts = query.getAll("q").filter((text) => text.trim()),
@@ -199,7 +201,8 @@ export async function searches(query, { all: isWhole = false } = {}) {
   return { from, to, names: named, parts };
 }
 
-// The tasks of `parts`, at most so many, the first due first. `columns` have deliver_at and id; `further` is a condition.
+// Return at most `limit` tasks from `parts`, each ordered by due time. `columns` must include deliver_at and id.
+// `filter` is an additional condition.
 export async function tasksOf(parts, columns, most, [further, values = []]) {
   const found = [];
   for (const { where, params } of parts)

@@ -1,4 +1,4 @@
-// SQL: any query, its result, and the tables there are. What stands in the address waits for Run.
+// The SQL view, with an editor, results and the schema. A query in the URL runs only when the user clicks Run.
 
 import { h, mark, panel, table } from "./dom.js";
 import { csv, download } from "./files.js";
@@ -9,39 +9,39 @@ import { count, plural } from "./times.js";
 const AROUND = "deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW() + INTERVAL 1 DAY";
 const recipes = (name) => [
   [
-    "Where did this user's task go?",
+    "Find a user's tasks",
     `SELECT id, state, deliver_at, attempts, last_error\nFROM tasks\nWHERE namespace = '${name}' AND ${AROUND}\n  AND metadata->>'$.user_id' = 'user@example.com'`,
   ],
   [
-    "What is overdue right now?",
+    "List overdue tasks",
     `SELECT id, deliver_at, TIMESTAMPDIFF(SECOND, deliver_at, NOW()) AS overdue_s\nFROM tasks\nWHERE namespace = '${name}' AND deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW() AND state = 'scheduled'\nORDER BY deliver_at LIMIT 50`,
   ],
   [
-    "Which errors do the failures have?",
+    "Count failures by error",
     `SELECT last_error, COUNT(*) AS tasks, MAX(last_attempt_at) AS last\nFROM tasks\nWHERE namespace = '${name}' AND ${AROUND}\n  AND last_error <> ''\nGROUP BY last_error ORDER BY tasks DESC`,
   ],
   [
-    "How late were deliveries?",
+    "Show lateness by hour",
     `SELECT DATE_FORMAT(deliver_at, '%H:00') AS hour, COUNT(*) AS tasks, ROUND(AVG(lateness_ms)) AS mean_ms, MAX(lateness_ms) AS worst_ms\nFROM tasks\nWHERE namespace = '${name}' AND ${AROUND}\n  AND attempts = 1 AND lateness_ms IS NOT NULL\nGROUP BY hour ORDER BY hour`,
   ],
-  ["Who consumes?", "SELECT * FROM consumers ORDER BY namespace, name"],
+  ["List connected consumers", "SELECT * FROM consumers ORDER BY namespace, name"],
 ];
-// Bytes as text where they are some, otherwise in base64.
+// Display binary values as text if they are valid UTF-8, and as base64 otherwise.
 const readable = (value, type) => (type === "binary" && value !== null ? (textOf(value) ?? value) : value);
 const cell = (value, type) => (value === null ? h("span", { class: "muted" }, "NULL") : String(readable(value, type)));
 
-// What was typed and not run, for a reader who looks something up in between.
+// The editor's contents, preserved while the user visits other views.
 let draft = null;
 const NOTE = 1003;
-// Rows in the page; copied and saved are all that came.
+// The maximum numbers of rows to display and to fetch. Copy and export include all fetched rows.
 const SHOWN = 1000,
   READ_MAX = 10_000;
 
-// Those first that need no bounds, and show a person something at once.
+// List views first, because they can be queried without a namespace or time range.
 const ORDER = { VIEW: 0, "BASE TABLE": 1 };
 
 export async function sql({ query: given }, { session, copy }) {
-  // The first two are large, and only for this view.
+  // Load the editor modules lazily, because they are large and only this view uses them.
   const [{ editor }, , { members }, columns, kinds, [first]] = await Promise.all([
     import("./editor.js"),
     import("./codemirror.js"),
@@ -91,7 +91,7 @@ export async function sql({ query: given }, { session, copy }) {
           h(
             "div",
             {},
-            h("b", {}, error.code ? `Refused (${error.code}): ` : ""),
+            h("b", {}, error.code ? `Error ${error.code}: ` : ""),
             error.corrected ? error.message.split(". Corrected: ")[0] : error.message,
             error.corrected && [
               ". ",
@@ -105,7 +105,7 @@ export async function sql({ query: given }, { session, copy }) {
                     run(error.corrected);
                   },
                 },
-                "Use the corrected one",
+                "Run the corrected query",
               ),
               h("pre", {}, error.corrected),
             ],
@@ -134,14 +134,14 @@ export async function sql({ query: given }, { session, copy }) {
             .slice(0, SHOWN)
             .map((row) => row.map((value, at) => h("div", { class: "value" }, cell(value, heads[at].type)))),
         ),
-      // EXPLAIN leaves the statement as a note.
+      // Hide the note in which EXPLAIN repeats the statement.
       warnings
         .filter(({ code }) => code !== NOTE)
         .map(({ code, message }) => h("p", { class: "notice" }, `Warning ${code}: ${message}`)),
       h(
         "div",
         { class: "pager" },
-        `${truncated ? "The first " : ""}${plural(found.length, "row")}${found.length > SHOWN ? `, ${count(SHOWN)} of them here,` : ""} in ${took} ms, up to ${lag} ms old`,
+        `${truncated ? "First " : ""}${plural(found.length, "row")}${found.length > SHOWN ? ` (${count(SHOWN)} shown)` : ""} in ${took} ms, replication lag up to ${lag} ms`,
         h("span", { class: "grow" }),
         found.length > 0 && [
           h("button", { type: "button", class: "button", onclick: () => copy(text()) }, "Copy"),
@@ -158,7 +158,11 @@ export async function sql({ query: given }, { session, copy }) {
         "div",
         { class: "top" },
         h("h1", {}, "SQL"),
-        h("span", { class: "muted" }, `reads only; any MySQL client can do the same${address ? ` at ${address}` : ""}`),
+        h(
+          "span",
+          { class: "muted" },
+          `read-only; also available to any MySQL client${address ? ` at ${address}` : ""}`,
+        ),
         h("span", { class: "grow" }),
       ),
       h(
@@ -192,7 +196,7 @@ export async function sql({ query: given }, { session, copy }) {
           "div",
           {},
           panel(
-            "Recipes",
+            "Example queries",
             "",
             h(
               "ul",
@@ -232,7 +236,7 @@ export async function sql({ query: given }, { session, copy }) {
                               run(field.text);
                             },
                           },
-                          "Show some rows",
+                          "Preview rows",
                         ),
                       ),
                       each.map(([column, type]) =>

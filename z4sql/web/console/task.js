@@ -1,4 +1,4 @@
-// Task: why it was or was not delivered, what happened, what comes next, and what one can do about it.
+// The task view, which explains a task's status and shows its history, data and available actions.
 
 import { moments } from "./charts.js";
 import { asked, changing, confirmed, h, mark, panel } from "./dom.js";
@@ -18,32 +18,32 @@ let counted = new Map();
 
 const EVENTS = {
   created: ["created", () => "Created"],
-  leased: ["leased", (e) => `Attempt ${e.attempt} begins, by ${e.detail}`],
+  leased: ["leased", (e) => `Attempt ${e.attempt} started by ${e.detail}`],
   acked: ["done", () => "Done"],
   nacked: ["dead", (e) => `Attempt ${e.attempt} failed`],
-  released: ["scheduled", () => "Given back untouched"],
-  snoozed: ["scheduled", () => "Put off"],
-  lease_expired: ["late", (e) => `Attempt ${e.attempt}: no answer before the lease ended`],
+  released: ["scheduled", () => "Released without processing"],
+  snoozed: ["scheduled", () => "Snoozed"],
+  lease_expired: ["late", (e) => `Attempt ${e.attempt} timed out: the lease expired`],
   extended: ["leased", () => "Lease extended"],
-  dead: ["dead", () => "Dead: no further attempt"],
+  dead: ["dead", () => "Marked dead: no more retries"],
   canceled: ["canceled", () => "Canceled"],
   expired: ["expired", () => "Expired"],
   rescheduled: ["scheduled", () => "Rescheduled"],
-  run_now: ["scheduled", () => "Made due at once"],
+  run_now: ["scheduled", () => "Set to run immediately"],
   updated: ["created", () => "Edited"],
-  redriven: ["failing", () => "Redriven: due again, attempts from 0"],
+  redriven: ["failing", () => "Redriven: due again, attempt count reset"],
 };
 const ERRORS = ["nacked", "dead", "snoozed"];
 const ENDS = {
-  acked: ["done", "done"],
+  acked: ["done", "succeeded"],
   nacked: ["dead", "failed"],
-  dead: ["dead", "was the last"],
-  released: ["scheduled", "was given back untouched"],
-  snoozed: ["scheduled", "was put off"],
-  lease_expired: ["late", "gave no answer before its lease ended"],
+  dead: ["dead", "failed permanently"],
+  released: ["scheduled", "was released without processing"],
+  snoozed: ["scheduled", "was snoozed"],
+  lease_expired: ["late", "timed out: the lease expired"],
 };
 
-// An attempt is one entry: its lease, and how that ended.
+// Convert events to history entries, merging each lease and its outcome into one attempt.
 function entriesOf(events) {
   const entries = [];
   for (const event of events) {
@@ -70,14 +70,14 @@ function entriesOf(events) {
 function life(task) {
   const due = read(task.nextAttemptAt ?? task.deliverAt),
     entries = entriesOf(task.events);
-  // Of many events the first and the newest are kept.
+  // The server retains only the first event and the most recent ones.
   const gap = task.events[0]?.kind !== "created" ? 0 : task.events[1]?.attempt > 1 ? 1 : -1;
-  if (gap >= 0) entries.splice(gap, 0, { look: "created", text: "Older events are not kept" });
+  if (gap >= 0) entries.splice(gap, 0, { look: "created", text: "Older events were discarded" });
   if (task.state === "scheduled" && due > Date.now())
     entries.push({
       at: due,
       look: "scheduled",
-      text: task.attempts ? `Attempt ${task.attempts + 1} will begin` : "Due",
+      text: task.attempts ? `Attempt ${task.attempts + 1} scheduled` : "Due",
       soon: true,
       took: away(due),
     });
@@ -129,7 +129,7 @@ const hexadecimal = (bytes) =>
     ).join(" "),
   ).join("\n");
 
-// `editable`: the payload itself where it is text, otherwise null.
+// Format a payload for display. `editable` is the original text, or null if the payload is binary.
 export function payloadOf({ payload: coded = "" }) {
   const bytes = bytesOf(coded),
     text = textOf(coded),
@@ -142,7 +142,7 @@ export function payloadOf({ payload: coded = "" }) {
       editable: null,
     };
   try {
-    // Longer numbers would come out of JSON.parse as others.
+    // JSON.parse would round numbers this long.
     if (/\d{16}/.test(text)) throw new SyntaxError();
     return { kind: `JSON, ${size}`, payload: JSON.stringify(JSON.parse(text), null, 2), editable: text };
   } catch {
@@ -152,7 +152,7 @@ export function payloadOf({ payload: coded = "" }) {
 
 const LOOKS = { leased: "leased", done: "done", dead: "dead", expired: "expired", canceled: "canceled" };
 
-// A field for a text, which stays as it is to the last line break unless somebody changes it: fields change them.
+// Create a text field. Browsers normalize line breaks, so its `text()` returns the original string if it is unedited.
 export const field = (text, name, attributes) => {
   const lines = attributes.rows || /[\r\n]/.test(text),
     made = h(lines ? "textarea" : "input", { name, ...attributes });
@@ -161,9 +161,9 @@ export const field = (text, name, attributes) => {
   return made;
 };
 
-// Metadata as pairs of fields, and the payload if it is text. `save` is given the update and the task that it is for,
-// `again` reads that task anew: when only its attempts went on, the edit goes on too. What somebody else edited
-// meanwhile takes the place of what was not touched here, and is shown before anything is saved.
+// Show the dialog for editing metadata and a text payload. `save` receives the update and the task that it is based on.
+// On an etag conflict, `reload` fetches the task. If its metadata and payload are unchanged, the save is retried.
+// Otherwise the concurrent edits are merged into the untouched fields for the user to review.
 function editing(task, save, again) {
   const pair = ([name, value]) =>
     h(
@@ -176,7 +176,7 @@ function editing(task, save, again) {
         {
           type: "button",
           class: "button quiet",
-          "aria-label": `Without ${name || "this"}`,
+          "aria-label": `Remove ${name || "this key"}`,
           onclick: (event) => event.target.closest(".pair").remove(),
         },
         "×",
@@ -189,14 +189,14 @@ function editing(task, save, again) {
   const show = (metadata, payload) => {
     pairs.replaceChildren(...Object.entries(metadata).sort().map(pair));
     text = payload !== null && field(payload, "payload", { rows: 8, spellcheck: "false", "aria-label": "Payload" });
-    content.replaceChildren(text || h("p", {}, "It is no text, and stays as it is."));
+    content.replaceChildren(text || h("p", {}, "The payload is binary and cannot be edited here."));
   };
   const typed = () => {
     const texts = (name) => [...pairs.querySelectorAll(`[name=${name}]`)].map((each) => each.text()),
       values = texts("value"),
       names = texts("name"),
       twice = names.find((name, at) => names.indexOf(name) !== at);
-    if (twice !== undefined) throw new Error(`${twice || "The empty name"} stands there twice.`);
+    if (twice !== undefined) throw new Error(`Duplicate metadata key: ${twice || "(empty)"}.`);
     return Object.fromEntries(names.map((name, at) => [name, values[at]]));
   };
   const merge = (now) => {
@@ -229,7 +229,7 @@ function editing(task, save, again) {
     const others = merge(await again());
     if (!others.length) return run();
     throw new Error(
-      `Meanwhile somebody else changed ${others.join(", ")}. What you did not touch is now as they left it: look again, then save.`,
+      `Another user changed ${others.join(", ")} while you were editing. The fields that you did not edit have been updated. Review them and save again.`,
     );
   };
   show(task.metadata ?? {}, payloadOf(task).editable);
@@ -249,7 +249,7 @@ function editing(task, save, again) {
             pairs.lastChild.querySelector("input").focus();
           },
         },
-        "Another pair",
+        "Add a key",
       ),
       h("h2", {}, "Payload"),
       content,
@@ -258,12 +258,12 @@ function editing(task, save, again) {
   });
 }
 
-// Who follows an old link is told how long tasks are kept.
+// Rethrow `error`. If the task was not found, add the namespace's retention period to the message.
 const gone = async (error, namespace) => {
   if (error.status === 404) {
     const { retentionSeconds: kept } = await call("Admin/GetNamespace", { namespace }).catch(() => ({}));
     if (kept !== undefined)
-      error.message += `; ${namespace} keeps ${kept ? `tasks for ${span(kept * 1000)}` : "no tasks"} after their end`;
+      error.message += `; ${namespace} retains ${kept ? `tasks for ${span(kept * 1000)}` : "no tasks"} after they finish`;
   }
   throw error;
 };
@@ -279,7 +279,7 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
   const look = LOOKS[found.state] ?? (due < now - LATE_MS ? "late" : found.attempts ? "failing" : "scheduled");
   const { kind, payload, editable } = payloadOf(found),
     pairs = Object.entries(found.metadata ?? {}).sort();
-  // One for each time that the page is drawn: a double click is one change.
+  // Use one request ID per render, so that a double click applies the change only once.
   const requestId = crypto.randomUUID?.() ?? `${now}-${Math.random()}`;
   const changed = (what, etag) =>
     call("Collection/ChangeTask", {
@@ -294,7 +294,7 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
     if (
       due > now &&
       !found.attempts &&
-      !(await confirmed("Deliver now?", `It is due ${away(due)}, at ${full(due)}.`, "Deliver now"))
+      !(await confirmed("Deliver now?", `This task is due ${away(due)}, at ${full(due)}.`, "Deliver now"))
     )
       return;
     change({ runNow: {} }, "Due now");
@@ -302,15 +302,15 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
   const cancel = async () =>
     (await confirmed(
       "Cancel this task?",
-      "It is not delivered any more. It can be redriven later, and is then due at once.",
+      "The task will not be delivered. You can redrive it later, which makes it due immediately.",
       "Cancel the task",
     )) && change({ cancel: {} }, "Canceled");
   const remove = async () =>
-    (await confirmed("Remove this task?", "It is gone for good, with its history.", "Remove the task")) &&
+    (await confirmed("Delete this task?", "The task and its history are deleted permanently.", "Delete the task")) &&
     act(async () => {
       await changed({ remove: {} });
       location.hash = toTasks({ ns: inQuery(namespaceName) });
-    }, "Removed");
+    }, "Deleted");
   const edit = () =>
     act(
       () => {
@@ -333,7 +333,7 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
         requestId,
       });
       location.hash = toTask(namespaceName, made.task.id);
-    }, "Sent again: this is the new task");
+    }, "Created a copy of the task");
   const when = h(
     "form",
     {
@@ -345,13 +345,14 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
           at = bound(given);
         act(
           () => {
-            if (at === null) throw new Error(`${given} is no time: write +2h, or ${full(now).slice(0, 16)}`);
-            if (at < Date.now()) throw new Error(`${full(at)} is over: Run now delivers it at once`);
+            if (at === null) throw new Error(`Invalid time ${given} (examples: +2h, ${full(now).slice(0, 16)})`);
+            if (at < Date.now())
+              throw new Error(`${full(at)} is in the past. Use Run now to deliver the task immediately.`);
             when.hidden = true;
             return changed({ reschedule: new Date(at).toISOString() });
           },
           `Due at ${full(at ?? now)}`,
-          // One that failed waits for its next attempt, long behind the time that it was made for.
+          // For a task that has failed, undo must restore its next attempt time, not its original due time.
           ({ task: after }) =>
             changed({ reschedule: found.attempts ? found.nextAttemptAt : found.deliverAt }, after.etag),
         );
@@ -369,10 +370,10 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
     at && [h("dt", {}, name), h("dd", { title: both(at) }, full(at), h("span", { class: "muted" }, away(at)))];
   const others = (q) => {
     const href = toTasks({ ns: inQuery(namespaceName), from: "-7d", to: "+7d", q });
-    return h("a", { class: "more", href }, "find others");
+    return h("a", { class: "more", href }, "find matching");
   };
   const shared = (name, value) => value && [h("dt", {}, name), h("dd", {}, value, others(exactly(value)))];
-  // An error is quoted as it is, whatever instants stand in it.
+  // Turn the IDs of other tasks into links. The task's last error is displayed verbatim.
   const linked = (text) =>
     text
       .split(IDS)
@@ -416,7 +417,7 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
             class: "button",
             onclick: () => copy(`${text}\n${new URL(toTask(namespaceName, id), location.href)}`),
           },
-          "Copy answer",
+          "Copy explanation",
         ),
       ),
       h(
@@ -442,9 +443,9 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
                 changing("Edit", edit),
               ],
               ["dead", "expired", "canceled"].includes(found.state) &&
-                changing("Redrive", () => change({ redrive: {} }, "Due now, attempts from 0"), "main"),
+                changing("Redrive", () => change({ redrive: {} }, "Due now, attempt count reset"), "main"),
               found.state === "done" && changing("Send again", sendAgain),
-              open ? changing("Cancel", cancel, "danger") : changing("Remove", remove, "danger"),
+              open ? changing("Cancel", cancel, "danger") : changing("Delete", remove, "danger"),
             ],
           ),
           may("produce") && found.state === "scheduled" && when,
@@ -453,7 +454,7 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
       h(
         "div",
         { class: "columns task" },
-        panel("What happened", `${zone()}, newest first`, life(found)),
+        panel("History", `${zone()}, newest first`, life(found)),
         h(
           "div",
           {},
@@ -495,7 +496,7 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
                   { tabindex: 0 },
                   payload.slice(0, PAYLOAD_SHOWN),
                   payload.length > PAYLOAD_SHOWN &&
-                    `\n... ${count(payload.length - PAYLOAD_SHOWN)} more characters: Copy takes them all`,
+                    `\n... ${count(payload.length - PAYLOAD_SHOWN)} more characters. Use Copy to get the full payload.`,
                 )
               : h("p", { class: "nothing muted" }, "Empty"),
           ),
@@ -518,8 +519,8 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
                 h("dt", {}, "Result"),
                 h("dd", { class: "mono" }, payloadOf({ payload: found.result }).payload),
               ],
-              found.requestId && [h("dt", {}, "Request id"), h("dd", { class: "mono" }, found.requestId)],
-              h("dt", {}, "Id"),
+              found.requestId && [h("dt", {}, "Request ID"), h("dd", { class: "mono" }, found.requestId)],
+              h("dt", {}, "ID"),
               h("dd", { class: "mono" }, id),
             ),
           ),
@@ -529,7 +530,7 @@ export async function task({ names: [namespaceName, id] }, { may, act, copy }) {
   };
 }
 
-// How many tasks of the day before and after have the same error, once that is counted.
+// Render the number of other tasks due within a day of now that have the same error. The count loads asynchronously.
 function sameError({ namespace, lastError: error, id }) {
   if (!error) return null;
   const line = h("p", { class: "muted others" }),
@@ -538,11 +539,11 @@ function sameError({ namespace, lastError: error, id }) {
   const show = (n) =>
     n > 0 &&
     line.replaceChildren(
-      `${plural(n, "other task")} of ${namespace} ${n === 1 ? "has" : "have"} the same error. `,
+      `${plural(n, "other task")} in ${namespace} ${n === 1 ? "has" : "have"} the same error. `,
       h(
         "a",
         { href: toTasks({ ns: inQuery(namespace), from: "-1d", to: "+1d", q: exactly(error, "error") }) },
-        "See them",
+        "View tasks",
       ),
     );
   if (last) show(last.n);

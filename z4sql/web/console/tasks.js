@@ -1,4 +1,4 @@
-// Tasks: those of a search, with counts by state and the same chart as everywhere.
+// The task search view, with counts by state, a chart and bulk actions.
 
 import { CHANGES, changeMany, found as allFound } from "./changing.js";
 import { barsOf, horizon } from "./charts.js";
@@ -25,23 +25,23 @@ export function happened(task) {
     next = read(task.next_attempt_at);
   switch (stateOf(task)) {
     case "failing":
-      return `${task.last_error || "its consumer gave no answer"}; again ${next > now ? away(next) : "now"}`;
+      return `${task.last_error || "the consumer did not respond"}; next retry ${next > now ? away(next) : "now"}`;
     case "leased":
-      return `with ${task.lease_owner} until ${clock(read(task.lease_until))}`;
+      return `leased by ${task.lease_owner} until ${clock(read(task.lease_until))}`;
     case "dead":
-      return task.last_error || "no error was given";
+      return task.last_error || "no error message";
     case "expired":
-      return "nobody had finished it in time";
+      return "expired before it was completed";
     case "canceled":
       return task.attempts ? `canceled after ${plural(task.attempts, "attempt")}` : "canceled before it was delivered";
     case "done":
       return task.attempts > 1
-        ? `done in attempt ${task.attempts}`
+        ? `done on attempt ${task.attempts}`
         : `delivered ${span(task.lateness_ms ?? 0)} after it was due`;
     default: {
       const late = span(now - next);
       if (next > now) return "not due yet";
-      // These may wait for others, not for a consumer: the task's own view knows.
+      // These tasks may be blocked by other tasks instead of lacking a consumer. The task view shows the cause.
       if (task.group_name) return `due for ${late}, in the group ${task.group_name}`;
       if (task.limit_key) return `due for ${late}, under the limit key ${task.limit_key}`;
       return `overdue by ${late}`;
@@ -49,7 +49,7 @@ export function happened(task) {
   }
 }
 
-// The keys of metadata: first those that most tasks of the page have; of those, the ones that tell them apart.
+// Return the metadata keys, ordered by how many tasks have them and then by their number of distinct values.
 function keysOf(found) {
   const seen = new Map();
   for (const { pairs } of found)
@@ -58,14 +58,14 @@ function keysOf(found) {
     .sort(([, a], [, b]) => b.length - a.length || new Set(b).size - new Set(a).size)
     .map(([name]) => name);
 }
-// Heads of the columns of metadata. `choose` is given the keys that a reader wants instead.
+// Render the headings of the metadata columns. `onSelect` receives the keys that the user chooses.
 const keyHeads = (keys, all, choose) =>
   keys.map((name, at) => [
     choose && all.length > 1
       ? h(
           "select",
           {
-            "aria-label": "Shown of the metadata",
+            "aria-label": "Metadata key to display",
             onchange: ({ target: { value } }) =>
               choose(keys.map((each, other) => (other === at ? value : each === value ? name : each))),
           },
@@ -86,7 +86,7 @@ export async function listed(search, query, limit = PAGE, options = {}) {
     const params = [...search.params, ...(place ?? [])];
     return { text, params, found: await rows(text, params, options) };
   };
-  // Where there is more than a page, it begins with what became due last, not with what is furthest ahead.
+  // If there are several pages, start with the most recently due task instead of the one furthest in the future.
   const fromNow = !before && !query.get("state") && down && search.to > now;
   const [all, past] = await Promise.all([page(before), fromNow && page([forSql(now), ""])]);
   return past?.found?.length && all.found.length > limit && read(all.found[0].deliver_at) > now
@@ -94,7 +94,7 @@ export async function listed(search, query, limit = PAGE, options = {}) {
     : all;
 }
 
-// For which address a reader wants to wait for counts that take long.
+// The URL for which the user requested the longer count timeout.
 let patient = null;
 const counted = (search, step_s) =>
   rows(
@@ -103,24 +103,24 @@ const counted = (search, step_s) =>
     patient === location.hash ? { timeout_ms: 30_000, max_age_ms: 60_000 } : {},
   );
 
-// `picking`: a box to pick each task by. `keys`: of the metadata, if a reader chose them by `choose`.
+// Render a task table. `selectable` adds checkboxes. `keys` are the metadata columns, which `onSelect` can change.
 export function taskTable(found, { withNamespace = true, keysMax = 2, picking = false, keys: chosen, choose } = {}) {
   const tasks = found.map((task) => ({ ...task, pairs: task.metadata ? JSON.parse(task.metadata) : {} })),
     all = keysOf(tasks),
     keys = chosen ?? all.slice(0, keysMax);
   return table(
     [
-      ...(picking ? [[h("input", { type: "checkbox", "aria-label": "Pick this page" }), "pick"]] : []),
+      ...(picking ? [[h("input", { type: "checkbox", "aria-label": "Select this page" }), "pick"]] : []),
       "State",
       `Due, ${zone()}`,
       ...(withNamespace ? [["Namespace", "less"]] : []),
       ...keyHeads(keys, all, choose),
-      ["Attempts", "num less"],
-      ["What happened last", "cut"],
-      ["Id", "less"],
+      ["Max attempts", "num less"],
+      ["Last event", "cut"],
+      ["ID", "less"],
     ],
     tasks.map((task, at) => [
-      ...(picking ? [h("input", { type: "checkbox", value: at, "aria-label": `Pick ${task.id}` })] : []),
+      ...(picking ? [h("input", { type: "checkbox", value: at, "aria-label": `Select ${task.id}` })] : []),
       state(stateOf(task)),
       h(
         "a",
@@ -138,7 +138,7 @@ export function taskTable(found, { withNamespace = true, keysMax = 2, picking = 
   );
 }
 
-// What was picked, and what can be done with it; while anything is, the page rests. `all`: reads all that the search finds.
+// Add the bulk action bar to a task table. Refreshing pauses while tasks are selected. `all` fetches every match.
 function pickable(shown, found, total, { act, all }) {
   const boxes = [...shown.querySelectorAll("tbody input")],
     whole = shown.querySelector("thead input"),
@@ -161,7 +161,9 @@ function pickable(shown, found, total, { act, all }) {
       h(
         "b",
         {},
-        everything ? `All ${total === undefined ? "" : `${count(total)} `}that match` : `${picked.length} picked`,
+        everything
+          ? `All ${total === undefined ? "" : `${count(total)} `}matching tasks selected`
+          : `${picked.length} selected`,
       ),
       ...Object.entries(CHANGES)
         .filter(([, change]) => fits(change))
@@ -197,7 +199,7 @@ function pickable(shown, found, total, { act, all }) {
                 changed();
               },
             },
-            total === undefined ? "Pick all that match" : `Pick all ${count(total)} that match`,
+            total === undefined ? "Select all matching tasks" : `Select all ${count(total)} matching tasks`,
           ),
     );
   };
@@ -217,7 +219,7 @@ function pickable(shown, found, total, { act, all }) {
   return [bar, shown];
 }
 
-// New rows do not push those that are being read: a list that is asked for again begins where it began.
+// The first row of the displayed list. A refresh starts from it, so that new tasks do not shift the visible rows.
 let top = null;
 const newerThan = async ([at, id], ahead, search, state) => {
   const [{ n }] = await rows(
@@ -228,7 +230,7 @@ const newerThan = async ([at, id], ahead, search, state) => {
 };
 
 export async function tasks({ query }, { may, act, anew, again, tell }) {
-  // A time that cannot be read is as if it were left out.
+  // Ignore invalid time bounds.
   for (const name of ["from", "to"]) if (bound(query.get(name)) === null) query.delete(name);
   const { from, to, names, parts } = await searches(query),
     isWhole = parts[0]?.table === "tasks";
@@ -238,36 +240,36 @@ export async function tasks({ query }, { may, act, anew, again, tell }) {
     location.hash = toTasks({ ...whole, ...changes });
   };
   const step_s = STEPS_S.find((each) => (to - from) / 1000 / each <= 60) ?? 2_592_000;
-  // A search in all namespaces ends when it has a page; the chart is for what can be counted at once.
+  // A search across namespaces stops once it has a full page. The chart is shown only if a single query can count it.
   const list = { found: [], text: "", params: [] };
   const counting =
     isWhole && parts.length === 1 && (names.length <= CHARTED_MAX || given.q.length || patient === location.hash)
       ? counted(parts[0], step_s).catch(() => null)
       : null;
   const steady = !anew && top?.address === location.hash ? top : null;
-  // No id goes on with a z.
+  // The suffix "z" sorts after the ID itself, which makes the cursor inclusive.
   const asked = new URLSearchParams(query);
   if (steady) asked.set("before", `${steady.first[0]}~${steady.first[1]}z`);
   const newer = steady && isWhole ? newerThan(steady.first, steady.ahead, parts[0], given.state).catch(() => 0) : 0;
   let looked = 0;
-  // Who has just asked waits, and may stop it; what the page asks again by itself is to cost little.
+  // A search that the user started gets a long timeout. Automatic refreshes use the short default.
   const patience = anew ? { timeout_ms: LOOKING_S * 1000 } : {};
   for (const part of parts) {
     let next;
     try {
       next = await listed(part, asked, PAGE, patience);
     } catch (error) {
-      // What was found until a reader had enough is shown.
+      // If the user stops the search, show the results found so far.
       if (!(error instanceof Stopped && list.found.length)) {
         if (anew && error.code === TOOK_TOO_LONG)
-          error.message = `Looking took longer than ${LOOKING_S} s: name a namespace, or a shorter time.`;
+          error.message = `The search timed out after ${LOOKING_S} s. Specify a namespace or a shorter time range.`;
         throw error;
       }
       list.stopped = true;
       break;
     }
     looked += part.names.length;
-    if (parts.length > 1) tell(`Looked at ${count(looked)} of ${plural(names.length, "namespace")}`);
+    if (parts.length > 1) tell(`Searched ${count(looked)} of ${plural(names.length, "namespace")}`);
     Object.assign(list, { text: list.text || next.text, params: list.text ? list.params : next.params });
     list.found.push(...next.found);
     list.ahead ||= next.ahead;
@@ -323,7 +325,7 @@ export async function tasks({ query }, { may, act, anew, again, tell }) {
         oninput: ({ target }) =>
           target.setCustomValidity(
             target.value.trim() && bound(target.value) === null
-              ? `This is no time: write -4h, +1h, or ${full(Date.now()).slice(0, 16)}`
+              ? `Invalid time (examples: -4h, +1h, ${full(Date.now()).slice(0, 16)})`
               : "",
           ),
       }),
@@ -369,7 +371,7 @@ export async function tasks({ query }, { may, act, anew, again, tell }) {
         taken.map((each) => columns.map((name) => each[name])),
       ),
     );
-    return `${taken.length === EXPORTED_MAX ? "The first " : ""}${plural(taken.length, "task")} saved in tasks.csv`;
+    return `${taken.length === EXPORTED_MAX ? "First " : ""}${plural(taken.length, "task")} exported to tasks.csv`;
   };
   const last = found.at(-1);
   return {
@@ -418,7 +420,7 @@ export async function tasks({ query }, { may, act, anew, again, tell }) {
                 "button",
                 {
                   type: "button",
-                  "aria-label": `Without ${text}`,
+                  "aria-label": `Remove ${text}`,
                   onclick: () => go({ q: given.q.filter((_each, other) => other !== at) }),
                 },
                 "×",
@@ -458,7 +460,7 @@ export async function tasks({ query }, { may, act, anew, again, tell }) {
             ? h(
                 "p",
                 { class: "uncounted" },
-                "More than can be counted in 2 s. ",
+                "Counting the tasks timed out after 2 s. ",
                 h(
                   "button",
                   {
@@ -469,7 +471,7 @@ export async function tasks({ query }, { may, act, anew, again, tell }) {
                       again();
                     },
                   },
-                  "Count all the same, for up to 30 s",
+                  "Retry with a 30 s timeout",
                 ),
               )
             : h("div", { class: "gap" }),
@@ -491,28 +493,32 @@ export async function tasks({ query }, { may, act, anew, again, tell }) {
           h(
             "div",
             { class: "pager" },
-            `${more && parts.length > 1 ? "The first " : ""}${plural(found.length, "task")}, ${clock(read(found[0].deliver_at))} to ${clock(read(last.deliver_at))}`,
-            !isWhole && ", of those nearest to now",
+            `${more && parts.length > 1 ? "First " : ""}${plural(found.length, "task")}, ${clock(read(found[0].deliver_at))} to ${clock(read(last.deliver_at))}`,
+            !isWhole && ", from the tasks due closest to now",
             list.stopped && `, in ${count(looked)} of ${plural(names.length, "namespace")}`,
             h("span", { class: "grow" }),
             list.ahead && h("a", { class: "button", href: toTasks({ ...whole, state: "scheduled" }) }, "Not yet due"),
             given.before && h("a", { class: "button", href: toTasks(whole) }, "First page"),
             more &&
               parts.length === 1 &&
-              h("a", { class: "button", href: toTasks({ ...given, before: `${last.deliver_at}~${last.id}` }) }, "More"),
+              h(
+                "a",
+                { class: "button", href: toTasks({ ...given, before: `${last.deliver_at}~${last.id}` }) },
+                "Next page",
+              ),
           ),
       ),
     ],
   };
 }
 
-// Names to choose from, when a reader is about to type one.
+// Load the namespace suggestions when the field receives focus.
 async function offered({ target }) {
   const names = await namespaces().catch(() => []);
   target.list?.replaceChildren(...names.slice(0, OFFERED_MAX).map(({ name }) => h("option", { value: inQuery(name) })));
 }
 
-// Namespaces that a reader may have meant; null if there is one of that name.
+// Return namespaces with similar names, or null if the given namespace exists.
 async function similarTo(given) {
   if (!given || /[,*]/.test(given)) return null;
   const [name] = fromQuery(given);
@@ -526,11 +532,11 @@ async function similarTo(given) {
 function nothing(given, names, from, to, whole, similar) {
   if (similar)
     return empty(
-      `There is no namespace ${given.ns}`,
+      `Namespace ${given.ns} not found`,
       similar.length ? "Did you mean " : "See ",
       similar.map((name) => [h("a", { href: toTasks({ ...whole, ns: inQuery(name) }) }, name), ", "]),
-      similar.length > 0 && "or one of ",
-      h("a", { href: toNamespaces() }, "all that there are"),
+      similar.length > 0 && "or another of ",
+      h("a", { href: toNamespaces() }, "the existing namespaces"),
       similar.length ? "?" : ".",
     );
   const where = given.ns ? given.ns : `${plural(names.length, "namespace")}`,
@@ -538,13 +544,17 @@ function nothing(given, names, from, to, whole, similar) {
   const [typed, ...others] = given.q,
     part = typed && !others.length && /^[^":*][^:*]{2,}$/.test(typed) && `*${typed}*`;
   return empty(
-    "No such task",
-    `Looked at ${where}, due from ${full(from)} to ${full(to)}. `,
-    part && [h("a", { href: toTasks({ ...whole, q: part }) }, `Look for values that contain ${typed}`), ", "],
-    h("a", { href: toTasks(wider) }, part ? "look a week further on both sides" : "Look a week further on both sides"),
+    "No matching tasks",
+    `Searched ${where} for tasks due from ${full(from)} to ${full(to)}. `,
+    part && [h("a", { href: toTasks({ ...whole, q: part }) }, `Search for values that contain ${typed}`), ", "],
+    h(
+      "a",
+      { href: toTasks(wider) },
+      part ? "widen the time range by a week in each direction" : "Widen the time range by a week in each direction",
+    ),
     (typed || given.state) && [
       ", or ",
-      h("a", { href: toTasks({ ns: given.ns, from: given.from, to: given.to }) }, "at all tasks of that time"),
+      h("a", { href: toTasks({ ns: given.ns, from: given.from, to: given.to }) }, "show all tasks in this time range"),
     ],
     ".",
   );

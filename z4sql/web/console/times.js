@@ -1,4 +1,4 @@
-// Instants and lengths of time as people read them, in UTC or the reader's own zone; numbers too.
+// Parses and formats timestamps, durations and numbers. Times are displayed in UTC or the user's time zone.
 
 let local = localStorage.getItem("z4-zone") === "local";
 export const isLocal = () => local;
@@ -8,20 +8,20 @@ export const setLocal = (wanted) => {
 };
 export const zone = () => (local ? Intl.DateTimeFormat().resolvedOptions().timeZone : "UTC");
 
-// Milliseconds since 1970 of what SQL ("2026-01-02 03:04:05", in UTC) or a call ("2026-01-02T03:04:05Z") says.
+// Parse a SQL ("2026-01-02 03:04:05", UTC) or RFC 3339 timestamp into milliseconds since the epoch.
 export const read = (text) => (text ? Date.parse(text.includes("T") ? text : `${text.replace(" ", "T")}Z`) : null);
 export const forSql = (ms) => new Date(ms).toISOString().replace("T", " ").replace("Z", "");
 const inZone = (ms, own = local) => new Date(ms - (own ? new Date(ms).getTimezoneOffset() * 60_000 : 0)).toISOString();
 export const full = (ms) => inZone(ms).slice(0, 19).replace("T", " ");
-// Without the day where it is today.
+// Format a timestamp, omitting the date if it is today.
 export const clock = (ms) =>
   inZone(ms).slice(0, 10) === inZone(Date.now()).slice(0, 10) ? inZone(ms).slice(11, 19) : full(ms);
 export const hour = (ms) => inZone(ms).slice(11, 16);
 export const day = (ms) => inZone(ms).slice(5, 10);
 export const both = (ms) =>
-  `${inZone(ms, false).slice(0, 19)}Z, ${inZone(ms, true).slice(0, 19).replace("T", " ")} here`;
+  `${inZone(ms, false).slice(0, 19)}Z, ${inZone(ms, true).slice(0, 19).replace("T", " ")} local time`;
 
-// The two greatest units that matter, in the words of the peer's own sentences: `format_duration` in times.py.
+// Durations use at most two units, to match `format_duration` in times.py.
 const STEPS = [
   [31_536_000, "y"],
   [86_400, "d"],
@@ -49,11 +49,11 @@ export const away = (ms, now = Date.now()) => {
   return size < 1000 ? "now" : ms > now ? `in ${length}` : `${length} ago`;
 };
 
-// "-4h", "+1h", "2026-01-02T03:04:05Z"; without a zone as the page shows times, without a day today. Null for anything else.
+// Time input is relative ("-4h", "+1h") or absolute. The zone defaults to the displayed one, and the date to today.
 const UNITS = { s: 1e3, m: 6e4, h: 36e5, d: 864e5 };
 const RELATIVE = /^\s*([+-]?)(\d{1,5})([smhd])\s*$/;
 const INSTANT = /^\s*(\d{4}-\d\d-\d\d)?[T ]*(\d?\d:\d\d(?::\d\d(?:\.\d+)?)?)?\s*(Z|[+-]\d\d:?\d\d)?\s*$/i;
-// Of a day that no month has, `Date` makes another one.
+// `Date` rolls invalid dates such as February 30 over into the next month, so check that the date round-trips.
 const isDay = (text) => new Date(Date.parse(`${text}T00:00Z`) || 0).toISOString().startsWith(text);
 export const bound = (text, now = Date.now()) => {
   const relative = RELATIVE.exec(text ?? "");
@@ -63,12 +63,12 @@ export const bound = (text, now = Date.now()) => {
   const at = Date.parse(`${day_ ?? full(now).slice(0, 10)}T${(time ?? "00:00").replace(/^\d:/, "0$&")}${zone_}`);
   return Number.isNaN(at) ? null : at;
 };
-// A bound as it stands in addresses, and as its field shows it.
+// Convert a time bound to its form in URLs, and to its form in input fields.
 export const kept = (text) =>
   RELATIVE.test(text) ? text.trim() : new Date(bound(text)).toISOString().replace(".000Z", "Z");
 export const written = (text) =>
   RELATIVE.test(text) || bound(text) === null ? text : full(bound(text)).replace(/:00$/, "");
-// A peer's sentence: its instants, with how far away they were, as this reader has them.
+// Rewrite the timestamps and relative times in a server message for the user's time zone and clock.
 export const told = (text, now = Date.now()) =>
   text.replace(
     /(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?Z)( \([^()]*\))?/g,

@@ -1,4 +1,4 @@
-// What the console takes of CodeMirror; `make` beside it bundles this.
+// The parts of CodeMirror that the console uses. The `make` script in this folder bundles them.
 
 import { autocompletion, closeBrackets, closeBracketsKeymap, completionKeymap } from "@codemirror/autocomplete";
 import { defaultKeymap, history, historyKeymap } from "@codemirror/commands";

@@ -7,7 +7,7 @@ The first byte of a row's key determines its kind::
 
     k key                 an `Item`
     x expiry key          empty: keys that have a TTL, in order of expiry
-    l name                a `KeyLease`
+    l name                a `KeptLease`
     e expiry name         empty: leases in order of expiry
     m number key          empty: the keys of each lease
     d number              empty: ended leases whose keys are not all removed yet
@@ -323,9 +323,9 @@ class KvMachine(TableMachine):
         lo, hi = self._swept_us, min(clock_us + 1, _LATEST_US)
         return self.table.scan(_numbered(kind, lo), _numbered(kind, hi))
 
-    def _kept(self, name: bytes) -> pb.KeyLease:
+    def _kept(self, name: bytes) -> pb.KeptLease:
         """Return the lease with this name. Its number is 0 if it does not exist."""
-        return pb.KeyLease.FromString(self.table.get(b"l" + name) or b"")
+        return pb.KeptLease.FromString(self.table.get(b"l" + name) or b"")
 
     def _keep(self, wanted: pb.Lease) -> int:
         """Create or renew a lease, and return its number."""

@@ -84,7 +84,7 @@ def test_priorities_groups_and_limits_are_set_shown_and_enforced(run: Run, clien
     assert "and waits: no task under its limit key 'acme' may run." in out
     first, second = (client.create("lanes", group="account", payload=name) for name in (b"1", b"2"))
     low = client.create("lanes", payload=b"low")
-    with client.consume("lanes", credit=9) as tasks:
+    with client.consume("lanes", prefetch=9) as tasks:
         coming = iter(tasks)
         came = [next(coming), next(coming)]
         assert {one.task.id for one in came} == {first, low}
@@ -349,7 +349,7 @@ def test_explain_describes_each_stage_of_the_task_lifecycle(run: Run, client: Cl
     client.namespaces.resume("why")
     run("task", "reschedule", "why", task_id, "--at=-1m")
     assert "no consumer of 'why' is connected." in run("task", "explain", "why", task_id)[1]
-    client.namespaces.set("why", max_attempts=2, min_backoff_ms=0, max_backoff_ms=0)
+    client.namespaces.set("why", max_attempts=2, min_backoff=timedelta(0), max_backoff=timedelta(0))
     with client.consume("why", name="worker-7") as deliveries:
         coming = iter(deliveries)
         first = next(coming)
@@ -503,7 +503,9 @@ def test_consume_exec_settles_tasks_by_exit_code(
     cluster: TestCluster, client: Client, tmp_path: Path
 ) -> None:
     client.namespaces.set("programs", max_attempts=1)
-    client.namespaces.set("programs", min_backoff_ms=10, max_backoff_ms=10)
+    client.namespaces.set(
+        "programs", min_backoff=timedelta(milliseconds=10), max_backoff=timedelta(milliseconds=10)
+    )
     payloads = (b"0", b"3", b"65", b"9", b"75")
     ids = {payload: client.create("programs", payload=payload, metadata={"k": "é"}) for payload in payloads}
     script = tmp_path / "handle.sh"
@@ -537,7 +539,7 @@ def test_consume_exec_settles_tasks_by_exit_code(
 def test_task_wait_prints_results_and_reports_failures(client: Client, run: Run) -> None:
     client.namespaces.set("left", max_attempts=1)
     first, second, dead, open_ = (client.create("left") for _ in range(4))
-    with client.consume("left", credit=4, limit=4) as tasks:
+    with client.consume("left", prefetch=4, limit=4) as tasks:
         for delivery in tasks:
             match delivery.task.id:
                 case task_id if task_id == first:

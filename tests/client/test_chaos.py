@@ -79,7 +79,9 @@ async def test_outcomes_are_correct_and_all_tasks_finish_when_the_connection_bre
         AsyncClient(proxy.address, timeout_s=3) as far,
     ):
         pin(far, proxy)
-        await near.namespaces.set(namespace, max_attempts=1000, min_backoff_ms=0, max_backoff_ms=0)
+        await near.namespaces.set(
+            namespace, max_attempts=1000, min_backoff=timedelta(0), max_backoff=timedelta(0)
+        )
         await near.create_many([NewTask(namespace, payload=b"%d" % n) for n in range(COUNT)])
         ended = asyncio.Event()
         said: list[asyncio.Task[Outcome]] = []
@@ -109,7 +111,7 @@ async def test_outcomes_are_correct_and_all_tasks_finish_when_the_connection_bre
         breaking = asyncio.create_task(break_off())
         async with (
             asyncio.timeout(120),
-            far.consume(namespace, credit=CREDIT, lease=timedelta(seconds=2)) as tasks,
+            far.consume(namespace, prefetch=CREDIT, lease=timedelta(seconds=2)) as tasks,
         ):
             while not await finished():
                 waiting = asyncio.ensure_future(anext(tasks))

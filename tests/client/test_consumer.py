@@ -44,7 +44,7 @@ async def client(cluster: TestCluster) -> AsyncIterator[AsyncClient]:
 async def test_every_task_is_delivered_once_and_acknowledged(client: AsyncClient) -> None:
     ids = {await client.create("once", payload=b"%d" % number) for number in range(300)}
     seen: list[str] = []
-    async with client.consume("once", credit=20, limit=300) as deliveries:
+    async with client.consume("once", prefetch=20, limit=300) as deliveries:
         acks = []
         async for delivery in deliveries:
             seen.append(delivery.task.id)
@@ -58,7 +58,7 @@ async def test_every_task_is_delivered_once_and_acknowledged(client: AsyncClient
 async def test_consumer_leases_no_more_tasks_than_its_limit(client: AsyncClient) -> None:
     for _ in range(10):
         await client.create("limited")
-    async with client.consume("limited", credit=4, limit=6) as deliveries:
+    async with client.consume("limited", prefetch=4, limit=6) as deliveries:
         count = 0
         async for delivery in deliveries:
             assert await delivery.ack() is Outcome.DONE
@@ -144,7 +144,7 @@ async def test_errors_identify_invalid_arguments_and_unreachable_endpoints(clien
         async with client.consume([]):
             pass
     with pytest.raises(ValueError, match="credit must lie between"):
-        client.consume("x", credit=0)
+        client.consume("x", prefetch=0)
     with pytest.raises(ValueError, match="limit must not be negative"):
         client.consume("x", limit=-1)
     async with AsyncClient("127.0.0.1:1", timeout_s=0.3) as nowhere:
@@ -261,7 +261,7 @@ async def test_consumer_reconnects_and_receives_every_task_when_the_connection_b
     done: set[str] = set()
     async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address) as far:
         pin(far, proxy)
-        async with far.consume("mended", credit=50) as deliveries:
+        async with far.consume("mended", prefetch=50) as deliveries:
             outcomes: list[asyncio.Task[Outcome]] = []
 
             async def cut() -> None:
@@ -297,13 +297,13 @@ async def test_leases_survive_a_brief_disconnect_but_not_a_long_one(
 
     async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address) as far:
         pin(far, proxy)
-        async with far.consume("waiting", credit=10) as deliveries:
+        async with far.consume("waiting", prefetch=10) as deliveries:
             await all_are("leased")
             proxy.cut()
             first = await anext(deliveries)
             assert first.task.attempts == 1
             assert await first.ack() is Outcome.DONE
-            await client.remove("waiting", first.task.id)
+            await client.delete("waiting", first.task.id)
             proxy.shut = True
             proxy.cut()
             await all_are("scheduled")
@@ -408,7 +408,7 @@ async def test_single_task_changes_respect_state_and_etag(client: AsyncClient) -
         await client.run_now("changed", task_id)
     redriven = await client.redrive("changed", task_id)
     assert (redriven.state, redriven.attempts) == ("scheduled", 0)
-    await client.remove("changed", task_id)
+    await client.delete("changed", task_id)
     with pytest.raises(NotFound):
         await client.get("changed", task_id, linearizable=True)
 
@@ -440,7 +440,7 @@ async def test_a_paused_namespace_delivers_nothing_until_it_is_resumed(client: A
     names = [namespace.name async for namespace in client.namespaces.list(page_size=2)]
     assert "paused" in names and names == sorted(names)
     changed = await client.namespaces.set("paused", max_attempts=7)
-    assert (changed.max_attempts, changed.ack_deadline_seconds) == (7, 300)
+    assert (changed.max_attempts, changed.ack_deadline) == (7, timedelta(minutes=5))
     with pytest.raises(InvalidArgument, match="max_attempts"):
         await client.namespaces.set("paused", max_attempts=0)
 
@@ -463,7 +463,7 @@ async def test_draining_consumer_yields_buffered_tasks_and_leases_no_more(
 ) -> None:
     for _ in range(12):
         await client.create("draining")
-    async with client.consume("draining", credit=5) as deliveries:
+    async with client.consume("draining", prefetch=5) as deliveries:
         first = await anext(deliveries)
         async with asyncio.timeout(30):
             while len(deliveries._leases.open) < 5:

@@ -90,7 +90,7 @@ async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalClus
     async with AsyncClient(addresses(cluster), timeout_s=20) as client:
         created = await client.create_many([NewTask("acks") for _ in range(count)])
         said: dict[str, Outcome] = {}
-        async with client.consume("acks", credit=count, lease=timedelta(minutes=10), limit=count) as tasks:
+        async with client.consume("acks", prefetch=count, lease=timedelta(minutes=10), limit=count) as tasks:
             held = [delivery async for delivery in tasks]
             assert {delivery.task.id for delivery in held} == set(created)
             lost = await asyncio.to_thread(leader, cluster)

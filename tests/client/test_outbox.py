@@ -10,6 +10,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from datetime import timedelta
 from multiprocessing import get_context
 from multiprocessing.context import ForkServerProcess
 from pathlib import Path
@@ -126,7 +127,7 @@ def test_each_committed_row_creates_one_task_when_the_relay_is_killed_at_any_ste
 def test_relay_creates_no_duplicates_after_a_long_outage(address: str, cluster: TestCluster) -> None:
     """The outage outlasts the retention of both the request IDs and the completed tasks."""
     client = cluster.client
-    client.namespaces.set("rested", retention_seconds=1)
+    client.namespaces.set("rested", retention=timedelta(seconds=1))
     with psycopg.connect(address) as database:
         database.execute("INSERT INTO z4_outbox (namespace) VALUES ('rested'), ('rested')")
     # Step 8 is after the tasks are created and before their rows are deleted.

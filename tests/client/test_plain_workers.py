@@ -9,6 +9,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -63,7 +64,12 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, package: Path) -> None:
     client = cluster.client
-    client.namespaces.set("typescript", max_attempts=2, min_backoff_ms=10, max_backoff_ms=10)
+    client.namespaces.set(
+        "typescript",
+        max_attempts=2,
+        min_backoff=timedelta(milliseconds=10),
+        max_backoff=timedelta(milliseconds=10),
+    )
     expected = {
         "fine": "ünique 1 4",
         "retry": "ünique 2 5",
@@ -130,7 +136,9 @@ def test_shell_worker_settles_tasks_by_exit_code(cluster: TestCluster, tmp_path:
         later) [ -e later ] || { touch later; exit 75; } ;;
     esac; echo "done with $line" """
     ids = [client.create("shell", payload=f"{line}\n".encode()) for line in ("größer", "bad", "later")]
-    client.namespaces.set("shell", min_backoff_ms=10, max_backoff_ms=10)
+    client.namespaces.set(
+        "shell", min_backoff=timedelta(milliseconds=10), max_backoff=timedelta(milliseconds=10)
+    )
     environment = os.environ | {"Z4": f"http://{cluster.address}"}
     worker = subprocess.Popen(
         [ROOT / "examples" / "worker.sh", "shell", "sh", "-c", program],

@@ -66,7 +66,12 @@ def state(client: Client, namespace: str, task_id: str) -> str:
 
 def test_worker_acks_when_the_handler_returns_and_nacks_when_it_raises(cluster: TestCluster) -> None:
     client = cluster.client
-    client.namespaces.set("verdicts", max_attempts=3, min_backoff_ms=1, max_backoff_ms=1)
+    client.namespaces.set(
+        "verdicts",
+        max_attempts=3,
+        min_backoff=timedelta(milliseconds=1),
+        max_backoff=timedelta(milliseconds=1),
+    )
     worker = Worker(cluster.address, name="verdicts-worker")
     seen: dict[str, list[Task]] = {}
 
@@ -248,7 +253,7 @@ def test_task_is_retried_after_any_kind_of_handler_failure(
     # pytest cannot send a captured log with surrogates to the process that reports the results.
     caplog.set_level(logging.CRITICAL, "z4.worker")
     client, namespace = cluster.client, f"fails_{name}_{plain}"
-    client.namespaces.set(namespace, min_backoff_ms=3_600_000)
+    client.namespaces.set(namespace, min_backoff=timedelta(hours=1))
     worker = Worker(cluster.address)
 
     async def handle(_: Task) -> None:
@@ -309,7 +314,9 @@ def test_worker_retries_tasks_when_a_thread_cannot_be_started(
         start(thread)
 
     monkeypatch.setattr(threading.Thread, "start", start_later)
-    client.namespaces.set("threadless", min_backoff_ms=1, max_backoff_ms=1)
+    client.namespaces.set(
+        "threadless", min_backoff=timedelta(milliseconds=1), max_backoff=timedelta(milliseconds=1)
+    )
     worker = Worker(cluster.address)
     errors: set[str] = set()
 
@@ -331,7 +338,7 @@ def test_worker_survives_misbehaving_handlers_and_reports_their_errors(
     client = cluster.client
     made = {}
     for namespace in (*KINDS, *ENDLESS, BLOCKING):
-        client.namespaces.set(namespace, min_backoff_ms=3_600_000)
+        client.namespaces.set(namespace, min_backoff=timedelta(hours=1))
         if namespace != BLOCKING:
             made[namespace] = client.create(namespace)
 

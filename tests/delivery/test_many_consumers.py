@@ -66,7 +66,7 @@ class Crowd:
                 await asyncio.wait(running)
 
     async def _consume(self, client: AsyncClient, number: int, namespace: str) -> None:
-        async with client.consume(namespace, credit=CREDIT, name=f"worker{number}") as tasks:
+        async with client.consume(namespace, prefetch=CREDIT, name=f"worker{number}") as tasks:
             async for delivery in tasks:
                 self.came[number][delivery.task.id] += 1
                 self.lateness_s.append(time.time() - delivery.task.deliver_at.timestamp())

@@ -113,7 +113,7 @@ def check_worker(client: Client) -> None:
     worker.handler(f"{NAMESPACE}.async")(handle_async)
     worker.handler(f"{NAMESPACE}.thread")(handle)
     worker.handler(f"{NAMESPACE}.process", process=True)(handle)
-    client.namespaces.set(f"{NAMESPACE}.process", min_backoff_ms=10)
+    client.namespaces.set(f"{NAMESPACE}.process", min_backoff=timedelta(milliseconds=10))
     running = threading.Thread(target=worker.run)
     running.start()
     try:
@@ -136,7 +136,7 @@ async def check_consumer() -> None:
     namespace = f"{NAMESPACE}.consumer"
     async with AsyncClient(ADDRESS, timeout_s=60) as client:
         created = await client.create_many([NewTask(namespace)] * 50)
-        async with client.consume(namespace, credit=7, limit=50) as deliveries:
+        async with client.consume(namespace, prefetch=7, limit=50) as deliveries:
             async for delivery in deliveries:
                 created.remove(delivery.task.id)
                 assert await delivery.extend() is Outcome.DONE

@@ -165,7 +165,7 @@ class Actors:
         ends_s = loop.time() + (3600 if steady else generator.uniform(0.5, 4))
         handling: set[asyncio.Task[None]] = set()
         credit = 20 if steady else generator.randint(1, 8)
-        tasks = client.consume(self.namespace, credit=credit, lease=LEASE, name=name)
+        tasks = client.consume(self.namespace, prefetch=credit, lease=LEASE, name=name)
         try:
             async with tasks:
                 waiting = asyncio.ensure_future(anext(tasks))

@@ -164,9 +164,9 @@ async def run(
         await client.namespaces.set(
             "ledger",
             max_attempts=ATTEMPTS_MAX,
-            min_backoff_ms=0,
-            max_backoff_ms=300,
-            ack_deadline_seconds=2,
+            min_backoff=timedelta(0),
+            max_backoff=timedelta(milliseconds=300),
+            ack_deadline=timedelta(seconds=2),
         )
         await client.namespaces.set("ledger", max_concurrency_per_key=KEY_RUNNING_MAX)
         every = timedelta(microseconds=OCCURRENCE_US)

@@ -106,7 +106,7 @@ def test_each_task_completion_is_archived_once_when_the_archiver_is_killed(tmp_p
     expected: Counter[str] = Counter()
     with TestCluster() as cluster:
         client = cluster.client
-        client.namespaces.set(NAMESPACE, retention_seconds=3600)
+        client.namespaces.set(NAMESPACE, retention=timedelta(hours=1))
 
         async def archive(life: Life) -> None:
             connection = ClusterConnection([cluster.address], Access("", None))

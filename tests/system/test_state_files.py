@@ -239,7 +239,7 @@ def test_removed_payload_is_erased_from_all_files_of_an_idle_cluster(tmp_path: P
                 for peer in cluster.members:
                     peer.stop()
                 cluster.revive()
-            client.remove("mail", task_id)
+            client.delete("mail", task_id)
         for peer in cluster.members:
             peer.stop()
             assert files_with(removed[100:132], peer.directory)

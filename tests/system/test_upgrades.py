@@ -53,7 +53,7 @@ def test_two_releases_work_together_until_all_members_run_the_new_one(
                 assert peer is first or versions_of(cluster) == {OLDEST}
                 client.create("n", payload=b"after", request_id=peer.name)
             wait_for(lambda: versions_of(cluster) == {NEWEST}, 20, "the newest cluster version")
-            with client.consume("n", credit=4) as deliveries:
+            with client.consume("n", prefetch=4) as deliveries:
                 for _, delivery in zip(range(4), deliveries, strict=False):
                     delivery.ack()
             assert check(first.service_address, 20) == EQUAL

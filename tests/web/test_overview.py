@@ -151,7 +151,7 @@ def test_blocked_group_raises_alert() -> None:
             with urlopen(f"http://{cluster.address}/v1/overview", timeout=60) as answer:  # noqa: S310
                 return [one["text"] for one in json.load(answer)["troubles"]]
 
-        cluster.client.namespaces.set("orders", min_backoff_ms=3_600_000)
+        cluster.client.namespaces.set("orders", min_backoff=timedelta(hours=1))
         first = cluster.client.create("orders", group="order 7")
         with cluster.client.consume("orders") as consumer:
             next(iter(consumer)).nack("out of stock")

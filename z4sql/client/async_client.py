@@ -488,7 +488,7 @@ class AsyncClient:
         request.redrive.SetInParent()
         return await self._send_change(request)
 
-    async def remove(self, namespace: str, task_id: str, *, etag: str = "", request_id: str = "") -> None:
+    async def delete(self, namespace: str, task_id: str, *, etag: str = "", request_id: str = "") -> None:
         """Delete a task.
 
         Args:
@@ -558,7 +558,7 @@ class AsyncClient:
         self,
         namespaces: str | Sequence[str],
         *,
-        credit: int = 100,
+        prefetch: int = 100,
         lease: timedelta | None = None,
         limit: int | None = None,
         name: str = "",
@@ -568,20 +568,20 @@ class AsyncClient:
 
         Args:
             namespaces: One or more namespaces or patterns, such as ``mail.*``.
-            credit: The maximum number of unsettled tasks, including those that wait to be iterated, from 1 to
-                10,000 (default: 100).
+            prefetch: The maximum number of unsettled tasks, including those that wait to be iterated, from 1
+                to 10,000 (default: 100).
             lease: The time after which an unsettled task is redelivered (default: the namespace's ack
                 deadline).
             limit: The number of tasks after which iteration stops (default: no limit).
             name: The name that is recorded as the lease owner of each task (default: assigned by the leader).
-            report_start: Whether the caller calls `Delivery.begin` for each task (default: False). If True, a
-                lease that expires before that call does not count as an attempt.
+            report_start: Whether the caller calls `Delivery.report_start` for each task (default:
+                False). If True, a lease that expires before that call does not count as an attempt.
 
         Returns:
             A consumer to use with ``async with`` and ``async for``. It connects when its context is entered.
 
         Raises:
-            ValueError: `credit` or `limit` is out of range.
+            ValueError: `prefetch` or `limit` is out of range.
             InvalidArgument: `lease` is negative or too long.
         """
         start = build_message(
@@ -592,7 +592,7 @@ class AsyncClient:
             lease_ms=0 if lease is None else to_lease_ms(lease),
             report_start=report_start,
         )
-        return Consumer(self._connection, start, Credit(credit, limit), self._timeout_s)
+        return Consumer(self._connection, start, Credit(prefetch, limit), self._timeout_s)
 
     async def cluster_info(self) -> pb.ClusterInfo:
         """Return the members, the leader and the log positions that the responding peer reports."""

@@ -288,7 +288,7 @@ class Client(_Blocking[AsyncClient]):
     run_now = _blocking_call(AsyncClient.run_now)
     update = _blocking_call(AsyncClient.update)
     redrive = _blocking_call(AsyncClient.redrive)
-    remove = _blocking_call(AsyncClient.remove)
+    delete = _blocking_call(AsyncClient.delete)
     change_tasks = _blocking_call(AsyncClient.change_tasks)
     cluster_info = _blocking_call(AsyncClient.cluster_info)
 
@@ -312,32 +312,37 @@ class Client(_Blocking[AsyncClient]):
         self,
         namespaces: str | Sequence[str],
         *,
-        credit: int = 100,
+        prefetch: int = 100,
         lease: timedelta | None = None,
         limit: int | None = None,
         name: str = "",
+        report_start: bool = False,
     ) -> BlockingConsumer:
         """Create a consumer that receives due tasks.
 
         Args:
             namespaces: One or more namespaces or patterns, such as ``mail.*``.
-            credit: The maximum number of unsettled tasks, including those that wait to be iterated, from 1 to
-                10,000 (default: 100).
+            prefetch: The maximum number of unsettled tasks, including those that wait to be iterated, from 1
+                to 10,000 (default: 100).
             lease: The time after which an unsettled task is redelivered (default: the namespace's ack
                 deadline).
             limit: The number of tasks after which iteration stops (default: no limit).
             name: The name that is recorded as the lease owner of each task (default: assigned by the leader).
+            report_start: Whether the caller calls `BlockingDelivery.report_start` for each task (default:
+                False). If True, a lease that expires before that call does not count as an attempt.
 
         Returns:
             A consumer to use with ``with`` and ``for``. It connects when its context is entered.
 
         Raises:
-            ValueError: `credit` or `limit` is out of range.
+            ValueError: `prefetch` or `limit` is out of range.
             InvalidArgument: `lease` is negative or too long.
         """
 
         async def create_inner() -> Consumer:
-            return self._inner.consume(namespaces, credit=credit, lease=lease, limit=limit, name=name)
+            return self._inner.consume(
+                namespaces, prefetch=prefetch, lease=lease, limit=limit, name=name, report_start=report_start
+            )
 
         return BlockingConsumer(self._thread.wait(create_inner()), self._thread)
 
@@ -463,6 +468,7 @@ class BlockingDelivery(_Blocking[Delivery]):
         self.lost = delivery.lost
         """See `Delivery.lost`. Use `lost.is_set()`; `lost.wait()` is for asyncio only."""
 
+    report_start = _blocking_call(Delivery.report_start)
     ack = _blocking_call(Delivery.ack)
     nack = _blocking_call(Delivery.nack)
     dead = _blocking_call(Delivery.dead)

@@ -132,7 +132,7 @@ class _ForkHooks:
 _hooks = _ForkHooks()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
-        before_fork=_hooks.before_fork,
+        before=_hooks.before_fork,
         after_in_parent=_hooks.after_fork_in_parent,
         after_in_child=_hooks.after_fork_in_child,
     )

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from types import EllipsisType
 from typing import Any, Final, TypeVar
 
 from google.protobuf.descriptor import FieldDescriptor
@@ -220,12 +221,12 @@ class Namespace:
 
     Attributes:
         name: The name of the namespace.
-        ack_deadline_seconds: The lease duration for consumers that do not request one.
+        ack_deadline: The lease duration for consumers that do not request one.
         max_attempts: The number of attempts after which a failing task is dead.
-        min_backoff_ms: The delay before the first retry.
-        max_backoff_ms: The maximum delay before a retry.
+        min_backoff: The delay before the first retry.
+        max_backoff: The maximum delay before a retry.
         backoff_multiplier: The factor by which the delay grows with each attempt.
-        retention_seconds: How long finished tasks are retained.
+        retention: How long finished tasks are retained.
         paused: Whether delivery was paused. Use `is_paused` to take `paused_until` into account.
         paused_until: The end of the pause, or None if it lasts until the namespace is resumed.
         created_at: The creation time.
@@ -240,12 +241,12 @@ class Namespace:
     """
 
     name: str
-    ack_deadline_seconds: int
+    ack_deadline: timedelta
     max_attempts: int
-    min_backoff_ms: int
-    max_backoff_ms: int
+    min_backoff: timedelta
+    max_backoff: timedelta
     backoff_multiplier: float
-    retention_seconds: int
+    retention: timedelta
     paused: bool
     paused_until: datetime | None
     created_at: datetime
@@ -267,12 +268,12 @@ class Namespace:
         """Convert a protobuf message."""
         return cls(
             name=message.id,
-            ack_deadline_seconds=message.ack_deadline_seconds,
+            ack_deadline=timedelta(seconds=message.ack_deadline_seconds),
             max_attempts=message.max_attempts,
-            min_backoff_ms=message.min_backoff_ms,
-            max_backoff_ms=message.max_backoff_ms,
+            min_backoff=timedelta(milliseconds=message.min_backoff_ms),
+            max_backoff=timedelta(milliseconds=message.max_backoff_ms),
             backoff_multiplier=message.backoff_multiplier,
-            retention_seconds=message.retention_seconds,
+            retention=timedelta(seconds=message.retention_seconds),
             paused=message.paused,
             paused_until=_get_optional_time(message, "paused_until"),
             created_at=to_datetime(message.created_at),
@@ -341,7 +342,7 @@ class ConnectedConsumer:
     draining: bool
 
     @property
-    def takes(self) -> bool:
+    def is_accepting(self) -> bool:
         """True if the consumer can accept another task."""
         return self.credit > 0 and not self.draining
 
@@ -374,8 +375,25 @@ def to_ms(duration: timedelta, field_name: str, limit_ms: int = _MAX_MS) -> int:
     if duration < timedelta(0):
         raise InvalidArgument(f"{field_name}: must not be negative, is {duration.total_seconds():g} s")
     if duration_ms > limit_ms:
-        raise InvalidArgument(f"{field_name}: must not exceed {timedelta(to_ms=limit_ms)}, is {duration}")
+        raise InvalidArgument(
+            f"{field_name}: must not exceed {timedelta(milliseconds=limit_ms)}, is {duration}"
+        )
     return duration_ms
+
+
+def encode_limit(limit: int | EllipsisType | None, field_name: str) -> int | None:
+    """Return the field value of an integer limit, or None if it was omitted. The value -1 removes the limit.
+
+    Raises:
+        InvalidArgument: `limit` is negative.
+    """
+    if isinstance(limit, int) and limit < 0:
+        raise InvalidArgument(
+            f"{field_name}: must not be negative, got {limit}; pass None to remove the limit"
+        )
+    if limit is ...:
+        return None
+    return -1 if limit is None else limit
 
 
 def set_timestamp(timestamp: Timestamp, at: datetime, field_name: str) -> None:

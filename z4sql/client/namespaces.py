@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import uuid
 from collections.abc import AsyncIterator, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
+from types import EllipsisType
 from typing import Final
 
 from z4sql.client.connection import ClusterConnection
@@ -17,12 +18,20 @@ from z4sql.client.model import (
     Limit,
     Namespace,
     build_message,
+    encode_limit,
     set_timestamp,
+    to_ms,
 )
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
-_ARGUMENT_NAMES: Final = {"namespace": "name"}
+_ARGUMENT_NAMES: Final = {
+    "namespace": "name",
+    "ack_deadline_seconds": "ack_deadline",
+    "min_backoff_ms": "min_backoff",
+    "max_backoff_ms": "max_backoff",
+    "retention_seconds": "retention",
+}
 
 
 class AsyncNamespaces:
@@ -76,77 +85,78 @@ class AsyncNamespaces:
         self,
         name: str,
         *,
-        ack_deadline_seconds: int | None = None,
-        max_attempts: int | None = None,
-        min_backoff_ms: int | None = None,
-        max_backoff_ms: int | None = None,
-        backoff_multiplier: float | None = None,
-        retention_seconds: int | None = None,
-        max_concurrency: int | None = None,
-        rate_limit: float | None = None,
-        max_concurrency_per_key: int | None = None,
-        rate_limit_per_key: float | None = None,
+        ack_deadline: timedelta | EllipsisType = ...,
+        max_attempts: int | EllipsisType = ...,
+        min_backoff: timedelta | EllipsisType = ...,
+        max_backoff: timedelta | EllipsisType = ...,
+        backoff_multiplier: float | EllipsisType = ...,
+        retention: timedelta | EllipsisType = ...,
+        max_concurrency: int | EllipsisType | None = ...,
+        rate_limit: float | EllipsisType | None = ...,
+        max_concurrency_per_key: int | EllipsisType | None = ...,
+        rate_limit_per_key: float | EllipsisType | None = ...,
     ) -> Namespace:
         """Change the given settings of a namespace, and create the namespace if it does not exist.
 
-        Omitted settings are unchanged. The initial values below are those of a new namespace, which has no
-        concurrency or rate limits.
+        An omitted setting is unchanged, and None removes a concurrency or rate limit. The initial values
+        below are those of a new namespace, which has no concurrency or rate limits.
 
         Args:
             name: The namespace, or a pattern such as ``mail.*``. A pattern also applies to future namespaces.
-            ack_deadline_seconds: The lease duration for consumers that do not request one (initially 300).
+            ack_deadline: The lease duration for consumers that do not request one, in whole seconds
+                (initially 5 minutes).
             max_attempts: The number of attempts after which a failing task is dead (initially 20).
-            min_backoff_ms: The delay before the first retry (initially 1,000).
-            max_backoff_ms: The maximum delay before a retry (initially 3,600,000, which is one hour).
+            min_backoff: The delay before the first retry (initially 1 second).
+            max_backoff: The maximum delay before a retry (initially 1 hour).
             backoff_multiplier: The factor by which the delay grows with each attempt (initially 2).
-            retention_seconds: How long finished tasks are retained (initially 86,400, which is one day).
-            max_concurrency: The maximum number of tasks that run concurrently. 0 blocks all tasks, and -1
-                removes the limit.
-            rate_limit: The maximum rate at which tasks start. 0 removes the limit.
-            max_concurrency_per_key: The default concurrency limit of each limit key. -1 removes the limit.
-            rate_limit_per_key: The default rate limit of each limit key. 0 removes the limit.
+            retention: How long finished tasks are retained, in whole seconds (initially 1 day).
+            max_concurrency: The maximum number of tasks that run concurrently. 0 blocks all tasks.
+            rate_limit: The maximum number of tasks that start per second. It must be positive.
+            max_concurrency_per_key: The default concurrency limit of each limit key.
+            rate_limit_per_key: The default rate limit of each limit key.
 
         Returns:
             The namespace after the change.
 
         Raises:
             InvalidArgument: A setting is out of range. The message names it.
+            TypeError: A setting has the wrong type, or is None although it cannot be removed.
         """
-        return await self._update(
-            build_message(
-                pb.UpdateNamespaceRequest,
-                _ARGUMENT_NAMES,
-                namespace=name,
-                ack_deadline_seconds=ack_deadline_seconds,
-                max_attempts=max_attempts,
-                min_backoff_ms=min_backoff_ms,
-                max_backoff_ms=max_backoff_ms,
-                backoff_multiplier=backoff_multiplier,
-                retention_seconds=retention_seconds,
-                max_concurrency=max_concurrency,
-                rate_limit=rate_limit,
-                max_concurrency_per_key=max_concurrency_per_key,
-                rate_limit_per_key=rate_limit_per_key,
-            )
+        request = build_message(
+            pb.UpdateNamespaceRequest,
+            _ARGUMENT_NAMES,
+            namespace=name,
+            ack_deadline_seconds=_encode_seconds(ack_deadline, "ack_deadline"),
+            max_attempts=_encode_number(max_attempts, "max_attempts"),
+            min_backoff_ms=None if min_backoff is ... else to_ms(min_backoff, "min_backoff"),
+            max_backoff_ms=None if max_backoff is ... else to_ms(max_backoff, "max_backoff"),
+            backoff_multiplier=_encode_number(backoff_multiplier, "backoff_multiplier"),
+            retention_seconds=_encode_seconds(retention, "retention"),
+            max_concurrency=encode_limit(max_concurrency, "max_concurrency"),
+            rate_limit=_encode_rate_limit(rate_limit, "rate_limit"),
+            max_concurrency_per_key=encode_limit(max_concurrency_per_key, "max_concurrency_per_key"),
+            rate_limit_per_key=_encode_rate_limit(rate_limit_per_key, "rate_limit_per_key"),
         )
+        return await self._update(request)
 
     async def set_limit(
         self,
         name: str,
         limit_key: str,
         *,
-        max_concurrency: int | None = None,
-        rate_limit: float | None = None,
+        max_concurrency: int | EllipsisType | None = ...,
+        rate_limit: float | EllipsisType | None = ...,
     ) -> Limit:
         """Override the limits of one limit key, and create the namespace if it does not exist.
+
+        An omitted limit is unchanged. None removes the override, so that the namespace's default for keys
+        applies again.
 
         Args:
             name: The namespace.
             limit_key: The limit key.
-            max_concurrency: The maximum number of running tasks (default: unchanged). 0 pauses the key, and
-                -1 restores the namespace's default for keys.
-            rate_limit: The maximum rate at which tasks start (default: unchanged). 0 restores the
-                namespace's default for keys.
+            max_concurrency: The maximum number of tasks that run concurrently. 0 pauses the key.
+            rate_limit: The maximum number of tasks that start per second. It must be positive.
 
         Returns:
             The limits and usage of the key after the change.
@@ -159,8 +169,8 @@ class AsyncNamespaces:
             _ARGUMENT_NAMES,
             namespace=name,
             limit_key=limit_key,
-            max_concurrency=max_concurrency,
-            rate_limit=rate_limit,
+            max_concurrency=encode_limit(max_concurrency, "max_concurrency"),
+            rate_limit=_encode_rate_limit(rate_limit, "rate_limit"),
         )
         response = await self._connection.call(Rpc.SET_LIMIT, request, pb.Limit, self._timeout_s)
         return Limit.from_message(response)
@@ -288,3 +298,29 @@ class AsyncNamespaces:
         return Namespace.from_message(
             await self._connection.call(Rpc.UPDATE_NAMESPACE, request, pb.Namespace, self._timeout_s)
         )
+
+
+def _encode_number(value: float | EllipsisType | None, name: str) -> float | None:
+    """Return the field value of a setting that cannot be removed, or None if it was omitted."""
+    if value is None:
+        raise TypeError(f"{name}: must be a number, got None; omit it to leave the setting unchanged")
+    return None if value is ... else value
+
+
+def _encode_seconds(duration: timedelta | EllipsisType, name: str) -> int | None:
+    """Return `duration` in seconds, or None if it was omitted."""
+    if duration is ...:
+        return None
+    seconds, fraction_ms = divmod(to_ms(duration, name), 1_000)
+    if fraction_ms:
+        raise InvalidArgument(f"{name}: must be a whole number of seconds, got {duration.total_seconds()} s")
+    return seconds
+
+
+def _encode_rate_limit(limit: float | EllipsisType | None, name: str) -> float | None:
+    """Return the field value of a rate limit, or None if it was omitted. The value 0 removes the limit."""
+    if isinstance(limit, int | float) and not limit > 0:
+        raise InvalidArgument(f"{name}: must be positive, got {limit}; pass None to remove the limit")
+    if limit is ...:
+        return None
+    return 0 if limit is None else limit

@@ -5,15 +5,11 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from types import EllipsisType
-from typing import Final
 
 from z4sql.client.connection import ClusterConnection
-from z4sql.client.errors import InvalidArgument
-from z4sql.client.model import build_message
+from z4sql.client.model import build_message, encode_limit
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-
-_NO_LIMIT: Final = -1
 
 
 @dataclass(slots=True, frozen=True)
@@ -75,19 +71,16 @@ class AsyncQuotas:
             The quota with its current usage, which may already exceed the new limits.
 
         Raises:
-            AccessDenied: If the caller is not an administrator.
-            InvalidArgument: If the name is invalid, a limit is negative, or both limits are omitted.
-            PreconditionFailed: If the cluster still has members that run 0.2.0.
+            AccessDenied: The caller is not an administrator.
+            InvalidArgument: The name is invalid, a limit is negative, or both limits are omitted.
+            PreconditionFailed: The cluster still has members that run 0.2.0.
         """
-        limits = {}
-        for name, limit in (("max_tasks", max_tasks), ("max_bytes", max_bytes)):
-            if isinstance(limit, int) and limit < 0:
-                raise InvalidArgument(
-                    f"{name}: must be at least 0, or None to remove the limit, but is {limit}"
-                )
-            if limit is not ...:
-                limits[name] = _NO_LIMIT if limit is None else limit
-        request = build_message(pb.SetQuotaRequest, None, namespace=namespace, **limits)
+        request = build_message(
+            pb.SetQuotaRequest,
+            namespace=namespace,
+            max_tasks=encode_limit(max_tasks, "max_tasks"),
+            max_bytes=encode_limit(max_bytes, "max_bytes"),
+        )
         return Quota.from_message(
             await self._connection.call(Rpc.SET_QUOTA, request, pb.Quota, self._timeout_s)
         )
@@ -99,9 +92,9 @@ class AsyncQuotas:
             namespace: The namespace or pattern of the quota.
 
         Raises:
-            AccessDenied: If the caller is not an administrator.
-            InvalidArgument: If the name is invalid.
-            PreconditionFailed: If the cluster still has members that run 0.2.0.
+            AccessDenied: The caller is not an administrator.
+            InvalidArgument: The name is invalid.
+            PreconditionFailed: The cluster still has members that run 0.2.0.
         """
         await self.set(namespace, max_tasks=None, max_bytes=None)
 
@@ -113,7 +106,7 @@ class AsyncQuotas:
                 yield all quotas whose names the caller may read.
 
         Raises:
-            AccessDenied: If the caller lacks the read role for ``namespace``.
+            AccessDenied: The caller lacks the read role for ``namespace``.
         """
         request = build_message(pb.ListQuotasRequest, namespace=namespace)
         while True:

@@ -307,7 +307,7 @@ class Worker:
                     break
                 consumer = client.consume(
                     registration.namespace,
-                    credit=registration.concurrency,
+                    prefetch=registration.concurrency,
                     lease=registration.lease,
                     name=self._name,
                     report_start=True,
@@ -448,7 +448,7 @@ class _HandlerRunner:
 
     async def _run(self, delivery: Delivery) -> None:
         try:
-            if not await delivery.begin():
+            if not await delivery.report_start():
                 return
         except asyncio.CancelledError:
             # The worker is stopping and the handler has not started, so the attempt must not count.
@@ -477,7 +477,7 @@ class _HandlerRunner:
             run.cancel()
             await asyncio.wait([run.ended], timeout=_CANCEL_TIMEOUT_S)
             renewer.stop()
-            if delivery.ended:
+            if delivery.is_settled:
                 return
             if not run.ended.done():
                 log.warning("handler_left_running task=%s: it does not end", delivery.task.id)

@@ -92,7 +92,7 @@ def _scheduled(
 def _due(task: Task, due_at: datetime, now: datetime, consumers: Sequence[ConnectedConsumer] | None) -> str:
     if task.blocked_by:
         return f"It is due since {format_both(due_at, now)}, and waits: {task.blocked_by}."
-    if now - due_at < _LATE and (consumers is None or any(consumer.takes for consumer in consumers)):
+    if now - due_at < _LATE and (consumers is None or any(consumer.is_accepting for consumer in consumers)):
         return f"It is due since {format_instant(due_at)} and about to be delivered."
     return f"It is due since {format_both(due_at, now)}, and nobody took it: {_why_nobody(task, consumers)}."
 
@@ -104,7 +104,7 @@ def _why_nobody(task: Task, consumers: Sequence[ConnectedConsumer] | None) -> st
         return f"no consumer of {task.namespace!r} is connected"
     one = len(consumers) == 1
     are = f"{'one consumer' if one else f'{len(consumers)} consumers'} of {task.namespace!r} connected"
-    taking = sum(consumer.takes for consumer in consumers)
+    taking = sum(consumer.is_accepting for consumer in consumers)
     if taking:
         return f"{are}, {taking} of them ready to take more; what was due before it comes first"
     if all(consumer.draining for consumer in consumers):

@@ -42,7 +42,18 @@ TASK = Task(
     last_error="",
     next_attempt_at=NOW + 3 * HOUR,
 )
-NAMESPACE = Namespace("emails", 300, 5, 1000, 60_000, 2.0, 86_400, False, None, NOW - HOUR)
+NAMESPACE = Namespace(
+    "emails",
+    timedelta(minutes=5),
+    5,
+    timedelta(seconds=1),
+    timedelta(minutes=1),
+    2.0,
+    timedelta(days=1),
+    False,
+    None,
+    NOW - HOUR,
+)
 
 
 def event(kind: str, at: datetime, attempt: int = 0, detail: str = "") -> TaskEvent:

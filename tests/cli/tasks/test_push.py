@@ -10,7 +10,7 @@ import sys
 import threading
 from base64 import b64encode
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -85,7 +85,12 @@ def test_push_signs_each_task_and_settles_it_by_the_http_response(
     cluster: TestCluster, tmp_path: Path
 ) -> None:
     client, file, (port,) = cluster.client, tmp_path / "secret", free_ports(1)
-    client.namespaces.set("hooks", max_attempts=1, min_backoff_ms=10, max_backoff_ms=10)
+    client.namespaces.set(
+        "hooks",
+        max_attempts=1,
+        min_backoff=timedelta(milliseconds=10),
+        max_backoff=timedelta(milliseconds=10),
+    )
     arguments = ["hooks", "--to", f"http://127.0.0.1:{port}/", "--secret-file", str(file)]
     pushing = subprocess.Popen(
         [sys.executable, "-m", "z4sql.cli.z4", "push", *arguments, "-t", cluster.address],

@@ -98,7 +98,7 @@ class Shop:
     def fail(self, namespace: str, number: int) -> None:
         """Create ``number`` tasks and fail their first attempts. Their retries are far in the future."""
         before = self.count("last_error <> ''", namespace)
-        self.client.namespaces.set(namespace, min_backoff_ms=1_800_000)
+        self.client.namespaces.set(namespace, min_backoff=timedelta(minutes=30))
         user = {"user_id": "newuser@example.com"}
         with self.working(namespace, fail):
             self.client.create_many([NewTask(namespace, metadata=user, payload=b"Hi")] * number)
@@ -726,11 +726,11 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(shop: Shop, desk
     press(page, "Save")
     expect(dialog.get_by_role("alert")).to_contain_text("max_attempts")
     attempts.fill("3")
-    shop.client.namespaces.set("mail_edit", min_backoff_ms=2000)
+    shop.client.namespaces.set("mail_edit", min_backoff=timedelta(seconds=2))
     press(page, "Save")
     expect(said).to_contain_text("Saved")
     now = shop.client.namespaces.get("mail_edit")
-    assert (now.max_attempts, now.min_backoff_ms) == (3, 2000)
+    assert (now.max_attempts, now.min_backoff) == (3, timedelta(seconds=2))
     press(page, "Undo")
     expect(said).to_contain_text("Undone")
     assert shop.client.namespaces.get("mail_edit").max_attempts == 20
@@ -1066,7 +1066,7 @@ def test_namespace_view_shows_archive_progress(shop: Shop, desk: Desk) -> None:
     assert shop.ask("/z4.Archives/SetArchive", {"archive": archive}).status == 200
     page = desk.open("#/namespaces/invoices")
     expect(page.get_by_text("nothing archived yet, in /var/archive")).to_be_visible()
-    shop.client.namespaces.set("invoices", retention_seconds=0)
+    shop.client.namespaces.set("invoices", retention=timedelta(0))
     see(page, "#/namespaces/invoices")
     expect(page.locator(".facts")).to_contain_text("none (finished tasks are deleted)")
 

@@ -147,12 +147,12 @@ def namespace_json(namespace: Namespace) -> dict[str, object]:
     shown: dict[str, object] = {
         "name": namespace.name,
         "paused": namespace.paused,
-        "ack_deadline_seconds": namespace.ack_deadline_seconds,
+        "ack_deadline_seconds": namespace.ack_deadline // timedelta(seconds=1),
         "max_attempts": namespace.max_attempts,
-        "min_backoff_ms": namespace.min_backoff_ms,
-        "max_backoff_ms": namespace.max_backoff_ms,
+        "min_backoff_ms": namespace.min_backoff // timedelta(milliseconds=1),
+        "max_backoff_ms": namespace.max_backoff // timedelta(milliseconds=1),
         "backoff_multiplier": namespace.backoff_multiplier,
-        "retention_seconds": namespace.retention_seconds,
+        "retention_seconds": namespace.retention // timedelta(seconds=1),
         "created_at": format_instant(namespace.created_at),
     }
     shown["tasks"] = dict(namespace.tasks)
@@ -186,9 +186,9 @@ def namespace_row(namespace: Namespace, now: datetime) -> tuple[str, ...]:
         pause_text(namespace, now),
         *(str(namespace.tasks.get(state, 0)) for state in ("scheduled", "leased", "dead")),
         str(namespace.max_attempts),
-        _seconds(namespace.ack_deadline_seconds),
+        _seconds(namespace.ack_deadline),
         _backoff(namespace),
-        _seconds(namespace.retention_seconds),
+        _seconds(namespace.retention),
         format_instant(namespace.created_at),
     )
 
@@ -202,9 +202,9 @@ def namespace_pairs(namespace: Namespace, now: datetime) -> list[tuple[str, str]
         ("tasks", ", ".join(f"{count} {state}" for state, count in namespace.tasks.items()) or "none"),
         ("due since", "nothing is due" if since is None else format_both(since, now)),
         ("attempts", f"{namespace.max_attempts} at most"),
-        ("ack deadline", _seconds(namespace.ack_deadline_seconds)),
+        ("ack deadline", _seconds(namespace.ack_deadline)),
         ("backoff", _backoff(namespace)),
-        ("retention", _seconds(namespace.retention_seconds)),
+        ("retention", _seconds(namespace.retention)),
         ("archived until", _archived_text(namespace, now)),
         ("limits", limits_text(namespace.max_concurrency, namespace.rate_limit)),
         ("limits of a key", limits_text(namespace.max_concurrency_per_key, namespace.rate_limit_per_key)),
@@ -249,15 +249,12 @@ def _content_text(content: bytes) -> str:
     return f"{clipped} ({format_count(len(content), 'byte')})"
 
 
-def _seconds(seconds: int) -> str:
-    return format_duration(timedelta(seconds=seconds)) if seconds else "0 s"
+def _seconds(duration: timedelta) -> str:
+    return format_duration(duration) if duration else "0 s"
 
 
 def _backoff(namespace: Namespace) -> str:
-    low, high = (
-        format_duration(timedelta(milliseconds=ms))
-        for ms in (namespace.min_backoff_ms, namespace.max_backoff_ms)
-    )
+    low, high = format_duration(namespace.min_backoff), format_duration(namespace.max_backoff)
     return f"{low} × {namespace.backoff_multiplier:g} to {high}"
 
 

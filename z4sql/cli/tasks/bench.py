@@ -132,7 +132,7 @@ class _Taking:
         import asyncio
 
         acks: set[asyncio.Task[object]] = set()
-        async with self._client.consume(self._namespace, credit=_CREDIT) as deliveries:
+        async with self._client.consume(self._namespace, prefetch=_CREDIT) as deliveries:
             async for delivery in deliveries:
                 late = (datetime.now(UTC) - delivery.task.deliver_at) / timedelta(milliseconds=1)
                 if delivery.task.id in self.seen:

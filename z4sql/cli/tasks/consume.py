@@ -125,7 +125,7 @@ async def _take(
     looked = asyncio.Event()
     async with client.consume(
         namespace,
-        credit=_CREDIT if programs is None else options.concurrency,
+        prefetch=_CREDIT if programs is None else options.concurrency,
         lease=options.lease,
         limit=options.count,
         name=options.consumer,

@@ -6,8 +6,9 @@ import argparse
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from functools import partial
+from types import EllipsisType
 from typing import TYPE_CHECKING
 
 from z4sql.cli.base.connection import connect
@@ -42,8 +43,6 @@ _DAY_S = 86_400.0
 if TYPE_CHECKING:
     from z4sql.client import Client, Limit, Namespace
 
-_NO_COUNT, _NO_RATE = -1, 0.0
-"""Values that remove a concurrency or rate limit. A key then inherits the namespace's per-key limit."""
 _named = partial(add_command, about={"dest": "name", "nargs": "?", "metavar": "NAMESPACE"})
 _of_key = partial(add_command, about={"dest": "references", "nargs": "+", "metavar": "[NAMESPACE] KEY"})
 
@@ -123,25 +122,30 @@ def _add_limits(
     parser.add_argument(
         f"--max-concurrency{suffix}",
         type=_count,
+        default=...,
         metavar="N",
         help=f"run so many {whose} at once; none: {none}",
     )
     parser.add_argument(
-        f"--rate-limit{suffix}", type=_rate, metavar="X", help=f"start so many {whose} a second; none: {none}"
+        f"--rate-limit{suffix}",
+        type=_rate,
+        default=...,
+        metavar="X",
+        help=f"start so many {whose} a second; none: {none}",
     )
 
 
-def _count(text: str) -> int:
+def _count(text: str) -> int | None:
     if text == "none":
-        return _NO_COUNT
+        return None
     if not text.isdecimal():
         raise argparse.ArgumentTypeError(f"{text!r} is no whole number from 0 on, and not 'none'")
     return int(text)
 
 
-def _rate(text: str) -> float:
+def _rate(text: str) -> float | None:
     if text == "none":
-        return _NO_RATE
+        return None
     try:
         rate = float(text)
     except ValueError:
@@ -169,18 +173,23 @@ def _show(options: argparse.Namespace) -> None:
 
 def _set(options: argparse.Namespace) -> None:
     given = {
-        "ack_deadline_seconds": _whole(options.ack_deadline, "--ack-deadline"),
+        "ack_deadline": options.ack_deadline,
         "max_attempts": options.max_attempts,
-        "min_backoff_ms": _milliseconds(options.min_backoff),
-        "max_backoff_ms": _milliseconds(options.max_backoff),
+        "min_backoff": options.min_backoff,
+        "max_backoff": options.max_backoff,
         "backoff_multiplier": options.backoff_multiplier,
-        "retention_seconds": _whole(options.retention, "--retention"),
+        "retention": options.retention,
+    }
+    limits = {
         "max_concurrency": options.max_concurrency,
         "rate_limit": options.rate_limit,
         "max_concurrency_per_key": options.max_concurrency_per_key,
         "rate_limit_per_key": options.rate_limit_per_key,
     }
-    if not any(value is not None for value in given.values()):
+    given = {name: value for name, value in given.items() if value is not None}
+    # None removes a limit, so the flags of limits default to an ellipsis.
+    given |= {name: value for name, value in limits.items() if value is not ...}
+    if not given:
         raise CommandError("say what to set, for example --max-attempts 5", USAGE)
     with connect(options, led=True) as client:
         _change(options, client, lambda name: client.namespaces.set(name, **given))
@@ -205,16 +214,20 @@ def _show_limit(options: argparse.Namespace) -> None:
 
 
 def _set_limit(options: argparse.Namespace) -> None:
-    if options.max_concurrency is None and options.rate_limit is None:
+    if options.max_concurrency is ... and options.rate_limit is ...:
         raise CommandError("say what to set, for example --max-concurrency 5", USAGE)
     _change_limit(options, options.max_concurrency, options.rate_limit)
 
 
 def _remove_limit(options: argparse.Namespace) -> None:
-    _change_limit(options, _NO_COUNT, _NO_RATE)
+    _change_limit(options, None, None)
 
 
-def _change_limit(options: argparse.Namespace, max_concurrency: int | None, rate_limit: float | None) -> None:
+def _change_limit(
+    options: argparse.Namespace,
+    max_concurrency: int | EllipsisType | None,
+    rate_limit: float | EllipsisType | None,
+) -> None:
     name, key = _key_of(options)
     with connect(options, led=True) as client, _saying_if_new(client, name):
         limit = client.namespaces.set_limit(name, key, max_concurrency=max_concurrency, rate_limit=rate_limit)
@@ -316,20 +329,3 @@ def _print(options: argparse.Namespace, namespace: Namespace) -> None:
         print_json(namespace_json(namespace))
     else:
         print_pairs(namespace_pairs(namespace, datetime.now(UTC)))
-
-
-def _whole(length: timedelta | None, flag: str) -> int | None:
-    """Convert the duration given for `flag` to whole seconds. Return None for None.
-
-    Raises:
-        CommandError: If the duration has a fractional second.
-    """
-    if length is None:
-        return None
-    if length.microseconds:
-        raise CommandError(f"{flag}: whole seconds only", USAGE)
-    return length // timedelta(seconds=1)
-
-
-def _milliseconds(length: timedelta | None) -> int | None:
-    return None if length is None else length // timedelta(milliseconds=1)

@@ -345,7 +345,7 @@ def _reschedule(options: argparse.Namespace) -> int:
 
 def _remove(options: argparse.Namespace) -> int:
     def remove(client: Client, namespace: str, task_id: str) -> None:
-        client.remove(namespace, task_id, etag=options.etag)
+        client.delete(namespace, task_id, etag=options.etag)
 
     return _change(options, remove)
 

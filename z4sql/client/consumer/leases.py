@@ -35,7 +35,7 @@ class Delivery:
     """
 
     __slots__ = (
-        *("ended", "extension_sent_s", "first_lease_s", "lease_s", "leases"),
+        *("extension_sent_s", "first_lease_s", "is_settled", "lease_s", "leases"),
         *("lost", "received_s", "renewer", "task", "token"),
     )
 
@@ -53,7 +53,7 @@ class Delivery:
         self.first_lease_s = self.lease_s
         self.received_s = received_s
         """When the lease was received or last extended, on the event loop's clock."""
-        self.ended = False
+        self.is_settled = False
         """Whether the task has been settled."""
         self.lost = LeaseLoss(lease_clock_s() + self.lease_s * _FIRST_SAFE_FRACTION, leases.session_loss)
         """Set while the lease has ended or may have ended, before another consumer can receive the task.
@@ -68,7 +68,7 @@ class Delivery:
     def __repr__(self) -> str:
         return f"<Delivery {self.task.namespace}/{self.task.id} attempt {self.task.attempts}>"
 
-    async def begin(self) -> bool:
+    async def report_start(self) -> bool:
         """Report that work on the task is about to start.
 
         The leader then maintains the lease even if the work blocks this process and its extensions.
@@ -197,7 +197,7 @@ class Delivery:
         return pb.Nack(lease_token=self.token, error=text, delay_ms=delay_ms, dead=dead, snooze=snooze)
 
     def _check_unsettled(self) -> None:
-        if self.ended:
+        if self.is_settled:
             raise RuntimeError(f"{self!r} was settled before: say once how it went")
 
     async def _settle(self, message: pb.Ack | pb.Nack) -> Outcome:
@@ -241,11 +241,11 @@ class LeaseTable:
 
     def remove(self, delivery: Delivery) -> bool:
         """Mark `delivery` as settled and free its credit. Return False if it was not in the table."""
-        delivery.ended = True
+        delivery.is_settled = True
         if not self.is_open(delivery):
             return False
         del self.open[delivery.token]
-        self.outbox.begun.discard(delivery.token)
+        self.outbox.started_tokens.discard(delivery.token)
         self.outbox.credit.freed += 1
         self.outbox.wake.set()
         return True
@@ -268,7 +268,7 @@ class LeaseTable:
             delivery.lost.set()
         self.check()
         self.outbox.abandon(Outcome.STALE)
-        self.outbox.begun.clear()
+        self.outbox.started_tokens.clear()
         self.open.clear()
 
 
@@ -311,7 +311,9 @@ class LeaseRenewer:
         leases = self._delivery.leases
         # After a stall, the leader's response is worth a short wait: it extends the leases of started tasks.
         is_recovering = leases.stalls.is_recovering(self._loop.time(), self._late_s)
-        if not self._is_reported and not (is_recovering and self._delivery.token in leases.outbox.begun):
+        if not self._is_reported and not (
+            is_recovering and self._delivery.token in leases.outbox.started_tokens
+        ):
             self._is_reported = True
             log.warning("lease_unconfirmed task=%s: the lease may have expired", self._delivery.task.id)
             self._holder.on_lease_lost(False)
@@ -321,7 +323,7 @@ class LeaseRenewer:
         return self._loop.call_later(min(max(delay_s, 0.0), _MAX_TIMER_S), self._extend)
 
     def _extend(self) -> None:
-        if self._extending is not None or self._delivery.ended:
+        if self._extending is not None or self._delivery.is_settled:
             return
         if self._loop.time() - self._timer.when() > self._delivery.lease_s * _EXTEND_AT:
             self._late_s = self._loop.time()
@@ -332,7 +334,7 @@ class LeaseRenewer:
         self._extending = asyncio.create_task(self._extend_until_confirmed())
 
     async def _extend_until_confirmed(self) -> None:
-        while self._delivery.renewer is self and not self._delivery.ended:
+        while self._delivery.renewer is self and not self._delivery.is_settled:
             outcome = await self._delivery.extend()
             if self._delivery.renewer is not self:
                 return

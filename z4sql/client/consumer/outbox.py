@@ -74,7 +74,7 @@ class Outbox:
         """Whether the last stream has ended, so that nothing can be sent any more."""
         self.pending: dict[int, deque[_Request]] = {}
         """The requests without a response, by lease token. Only the first one of each lease is in flight."""
-        self.begun: set[int] = set()
+        self.started_tokens: set[int] = set()
         """The lease tokens of the tasks on which work has started."""
         self._timeout_s = timeout_s
         self._unsent: deque[_Request] = deque()
@@ -98,7 +98,7 @@ class Outbox:
 
     async def report_start(self, token: int) -> None:
         """Report that work on a task has started. If a stream is open, wait until the report is sent."""
-        self.begun.add(token)
+        self.started_tokens.add(token)
         if self._starts_sent is not None:
             self._unsent_starts.append(token)
             self.wake.set()
@@ -121,7 +121,7 @@ class Outbox:
         start.held[:] = held | self.pending.keys()
         drain = self.is_draining
         request = pb.ConsumeRequest(
-            start=start, credit=self.credit.grant(), drain=drain, started_tokens=self.begun
+            start=start, credit=self.credit.grant(), drain=drain, started_tokens=self.started_tokens
         )
         self._unsent_starts.clear()
         self._starts_sent = asyncio.Event()

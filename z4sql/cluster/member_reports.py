@@ -271,7 +271,7 @@ class MemberReports:
             pb.MemberReportResponse() if answer is None else pb.MemberReportResponse.FromString(answer.data)
         )
         self._told.clear()
-        for one in (*said.low, report):
+        for one in (*said.low_disk_members, report):
             self._note(one)
         can_spare = said.others_have_disk_space and all(self._heirs(store) for _, store in self._stores())
         self._spared_s = time.monotonic() if can_spare else -math.inf

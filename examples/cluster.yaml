@@ -5,7 +5,7 @@
 
 settings:                  # of every peer: the settings of `z4 server`, see docs/reference/settings.md
   cluster_name: development
-  faults: true             # `z4t fault` may inject faults
+  fault_injection: true    # `z4t fault` may inject faults
 
 peers:                     # by name; each may have settings of its own
   peer1:

@@ -6,7 +6,7 @@ starts at `NEWEST`. An existing cluster moves to the next version once every mem
 supports it, and it never moves back. A release writes its new commands and fields only after that::
 
     if builder.cluster_version() < 4:
-        raise old_members("there are no quotas")
+        raise old_members("quotas cannot be set")
 
 Applying a command is a function of the state, the command and the cluster version, and that function is the
 same in every release that supports the version.

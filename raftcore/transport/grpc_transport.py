@@ -647,7 +647,7 @@ class _Contact:
         if now_s - self._refused_s >= _LOG_AGAIN_S:
             self._refused_s = now_s
             reason = await asyncio.to_thread(problem_at, self.address) or error.verify_message
-            log.error("certificate_refused", address=self.address, reason=reason)
+            log.error("certificate_rejected", address=self.address, reason=reason)
 
     def lost(self, reason: str) -> None:
         """Log that the connection has failed, and repeat that at most once a minute."""

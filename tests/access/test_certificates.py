@@ -40,7 +40,7 @@ def test_signing_requires_matching_ca_certificate_and_key(
     assert shown(server_context(peer), peer.authority) == "peer"
     (tmp_path / "ca.key").write_bytes((tmp_path / "peer.key").read_bytes())
     assert z4.main(["certs", str(tmp_path), "other"]) == 1
-    assert "ca.key: is no plain RSA or EC key of ca.crt" in capsys.readouterr().err
+    assert "ca.key: not an unencrypted RSA or EC private key" in capsys.readouterr().err
     (tmp_path / "ca.crt").unlink()
     assert z4.main(["certs", str(tmp_path), "other"]) == 1
     assert not (tmp_path / "ca.crt").exists()

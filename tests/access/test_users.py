@@ -38,7 +38,7 @@ def test_access_file_defines_roles_and_namespaces(file: Path) -> None:
     assert not mailer.may(UserRole.PRODUCE, "billing2")
     assert not mailer.may(UserRole.READ, "billing")
     assert users["grafana"].may(UserRole.READ, "anything")
-    assert users["grafana"].connections_max == 3
+    assert users["grafana"].max_connections == 3
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ def test_access_file_defines_roles_and_namespaces(file: Path) -> None:
         ('namespaces = ["a*b"]', "users.x.namespaces: 'a*b'"),
         ('passwords = ["secret"]', "users.x.passwords"),
         ('tokens = ["00"]', "users.x.tokens"),
-        ("connections_max = -1", "users.x.connections_max"),
+        ("max_connections = -1", "users.x.max_connections"),
         ('rolls = ["read"]', "users.x.rolls: unknown key"),
     ],
 )

@@ -81,7 +81,7 @@ def test_priorities_groups_and_limits_are_set_shown_and_enforced(run: Run, clien
     code, out, _ = run("task", "get", "lanes", waits, "-o", "json")
     assert (json.loads(out)["priority"], json.loads(out)["limit_key"]) == (9, "acme")
     _, out, _ = run("task", "explain", "lanes", waits)
-    assert "and waits: no task under its limit key 'acme' may run." in out
+    assert "and waits: limit key 'acme' is paused" in out
     first, second = (client.create("lanes", group="account", payload=name) for name in (b"1", b"2"))
     low = client.create("lanes", payload=b"low")
     with client.consume("lanes", prefetch=9) as tasks:
@@ -90,7 +90,7 @@ def test_priorities_groups_and_limits_are_set_shown_and_enforced(run: Run, clien
         assert {one.task.id for one in came} == {first, low}
         assert [one.task.group for one in came if one.task.id == first] == ["account"]
         _, out, _ = run("task", "explain", "lanes", second)
-        assert "another task of its group 'account' runs" in out
+        assert "another task in group 'account' is running" in out
         for one in came:
             one.ack()
         last = next(coming)
@@ -131,7 +131,7 @@ def test_a_unique_key_has_one_task_at_a_time(run: Run, client: Client) -> None:
     second = client.create("unique", unique_key="index", unique_for=timedelta(days=1))
     assert second != first
     code, _, err = run("dead", "redrive", "unique", first)
-    assert code == 5 and f"the task {second} has it" in err
+    assert code == 5 and f"already held by task {second}" in err
 
 
 def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> None:
@@ -199,7 +199,7 @@ def test_explain_cites_a_rate_limit_only_when_it_is_exhausted(run: Run, client: 
     with client.consume("rated", limit=1) as tasks:
         next(iter(tasks)).ack()
     _, out, _ = run("task", "explain", "rated", second)
-    assert "waits: of its namespace at most 0.01 tasks start a second" in out
+    assert "waits: the namespace has reached its rate limit of 0.01" in out
 
 
 def test_schedule_is_created_shown_paused_and_deleted(run: Run, client: Client) -> None:
@@ -271,7 +271,7 @@ def test_namespaces_are_configured_by_pattern_and_deleted_permanently(run: Run, 
     assert list(client.schedules.list("shop.eu")) == []
     for command in ("namespace purge", "task list", "export", "task create", "limit list"):
         code, _, err = run(*command.split(), "shop.*")
-        assert code == 2 and "'shop.*' means all that begin so: name one of them" in err, command
+        assert code == 2 and "'shop.*' is a pattern" in err, command
     code, out, _ = run("namespace", "delete", "shop.*", "--yes")
     assert code == 0 and "namespaces that begin so stay" in out
     assert client.namespaces.get("shop.us").max_attempts == 3

@@ -63,7 +63,9 @@ class Heartbeats:
 
     def longest_silence_s(self) -> float:
         """Wait for fresh metrics, and return the longest heartbeat gap on any peer in the last minute."""
-        return max(self._fresh(peer)["z4_raft_leader_silence_seconds_max"] for peer in self._cluster.peers)
+        return max(
+            self._fresh(peer)["z4_raft_leader_max_contact_gap_seconds"] for peer in self._cluster.peers
+        )
 
     def _missed(self) -> float:
         return sum(metrics(peer)["z4_raft_missed_heartbeats_total"] for peer in self._cluster.peers)
@@ -162,9 +164,9 @@ def test_f59_metrics_count_events_under_current_and_legacy_names(
                 pb.CreateTaskRequest(namespace=namespace).SerializeToString(), timeout=60
             )
         consumer.wait(10)
-        wait_for(lambda: metrics(peer)["z4_credits"] == 100, 30, "what the consumer still takes")
+        wait_for(lambda: metrics(peer)["z4_consumer_credits"] == 100, 30, "what the consumer still takes")
         key = f'z4_removed_task_total{{method="ack",task_namespace="{namespace}"}}'
-        synced = "z4_raft_log_fsync_seconds_count"
+        synced = "z4_raft_log_fsync_duration_seconds_count"
 
         def told() -> dict[str, float] | None:
             found = metrics(peer)
@@ -192,7 +194,7 @@ def test_f59_metrics_count_events_under_current_and_legacy_names(
     assert min(after[name] for name in after if name.startswith("z4_disk_free_bytes")) > 0
     assert after["z4_state_background_errors"] == 0
     # No Raft snapshot was needed in this test.
-    assert after["z4_raft_snapshot_seconds_count"] >= 0
+    assert after["z4_raft_snapshot_duration_seconds_count"] >= 0
     assert after["z4_state_bytes"] > 0 and after["last_db_gc"] == after["z4_last_db_gc"] >= 0
     for name in ("received_log_count", "applied_log_count", "last_fsm_snapshot"):
         assert after[name] == after["z4_" + name] > 0
@@ -226,5 +228,5 @@ def test_metrics_count_sql_connections_statements_and_rows(cluster: LocalCluster
         assert grown('z4_sql_statements_total{outcome="refused",verb="other"}') == 1
         assert grown('z4_sql_statements_total{outcome="ok",verb="select"}') >= 1
         assert grown("z4_sql_scanned_rows_total") == 3
-        assert grown("z4_sql_rows_total") >= 4 and grown("z4_sql_statement_seconds_count") >= 3
+        assert grown("z4_sql_rows_total") >= 4 and grown("z4_sql_statement_duration_seconds_count") >= 3
     wait_for(lambda: metrics(peer)["z4_sql_connections"] == 0, 10, "it is gone")

@@ -157,11 +157,11 @@ def test_alerts_refer_to_existing_metrics_and_commands(cluster: LocalCluster) ->
 
 WELL = {
     'z4_is_leader{job="z4",instance="a"}': "1x60",
-    'z4_raft_member_silence_seconds{job="z4",member="b"}': "0x60",
+    'z4_raft_member_last_contact_seconds{job="z4",member="b"}': "0x60",
     'z4_raft_member_lag_entries{job="z4",member="b"}': "3x60",
-    'z4_clock_ahead_seconds{job="z4",member="b"}': "0x60",
-    'z4_certificate_ends_seconds{job="z4",instance="a"}': "9000000x60",
-    'z4_certificate_ends_seconds{job="z4",instance="plain"}': "0x60",
+    'z4_clock_offset_seconds{job="z4",member="b"}': "0x60",
+    'z4_certificate_expiry_timestamp_seconds{job="z4",instance="a"}': "9000000x60",
+    'z4_certificate_expiry_timestamp_seconds{job="z4",instance="plain"}': "0x60",
     'z4_raft_leader_changes_total{job="z4",instance="a"}': "1x60",
     'z4_disk_free_bytes{job="z4",instance="a",directory="state"}': "50000000000x60",
     'z4_disk_reserve_bytes{job="z4",instance="a",directory="state"}': "1000000000x60",
@@ -170,9 +170,9 @@ WELL = {
     'z4_state_damaged_shards{job="z4",instance="a"}': "0x60",
     'z4_state_restores_total{job="z4",instance="a"}': "0x60",
     'z4_state_background_errors{job="z4",instance="a"}': "0x60",
-    'z4_raft_log_fsync_seconds_bucket{job="z4",instance="a",le="0.01"}': "0+1000x60",
-    'z4_raft_log_fsync_seconds_bucket{job="z4",instance="a",le="+Inf"}': "0+1000x60",
-    'z4_raft_refused_commands_total{job="z4",reason="Busy"}': "7x60",
+    'z4_raft_log_fsync_duration_seconds_bucket{job="z4",instance="a",le="0.01"}': "0+1000x60",
+    'z4_raft_log_fsync_duration_seconds_bucket{job="z4",instance="a",le="+Inf"}': "0+1000x60",
+    'z4_raft_rejected_commands_total{job="z4",reason="Busy"}': "7x60",
     'z4_task_lateness_seconds_bucket{job="z4",le="0.1"}': "0+1000x60",
     'z4_task_lateness_seconds_bucket{job="z4",le="+Inf"}': "0+1000x60",
     'z4_oldest_due_age_seconds{job="z4",task_namespace="mail"}': "1x60",
@@ -181,24 +181,24 @@ WELL = {
 }
 """The metric series of a healthy cluster, with one sample per minute."""
 ILL = {
-    "Z4WithoutLeader": {"z4_is_leader": "0x60"},
-    "Z4MemberSilent": {"z4_raft_member_silence": "0+60x60"},
-    "Z4MemberLags": {"z4_raft_member_lag": "0+5000x60"},
-    "Z4ClockDiffers": {"z4_clock_ahead": "-7200x60"},
-    "Z4CertificateEnds": {'z4_certificate_ends_seconds{job="z4",instance="a"}': "900000x60"},
-    "Z4LeaderUnsteady": {"z4_raft_leader_changes": "0+1x60"},
+    "Z4NoLeader": {"z4_is_leader": "0x60"},
+    "Z4MemberUnreachable": {"z4_raft_member_last_contact": "0+60x60"},
+    "Z4ReplicationLagHigh": {"z4_raft_member_lag": "0+5000x60"},
+    "Z4ClockSkew": {"z4_clock_offset": "-7200x60"},
+    "Z4CertificateExpiring": {'z4_certificate_expiry_timestamp_seconds{job="z4",instance="a"}': "900000x60"},
+    "Z4FrequentLeaderChanges": {"z4_raft_leader_changes": "0+1x60"},
     "Z4DiskLow": {"z4_disk_free": "900000000x60", "z4_state_bytes": "1x60"},
     "Z4DiskTooSmallForSnapshots": {"z4_state_bytes": "60000000000x60"},
-    "Z4DiskFails": {"z4_state_background": "1x60"},
+    "Z4DiskWriteErrors": {"z4_state_background": "1x60"},
     "Z4LogDamaged": {"z4_raft_log_repairing": "1x60"},
     "Z4StateDamaged": {"z4_state_damaged": "1x60"},
     "Z4StateRestored": {"z4_state_restores": "0x20 1x40"},
-    "Z4DiskSlow": {'z4_raft_log_fsync_seconds_bucket{job="z4",instance="a",le="0.01"}': "0+900x60"},
-    "Z4WritesRefused": {"z4_raft_refused": "0+1x60"},
+    "Z4DiskSlow": {'z4_raft_log_fsync_duration_seconds_bucket{job="z4",instance="a",le="0.01"}': "0+900x60"},
+    "Z4WritesRejected": {"z4_raft_rejected": "0+1x60"},
     "Z4TasksLate": {'z4_task_lateness_seconds_bucket{job="z4",le="0.1"}': "0+900x60"},
-    "Z4TasksWait": {"z4_oldest_due": "0+60x60"},
+    "Z4TasksOverdue": {"z4_oldest_due": "0+60x60"},
     "Z4SchedulesLate": {"z4_schedule_lateness": "0+60x60"},
-    "Z4TasksDie": {"z4_tasks": "0+1x60"},
+    "Z4DeadTasksIncreasing": {"z4_tasks": "0+1x60"},
 }
 """For each alert, the values that trigger it, keyed by the prefix of the series to override."""
 
@@ -230,7 +230,7 @@ def test_each_alert_fires_only_on_its_own_condition(tmp_path: Path) -> None:
     assert ILL.keys() == {rule["alert"] for rule in rules()}
     tests = [fires("", {}), *(fires(name, otherwise) for name, otherwise in ILL.items())]
     # A new namespace whose tasks all became dead before the first scrape.
-    tests.append(fires("Z4TasksDie", {"z4_tasks": "_x45 50x15"}))
+    tests.append(fires("Z4DeadTasksIncreasing", {"z4_tasks": "_x45 50x15"}))
     written = tmp_path / "tests.yaml"
     written.write_text(json.dumps({"rule_files": [str(ALERTS)], "tests": tests}))
     done = run("promtool", "test", "rules", written)

@@ -52,7 +52,7 @@ def test_listing_keys_requires_read_access_to_whole_prefix(file: Path, method: s
     for prefix in ("welcome_", "welcome_emails"):
         _call(guard, f"/z4.KeyValue/{method}", pb.ListKeysRequest(prefix=prefix).SerializeToString())
     for prefix in ("", "welcome", "billing"):
-        with pytest.raises(CallError, match=f"lacks the role 'read' for keys that begin with '{prefix}'"):
+        with pytest.raises(CallError, match=f"lacks the role 'read' for keys with the prefix '{prefix}'"):
             _call(guard, f"/z4.KeyValue/{method}", pb.ListKeysRequest(prefix=prefix).SerializeToString())
 
 

@@ -70,9 +70,9 @@ async def test_invalid_task_in_handler_becomes_invalid_argument() -> None:
 @pytest.mark.parametrize(
     ("problem", "told"),
     [
-        (StoreClosed("closed"), "retry, or ask another"),
+        (StoreClosed("closed"), "Retry later or use another peer"),
         (ReadFailed("the state is being replaced by a snapshot"), "replaced by a snapshot"),
-        (NotLeader(), "nothing was done, retry"),
+        (NotLeader(), "safe to retry"),
     ],
 )
 async def test_read_during_shutdown_or_state_replacement_returns_unavailable(
@@ -86,3 +86,13 @@ async def test_read_during_shutdown_or_state_replacement_returns_unavailable(
     with pytest.raises(CallError, match=told) as ended:
         await methods.unary_calls["/read"](b"", LocalCall((), None))
     assert error_response(ended.value).status_code == 503
+
+
+def test_reason_from_a_previous_release_is_forwarded_under_its_current_name() -> None:
+    status = CallError(grpc.StatusCode.RESOURCE_EXHAUSTED, "disk is low", reason="DiskLow").to_status()
+    trailers = grpc.aio.Metadata(*status.trailing_metadata)
+    error = CallError.passed_on(
+        grpc.aio.AioRpcError(status.code, grpc.aio.Metadata(), trailers, status.details)
+    )
+    assert error.reason == "DISK_LOW"
+    assert error.as_message() == CallError(status.code, status.details, reason="DISK_LOW").as_message()

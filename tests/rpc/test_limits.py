@@ -109,7 +109,7 @@ def test_values_at_the_limit_are_accepted() -> None:
 @pytest.fixture(scope="module")
 def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("Z4_FAULTS", "true")
+        patch.setenv("Z4_FAULT_INJECTION", "true")
         with LocalCluster(tmp_path_factory.mktemp("limits"), free_ports(1), sql=False) as cluster:
             cluster.form()
             yield cluster.peers[0].service_address

@@ -33,7 +33,7 @@ def test_largest_valid_batch_is_decoded() -> None:
 )
 def test_request_with_too_many_fields_is_rejected_before_decoding(kind: type[Message], field: bytes) -> None:
     """Sixteen thousand compressed bytes can hold eight million empty tasks."""
-    with pytest.raises(CallError, match="split it"):
+    with pytest.raises(CallError, match="smaller requests"):
         parse(kind, field * 600_000)
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from z4sql.server.config import ConfigError, load, split_address, unknown_variables
+from z4sql.server.config import RENAMED_SETTINGS, ConfigError, load, split_address, unknown_variables
 
 pytestmark = pytest.mark.fast
 
@@ -26,10 +26,10 @@ def test_precedence_is_flags_then_variables_then_file_then_defaults(tmp_path: Pa
     [
         ("Z4_SQL_PORT", "http"),
         ("Z4_SERVICE_PORT", "-1"),
-        ("Z4_TLS_CLIENTS", "sometimes"),
+        ("Z4_TLS_CLIENT_AUTH", "sometimes"),
         ("Z4_ACCESS_FILE", "nowhere"),
         pytest.param("Z4_ACCESS_FILE", "x" * 5_000, id="a file that the system refuses to look at"),
-        ("Z4_TLS_CLIENTS", "required"),
+        ("Z4_TLS_CLIENT_AUTH", "required"),
         ("Z4_BOOTSTRAP_CLUSTER", "perhaps"),
         ("Z4_PEER_ADVERTISE_ADDR", "localhost"),
         ("Z4_PEER_ADVERTISE_ADDR", "::1:6356"),
@@ -48,7 +48,7 @@ def test_a_bad_value_names_its_variable(variable: str, value: str) -> None:
 
 
 def test_space_separated_list_error_suggests_commas() -> None:
-    with pytest.raises(ConfigError, match="write commas between several"):
+    with pytest.raises(ConfigError, match="separate multiple addresses"):
         load({}, {"Z4_PEER_ID": "p", "Z4_JOIN": "a:6356 b:6356", "Z4_INSECURE": "true"})
 
 
@@ -94,7 +94,7 @@ def test_tags_are_words_or_keys_with_one_value(tmp_path: Path) -> None:
     assert load({"config": file}, {}).tags == ("reader", "zone=a")
     assert load({}, {"Z4_PEER_ID": "p", "Z4_TAGS": "zone=a, reader,reader"}).tags == ("reader", "zone=a")
     assert load({}, {"Z4_PEER_ID": "p"}).tags == ()
-    for wrong, problem in (("zone=a,zone=b", "zone is given more"), ("two words", "no word")):
+    for wrong, problem in (("zone=a,zone=b", "duplicate tag zone"), ("two words", "invalid tag")):
         with pytest.raises(ConfigError, match=f"Z4_TAGS: .*{problem}"):
             load({"peer_id": "p"}, {"Z4_TAGS": wrong})
 
@@ -102,15 +102,15 @@ def test_tags_are_words_or_keys_with_one_value(tmp_path: Path) -> None:
 def test_fault_injection_and_access_file_are_mutually_exclusive(tmp_path: Path) -> None:
     access = tmp_path / "access.toml"
     access.write_text("")
-    faulty = {"Z4_PEER_ID": "p", "Z4_FAULTS": "true"}
-    assert load({}, faulty).faults
-    with pytest.raises(ConfigError, match="Z4_FAULTS is for tests"):
+    faulty = {"Z4_PEER_ID": "p", "Z4_FAULT_INJECTION": "true"}
+    assert load({}, faulty).fault_injection
+    with pytest.raises(ConfigError, match="only for test clusters"):
         load({}, {**faulty, "Z4_ACCESS_FILE": str(access)})
 
 
 def test_reader_cannot_bootstrap_cluster() -> None:
     assert load({}, {"Z4_PEER_ID": "p", "Z4_TAGS": "reader,zone=a"}).is_reader
-    with pytest.raises(ConfigError, match="Z4_TAGS and Z4_BOOTSTRAP_CLUSTER exclude each other"):
+    with pytest.raises(ConfigError, match="a reader cannot form a cluster"):
         load({}, {"Z4_PEER_ID": "p", "Z4_TAGS": "reader", "Z4_BOOTSTRAP_CLUSTER": "true"})
 
 
@@ -202,3 +202,14 @@ def test_own_join_address_is_matched_by_peer_id_or_hostname(monkeypatch: pytest.
 def test_invalid_join_list_is_rejected(wrong: dict[str, str]) -> None:
     with pytest.raises(ConfigError, match="Z4_JOIN"):
         load({}, {"Z4_PEER_ID": "a"} | wrong)
+
+
+@pytest.mark.parametrize(("old", "new"), RENAMED_SETTINGS.items())
+def test_old_name_of_a_setting_is_rejected_with_its_new_name(tmp_path: Path, old: str, new: str) -> None:
+    assert not unknown_variables({f"Z4_{new.upper()}": "1"})
+    with pytest.raises(ConfigError, match=f"renamed to Z4_{new.upper()}"):
+        load({"peer_id": "p"}, {f"Z4_{old.upper()}": "1"})
+    file = tmp_path / "z4.toml"
+    file.write_text(f"{old} = 1")
+    with pytest.raises(ConfigError, match=f"renamed to '{new}'"):
+        load({"peer_id": "p", "config": file}, {})

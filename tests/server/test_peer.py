@@ -87,11 +87,11 @@ def test_startup_is_rejected_when_log_is_missing_or_restore_is_incomplete(tmp_pa
     _check_directories(settings)
     (state_dir / "state-1-4").mkdir(parents=True)
     for _ in range(2):
-        with pytest.raises(Unusable, match="Z4_PEER_DATA_DIR: .* is its disk mounted"):
+        with pytest.raises(Unusable, match="Z4_PEER_DATA_DIR: no Raft log found"):
             _check_directories(settings)
         (log_dir / "lost+found").mkdir(parents=True, exist_ok=True)
     (log_dir / "CURRENT").touch()
     _check_directories(settings)
     (state_dir / "restored").mkdir()
-    with pytest.raises(Unusable, match="Z4_DB_DATA_DIR: a restore into .* was broken off"):
+    with pytest.raises(Unusable, match="Z4_DB_DATA_DIR: a restore into .* was interrupted"):
         _check_directories(settings)

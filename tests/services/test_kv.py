@@ -93,7 +93,7 @@ def test_conditional_write_requires_expected_version(port: int, client: Client) 
     assert ask(port, "/v1/kv/first", headers={"if-match": tag}, method="DELETE").status == 412
     found = client.keys.get("first")
     assert found is not None
-    with pytest.raises(PreconditionFailed, match=f"has version {found.version} now"):
+    with pytest.raises(PreconditionFailed, match=f"is at version {found.version}"):
         client.keys.delete("first", expected_version=found.version - 1)
     assert client.keys.delete("first", expected_version=found.version)
     assert not client.keys.delete("first")
@@ -233,7 +233,7 @@ def test_batch_write_is_atomic(port: int, client: Client) -> None:
     client.keys.write({"batch/a": "1", "batch/b": "1"})
     with pytest.raises(PreconditionFailed, match=r"conditions\[0\]: the key 'batch/b' has version"):
         client.keys.write({"batch/a": "2", "batch/c": "2"}, expected_versions={"batch/b": 0})
-    with pytest.raises(PreconditionFailed, match="there is no 'nobody'"):
+    with pytest.raises(PreconditionFailed, match="lease not found: 'nobody'"):
         client.keys.write({"batch/a": "2"}, lease="nobody")
     with pytest.raises(InvalidArgument, match=r"operations\[1\]\.key: must have 1 to 1024 bytes"):
         client.keys.write({"batch/a": "2", "": "2"})

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from z4sql.cli.dev.local_cluster import PeerProcess
+from z4sql.server.config import PREFIX, RENAMED_SETTINGS
 
 ROOT = Path(__file__).resolve().parents[2]
 COMMITS = {"0.2.0": "5cdcf85"}
@@ -38,3 +39,8 @@ def _archive(commit: str) -> bytes:
 def run_source(peer: PeerProcess, source: Path) -> None:
     """Make the peer run the code in `source` from its next start, with the installed dependencies."""
     peer.environment |= {"PYTHONPATH": str(source), "PYTHONSAFEPATH": "1"}
+    # Each release understands only its own names of the settings.
+    for old, new in RENAMED_SETTINGS.items():
+        stale, current = (old, new) if source == ROOT else (new, old)
+        if (value := peer.environment.pop(PREFIX + stale.upper(), None)) is not None:
+            peer.environment[PREFIX + current.upper()] = value

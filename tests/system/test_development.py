@@ -172,7 +172,9 @@ def test_isolated_leader_is_replaced_and_recovers_when_the_fault_is_cleared(
         client.create("sick")
         wait_for(lambda: client.cluster_info().leader_id not in ("", leader), 20, "another one leads")
     wait_for(lambda: readiness(cluster.peers[leader]).startswith("leaderless: "), 20, "it knows no leader")
-    wait_for(lambda: f"{leader} IS MADE SICK: it is cut off" in cluster.z4t("status"), 20, "status says so")
+    wait_for(
+        lambda: f"{leader} IS MADE SICK: disconnected from" in cluster.z4t("status"), 20, "status says so"
+    )
     assert " 0 MB free" not in cluster.z4t("status"), "it is asked itself"
     assert cluster.z4t("fault", "clear") == "every peer is well\n"
     cluster.until_ready()
@@ -196,9 +198,7 @@ def test_grpc_fault_rejects_clients_until_the_peer_restarts(cluster: Running) ->
             lambda: next(stream),
             lambda: channel.unary_unary("/z4.Collection/CreateTask")(b"", timeout=60),
         ):
-            with pytest.raises(
-                grpc.RpcError, match="has peer. refuse its clients: `z4t fault clear` ends it"
-            ):
+            with pytest.raises(grpc.RpcError, match="peer. is rejecting client requests"):
                 refused()
         is_over.set()
     os.kill(cluster.pid(sick), signal.SIGKILL)
@@ -235,11 +235,11 @@ def test_delay_fault_slows_peer_messages_in_both_directions(cluster: Running) ->
 @pytest.mark.parametrize(
     ("command", "problem"),
     [
-        ("drop peer9", "member_id: nobody is called peer9: there are analyst, peer1, peer2, peer3"),
-        ("drop peer1 --from peer9", "other_id: nobody is called peer9"),
-        ("drop peer1 --from peer1", "other_id: must be another peer"),
-        ("delay peer1 0ms", "delay_ms: must be from 1 to 60000"),
-        ("delay peer1 2m", "delay_ms: must be from 1 to 60000"),
+        ("drop peer9", "member_id: unknown peer 'peer9' (members: analyst, peer1, peer2, peer3)"),
+        ("drop peer1 --from peer9", "other_id: unknown peer 'peer9'"),
+        ("drop peer1 --from peer1", "other_id: must be different"),
+        ("delay peer1 0ms", "delay_ms: must be between 1 and 60000"),
+        ("delay peer1 2m", "delay_ms: must be between 1 and 60000"),
         ("grpc on peer1", "invalid choice: 'on'"),
     ],
 )

@@ -63,7 +63,7 @@ class SecuredCluster(LocalCluster):
                 "Z4_TLS_CERT_FILE": str(keys / f"{peer.name}.crt"),
                 "Z4_TLS_KEY_FILE": str(keys / f"{peer.name}.key"),
                 "Z4_TLS_CA_FILE": str(keys / "ca.crt"),
-                "Z4_TLS_CLIENTS": "required",
+                "Z4_TLS_CLIENT_AUTH": "required",
             }
 
     def dial(self, address: str, name: str = "mallory") -> grpc.Channel:
@@ -140,9 +140,9 @@ def test_token_and_certificates_rotate_without_a_restart(tmp_path: Path) -> None
         cluster.wait_until_all_write()
         for step in (("old", "new"), ("new", "old"), ("new",)):
             for peer in cluster.peers:
-                count = peer.log.read_text().count("access_file_read")
+                count = peer.log.read_text().count("access_file_reloaded")
                 write_access(cluster.keys / f"{peer.name}.toml", *step)
-                while peer.log.read_text().count("access_file_read") == count:
+                while peer.log.read_text().count("access_file_reloaded") == count:
                     assert all(map(cluster.create, cluster.peers))
         assert not any("peer_authentication_failed" in peer.log.read_text() for peer in cluster.peers)
         for peer in cluster.peers:
@@ -154,7 +154,9 @@ def test_token_and_certificates_rotate_without_a_restart(tmp_path: Path) -> None
             write_access(cluster.keys / f"{peer.name}.toml")
         cluster.wait_until_all_write()
         for peer in cluster.peers:
-            until(lambda peer=peer: peer.log.read_text().count("access_file_read") == 4, "the file is read")
+            until(
+                lambda peer=peer: peer.log.read_text().count("access_file_reloaded") == 4, "the file is read"
+            )
             assert cluster.hello(peer) is grpc.StatusCode.UNAUTHENTICATED, "a lost token opens nothing"
 
 
@@ -249,7 +251,7 @@ def test_settings_with_which_a_client_passes_as_a_peer_are_reported(
         f"{key}_file": name and tmp_path / name
         for key, name in (files | {"tls_client_ca": client_ca}).items()
     }
-    security = Security(load({"peer_id": "peer1", "tls_clients": clients, **flags}, {}))
+    security = Security(load({"peer_id": "peer1", "tls_client_auth": clients, **flags}, {}))
     with capture_logs() as events:
         try:
             security.check_peer_authentication()

@@ -61,7 +61,9 @@ def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: 
     lost = cluster.peers[2]
     lost.kill()
     wait_for(
-        lambda: "peer3 is silent: another peer votes in its place" in told(cluster, "plan"), 10, "it is told"
+        lambda: "peer3 is unreachable and will be replaced as a voter" in told(cluster, "plan"),
+        10,
+        "it is told",
     )
     wait_for(lambda: places(cluster, "sessions") == ["peer1", "peer2", "peer4"], 30, "a third copy elsewhere")
     assert told(cluster, "kv", "--shard", "sessions", "get", "ada") == "lovelace\n"

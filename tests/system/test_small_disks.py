@@ -117,14 +117,14 @@ def test_creates_are_rejected_until_a_purge_when_a_majority_is_low_on_disk(clust
             for peer in (first, second):
                 low.enter_context(cluster.disks[peer.name].shared(left_bytes=RESERVE - MIB))
             wait_for(
-                lambda: cluster.leader() is third and "DiskLow" in refusals(third)["CreateTask"],
+                lambda: cluster.leader() is third and "DISK_LOW" in refusals(third)["CreateTask"],
                 30,
                 "who has room leads, and refuses creates",
             )
             for peer in (first, third):
                 for way, (code, reason, text) in refusals(peer).items():
                     assert code in (grpc.StatusCode.RESOURCE_EXHAUSTED.value[0], 429), f"{way}: {code} {text}"
-                    assert "DiskLow" in reason, way
+                    assert "DISK_LOW" in reason, way
                     assert f"{first.name} has 1" in text and "MB" in text, text
             with pytest.raises(Overloaded, match="purged"):
                 create(client, "refused")
@@ -185,7 +185,7 @@ def test_single_peer_restarts_and_can_purge_when_its_disk_is_full(cluster: Small
         peer.start()
         cluster.wait_healthy(peer)
         assert "ballast_given_up" in peer.log_text()
-        wait_for(lambda: "DiskLow" in refusals(peer)["CreateTask"], 10, "it refuses creates")
+        wait_for(lambda: "DISK_LOW" in refusals(peer)["CreateTask"], 10, "it refuses creates")
         assert z4t.main(["-t", peer.service_address, "namespace", "purge", "large", "--yes"]) == 0
         wait_for(lambda: accepts(cluster, client), 30, "creates are accepted again")
     cluster.ledger.verify(cluster.members)
@@ -226,7 +226,7 @@ def test_only_creates_are_rejected_when_the_reserve_exceeds_the_disk_size(tmp_pa
             cluster.wait_healthy(peer)
             wait_for(lambda: "creates_refused" in peer.log_text(), 10, "creates are refused")
             for way, (code, reason, _) in refusals(peer).items():
-                assert code and "DiskLow" in reason, way
+                assert code and "DISK_LOW" in reason, way
             assert get(peer, "/readyz")[0] == 200
             assert client.run_now("due", kept).id == kept
             with client.consume("due", limit=1) as consumer:

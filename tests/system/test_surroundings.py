@@ -68,7 +68,7 @@ def test_sighup_reloads_the_access_file_without_stopping_any_process(peer: PeerP
     _write_access(peer.directory.parent, FORMER, LATER)
     os.killpg(peer.pid, signal.SIGHUP)
     # No request is sent in the meantime, so only the signal can trigger the reload.
-    wait_for(lambda: "access_file_read" in peer.log.read_text(), 10, "the file is read")
+    wait_for(lambda: "access_file_reloaded" in peer.log.read_text(), 10, "the file is read")
     assert _info(peer, LATER).server_id == peer.name
     assert peer.running()
     assert "sql_process_ended" not in peer.log.read_text()
@@ -154,5 +154,5 @@ def test_data_directory_is_accessible_only_to_its_owner(peer: PeerProcess) -> No
 
 def test_misspelled_environment_variable_is_logged(peer: PeerProcess) -> None:
     events = [json.loads(line) for line in peer.log.read_text().splitlines() if line.startswith("{")]
-    (told,) = (event for event in events if event["event"] == "variable_unknown")
-    assert (told["variable"], told["nearest"]) == ("Z4_SQLPORT", "Z4_SQL_PORT")
+    (told,) = (event for event in events if event["event"] == "unknown_environment_variable")
+    assert (told["variable"], told["suggestion"]) == ("Z4_SQLPORT", "Z4_SQL_PORT")

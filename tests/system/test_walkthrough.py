@@ -211,7 +211,7 @@ def test_learner_replaces_a_drained_voter(cluster: LocalCluster) -> None:
     assert leader_of(cluster, cluster.peers) is not emptied
     wait_for(lambda: told("plan") == "nothing is to be done\n", 10, "nothing left to be done")
     refused_move = called("z4t", "-t", emptied.service_address, "leader", "move", emptied.name)
-    assert (refused_move.returncode, "is to be emptied" in refused_move.stderr) == (2, True)
+    assert (refused_move.returncode, "is draining" in refused_move.stderr) == (2, True)
     wait_for(
         lambda: (
             [member["id"] for member in info(emptied)["members"] if member.get("draining")]  # type: ignore[attr-defined]
@@ -283,7 +283,7 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
     assert "sessions" in told(first, "check")
     adding = ("replica", "add", "sessions", "--on", without.name, "--learner")
     told(first, "drain", without.name)
-    assert f"{without.name} is to be emptied" in told(first, *adding, code=2)
+    assert f"{without.name} because it is draining" in told(first, *adding, code=2)
     told(first, "drain", without.name, "--undo")
     told(without, *adding)
     wait_for(lambda: place(without)[2] == {without.name}, 20, "a copy to read")
@@ -291,7 +291,7 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
     assert "say --yes" in told(first, "shard", "delete", "sessions", code=2)
     for _ in range(2):
         assert told(first, "shard", "delete", "sessions", "--yes") == "sessions is deleted\n"
-    assert "nobody created a shard 'session'" in told(first, "shard", "delete", "session", "--yes", code=3)
+    assert "unknown shard 'session'" in told(first, "shard", "delete", "session", "--yes", code=3)
     wait_for(lambda: all(place(peer)[1] == set() for peer in cluster.peers), 10, "it is deleted")
     wait_for(lambda: not [*cluster.peers[0].directory.glob("db/state-4-*")], 10, "and its files")
 

@@ -428,7 +428,7 @@ async def test_peer_is_ready_once_it_has_caught_up_with_leader() -> None:
     host = Lagging()
     health = Health(host, SimpleNamespace(draining=tuple))  # type: ignore[arg-type]  # see there
     health.opened()
-    assert await health.obstacle() == "joining: 17 entries are applied, and the leader has more"
+    assert await health.obstacle() == "joining: this peer is catching up with the leader (applied index: 17)"
     host.lacks = False
     assert await health.obstacle() == ""
     host.lacks = True

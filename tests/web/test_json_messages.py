@@ -220,7 +220,7 @@ def test_number_of_values_in_request_is_bounded(
         (b'{"tasks":[%b]}' % lists, 100_000),
     ):
         read_values = 0
-        with pytest.raises(CallError, match="split it"):
+        with pytest.raises(CallError, match="smaller requests"):
             read_message(text, pb.CreateTasksRequest(), count)
         assert read_values == most
 

@@ -102,7 +102,11 @@ def _read_authority(
         own, kinds = certificate.public_key(), ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
         if isinstance(key, kinds) and key.public_key() == own:
             return certificate.subject, key
-    raise OSError(errno.EINVAL, f"is no plain RSA or EC key of {certificate_file.name}", str(key_file))
+    raise OSError(
+        errno.EINVAL,
+        f"not an unencrypted RSA or EC private key that matches {certificate_file.name}",
+        str(key_file),
+    )
 
 
 def _builder(

@@ -89,7 +89,7 @@ class TlsFiles:
                 context.load_verify_locations(authority)
             _log.info("certificates_checked", certificate=str(self.certificate))
         except (OSError, ssl.SSLError) as problem:
-            _log.error("certificates_refused", reason=str(problem))
+            _log.error("certificates_load_failed", reason=str(problem))
 
 
 TLS_CLIENTS: Final = {"none": ssl.CERT_NONE, "optional": ssl.CERT_OPTIONAL, "required": ssl.CERT_REQUIRED}
@@ -157,12 +157,12 @@ def _renewed(files: TlsFiles, read: Callable[[], ssl.SSLContext]) -> Callable[[]
             if now != mark:
                 mark = now
                 latest = read()
-                _log.info("certificates_read", certificate=str(files.certificate))
+                _log.info("certificates_loaded", certificate=str(files.certificate))
             refused = ""
         except (OSError, ssl.SSLError) as problem:
             # A missing file fails on every connection, so log only when the error changes.
             if refused != (refused := str(problem)):
-                _log.error("certificates_refused", reason=refused)
+                _log.error("certificates_load_failed", reason=refused)
         return latest
 
     return choose
@@ -263,7 +263,7 @@ class _Connection(ssl.SSLObject):
     def _count_idle(self) -> None:
         self._idle_records += 1
         if self._idle_records > _IDLE_RECORDS_MAX + (self._data_bytes >> 20):
-            raise ConnectionAbortedError("a flood of TLS records without data")
+            raise ConnectionAbortedError("too many TLS records without data")
 
     def _count_small(self) -> None:
         small, now_s = _Connection._small, perf_counter()
@@ -272,7 +272,7 @@ class _Connection(ssl.SSLObject):
             _Connection._since_s = now_s
         small[self] += 1
         if not small[self] % _SMALL_RECORDS_PER_LOOK and small.total() > _SMALL_RECORDS_MAX:
-            raise ConnectionAbortedError("a flood of tiny TLS records")
+            raise ConnectionAbortedError("too many small TLS records")
 
 
 # Credentials for grpcio channels. grpc is imported lazily, because the SQL process does not need it.

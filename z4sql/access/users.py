@@ -9,7 +9,7 @@ The access file is TOML::
     namespaces = ["welcome_emails", "billing_*"]
     passwords = ["<64 hex>:<40 hex>"]       # as printed by `z4 user add`
     tokens = ["<64 hex>"]
-    connections_max = 20
+    max_connections = 20
 
 The file is reloaded when it changes. User passwords and tokens are stored only as hashes, which `z4 user add`
 generates. The peer token is stored in plain text, so only the peer should be able to read the file.
@@ -104,7 +104,7 @@ class User:
     grant: Grant = EVERYTHING
     passwords: tuple[PasswordHashes, ...] = ()
     token_hashes: tuple[bytes, ...] = field(default=(), repr=False)
-    connections_max: int = 0
+    max_connections: int = 0
     """Maximum number of concurrent SQL connections, or 0 for no per-user limit."""
     is_only_user: bool = False
     """True if the access file has no other user, in which case per-user shares do not apply."""
@@ -147,7 +147,9 @@ class Directory:
 _TOKEN_BYTES: Final = 32
 TOKEN_PATTERN: Final = r"z4_[A-Za-z0-9_-]{43}"  # noqa: S105
 """Matches the tokens that `new_token` generates."""
-_KEYS: Final = frozenset({"roles", "namespaces", "passwords", "tokens", "connections_max"})
+_KEYS: Final = frozenset({"roles", "namespaces", "passwords", "tokens", "max_connections"})
+_OLD_MAX_CONNECTIONS: Final = "connections_max"
+"""The key's name in 0.2.0. It is still accepted, because peers of both releases may share an access file."""
 _SECRETS: Final = ("passwords", "tokens")
 """Keys that hold lists of credentials. All entries are valid, which allows rotation without downtime."""
 
@@ -163,7 +165,7 @@ def password_hashes(password: str) -> PasswordHashes:
         ValueError: If the password is empty, because it would allow a login without any secret.
     """
     if not password:
-        raise ValueError("a password must not be empty")
+        raise ValueError("the password must not be empty")
     raw = password.encode()
     return PasswordHashes(
         hashlib.sha256(hashlib.sha256(raw).digest()).digest(),
@@ -255,10 +257,10 @@ def _directory(path: Path, content: Mapping[str, object]) -> Directory:
     told = content.get("peer_token", [])
     tokens = [told] if isinstance(told, str) else told
     if not isinstance(tokens, list) or not all(isinstance(one, str) for one in tokens):
-        raise AccessFileError(f"{path}: peer_token: must be a text, or a list of texts")
+        raise AccessFileError(f"{path}: peer_token: must be a string or a list of strings")
     entries = content.get("users", {})
     if not isinstance(entries, dict):
-        raise AccessFileError(f"{path}: users: must be a table of tables, [users.NAME]")
+        raise AccessFileError(f"{path}: users: must contain one [users.NAME] table for each user")
     users = {}
     for name, entry in entries.items():
         if not isinstance(entry, dict):
@@ -271,41 +273,45 @@ def _directory(path: Path, content: Mapping[str, object]) -> Directory:
 
 
 def _user(name: str, entry: Mapping[str, object]) -> User:
-    unknown = set(entry) - _KEYS
+    unknown = set(entry) - _KEYS - {_OLD_MAX_CONNECTIONS}
     if unknown:
-        raise ValueError(f"{min(unknown)}: unknown key; known: {', '.join(sorted(_KEYS))}")
+        raise ValueError(f"{min(unknown)}: unknown key; expected one of {', '.join(sorted(_KEYS))}")
     roles = _texts(entry, "roles", [])
     for role in roles:
         if role not in set(UserRole):
-            raise ValueError(f"roles: {role!r} is no role; known: {', '.join(UserRole)}")
+            raise ValueError(f"roles: unknown role {role!r} (expected one of {', '.join(UserRole)})")
     patterns = _texts(entry, "namespaces", ["*"])
     for pattern in patterns:
         if not pattern or "*" in pattern[:-1]:
-            raise ValueError(f"namespaces: {pattern!r}: a star may only be the last character")
-    connections_max = entry.get("connections_max", 0)
-    if not isinstance(connections_max, int) or isinstance(connections_max, bool) or connections_max < 0:
-        raise ValueError("connections_max: must be a number, 0 or more")
+            raise ValueError(
+                f"namespaces: invalid pattern {pattern!r}: '*' is only allowed as the last character"
+            )
+    max_connections = entry.get("max_connections", entry.get(_OLD_MAX_CONNECTIONS, 0))
+    if not isinstance(max_connections, int) or isinstance(max_connections, bool) or max_connections < 0:
+        raise ValueError("max_connections: must be a non-negative integer")
     return User(
         name,
         frozenset(UserRole(role) for role in roles),
         Grant(tuple(patterns)),
         tuple(_password(text) for text in _texts(entry, "passwords", [])),
         tuple(_hex("tokens", text, 32) for text in _texts(entry, "tokens", [])),
-        connections_max,
+        max_connections,
     )
 
 
 def _texts(entry: Mapping[str, object], key: str, default: list[str]) -> list[str]:
     value = entry.get(key, default)
     if not isinstance(value, list) or not all(isinstance(one, str) for one in value):
-        raise ValueError(f"{key}: must be a list of texts")
+        raise ValueError(f"{key}: must be a list of strings")
     return value
 
 
 def _password(text: str) -> PasswordHashes:
     sha2, colon, native = text.partition(":")
     if not colon:
-        raise ValueError("passwords: each is two hashes with a colon between, as `z4 user add` prints them")
+        raise ValueError(
+            "passwords: each entry must be two hashes separated by a colon. Generate them with `z4 user add`"
+        )
     return PasswordHashes(_hex("passwords", sha2, 32), _hex("passwords", native, 20))
 
 
@@ -316,7 +322,7 @@ def _hex(key: str, text: str, size: int) -> bytes:
         value = b""
     if len(value) != size:
         raise ValueError(
-            f"{key}: a hash of {2 * size} hexadecimal digits is wanted, as `z4 user add` prints it"
+            f"{key}: expected a hash of {2 * size} hexadecimal digits. Generate it with `z4 user add`"
         )
     return value
 
@@ -429,11 +435,11 @@ class AccessBook:
         try:
             directory = read_directory(self._path)
             if not (directory.users or directory.peer_tokens):
-                raise AccessFileError(f"{self._path}: names nobody: was it cut off?")
+                raise AccessFileError(f"{self._path}: the file defines no users and may be truncated")
             self._learn(directory)
-            _log.info("access_file_read", path=str(self._path), users=len(self._directory.users))
+            _log.info("access_file_reloaded", path=str(self._path), users=len(self._directory.users))
         except AccessFileError as problem:
-            _log.error("access_file_refused", reason=str(problem))
+            _log.error("access_file_reload_failed", reason=str(problem))
 
     def _mark_now(self) -> tuple[int, int, int]:
         try:

@@ -39,20 +39,20 @@ class HostWatch:
         self._busy = Gauge("z4_host_busy_ratio", "part of the wall time that a worker was busy", ["worker"])
         self._stalls = Counter("z4_host_loop_stalls_total", "turns that came late by a heartbeat or more")
         self._refused = Counter(
-            "z4_raft_refused_commands_total", "commands that were not accepted", ["reason"]
+            "z4_raft_rejected_commands_total", "commands that were not accepted", ["reason"]
         )
-        self._syncs = Spread("z4_raft_log_fsync_seconds", "how long fsyncs of the log took", _SYNC_S)
-        self._made = Spread("z4_raft_snapshot_seconds", "how long snapshots took to make", _MADE_S)
+        self._syncs = Spread("z4_raft_log_fsync_duration_seconds", "how long fsyncs of the log took", _SYNC_S)
+        self._made = Spread("z4_raft_snapshot_duration_seconds", "how long snapshots took to make", _MADE_S)
         self._silences = Counter(
             "z4_raft_missed_heartbeats_total", "times that a follower heard no leader for two heartbeats"
         )
         self._silence = Gauge(
-            "z4_raft_leader_silence_seconds_max",
+            "z4_raft_leader_max_contact_gap_seconds",
             "the longest time in the last minute that a follower did not hear its leader",
         )
         self._silences_us: deque[int] = deque(maxlen=_READINGS_KEPT)
         self._syncs_s: deque[tuple[float, ...]] = deque(maxlen=_READINGS_KEPT)
-        self._queued_max = Gauge("z4_raft_queued_commands_max", "beyond which commands are refused")
+        self._queued_max = Gauge("z4_raft_max_queued_commands", "beyond which commands are refused")
         self._pending = Gauge("z4_raft_pending_commands", "commands in the log that are not decided")
         self._reads = Gauge("z4_raft_pending_reads", "reads that wait for their index")
         self._unapplied = Gauge("z4_raft_unapplied_entries", "committed entries that wait for the state")
@@ -63,9 +63,11 @@ class HostWatch:
         self._log_bytes = Gauge("z4_raft_log_bytes", "the log on the disk")
         self._snapshot_bytes = Gauge("z4_raft_snapshot_bytes", "snapshots on the disk")
         self._lag = Gauge("z4_raft_member_lag_entries", "entries that a member lacks", ["member"])
-        self._unheard = Gauge("z4_raft_member_silence_seconds", "since a member was last heard", ["member"])
+        self._unheard = Gauge(
+            "z4_raft_member_last_contact_seconds", "since a member was last heard", ["member"]
+        )
         self._clocks = Gauge(
-            "z4_clock_ahead_seconds", "what a member's clock is ahead of the cluster's", ["member"]
+            "z4_clock_offset_seconds", "what a member's clock is ahead of the cluster's", ["member"]
         )
         self._transfers = Gauge(
             "z4_raft_snapshot_transfer_bytes",

@@ -153,7 +153,7 @@ class MemberReports:
         """
         refusal = self._refusal if shard in NAMES else self._refusal_of_store(shard)
         if refusal:
-            raise CallError(StatusCode.RESOURCE_EXHAUSTED, refusal, reason="DiskLow")
+            raise CallError(StatusCode.RESOURCE_EXHAUSTED, refusal, reason="DISK_LOW")
 
     def _refusal_of_store(self, shard: ShardId) -> str:
         """Return why writes to `shard` are rejected, or an empty string if most of its voters have space."""

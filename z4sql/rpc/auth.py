@@ -193,7 +193,7 @@ class Admitted:
             # The peer token changed. The original client's credentials may still be valid, so let it retry.
             raise CallError(
                 StatusCode.UNAVAILABLE,
-                "the peers' token was changed: connect again",
+                "stream closed because the peer token changed. Reconnect to continue",
                 reason="PEER_TOKEN_CHANGED",
                 retry_ms=_RETRY_MS,
             ) from None
@@ -219,7 +219,7 @@ class Admitted:
             raise self._deny(user, role, f"for {path}")
         for key, value in metadata:
             if key == FORWARDED:
-                raise self._deny(user, UserRole.ADMIN, "to pass calls on: only peers do")
+                raise self._deny(user, UserRole.ADMIN, "to forward calls, which only peers may do")
             if key in NAMESPACE_KEYS and not user.may(role, value):
                 raise self._deny(user, role, f"in namespace {value!r}", value)
         return user
@@ -366,7 +366,7 @@ class Guard:
             self.log.record_failure(name, host, "WRONG_PASSWORD", is_known=is_known)
             raise CallError(
                 StatusCode.UNAUTHENTICATED,
-                "authorization: no user has this name and password",
+                "authorization: invalid user name or password",
                 reason="WRONG_PASSWORD",
                 field="authorization",
             )
@@ -390,8 +390,8 @@ def token_required() -> CallError:
     """Return the UNAUTHENTICATED error for a missing or unknown token."""
     return CallError(
         StatusCode.UNAUTHENTICATED,
-        "authorization: a known token is required: `z4t --token-file FILE`, `token=` of a client, or the "
-        "header `authorization: Bearer TOKEN`",
+        "authorization: missing or invalid token. Pass one with `z4t --token-file FILE`, the client's "
+        "`token=` argument, or the header `authorization: Bearer TOKEN`",
         reason="TOKEN_REQUIRED",
         field="authorization",
     )
@@ -403,7 +403,7 @@ def _place(name: str, *, of_keys: bool) -> str:
         return f"for a name of {len(name)} characters"
     prefix = name.removesuffix(_ALL)
     if of_keys:
-        return f"for keys that begin with {prefix!r}" if name != prefix else f"for the key {name!r}"
+        return f"for keys with the prefix {prefix!r}" if name != prefix else f"for the key {name!r}"
     return f"in namespace {name!r}" if prefix else "in all namespaces"
 
 

@@ -44,6 +44,19 @@ QUOTA_EXCEEDED = "QUOTA_EXCEEDED"
 NO_LEADER = "NO_LEADER"
 REMOVED = "REMOVED"
 SHARD_MISSING = "SHARD_MISSING"
+_RENAMED_REASONS = {
+    "DiskLow": "DISK_LOW",
+    "FAULT": "FAULT_INJECTED",
+    "FAULTS_OFF": "FAULT_INJECTION_DISABLED",
+    "LEASE_ENDED": "LEASE_NOT_FOUND",
+    "MEMBERSHIP": "MEMBERSHIP_REJECTED",
+    "NO_PEER": "NO_ELIGIBLE_PEER",
+    "OLD_MEMBERS": "UPGRADE_INCOMPLETE",
+    "OPENING": "STARTING",
+    "SCHEDULE_RUNS": "SCHEDULE_RUNNING",
+    "STORAGE": "STORAGE_ERROR",
+}
+"""The current name of each reason that 0.2.0 peers send under another name."""
 _RETRY_PAUSE_MS = 50
 _MESSAGE_BYTES_MAX = 1 << 10
 """Size above which an error message is truncated, in bytes.
@@ -105,6 +118,9 @@ class CallError(Exception):
         for detail in said.details if said is not None else ():
             if not detail.Unpack(info):
                 detail.Unpack(bad)
+            elif info.reason in _RENAMED_REASONS:
+                info.reason = _RENAMED_REASONS[info.reason]
+                detail.Pack(info)
         field = bad.field_violations[0].field if bad.field_violations else ""
         problem = cls(error.code(), error.details() or error.code().name, reason=info.reason, field=field)
         problem._said = said
@@ -124,7 +140,8 @@ class CallError(Exception):
         # The client has already authenticated here, so the other peer rejected this peer's token.
         return cls(
             StatusCode.UNAVAILABLE,
-            "peer_token: the peers do not know each other's: the access file of each needs the same one",
+            "peer_token: another peer rejected this peer's token. Set the same peer_token in the access "
+            "file of every peer",
             reason="PEER_TOKEN_UNKNOWN",
             retry_ms=_RETRY_PAUSE_MS,
         )
@@ -173,12 +190,13 @@ def old_members(missing: str) -> CallError:
     """Return the error for a feature that is unavailable until all members are upgraded.
 
     Args:
-        missing: The start of the message, such as ``there are no keys``.
+        missing: The start of the message, such as ``cannot manage shards``.
     """
     return CallError(
         StatusCode.FAILED_PRECONDITION,
-        f"{missing} until every member runs this release: see `z4t status`",
-        reason="OLD_MEMBERS",
+        f"{missing} until all members have been upgraded to this release. Run `z4t status` to see their "
+        "versions",
+        reason="UPGRADE_INCOMPLETE",
     )
 
 
@@ -191,7 +209,7 @@ def reused() -> CallError:
     """Return the error for a request ID that was already used for a different request."""
     return CallError(
         StatusCode.ALREADY_EXISTS,
-        "request_id: was used for another request",
+        "request_id: already used for a different request. Use a new ID for each request",
         reason="REQUEST_ID_REUSED",
         field="request_id",
     )
@@ -200,7 +218,7 @@ def reused() -> CallError:
 def unique_key_held(task_id: str, code: StatusCode = StatusCode.ALREADY_EXISTS) -> CallError:
     """Return the error for a write that was rejected because task `task_id` holds the unique key."""
     return CallError(
-        code, f"unique_key: the task {task_id} has it", reason="UNIQUE_KEY_HELD", field="unique_key"
+        code, f"unique_key: already held by task {task_id}", reason="UNIQUE_KEY_HELD", field="unique_key"
     )
 
 
@@ -215,7 +233,7 @@ def no_namespace(name: str) -> CallError:
     """Return the NOT_FOUND error for namespace `name`."""
     return CallError(
         StatusCode.NOT_FOUND,
-        f"namespace not found: {name!r}; the first task or setting makes it",
+        f"namespace not found: {name!r}. A namespace is created by its first task or setting",
         reason="NAMESPACE_NOT_FOUND",
     )
 
@@ -224,7 +242,7 @@ def undecided() -> CallError:
     """Return the DEADLINE_EXCEEDED error for a write whose outcome is unknown."""
     return CallError(
         StatusCode.DEADLINE_EXCEEDED,
-        "the outcome is unknown: retry with the same request_id",
+        "the outcome of the write is unknown. It is safe to retry with the same request_id",
         reason=OUTCOME_UNKNOWN,
     )
 
@@ -233,7 +251,8 @@ def stopped() -> CallError:
     """Return the error for a call that is interrupted by shutdown. Its outcome is unknown."""
     return CallError(
         StatusCode.UNAVAILABLE,
-        "this peer stops, and the outcome is unknown: ask another, with the same request_id",
+        "this peer is shutting down, and the outcome of the call is unknown. Retry on another peer with "
+        "the same request_id",
         reason=OUTCOME_UNKNOWN,
         retry_ms=_RETRY_PAUSE_MS,
     )
@@ -243,7 +262,7 @@ def no_leader() -> CallError:
     """Return the error for a call that was not executed because there is no leader."""
     return CallError(
         StatusCode.UNAVAILABLE,
-        "the cluster has no leader now; nothing was done, retry",
+        "the cluster has no leader. Nothing was done; it is safe to retry",
         reason=NO_LEADER,
         retry_ms=_RETRY_PAUSE_MS,
     )
@@ -257,20 +276,20 @@ def from_raft(error: RaftError) -> CallError:
         case Busy():
             return CallError(
                 StatusCode.RESOURCE_EXHAUSTED,
-                "too many writes are waiting; nothing was done, retry after a pause",
+                "too many writes are queued. Nothing was done; retry later",
                 reason="BUSY",
                 retry_ms=_RETRY_PAUSE_MS,
             )
         case PayloadTooLarge():
             return CallError(
                 StatusCode.INVALID_ARGUMENT,
-                f"the request is too large for one command: {error}; split it",
+                f"the request is too large for one log entry: {error}. Split it into smaller requests",
                 reason=TOO_LARGE,
             )
         case NotAccepted():
             return CallError(
                 StatusCode.UNAVAILABLE,
-                f"{error}; nothing was done, retry",
+                f"{error}. Nothing was done; it is safe to retry",
                 reason="NOT_ACCEPTED",
                 retry_ms=_RETRY_PAUSE_MS,
             )
@@ -284,24 +303,31 @@ def from_raft(error: RaftError) -> CallError:
         case OutcomeUnknown():
             return CallError(
                 StatusCode.DEADLINE_EXCEEDED,
-                "the leader changed before the outcome was known: retry with the same request_id",
+                "the leader changed, and the outcome of the write is unknown. It is safe to retry with the "
+                "same request_id",
                 reason=OUTCOME_UNKNOWN,
             )
         case ReadFailed():
-            return CallError(StatusCode.UNAVAILABLE, f"read not confirmed: {error}", reason="READ_FAILED")
+            return CallError(
+                StatusCode.UNAVAILABLE,
+                f"cannot confirm that the read is up to date: {error}",
+                reason="READ_FAILED",
+            )
         case MembershipError():
             return CallError(
-                StatusCode.FAILED_PRECONDITION, f"membership unchanged: {error}", reason="MEMBERSHIP"
+                StatusCode.FAILED_PRECONDITION,
+                f"cannot change the membership: {error}",
+                reason="MEMBERSHIP_REJECTED",
             )
         case _:
-            return CallError(StatusCode.UNAVAILABLE, str(error), reason="STORAGE")
+            return CallError(StatusCode.UNAVAILABLE, str(error), reason="STORAGE_ERROR")
 
 
 def busy() -> CallError:
     """Return the error for a request that finds no free buffer memory. It is safe to retry."""
     return CallError(
         StatusCode.RESOURCE_EXHAUSTED,
-        "too many large requests arrive at once; nothing was done, retry after a pause",
+        "too many large requests are in flight. Nothing was done; retry later",
         reason="BUSY",
         retry_ms=500,
     )

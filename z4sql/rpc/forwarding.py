@@ -186,7 +186,7 @@ def moved() -> CallError:
     """Return the retryable error for a stream that is closed because the leader changed."""
     return CallError(
         StatusCode.UNAVAILABLE,
-        "leadership moved: connect again",
+        "stream closed because the leader changed. Reconnect to continue",
         reason="LEADERSHIP_MOVED",
         retry_ms=50,
     )
@@ -196,7 +196,7 @@ def broken_stream() -> CallError:
     """Return the retryable error for a forwarded stream whose connection to the leader failed."""
     return CallError(
         StatusCode.UNAVAILABLE,
-        "the stream to the leader broke: connect again",
+        "stream closed because the connection to the leader was lost. Reconnect to continue",
         reason="LEADER_LOST",
         retry_ms=50,
     )
@@ -206,7 +206,8 @@ def undecided_change() -> CallError:
     """Return the DEADLINE_EXCEEDED error for a change whose outcome is unknown."""
     return CallError(
         StatusCode.DEADLINE_EXCEEDED,
-        "the outcome is unknown: look, or retry with the same request_id",
+        "the outcome of the change is unknown. Check whether it was applied, or retry with the same "
+        "request_id",
         reason=OUTCOME_UNKNOWN,
     )
 
@@ -323,7 +324,7 @@ class Forwarding:
             answer: bytes = await call(data, timeout=left_s, metadata=((FORWARDED, "1"), *metadata))
         except grpc.aio.AioRpcError as error:
             if error.code() is StatusCode.UNIMPLEMENTED:
-                raise old_members(f"there is no {path}") from None
+                raise old_members(f"cannot call {path}") from None
             raise CallError.passed_on(error) from None
         return LeaderAnswer(answer, leader.service_address)
 

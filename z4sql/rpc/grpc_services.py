@@ -150,7 +150,7 @@ def malformed_answer(*, guarded: bool) -> Headers:
         token_required()
         if guarded
         else malformed(
-            "a header of the request is malformed: over HTTP/2 no value begins or ends with a blank"
+            "malformed request header: HTTP/2 does not allow leading or trailing whitespace in a value"
         )
     )
     return (

@@ -68,7 +68,7 @@ class HealthService(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # gr
 
     async def Check(self, request: HealthCheckRequest, context: Any) -> HealthCheckResponse:
         if request.service not in self._services:
-            await context.abort(StatusCode.NOT_FOUND, f"there is no service {shortened(request.service)!r}")
+            await context.abort(StatusCode.NOT_FOUND, f"unknown service {shortened(request.service)!r}")
         return HealthCheckResponse(status=self._status)
 
     async def Watch(self, request: HealthCheckRequest, context: Any) -> None:
@@ -119,7 +119,10 @@ class Health:
         """The result of the latest check."""
         self.on_change: Callable[[Readiness], None] = lambda _state: None
         self._changed = asyncio.Event()
-        self._phase: tuple[Readiness, str] | None = Readiness.STARTING, "log and state are being read"
+        self._phase: tuple[Readiness, str] | None = (
+            Readiness.STARTING,
+            "this peer is loading its log and state",
+        )
         """During startup and shutdown, the state and reason that override the state of the cluster."""
         self._caught_up = False
         self._catching_up: asyncio.Task[None] | None = None
@@ -131,7 +134,7 @@ class Health:
 
     def stopping(self) -> None:
         """Switch to `Readiness.STOPPING` for the rest of the process's life."""
-        self._phase = self.state, _ = Readiness.STOPPING, "its calls come to their end"
+        self._phase = self.state, _ = Readiness.STOPPING, "this peer is finishing its calls in flight"
 
     async def run(self) -> None:
         """Update the readiness every second and after each role change, until cancelled."""
@@ -140,7 +143,7 @@ class Health:
                 await self.obstacle()
             except Exception as error:
                 # A snapshot may be replacing the registry. No error may stop this loop.
-                _log.debug("state_not_seen", reason=f"{type(error).__name__}: {error}")
+                _log.debug("readiness_check_failed", reason=f"{type(error).__name__}: {error}")
             with suppress(TimeoutError):
                 async with asyncio.timeout(_POLL_S):
                     await self._changed.wait()
@@ -173,18 +176,21 @@ class Health:
         if self._host.is_halted():
             return Readiness.DAMAGED, "this peer is waiting for an intact copy of the state from another peer"
         if status.leader_member is None:
-            return Readiness.LEADERLESS, "this peer knows no leader"
+            return Readiness.LEADERLESS, "this peer has no known leader"
         name = self._host.config.name
         # A draining leader stays ready until another peer has taken over.
         if status.leader_member.name != name and name in self._registry.draining():
-            return Readiness.DRAINING, "this peer is to be emptied"
+            return Readiness.DRAINING, "this peer is being drained"
         if not self._caught_up:
             if self._catching_up is None or self._catching_up.done():
                 self._catching_up = asyncio.create_task(self._catch_up())
             await asyncio.wait((self._catching_up,), timeout=_CATCH_UP_S)
         if self._caught_up:
             return Readiness.READY, ""
-        return Readiness.JOINING, f"{status.applied} entries are applied, and the leader has more"
+        return (
+            Readiness.JOINING,
+            f"this peer is catching up with the leader (applied index: {status.applied})",
+        )
 
     async def _catch_up(self) -> None:
         """Wait for a read barrier and record its success. Concurrent probes share one barrier."""

@@ -166,7 +166,7 @@ def parse(kind: type[M], data: bytes) -> M:
             a second and a gigabyte.
     """
     if len(data) > _MAX_UNCOUNTED_BYTES and _count_fields(kind.DESCRIPTOR, data, 0, len(data)) > _MAX_FIELDS:
-        raise malformed(f"the request has more than {_MAX_FIELDS} fields: split it")
+        raise malformed(f"the request has more than {_MAX_FIELDS} fields. Split it into smaller requests")
     try:
         request = kind.FromString(data)
     except DecodeError:

@@ -68,7 +68,7 @@ CLUSTER_ID: Final = "z4-cluster-id"
 """The request header that names the cluster for which a call is intended."""
 _OPENING_RETRY_MS: Final = 100
 _REMOVED_RETRY_MS: Final = 1_000
-_BROKEN_OFF: Final = CallError(StatusCode.CANCELLED, "the call was broken off")
+_BROKEN_OFF: Final = CallError(StatusCode.CANCELLED, "the call was interrupted")
 _log = structlog.get_logger()
 _defects = count(1)
 
@@ -77,8 +77,8 @@ def opening() -> CallError:
     """Return the retryable error for a call that arrives while the peer is still opening its state."""
     return CallError(
         StatusCode.UNAVAILABLE,
-        "this peer is still opening its state; nothing was done: retry, or ask another",
-        reason="OPENING",
+        "this peer is still starting. Nothing was done; retry later or use another peer",
+        reason="STARTING",
         retry_ms=_OPENING_RETRY_MS,
     )
 
@@ -87,7 +87,7 @@ def removed(absence: str) -> CallError:
     """Return the error for a call to a peer that was removed from its cluster. `absence` explains why."""
     return CallError(
         StatusCode.UNAVAILABLE,
-        f"{absence}; nothing was done: ask another peer",
+        f"{absence}. Nothing was done; use another peer",
         reason=REMOVED,
         retry_ms=_REMOVED_RETRY_MS,
     )
@@ -432,7 +432,7 @@ def refuse_pattern(reader: TaskReader, namespace: str) -> None:
     Such tasks can only have been created by release 0.1.0, and they must remain accessible.
     """
     if namespace.endswith("*") and not any(reader.counts(namespace).values()):
-        raise invalid("namespace", f"{namespace!r} means all that begin so: name one of them")
+        raise invalid("namespace", f"{namespace!r} is a pattern, but this call requires a single namespace")
 
 
 def as_call_error(problem: Exception, path: str) -> CallError:
@@ -448,7 +448,7 @@ def as_call_error(problem: Exception, path: str) -> CallError:
         # This happens on a peer that had fallen far behind, and never on a leader during a write.
         return CallError(
             StatusCode.UNAVAILABLE,
-            "the state of this peer is being replaced by a newer one: retry, or ask another",
+            "this peer is installing a snapshot. Retry later or use another peer",
             reason="STATE_REPLACED",
             retry_ms=_OPENING_RETRY_MS,
         )
@@ -456,5 +456,5 @@ def as_call_error(problem: Exception, path: str) -> CallError:
         # The host raises these when it is stopping or temporarily has no readable state, for example.
         return from_raft(problem)
     number = next(_defects)
-    _log.exception("call_failed", method=path, defect=number)
-    return CallError(StatusCode.INTERNAL, f"internal error {number}: see the log of this peer")
+    _log.exception("call_failed", method=path, error_id=number)
+    return CallError(StatusCode.INTERNAL, f"internal error {number}. See this peer's log for details")

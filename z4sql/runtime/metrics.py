@@ -131,18 +131,20 @@ class Metrics:
             ["method", "task_namespace"],
         )
         self._settled = Tally(
-            ["z4_settled_lease_total"],
+            ["z4_lease_operations_total"],
             "lease operations by kind and outcome",
             ["kind", "outcome"],
         )
-        self._redelivered = Tally(["z4_redelivered_task_total"], "repeated deliveries of tasks", [])
+        self._redelivered = Tally(["z4_redelivered_tasks_total"], "repeated deliveries of tasks", [])
         self._lateness = Spread(
             "z4_task_lateness_seconds", "delay between a task's due time and its delivery", _LATENESS_S
         )
         self._acknowledged = Spread(
             "z4_ack_latency_seconds", "time between a task's delivery and its durable ack", _ACK_S
         )
-        self._credits = Gauge("z4_credits", "additional tasks that this leader's consumers can accept")
+        self._credits = Gauge(
+            "z4_consumer_credits", "additional tasks that this leader's consumers can accept"
+        )
         self._leases = Gauge("z4_leases", "leases held by this leader's consumers")
         self._consumers = Gauge("z4_consumers", "consumers connected to this leader")
         self._labels = NamespaceLabels()
@@ -172,7 +174,9 @@ class Metrics:
             ["verb", "outcome"],
         )
         self._sql_took = Spread(
-            "z4_sql_statement_seconds", "duration of SQL statements, including sending the rows", _CALL_S
+            "z4_sql_statement_duration_seconds",
+            "duration of SQL statements, including sending the rows",
+            _CALL_S,
         )
         self._sql_rows = Tally(["z4_sql_rows_total"], "rows returned to SQL clients", [])
         self._sql_scanned = Tally(["z4_sql_scanned_rows_total"], "rows read by SQL queries", [])
@@ -191,10 +195,12 @@ class Metrics:
             ["directory"],
         )
         self._certificate_ends = Gauge(
-            "z4_certificate_ends_seconds",
+            "z4_certificate_expiry_timestamp_seconds",
             "Unix time at which this peer's certificate expires, or 0 if it has none",
         )
-        Gauge("z4_build_info", "1", ["version", "python"]).labels(RELEASE, platform.python_version()).set(1)
+        Gauge(
+            "z4_build_info", "constant 1, labeled with the z4 and Python versions", ["version", "python"]
+        ).labels(RELEASE, platform.python_version()).set(1)
 
     def created(self, method: str, namespace: str, count: int) -> None:
         """Count tasks that were created through this peer."""

@@ -36,14 +36,14 @@ def split_address(address: str) -> tuple[str, int]:
         ValueError: If `address` has neither form.
     """
     if len(address.split()) > 1:
-        raise ValueError(f"{address!r} is not one HOST:PORT: write commas between several")
+        raise ValueError(f"invalid address {address!r}: separate multiple addresses with commas")
     host, colon, port = address.rpartition(":")
     if not colon or not host or not port.isdecimal() or not 0 < int(port) < 65536:
-        raise ValueError(f"{address!r} is not HOST:PORT")
+        raise ValueError(f"invalid address {address!r} (expected HOST:PORT)")
     if host.startswith("[") and host.endswith("]"):
         return host[1:-1], int(port)
     if ":" in host:
-        raise ValueError(f"{address!r}: write an IPv6 address in brackets")
+        raise ValueError(f"invalid address {address!r}: an IPv6 address must be in brackets")
     return host, int(port)
 
 
@@ -62,7 +62,9 @@ def _own_address(join: Sequence[str], peer_id: str, peer_port: int) -> str:
         if is_here and port == peer_port:
             found.append(address)
     if len(found) != 1:
-        raise ValueError(f"{len(found)} of its addresses are called like this peer or its machine")
+        raise ValueError(
+            f"{len(found)} of its addresses match this peer's ID or host, but exactly one must match"
+        )
     return found[0]
 
 
@@ -131,7 +133,7 @@ def _parse_ip_address(text: object) -> str:
     try:
         return str(ip_address(str(text)))
     except ValueError:
-        raise ValueError("must be an address of this machine, such as 0.0.0.0, 127.0.0.1 or ::") from None
+        raise ValueError("must be an IP address of this machine, such as 0.0.0.0, 127.0.0.1 or ::") from None
 
 
 def _parse_list(given: object) -> list[str]:
@@ -146,7 +148,7 @@ def _parse_origins(given: object) -> tuple[str, ...]:
     for origin in origins:
         if not _ORIGIN.fullmatch(origin):
             raise ValueError(
-                f"{origin!r} is no origin such as https://tools.example or http://localhost:8000"
+                f"invalid origin {origin!r} (examples: https://tools.example, http://localhost:8000)"
             )
     return origins
 
@@ -159,10 +161,12 @@ def _parse_tags(given: object) -> tuple[str, ...]:
     tags = sorted(set(_parse_list(given)))
     for tag in tags:
         if not _TAG.fullmatch(tag):
-            raise ValueError(f"{tag!r} is no word such as reader, and no NAME=VALUE such as zone=a")
+            raise ValueError(
+                f"invalid tag {tag!r} (expected a word such as reader, or NAME=VALUE such as zone=a)"
+            )
     names = [tag.partition("=")[0] for tag in tags]
     if twice := next((name for name in names if names.count(name) > 1), ""):
-        raise ValueError(f"{twice} is given more than once")
+        raise ValueError(f"duplicate tag {twice}")
     return tuple(tags)
 
 
@@ -173,7 +177,7 @@ def parse_size(text: object) -> int:
     """Return the number of bytes in a size such as ``500MB`` or ``2GiB``, or raise `ValueError`."""
     found = _SIZE.fullmatch(str(text).strip())
     if found is None or isinstance(text, bool):
-        raise ValueError("must be a size such as 500MB or 2GiB; 0 for none")
+        raise ValueError("must be a size such as 500MB or 2GiB, or 0")
     number, prefix, binary = found.groups()
     unit: int = (1024 if binary else 1000) ** " kmgt".index(prefix.lower() or " ")
     return int(number) * unit
@@ -198,7 +202,7 @@ def _parse_file(text: object) -> Path:
             raise ValueError("is not a file")
         path.open("rb").close()
     except OSError as problem:
-        raise ValueError(f"{problem.strerror}, for the user that runs this") from None
+        raise ValueError(f"cannot read the file as the current user: {problem.strerror}") from None
     return path
 
 
@@ -334,7 +338,7 @@ class Settings:
         details="The peer port never trusts this CA. `z4 certs --client DIR NAME` creates one for "
         "development.",
     )
-    tls_clients: str = _setting(
+    tls_client_auth: str = _setting(
         _parse_client_auth,
         "none",
         "whether clients of the service port must present a certificate: none, optional or required",
@@ -374,7 +378,7 @@ class Settings:
         "display name of the cluster, such as 'shop, production'",
         details="The console shows it, so that operators do not change the wrong cluster.",
     )
-    faults: bool = _setting(
+    fault_injection: bool = _setting(
         _parse_boolean,
         "false",
         "allow `z4t fault` to inject faults into this peer",
@@ -382,7 +386,7 @@ class Settings:
         "It cannot be combined "
         "with an access file or certificates.",
     )
-    keys_max: int = _setting(
+    kv_max_bytes: int = _setting(
         parse_size,
         "2GiB",
         "maximum total size of the keys and values in a key-value store",
@@ -442,11 +446,20 @@ class Settings:
 
 
 _FIELDS: Final = {setting.name: setting for setting in fields(Settings)}
+RENAMED_SETTINGS: Final = {
+    "faults": "fault_injection",
+    "keys_max": "kv_max_bytes",
+    "tls_clients": "tls_client_auth",
+}
+"""The current name of each setting that had another name in 0.2.0.
+
+An old name is an error. Ignoring it could silently turn off the verification of client certificates.
+"""
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
     """Add a flag for each setting, and ``--config FILE``."""
-    parser.add_argument("--config", metavar="FILE", type=Path, help="a TOML file of settings")
+    parser.add_argument("--config", metavar="FILE", type=Path, help="TOML file with settings")
     for setting in _FIELDS.values():
         flag = "--" + setting.name.replace("_", "-")
         default = setting.metadata["default"] or "not set"
@@ -513,6 +526,8 @@ def _redact(message: str, value: object) -> str:
 
 
 def _unknown(name: str) -> str:
+    if name in RENAMED_SETTINGS:
+        return f"the setting {name!r} has been renamed to {RENAMED_SETTINGS[name]!r}"
     near = get_close_matches(name, _FIELDS, n=1)
     hint = f"did you mean {near[0]!r}?" if near else f"known: {', '.join(_FIELDS)}"
     return f"unknown setting {name!r}; {hint}"
@@ -526,34 +541,37 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str]) -> Setting
         environment: The environment variables.
 
     Raises:
-        ConfigError: If a setting is missing, invalid or in conflict with another one. The message names its
-            variable or file key.
+        ConfigError: If a setting is missing, invalid, renamed or in conflict with another one. The message
+            names its variable or file key.
     """
+    for old, new in RENAMED_SETTINGS.items():
+        if environment.get(PREFIX + old.upper()):
+            raise ConfigError(f"{PREFIX}{old.upper()} has been renamed to {PREFIX}{new.upper()}")
     values = _given(_FIELDS, flags, environment)
     if "peer_id" not in values:
         raise ConfigError(
-            f"{PREFIX}PEER_ID is required: give this peer a name that stays the same, "
-            f"for example {PREFIX}PEER_ID=peer1"
+            f"{PREFIX}PEER_ID is required. Set it to a unique, permanent name for this peer, such as "
+            f"{PREFIX}PEER_ID=peer1"
         )
     _check_tls(values)
     _settle_addresses(values)
     settings = Settings(**values)  # type: ignore[arg-type]  # each field's parser returns its type
-    if settings.faults and (settings.access_file or settings.tls):
+    if settings.fault_injection and (settings.access_file or settings.tls):
         raise ConfigError(
-            f"{PREFIX}FAULTS is for tests, and peers with {PREFIX}ACCESS_FILE or certificates are not: leave "
-            "out one or the other"
+            f"{PREFIX}FAULT_INJECTION is only for test clusters and cannot be combined with "
+            f"{PREFIX}ACCESS_FILE or TLS certificates"
         )
     if settings.is_reader and settings.bootstrap_cluster:
         raise ConfigError(
-            f"{PREFIX}TAGS and {PREFIX}BOOTSTRAP_CLUSTER exclude each other: a reader never votes, and forms "
-            f"no cluster: give it {PREFIX}JOIN, or add it with `z4t add-peer`"
+            f"{PREFIX}BOOTSTRAP_CLUSTER cannot be combined with {PREFIX}TAGS=reader because a reader cannot "
+            f"form a cluster. Set {PREFIX}JOIN instead, or add the peer with `z4t add-peer`"
         )
     if settings.bind_host == _LOOPBACK and any(
         not is_loopback(split_address(address)[0]) for address in settings.join
     ):
         raise ConfigError(
-            f"{PREFIX}JOIN names other machines, and without credentials only this one is listened to: set "
-            f"{PREFIX}ACCESS_FILE and certificates, or {PREFIX}INSECURE=true"
+            f"{PREFIX}JOIN lists other machines, but without credentials this peer listens only on "
+            f"loopback. Set {PREFIX}ACCESS_FILE and TLS certificates, or set {PREFIX}INSECURE=true"
         )
     return settings
 
@@ -606,8 +624,8 @@ def _settle_addresses(values: dict[str, object]) -> None:
         return
     if values.get("bootstrap_cluster"):
         raise ConfigError(
-            f"{PREFIX}BOOTSTRAP_CLUSTER and {PREFIX}JOIN exclude each other: peers that are given the latter "
-            "form a cluster by themselves"
+            f"{PREFIX}BOOTSTRAP_CLUSTER cannot be combined with {PREFIX}JOIN. Peers with {PREFIX}JOIN form "
+            "a cluster automatically"
         )
     if "peer_advertise_addr" in values:
         return
@@ -616,7 +634,8 @@ def _settle_addresses(values: dict[str, object]) -> None:
         values["peer_advertise_addr"] = _own_address(join, peer_id, peer_port)
     except ValueError as problem:
         raise ConfigError(
-            f"{PREFIX}PEER_ADVERTISE_ADDR is required: {PREFIX}JOIN does not tell this peer's; {problem}"
+            f"{PREFIX}PEER_ADVERTISE_ADDR is required because it cannot be derived from {PREFIX}JOIN: "
+            f"{problem}"
         ) from None
 
 
@@ -632,17 +651,18 @@ def _check_tls(values: Mapping[str, object]) -> None:
     missing = [name for name in _TLS_FILES if name not in values]
     if missing and len(missing) < len(_TLS_FILES):
         raise ConfigError(
-            f"{PREFIX}{missing[0].upper()} is missing: TLS takes certificate, key and authority"
+            f"{PREFIX}{missing[0].upper()} is missing: TLS requires a certificate, a private key and a CA "
+            "file"
         )
-    if "tls_client_ca_file" in values and values.get("tls_clients", "none") == "none":
+    if "tls_client_ca_file" in values and values.get("tls_client_auth", "none") == "none":
         raise ConfigError(
-            f"{PREFIX}TLS_CLIENT_CA_FILE has no effect unless {PREFIX}TLS_CLIENTS is optional or required"
+            f"{PREFIX}TLS_CLIENT_CA_FILE has no effect unless {PREFIX}TLS_CLIENT_AUTH is optional or required"
         )
-    for name, without in (("sql_require_secure_transport", False), ("tls_clients", "none")):
+    for name, without in (("sql_require_secure_transport", False), ("tls_client_auth", "none")):
         if missing and values.get(name, without) != without:
             raise ConfigError(
-                f"{PREFIX}{name.upper()} needs TLS: "
-                f"set {PREFIX}TLS_CERT_FILE, {PREFIX}TLS_KEY_FILE and {PREFIX}TLS_CA_FILE"
+                f"{PREFIX}{name.upper()} requires TLS. Set {PREFIX}TLS_CERT_FILE, {PREFIX}TLS_KEY_FILE and "
+                f"{PREFIX}TLS_CA_FILE"
             )
 
 

@@ -46,7 +46,7 @@ def run(
     """
     configure_logging(debug=settings.debug_logging_enabled)
     for variable, nearest in unknown_variables(os.environ).items():
-        _log.warning("variable_unknown", variable=variable, nearest=nearest or None)
+        _log.warning("unknown_environment_variable", variable=variable, suggestion=nearest or None)
     tune_memory(middle_generation_threshold=3)
     allow_open_files()
     try:
@@ -77,7 +77,7 @@ async def _serve(
         try:
             set_log_level(debug=read_settings().debug_logging_enabled)
         except ConfigError as problem:
-            _log.error("settings_refused", reason=str(problem))
+            _log.error("settings_reload_failed", reason=str(problem))
         peer.reload_credentials()
 
     loop.add_signal_handler(signal.SIGHUP, on_sighup)

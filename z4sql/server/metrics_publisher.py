@@ -48,10 +48,10 @@ class MetricsPublisher:
                 if second % _CERTIFICATE_INTERVAL_S == 0 and (
                     problem := self._security.certificate_problem()
                 ):
-                    _log.error("certificate_refused", own=True, reason=problem)
+                    _log.error("certificate_rejected", own=True, reason=problem)
             except Exception as error:
                 # The store and its directory are briefly unavailable while a snapshot replaces them.
-                _log.warning("metrics_not_told", reason=f"{type(error).__name__}: {error}")
+                _log.warning("metrics_update_failed", reason=f"{type(error).__name__}: {error}")
             had_state = has_state
             await asyncio.sleep(_POLL_S)
 

@@ -117,7 +117,7 @@ class Peer:
 
     def reload_credentials(self) -> None:
         """Reload the users, tokens and certificates from their files."""
-        _log.info("settings_read_again", peer=self._settings.peer_id)
+        _log.info("settings_reloaded", peer=self._settings.peer_id)
         self._security.read_again()
 
     async def stop(self) -> None:
@@ -249,8 +249,8 @@ def _check_directories(settings: Settings) -> None:
     state_dir, log_dir = settings.db_data_dir, settings.peer_data_dir
     if (state_dir / UNFINISHED).exists():
         raise Unusable(
-            f"{PREFIX}DB_DATA_DIR: a restore into {state_dir.absolute()} was broken off: move that and "
-            f"{log_dir.absolute()} away, and run `z4 restore` again"
+            f"{PREFIX}DB_DATA_DIR: a restore into {state_dir.absolute()} was interrupted. Move that "
+            f"directory and {log_dir.absolute()} aside, and run `z4 restore` again"
         )
     # The watermarks allow a repair of a partly lost log. An empty directory is more likely an unmounted disk.
     is_repairable = (state_dir / WATERMARK_FILE).exists() and any(
@@ -258,10 +258,10 @@ def _check_directories(settings: Settings) -> None:
     )
     if any(state_dir.glob("state-*")) and not (log_dir / "CURRENT").exists() and not is_repairable:
         raise Unusable(
-            f"{PREFIX}PEER_DATA_DIR: {log_dir.absolute()} holds no log, and {state_dir.absolute()} the state "
-            "that belongs to one: is its disk mounted? If the log is lost, and the other peers have a "
-            "majority, move the state away too, and start again; without one keep it, and restore a backup "
-            "(`z4 restore`)"
+            f"{PREFIX}PEER_DATA_DIR: no Raft log found in {log_dir.absolute()}, but {state_dir.absolute()} "
+            "contains state. Check that the log's disk is mounted. If the log is lost and the other peers "
+            "have a quorum, move the state directory aside and restart. If they have no quorum, keep the "
+            "directory and restore a backup with `z4 restore`"
         )
 
 

@@ -69,7 +69,7 @@ class PeerTrust:
             self._write_marker(_REQUIRED_MARKER)
         except OSError as problem:
             # A full disk must not stop the peer. The marker is written again after the next start.
-            _log.error("peer_authentication_marker_not_written", reason=str(problem))
+            _log.error("peer_authentication_marker_write_failed", reason=str(problem))
 
     async def run(self) -> None:
         """Exchange certificates with all members whenever the members or this peer's certificate change.

@@ -69,7 +69,7 @@ class Security:
         else:
             risk = f"every certificate issued by {PREFIX}TLS_CA_FILE is accepted as a peer certificate"
             remedy += f", or issue client certificates from a separate CA ({PREFIX}TLS_CLIENT_CA_FILE)"
-            if self._book is not None and settings.tls_clients != "none":
+            if self._book is not None and settings.tls_client_auth != "none":
                 raise AccessFileError(f"{settings.access_file}: peer_token is missing, so {risk}. {remedy}")
         if self._book is not None and len(settings.join) > 1:
             _log.warning(
@@ -120,7 +120,7 @@ class Security:
             OSError: If a certificate cannot be read.
         """
         tls = self._service_files()
-        return None if tls is None else server_context(tls, clients=self._settings.tls_clients, alpn=ALPN)
+        return None if tls is None else server_context(tls, clients=self._settings.tls_client_auth, alpn=ALPN)
 
     def sql_flags(self) -> list[str]:
         """Return the command-line flags that pass the access file and TLS settings to the SQL process."""

@@ -138,9 +138,9 @@ def build_cluster(
     leadership = Leadership(host, state, security.dialer)
     forwarding = Forwarding(host, leadership)
     builder = CommandBuilder(host.time.count_us, state.clock_us, state.cluster_version, state.offset_us)
-    stores = KeyStores(host, registry, leadership, bus=bus, bytes_max=settings.keys_max)
+    stores = KeyStores(host, registry, leadership, bus=bus, bytes_max=settings.kv_max_bytes)
     state.on_replica = stores.open
-    faults = FaultSwitches(host, state, leadership, are_allowed=settings.faults)
+    faults = FaultSwitches(host, state, leadership, are_allowed=settings.fault_injection)
     sql = SqlSupervisor(
         settings.db_data_dir / "sql" / "socket",  # Not in /tmp, where old files are deleted periodically.
         settings.bind_host,

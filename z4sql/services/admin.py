@@ -161,20 +161,24 @@ class Admin:
         _check_name(request.member_id)
         host, _, port = request.member_address.rpartition(":")
         if not host or not port.isdecimal() or not 0 < int(port) < 65536:
-            raise invalid("member_address", f"must be HOST:PORT, is {request.member_address!r}")
+            raise invalid(
+                "member_address", f"invalid address {request.member_address!r} (expected HOST:PORT)"
+            )
         answer = await self._passed_on(Rpc.ADD_CLUSTER_MEMBER, data, context)
         if answer is not None:
             return answer
         if request.member_id == self._name or request.member_address == self._host.config.address:
             raise CallError(
                 StatusCode.INVALID_ARGUMENT,
-                f"cannot add leader as duplicate member of cluster: {self._name} leads it",
+                f"cannot add leader as duplicate member of cluster: {self._name} is the leader",
                 reason="INVALID_FIELD",
                 field="member_id",
             )
         status = self._host.status()
         if status and any(member.name == request.member_id for member in status.membership.members):
-            raise invalid("member_id", f"{request.member_id} is a member already; remove it first")
+            raise invalid(
+                "member_id", f"cannot add {request.member_id}: it is already a member. Remove it first"
+            )
         await self._change(
             self._reconciler.add_member(request.member_id, request.member_address, _time_left(context)),
             "add member",
@@ -200,7 +204,8 @@ class Admin:
         if request.member_id in self._registry.draining():
             raise invalid(
                 "member_id",
-                f"{request.member_id} is to be emptied: `z4t drain {request.member_id} --undo` comes first",
+                f"cannot move leadership to {request.member_id} because it is draining. Run `z4t drain "
+                f"{request.member_id} --undo` first",
             )
         moved: list[Member] = []
 
@@ -247,20 +252,20 @@ class Admin:
         except (Unreachable, PeerRefused) as error:
             raise CallError(StatusCode.FAILED_PRECONDITION, f"member_address: {error}") from None
         except (MembershipError, OutcomeUnknown) as error:
-            message = f"could not {what}: {error}"
+            message = f"cannot {what}: {error}"
             code = (
                 StatusCode.DEADLINE_EXCEEDED
                 if isinstance(error, OutcomeUnknown)
                 else StatusCode.FAILED_PRECONDITION
             )
-            raise CallError(code, message, reason="MEMBERSHIP") from None
+            raise CallError(code, message, reason="MEMBERSHIP_REJECTED") from None
         except RaftError as error:
             raise from_raft(error) from None
 
 
 def _check_name(name: str) -> None:
     if not name or len(name.encode()) > _NAME_BYTES_MAX:
-        raise invalid("member_id", f"must have 1 to {_NAME_BYTES_MAX} bytes")
+        raise invalid("member_id", f"must be 1 to {_NAME_BYTES_MAX} bytes long")
 
 
 def _host_status(reading: HostReading) -> pb.HostStatus:

@@ -80,7 +80,8 @@ class Archives:
         if await self._forwarding.carry_out(make, time_left(context)) != SET:
             raise CallError(
                 StatusCode.FAILED_PRECONDITION,
-                f"somebody else archives {asked.namespace!r}, or did: read the archive again",
+                f"cannot update the archive of namespace {asked.namespace!r}: another archiver has changed "
+                "it. Read the archive record again and retry",
                 reason="ARCHIVE_CHANGED",
             )
         return self._message(asked.namespace)

@@ -96,7 +96,8 @@ class Backups:
             if (only and only not in there) or (is_led and REGISTRY in lacking):
                 raise CallError(
                     StatusCode.UNAVAILABLE,
-                    f"{self._name} has yet to get what the others have: ask another peer, or retry",
+                    f"cannot create a backup because {self._name} has not caught up with the leader. Retry, "
+                    "or use another peer",
                     retry_ms=1_000,
                 )
             if only:
@@ -184,7 +185,7 @@ class Backups:
                 call.cancel()
         raise CallError(
             StatusCode.UNAVAILABLE,
-            f"no peer answers that has a copy of {name}, and it would be missing: see `z4t shard list`",
+            f"cannot back up shard {name}: no peer with a replica of it is reachable. Check `z4t shard list`",
             reason=SHARD_MISSING,
         )
 
@@ -236,7 +237,8 @@ async def _send(parts: Iterator[bytes], context: Context) -> None:
                     await context.write(part)
             except TimeoutError:
                 raise CallError(
-                    StatusCode.DEADLINE_EXCEEDED, f"nothing of the backup was read for {_UNREAD_S:.0f} s"
+                    StatusCode.DEADLINE_EXCEEDED,
+                    f"backup timed out: the client read no data for {_UNREAD_S:.0f} seconds",
                 ) from None
             free_at_s = max(loop.time(), free_at_s + len(part) / _BYTES_PER_S)
             if (pause_s := free_at_s - loop.time()) > 0:

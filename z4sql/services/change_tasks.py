@@ -151,7 +151,7 @@ class TaskChanges:
         except CallError as error:
             raise _broken_off(error, count) if count else error from None
         except QuotaExceeded as violation:
-            raise quota_exceeded(violation, f"{count} tasks were redriven, and then: ") from None
+            raise quota_exceeded(violation, f"redrive stopped after {count} tasks: ") from None
         finally:
             if kind is RangeKind.PURGE:
                 self._metrics.removed("ChangeTasks", request.namespace, count)
@@ -265,11 +265,11 @@ class TaskChanges:
                 )
             case ChangeProblem.WRONG_STATE:
                 task = self._open_reader().get(request.namespace, request.task_id)
-                state = "gone" if task is None else STATE_NAMES[task.state]
+                state = "deleted" if task is None else STATE_NAMES[task.state]
                 allowed = " or ".join(STATE_NAMES[one] for one in sorted(ALLOWED_STATES[kind]))
                 return CallError(
                     StatusCode.FAILED_PRECONDITION,
-                    f"state: the task is {state}; {kind.name.lower()} needs one that is {allowed}",
+                    f"state: cannot {kind.name.lower()} a task that is {state}; it must be {allowed}",
                     reason="WRONG_STATE",
                     field="state",
                 )
@@ -296,7 +296,9 @@ def _check_named(request: pb.ChangeTasksRequest) -> None:
     if not request.task_ids:
         return
     if request.HasField("from") or request.HasField("to"):
-        raise invalid("task_ids", "cannot go with from or to: name the tasks, or a range of time")
+        raise invalid(
+            "task_ids", "cannot be combined with from or to. Specify either task IDs or a time range"
+        )
     for task_id in request.task_ids:
         id_place(request.namespace, task_id)
 
@@ -305,7 +307,8 @@ def _broken_off(error: CallError, count: int) -> CallError:
     """Return the error for a bulk change that failed after it had changed `count` tasks."""
     return CallError(
         StatusCode.DEADLINE_EXCEEDED,
-        f"broken off ({error.reason}) after {count} tasks were changed; ask again for the rest",
+        f"bulk change interrupted ({error.reason}) after {count} tasks were changed. Retry to change the "
+        "remaining tasks",
         reason=OUTCOME_UNKNOWN,
     )
 
@@ -318,7 +321,7 @@ def _change(request: pb.ChangeTaskRequest) -> TaskChange:
     """
     name = request.WhichOneof("change")
     if name is None:
-        raise invalid("change", f"is required: one of {', '.join(_KINDS)}")
+        raise invalid("change", f"is required and must be one of {', '.join(_KINDS)}")
     kind = _KINDS[name]
     update = request.update
     try:

@@ -46,7 +46,7 @@ SESSION_BYTES_MIN: Final = 16
 SESSION_BYTES_MAX: Final = 64
 _BEGUN_PER_STEP: Final = 500
 _DELAY_MS_MAX: Final = 366 * 86_400_000
-_STALE: Final = "the lease had ended before"
+_STALE: Final = "the lease has already expired or been settled"
 _NACKS: Final = {"dead": SettleKind.DEAD, "release": SettleKind.RELEASE, "snooze": SettleKind.SNOOZE}
 
 
@@ -117,7 +117,7 @@ class ConsumeStream:
         if request.start.session:
             await self._dispatcher.sessions_found()
         if not request.HasField("start"):
-            raise invalid("start", "the first message must carry it")
+            raise invalid("start", "is required in the first message of the stream")
         consumer = registered(
             self._dispatcher, request.start, _claim(request.start), self._end, self._start_field
         )
@@ -138,14 +138,18 @@ class ConsumeStream:
         while isinstance(data := await self._context.read(), bytes):
             request = parse(pb.ConsumeRequest, data)
             if request.HasField("start"):
-                raise invalid("start", "only the first message may carry it")
+                raise invalid("start", "is only allowed in the first message of the stream")
             await self._take_in(consumer, request)
             await self._room.wait()
 
     async def _take_in(self, consumer: Consumer, request: pb.ConsumeRequest) -> None:
         """Process one message of the consumer, yielding to the event loop whenever `SLICE_S` has passed."""
         if len(request.acks) + len(request.nacks) + len(request.extensions) > MAX_SETTLEMENTS:
-            raise invalid("acks", f"a message settles at most {MAX_SETTLEMENTS} leases; send several")
+            raise invalid(
+                "acks",
+                f"cannot settle more than {MAX_SETTLEMENTS} leases in one message. Split them into several "
+                "messages",
+            )
         held = consumer.held  # It is empty once the consumer is closed.
         acks = [token for ack in request.acks if (token := ack.lease_token) in held and not ack.result]
         if acks:
@@ -200,7 +204,7 @@ class ConsumeStream:
         lease_ms = extension.lease_ms
         if lease_ms and not LEASE_MS_MIN <= lease_ms <= LEASE_MS_MAX:
             self._refuse(
-                extension.lease_token, f"lease_ms: must lie between {LEASE_MS_MIN} and {LEASE_MS_MAX}"
+                extension.lease_token, f"lease_ms: must be between {LEASE_MS_MIN} and {LEASE_MS_MAX}"
             )
         else:
             self._settle(consumer, extension.lease_token, SettleKind.EXTEND, lease_ms=lease_ms)
@@ -208,7 +212,7 @@ class ConsumeStream:
     def _nack(self, consumer: Consumer, nack: pb.Nack) -> None:
         kinds = [kind for name, kind in _NACKS.items() if getattr(nack, name)]
         if len(kinds) > 1:
-            self._refuse(nack.lease_token, f"send one of {', '.join(_NACKS)}")
+            self._refuse(nack.lease_token, f"exactly one of these fields must be set: {', '.join(_NACKS)}")
             return
         kind = kinds[0] if kinds else SettleKind.NACK
         delay_ms = nack.delay_ms if nack.HasField("delay_ms") else None
@@ -308,10 +312,11 @@ def registered(
     name = start.consumer or f"consumer-{uuid.uuid4().hex[:12]}"
     if start.lease_ms and not LEASE_MS_MIN <= start.lease_ms <= LEASE_MS_MAX:
         raise invalid(
-            f"{start_field}lease_ms", f"must lie between {LEASE_MS_MIN} and {LEASE_MS_MAX}, or be 0"
+            f"{start_field}lease_ms",
+            f"must be between {LEASE_MS_MIN} and {LEASE_MS_MAX}, or 0 for the default",
         )
     if not 1 <= len(start.namespaces) <= NAMESPACES_MAX:
-        raise invalid(f"{start_field}namespaces", f"must name 1 to {NAMESPACES_MAX} namespaces")
+        raise invalid(f"{start_field}namespaces", f"must contain 1 to {NAMESPACES_MAX} namespaces")
     for namespace in start.namespaces:
         try:
             checked_namespace(namespace)
@@ -332,21 +337,23 @@ def check_session(session: bytes, field: str) -> None:
         CallError: INVALID_ARGUMENT for `field` if the ID is too short or too long. An empty ID is valid.
     """
     if session and not SESSION_BYTES_MIN <= len(session) <= SESSION_BYTES_MAX:
-        raise invalid(field, f"must have {SESSION_BYTES_MIN} to {SESSION_BYTES_MAX} bytes")
+        raise invalid(field, f"must be {SESSION_BYTES_MIN} to {SESSION_BYTES_MAX} bytes long")
 
 
 def _claim(start: pb.ConsumeStart) -> Claim:
     """Return the session and leases that a consumer resumes, or raise `CallError` if they are invalid."""
     check_session(start.session, "start.session")
     if start.session and not start.session_stream:
-        raise invalid("start.session_stream", "must count the session's streams from 1")
+        raise invalid(
+            "start.session_stream", "must be at least 1, and must increase with each stream of the session"
+        )
     return Claim(start.session, start.session_stream, frozenset(start.held), report_start=start.report_start)
 
 
 def _taken_over() -> CallError:
     return CallError(
         StatusCode.ABORTED,
-        "session: a newer stream of this consumer has begun; each consumer needs a session of its own",
+        "session: a newer stream has taken over this session. Use a separate session ID for each consumer",
         reason="SESSION_TAKEN_OVER",
     )
 
@@ -388,7 +395,7 @@ class StreamEnd:
             case Closing.STOPPING:
                 raise CallError(
                     StatusCode.UNAVAILABLE,
-                    "this peer is stopping: connect to another",
+                    "this peer is shutting down. Connect to another peer",
                     reason="STOPPING",
                     retry_ms=50,
                 )

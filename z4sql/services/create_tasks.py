@@ -281,8 +281,8 @@ def _refused_batch(data: bytes, error: CallError) -> bytes:
 def _gave_way() -> CallError:
     return CallError(
         StatusCode.DEADLINE_EXCEEDED,
-        "others need the memory of this stream, whose client took no answer for longer than theirs; what has "
-        "none yet may have been created: retry it with the same request_id",
+        "stream closed: the server's buffer is full and this client is not reading responses. Unconfirmed "
+        "tasks may have been created; retry them with the same request_id",
         reason=OUTCOME_UNKNOWN,
     )
 

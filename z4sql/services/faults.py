@@ -57,7 +57,7 @@ class FaultSwitches:
     def told(self) -> Sequence[str]:
         """Return a human-readable description of each fault that is active on this peer."""
         faults = [f"{what} {other}" for other, what in sorted(self._links.items())]
-        return (*faults, "it refuses its clients") if self._refuses_clients else faults
+        return (*faults, "rejecting client requests") if self._refuses_clients else faults
 
     def refusal(self, path: str, headers: CallHeaders) -> CallError | None:
         """Return the injected error for a call of `path`, or None. Admin and forwarded calls are exempt."""
@@ -65,8 +65,9 @@ class FaultSwitches:
             return None
         return CallError(
             StatusCode.UNAVAILABLE,
-            f"a fault that was asked for has {self._name} refuse its clients: `z4t fault clear` ends it",
-            reason="FAULT",
+            f"{self._name} is rejecting client requests because of an injected fault. Run `z4t fault clear` "
+            "to clear it",
+            reason="FAULT_INJECTED",
         )
 
     async def set_faults(self, data: bytes, context: Context) -> bytes:
@@ -76,22 +77,25 @@ class FaultSwitches:
         if is_own and not self._are_allowed:
             raise CallError(
                 StatusCode.FAILED_PRECONDITION,
-                f"{self._name} takes no faults: start it with Z4_FAULTS=true, if nobody counts on it",
-                reason="FAULTS_OFF",
+                f"fault injection is disabled on {self._name}. To enable it on a test cluster, set "
+                "Z4_FAULT_INJECTION=true",
+                reason="FAULT_INJECTION_DISABLED",
             )
         if request.HasField("delay_ms") and not 0 < request.delay_ms <= _DELAY_MS_MAX:
-            raise invalid("delay_ms", f"must be from 1 to {_DELAY_MS_MAX}")
+            raise invalid("delay_ms", f"must be between 1 and {_DELAY_MS_MAX}")
         fault = request.WhichOneof("fault")
         if fault is not None and not getattr(request, fault):
-            raise invalid(fault, "must be true, or left out: without any fault the peer is well again")
+            raise invalid(
+                fault, "must be true if it is set. To clear all faults, send a request without a fault"
+            )
         if request.other_id and request.other_id == request.member_id:
-            raise invalid("other_id", "must be another peer")
+            raise invalid("other_id", "must be different from member_id")
         members = self._members()
         for field, name in (("member_id", request.member_id), ("other_id", request.other_id)):
             if name and name not in members:
                 raise CallError(
                     StatusCode.NOT_FOUND,
-                    f"{field}: nobody is called {name}: there are {', '.join(sorted(members))}",
+                    f"{field}: unknown peer {name!r} (members: {', '.join(sorted(members))})",
                     reason="UNKNOWN_MEMBER",
                 )
         if not is_own:
@@ -133,7 +137,7 @@ class FaultSwitches:
                 faults.set(fault, members[request.other_id] if request.other_id else None)
                 if not request.other_id:
                     self._links.clear()
-                what = "it is cut off from" if kind == "drop" else f"{request.delay_ms} ms late to and from"
+                what = "disconnected from" if kind == "drop" else f"{request.delay_ms} ms delay to and from"
                 self._links[request.other_id or _OTHERS] = what
             case "refuse_clients":
                 self._refuses_clients = True
@@ -148,9 +152,9 @@ class FaultSwitches:
         if self.told():
             self._remind()
         else:
-            _log.warning("faults_off", peer=self._name)
+            _log.warning("faults_cleared", peer=self._name)
 
     def _remind(self) -> None:
         """Log the active faults now and every minute, so that operators do not search for another cause."""
-        _log.warning("faults_on", peer=self._name, faults=list(self.told()), remedy="z4t fault clear")
+        _log.warning("faults_injected", peer=self._name, faults=list(self.told()), remedy="z4t fault clear")
         self._reminder = asyncio.get_running_loop().call_later(_REMIND_S, self._remind)

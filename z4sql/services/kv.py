@@ -84,7 +84,7 @@ class KeyValue:
         async def answer(store: KvShard, left_s: float) -> pb.Key:
             item = await store.get(request.key.encode(), left_s, stale=request.stale)
             if item is None:
-                raise CallError(StatusCode.NOT_FOUND, f"key: there is no {request.key!r}", field="key")
+                raise CallError(StatusCode.NOT_FOUND, f"key not found: {request.key!r}", field="key")
             return _key(item)
 
         return await self._answered(Rpc.GET_KEY, request.shard, data, context, answer)
@@ -158,7 +158,7 @@ class KeyValue:
         """Stream changes of keys until the client disconnects or this peer loses contact with the leader."""
         data = await context.read()
         if not isinstance(data, bytes):
-            raise malformed("a watch begins with a request")
+            raise malformed("is required in the first message of a watch")
         request = parse(pb.WatchKeysRequest, data)
         shard, prefix = await self._stores.find(request.shard), request.prefix.encode()
         if not self._stores.has_copy(shard) and not is_forwarded(context):
@@ -318,7 +318,10 @@ def _refused(error: RaftError) -> CallError:
             return no_leader()
         case Unavailable():
             return CallError(
-                StatusCode.UNAVAILABLE, f"{error}; nothing was done, retry", reason="UNAVAILABLE", retry_ms=50
+                StatusCode.UNAVAILABLE,
+                f"{error}. Nothing was done; it is safe to retry",
+                reason="UNAVAILABLE",
+                retry_ms=50,
             )
         case _:
             return from_raft(error)
@@ -337,8 +340,9 @@ def _check_done(command: kv.Command, result: kv.WriteResult) -> None:
     if result.missing_lease:
         raise CallError(
             StatusCode.FAILED_PRECONDITION,
-            f"lease: there is no {result.missing_lease.decode()!r}: it has ended, or was never begun",
-            reason="LEASE_ENDED",
+            f"lease not found: {result.missing_lease.decode()!r}. It has expired, was revoked or never "
+            "existed",
+            reason="LEASE_NOT_FOUND",
             field="lease",
         )
     wanted: kv.Set | kv.Delete | kv.Condition
@@ -350,10 +354,10 @@ def _check_done(command: kv.Command, result: kv.WriteResult) -> None:
         field = "expected_value" if wanted.HasField("expected_value") else "expected_version"
         if not wanted.HasField(field) or (result.version == wanted.expected_version == 0):
             return  # There was nothing to delete.
-    now = f"has version {result.version} now" if result.version else "is not there"
+    now = f"is at version {result.version}" if result.version else "does not exist"
     raise CallError(
         StatusCode.FAILED_PRECONDITION,
-        f"{field}: the key {wanted.key.decode()!r} {now}",
+        f"{field}: condition failed because the key {wanted.key.decode()!r} {now}",
         reason=KEY_CHANGED,
         field=field,
     )

@@ -48,12 +48,14 @@ class Leasing:
         """Lease up to ``max_tasks`` due tasks, waiting up to ``wait_ms`` for the first one."""
         request = parse(pb.LeaseRequest, data)
         if request.wait_ms > WAIT_MS_MAX:
-            raise invalid("wait_ms", f"must not exceed {WAIT_MS_MAX}: call again")
+            raise invalid("wait_ms", f"must not exceed {WAIT_MS_MAX}. To wait longer, repeat the call")
         if request.max_tasks > TASKS_MAX:
             raise invalid("max_tasks", f"must not exceed {TASKS_MAX}")
         check_session(request.session, "session")
         if request.session and not request.session_call:
-            raise invalid("session_call", "must count the session's calls from 1")
+            raise invalid(
+                "session_call", "must be at least 1, and must increase with each call of the session"
+            )
         count = request.max_tasks if request.HasField("max_tasks") else 1
         wait_s = request.wait_ms / 1000
         left_s = context.time_remaining()
@@ -157,6 +159,7 @@ _MAY_BE_DONE: Final = frozenset({OUTCOME_UNKNOWN, "LEADERSHIP_MOVED", "STOPPING"
 def _undecided() -> CallError:
     return CallError(
         StatusCode.DEADLINE_EXCEEDED,
-        "the outcome is unknown: say it again; an acknowledgement that was carried out is answered as done",
+        "the outcome of the settlement is unknown. It is safe to retry: an ack that was already applied "
+        "succeeds again",
         reason=OUTCOME_UNKNOWN,
     )

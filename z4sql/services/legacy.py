@@ -195,7 +195,10 @@ def queue_of(context: CallHeaders) -> str | None:
         raise CallError(StatusCode.INVALID_ARGUMENT, "expected one queue in metadata", field="queue")
     value = found[0].decode(errors="replace") if isinstance(found[0], bytes) else found[0]
     if not is_plain(value):
-        raise invalid("queue", "metadata carry printable ASCII only: name this one in the request")
+        raise invalid(
+            "queue",
+            "gRPC metadata allows only printable ASCII characters. Specify this queue in the request instead",
+        )
     return value
 
 

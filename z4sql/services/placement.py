@@ -66,8 +66,10 @@ class PlacementCalls:
         except RaftError as error:
             raise from_raft(error) from None
         later = [
-            f"{name} is silent: another peer votes in its place in "
-            f"{format_duration(timedelta(microseconds=left_us))}"
+            (
+                f"{name} is unreachable and will be replaced as a voter in "
+                f"{format_duration(timedelta(microseconds=left_us))}"
+            )
             for name, left_us in planned.replaced_in_us.items()
         ]
         desired, names = self._registry.desired_state(), names_of_shards(self._registry)
@@ -92,7 +94,7 @@ class PlacementCalls:
         if all(member.name != request.member_id for member in members):
             raise CallError(
                 StatusCode.NOT_FOUND,
-                f"member_id: nobody is called {request.member_id}",
+                f"member_id: unknown peer {request.member_id!r}",
                 reason="UNKNOWN_MEMBER",
             )
         try:
@@ -103,7 +105,7 @@ class PlacementCalls:
             )
         except MembershipError as error:
             raise CallError(
-                StatusCode.FAILED_PRECONDITION, f"member_id: {error}", reason="MEMBERSHIP"
+                StatusCode.FAILED_PRECONDITION, f"member_id: {error}", reason="MEMBERSHIP_REJECTED"
             ) from None
         except RaftError as error:
             raise from_raft(error) from None
@@ -131,26 +133,30 @@ class PlacementCalls:
     def _check_registry(self) -> None:
         """Raise `CallError` if the cluster has not created its registry shard yet."""
         if self._host.status(REGISTRY) is None:
-            raise old_members("there is no registry")
+            raise old_members("cannot manage placement")
 
 
 def _told(step: Step, shard: str) -> str:
     match step:
         case MoveLeader(name, place):
-            return f"{name} leads" if place == TASKS else f"{name} leads {shard}"
+            return (
+                f"transfer leadership to {name}"
+                if place == TASKS
+                else f"transfer leadership of {shard} to {name}"
+            )
         case CreateShard(_, names):
-            return f"{shard} is created on {' and '.join(names) or 'every peer'}"
+            return f"create {shard} on {' and '.join(names) or 'every peer'}"
         case AddReplica(_, member, voter):
-            return f"{member.name} gets {shard}, to {'vote' if voter else 'listen'}"
+            return f"add {member.name} to {shard} as a {'voter' if voter else 'learner'}"
         case PromoteReplica(_, name):
-            return f"{name} votes in {shard}"
+            return f"promote {name} to voter in {shard}"
         case DemoteReplica(_, name):
-            return f"{name} only listens in {shard}"
+            return f"demote {name} to learner in {shard}"
         case RemoveReplica(_, name):
-            return f"{name} leaves {shard}"
+            return f"remove {name} from {shard}"
         case EndReplica(_, name):
-            return f"{name} deletes its copy of {shard}"
+            return f"delete the replica of {shard} on {name}"
         case RelocateReplica(_, member):
-            return f"{shard} knows {member.name} at {member.address}"
+            return f"update the address of {member.name} in {shard} to {member.address}"
         case _:
             assert_never(step)

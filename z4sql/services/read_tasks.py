@@ -84,7 +84,7 @@ class TaskReads:
         """Poll the local replica at growing intervals until the task finishes or the wait time elapses."""
         request = parse(pb.WaitTaskRequest, data)
         if request.wait_ms > WAIT_MS_MAX:
-            raise invalid("wait_ms", f"must not exceed {WAIT_MS_MAX}: call again")
+            raise invalid("wait_ms", f"must not exceed {WAIT_MS_MAX}. To wait longer, repeat the call")
         left_s = context.time_remaining()
         wait_s = (request.wait_ms or WAIT_MS_MAX) / 1000
         if left_s is not None:
@@ -175,28 +175,34 @@ def _blocked_by(reader: TaskReader, task: Task, now_us: int) -> str:
     if (lane := reader.lane_of(task)) is not None:
         named = f"{'group' if lane.is_group else 'limit key'} {lane.text!r}"
         if lane.is_group and lane.running:
-            return f"another task of its {named} runs, and they run one after another"
+            return f"another task in {named} is running, and a group runs one task at a time"
         if lane.is_group and not lane.begins_with(task.place):
             first = reader.task_at(task.place[:-SUFFIX_BYTES] + lane.heads[0].suffix, with_payload=False)
             if first is not None and first.next_attempt_at_us is not None:
                 at = format_instant(datetime.fromtimestamp(first.next_attempt_at_us / 1e6, UTC))
-                return f"in its {named} the task {first.id} goes first, which is due at {at}"
+                return f"task {first.id}, which is due at {at}, comes first in {named}"
         limits = lane.limits(settings)
         if not limits.max_concurrency:
-            return f"no task under its {named} may run"
+            return f"{named} is paused because its concurrency limit is 0"
         if limits.max_concurrency <= lane.running:
-            return f"{lane.running} tasks under its {named} run, and the limit is {limits.max_concurrency}"
+            return (
+                f"{named} has reached its concurrency limit of {limits.max_concurrency} ({lane.running} "
+                "running)"
+            )
         if limits.next_start_us(lane.next_start_us, now_us) > now_us:
-            return f"under its {named} at most {limits.rate_limit:g} tasks start a second"
+            return f"{named} has reached its rate limit of {limits.rate_limit:g} tasks per second"
     running = reader.counts(task.namespace)[State.LEASED]
     if settings.max_concurrency == 0:
-        return "no task of its namespace may run"
+        return "the namespace is paused because its concurrency limit is 0"
     if settings.max_concurrency is not None and running >= settings.max_concurrency:
-        return f"{running} tasks of its namespace run, and the limit is {settings.max_concurrency}"
+        return (
+            f"the namespace has reached its concurrency limit of {settings.max_concurrency} ({running} "
+            "running)"
+        )
     whole = reader.lane(task.namespace)
     limits = whole.limits(settings)
     if limits.next_start_us(whole.next_start_us, now_us) > now_us:
-        return f"of its namespace at most {limits.rate_limit:g} tasks start a second"
+        return f"the namespace has reached its rate limit of {limits.rate_limit:g} tasks per second"
     return ""
 
 
@@ -209,7 +215,7 @@ def states_of(names: object) -> frozenset[State]:
     found = set()
     for name in names:  # type: ignore[attr-defined]  # protobuf's containers carry no common type
         if name not in _STATES:
-            raise invalid("states", f"{name!r} is none of {', '.join(STATE_NAMES)}")
+            raise invalid("states", f"unknown state {name!r} (expected one of {', '.join(STATE_NAMES)})")
         found.add(_STATES[name])
     return frozenset(found)
 
@@ -229,5 +235,5 @@ def time_range(request: pb.ListTasksRequest | pb.ChangeTasksRequest) -> tuple[in
         if not DELIVER_AT_MIN_US <= given <= DELIVER_AT_MAX_US + 1:
             raise invalid(field, out_of_range(field, given).problem)
     if from_us > to_us:
-        raise invalid("to", "must not be before from")
+        raise invalid("to", "must not be earlier than the start of the range (from)")
     return from_us, to_us

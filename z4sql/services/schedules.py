@@ -84,7 +84,9 @@ class Schedules:
         try:
             after = bytes.fromhex(request.page_token)
         except ValueError:
-            raise invalid("page_token", "must be the one that the page before gave") from None
+            raise invalid(
+                "page_token", "invalid page token. Pass the next_page_token of the previous page"
+            ) from None
         try:
             found = opened(self._state.reader()).schedules(request.namespace, after)
         except InvalidTask as problem:
@@ -129,7 +131,7 @@ class Schedules:
         request = parse(pb.ChangeScheduleRequest, data)
         kind = request.WhichOneof("change")
         if kind is None:
-            raise invalid("change", "is required: one of pause, resume, run_now, delete")
+            raise invalid("change", "is required and must be one of pause, resume, run_now, delete")
         passed = await self._forwarding.unary(Rpc.CHANGE_SCHEDULE, data, context)
         if passed is not None:
             return passed.data
@@ -183,8 +185,9 @@ class Schedules:
             if isinstance(problem, KeyHeld):
                 raise CallError(
                     StatusCode.FAILED_PRECONDITION,
-                    f"overlap: is skip, and the task {problem.task_id} of this schedule is not finished",
-                    reason="SCHEDULE_RUNS",
+                    "overlap: cannot run the schedule now because its policy is skip and its task "
+                    f"{problem.task_id} has not finished",
+                    reason="SCHEDULE_RUNNING",
                     field="overlap",
                 )
             raise refusal_error(problem)

@@ -62,13 +62,17 @@ class ShardCalls:
         """
         request = parse(pb.CreateShardRequest, data)
         if not _NAME.fullmatch(request.name):
-            raise invalid("name", "must be letters, digits, _, . or -, up to 64, and not begin with a sign")
+            raise invalid(
+                "name",
+                "must be 1 to 64 letters, digits, underscores, periods or hyphens, and must start with a "
+                "letter or digit",
+            )
         if request.name in NAMES.values():
-            raise invalid("name", f"{request.name} is a shard that every cluster has")
+            raise invalid("name", f"{request.name!r} is reserved for a built-in shard")
         if not 1 <= request.replicas <= _VOTERS_MAX:
-            raise invalid("replicas", f"must be 1 to {_VOTERS_MAX}, is {request.replicas}")
+            raise invalid("replicas", f"must be between 1 and {_VOTERS_MAX}, got {request.replicas}")
         if request.tags and request.any_tags:
-            raise invalid("any_tags", f"contradicts tags: {', '.join(request.tags)}")
+            raise invalid("any_tags", f"cannot be combined with tags ({', '.join(request.tags)})")
         answer = await self._forwarding.unary(Rpc.CREATE_SHARD, data, context)
         if answer is not None:
             return answer.data
@@ -83,7 +87,8 @@ class ShardCalls:
                 return Empty().SerializeToString()
             raise CallError(
                 StatusCode.ALREADY_EXISTS,
-                f"name: there is a shard {request.name}, with other copies: see `z4t shard set`",
+                f"name: shard {request.name!r} already exists with a different placement. Use `z4t shard "
+                "set` to change it",
                 reason="SHARD_EXISTS",
                 field="name",
             )
@@ -112,8 +117,8 @@ class ShardCalls:
         if request.replicas < len(former.voters):
             raise invalid(
                 "replicas",
-                f"{len(former.voters)} were placed by name, on {' and '.join(sorted(former.voters))}: "
-                "`z4t replica delete` comes first",
+                f"must be at least {len(former.voters)}, because replicas were added explicitly on "
+                f"{' and '.join(sorted(former.voters))}. Run `z4t replica delete` first",
             )
         wanted = replace(
             former,
@@ -157,7 +162,7 @@ class ShardCalls:
         is_wanted = request.undo and name in wanted.voters | wanted.readers
         if status is None or not (is_wanted or any(each.name == name for each in status.membership.members)):
             raise CallError(
-                StatusCode.NOT_FOUND, f"member_id: nobody is called {name}", reason="UNKNOWN_MEMBER"
+                StatusCode.NOT_FOUND, f"member_id: unknown peer {name!r}", reason="UNKNOWN_MEMBER"
             )
         former, place = wanted, self._reconciler.places().get(shard, ShardPlace())
         if request.undo:
@@ -206,10 +211,10 @@ class ShardCalls:
         await self._see_all(context)
         shard = self._registry.shard(name)
         if shard is None:
-            everywhere = ", which is on every peer" if name in NAMES.values() else ""
+            everywhere = " (a built-in shard cannot be used here)" if name in NAMES.values() else ""
             raise CallError(
                 StatusCode.NOT_FOUND,
-                f"{field}: nobody created a shard {name!r}{everywhere}: see `z4t shard list`",
+                f"{field}: unknown shard {name!r}{everywhere}. Run `z4t shard list` to list the shards",
                 reason="UNKNOWN_SHARD",
                 field=field,
             )
@@ -222,7 +227,7 @@ class ShardCalls:
             CallError: If the registry does not exist yet or has no leader.
         """
         if self._host.status(REGISTRY) is None:
-            raise old_members("there is no registry")
+            raise old_members("cannot manage shards")
         try:
             await self._host.barrier(time_left(context), REGISTRY)
         except RaftError as error:
@@ -231,12 +236,13 @@ class ShardCalls:
 
 def _no_host(wanted: DesiredShard) -> CallError:
     field, which = (
-        ("tags", f" has the tags {', '.join(sorted(wanted.tags))} and") if wanted.tags else ("name", "")
+        ("tags", f" with the tags {', '.join(sorted(wanted.tags))}") if wanted.tags else ("name", "")
     )
     return CallError(
         StatusCode.FAILED_PRECONDITION,
-        f"{field}: no peer{which} can take a copy; each has {COPIES_MAX} such shards at most",
-        reason="NO_PEER",
+        f"{field}: no peer{which} is available for a replica. A peer can host at most {COPIES_MAX} "
+        "user-created shards",
+        reason="NO_ELIGIBLE_PEER",
         field=field,
     )
 
@@ -252,17 +258,22 @@ def _with(
     if name in wanted.readers | wanted.voters:
         if (name in wanted.readers) == is_reader:
             return wanted
-        raise invalid("member_id", f"{name} has a copy of another kind: `z4t replica delete` comes first")
+        raise invalid(
+            "member_id", f"{name} already has a replica with a different role. Run `z4t replica delete` first"
+        )
     if name in place.voters:
-        raise invalid("member_id", f"{name} has a copy of {wanted.name}, and votes there")
+        raise invalid("member_id", f"{name} already has a voting replica of {wanted.name}")
     if host.is_draining:
-        raise invalid("member_id", f"{name} is to be emptied: `z4t drain {name} --undo` comes first")
+        raise invalid(
+            "member_id",
+            f"cannot add a replica on {name} because it is draining. Run `z4t drain {name} --undo` first",
+        )
     if is_reader:
         return replace(wanted, readers=wanted.readers | {name})
     if READER in host.tags:
-        raise invalid("member_id", f"{name} never votes: say --learner")
+        raise invalid("member_id", f"{name} is a reader and cannot host a voting replica. Pass --learner")
     if wanted.copies == _VOTERS_MAX:
-        raise invalid("shard", f"{wanted.name} has {_VOTERS_MAX} copies that vote, which is the most")
+        raise invalid("shard", f"{wanted.name} already has the maximum of {_VOTERS_MAX} voting replicas")
     return replace(
         wanted, copies=wanted.copies + 1, voters=wanted.voters | {name}, avoided=wanted.avoided - {name}
     )
@@ -288,7 +299,9 @@ def _without(wanted: DesiredShard, name: str, place: ShardPlace) -> DesiredShard
     if name in wanted.avoided or name not in place.voters:
         return wanted
     raise invalid(
-        "member_id", f"nobody added a copy of {wanted.name} on {name}: `z4t drain {name}` empties a peer"
+        "member_id",
+        f"the replica of {wanted.name} on {name} was placed automatically. Run `z4t drain {name}` to "
+        "move all replicas off the peer",
     )
 
 
@@ -307,7 +320,7 @@ def _checked_sets(data: bytes) -> list[kv.Set]:
         try:
             name.decode()
         except UnicodeDecodeError:
-            raise invalid("data", f"the name {shortened(repr(name))} is not UTF-8") from None
+            raise invalid("data", f"the name {shortened(repr(name))} is not valid UTF-8") from None
     return sets
 
 

@@ -54,14 +54,14 @@ class StateCheck:
         async with self._hashing:
             reader = self._state.reader()
             if reader is None:
-                raise _unavailable(f"{self._name} is a member of no cluster")
+                raise _unavailable(f"{self._name} is not a member of a cluster")
             try:
                 applied, state_hash = await asyncio.to_thread(reader.hashed_state)
             except StorageError as error:
                 raise CallError(
                     StatusCode.DATA_LOSS,
-                    f"the state of {self._name} cannot be read: {error}",
-                    reason="STORAGE",
+                    f"cannot read the state of {self._name}: {error}",
+                    reason="STORAGE_ERROR",
                 ) from None
             response = pb.CheckStateResponse(
                 server_id=self._name, applied_index=applied, state_hash=state_hash
@@ -70,7 +70,7 @@ class StateCheck:
                 for shard in used_shards(self._host):
                     response.shards.append(await self._hashed(shard))
             except RaftError as error:
-                raise _unavailable(f"{self._name} cannot read all of its shards now: {error}") from None
+                raise _unavailable(f"cannot read all shards on {self._name}: {error}") from None
         return response.SerializeToString()
 
     async def _hashed(self, shard: ShardId) -> pb.ShardState:
@@ -92,8 +92,8 @@ class StateCheck:
                     await asyncio.sleep(_APPLIED_POLL_S)
         except TimeoutError:
             raise _unavailable(
-                f"{self._name} has applied {self._state.applied_index()}, not {index}: "
-                "cut off or catching up?"
+                f"timed out waiting for {self._name} to apply index {index} (applied: "
+                f"{self._state.applied_index()}). The peer may be disconnected or still catching up"
             ) from None
 
 

@@ -233,7 +233,7 @@ class Overview:
             spaces = await asyncio.to_thread(_namespaces, reader, grant, now, self._dues)
         except StorageError:
             problem = "the state of this peer is being replaced; ask again in a moment"
-            raise CallError(StatusCode.UNAVAILABLE, problem, reason="OPENING", retry_ms=_RETRY_MS) from None
+            raise CallError(StatusCode.UNAVAILABLE, problem, reason="STARTING", retry_ms=_RETRY_MS) from None
         consumers = await self._consumers(grant)
         waiting = await asyncio.to_thread(_waiting, reader, spaces, consumers, now)
         first = {one.namespace: None for one in waiting}

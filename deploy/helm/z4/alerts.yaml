@@ -3,7 +3,7 @@
 groups:
   - name: z4
     rules:
-      - alert: Z4WithoutLeader
+      - alert: Z4NoLeader
         expr: (sum by (job) (z4_is_leader) or 0 * sum by (job) (up{job=~".*z4.*"})) == 0
         for: 1m
         labels: {severity: critical}
@@ -11,38 +11,38 @@ groups:
           summary: "{{ $labels.job }} has no leader: no task is created or delivered"
           action: "`z4t status` tells who is silent. Start those peers. If a majority is lost for good: `z4 recover`."
 
-      - alert: Z4MemberSilent
-        expr: max by (job, member) (z4_raft_member_silence_seconds) > 60
+      - alert: Z4MemberUnreachable
+        expr: max by (job, member) (z4_raft_member_last_contact_seconds) > 60
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "The leader has not heard {{ $labels.member }} for {{ $value | humanizeDuration }}"
           action: "See whether its process runs, then what its log says last. Gone for good: `z4t remove-peer`, and add another."
 
-      - alert: Z4MemberLags
+      - alert: Z4ReplicationLagHigh
         expr: max by (job, member) (z4_raft_member_lag_entries) > 10000
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.member }} lacks {{ $value | humanize }} entries of the log, and does not catch up"
-          action: "Compare its disk and CPU with the others': `z4_raft_log_fsync_seconds`, `z4_host_busy_ratio`."
+          action: "Compare its disk and CPU with the others': `z4_raft_log_fsync_duration_seconds`, `z4_host_busy_ratio`."
 
-      - alert: Z4ClockDiffers
-        expr: max by (job, member) (abs(z4_clock_ahead_seconds)) > 0
+      - alert: Z4ClockSkew
+        expr: max by (job, member) (abs(z4_clock_offset_seconds)) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The clock of {{ $labels.member }} is {{ $value | humanizeDuration }} off the others'"
           action: "Set it right, and see to its time synchronisation. One wrong clock harms nothing; most of them would."
 
-      - alert: Z4CertificateEnds
-        expr: (z4_certificate_ends_seconds > 0) - time() < 14 * 86400
+      - alert: Z4CertificateExpiring
+        expr: (z4_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
           action: "Put new files into the place of the old ones: peers read them by themselves. Without, nobody connects any more."
 
-      - alert: Z4LeaderUnsteady
+      - alert: Z4FrequentLeaderChanges
         expr: max by (job) (increase(z4_raft_leader_changes_total[15m])) > 4
         labels: {severity: warning}
         annotations:
@@ -65,7 +65,7 @@ groups:
           summary: "{{ $labels.instance }} has no room for a second copy of its state, which a snapshot takes for a moment"
           action: "Enlarge the disk, or keep what is done for a shorter time: `z4t namespace set`."
 
-      - alert: Z4DiskFails
+      - alert: Z4DiskWriteErrors
         expr: z4_state_background_errors > 0
         labels: {severity: critical}
         annotations:
@@ -96,15 +96,15 @@ groups:
           action: "Check the disk with `dmesg` and `smartctl`, and replace it if it is failing."
 
       - alert: Z4DiskSlow
-        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(z4_raft_log_fsync_seconds_bucket[5m]))) > 0.1
+        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(z4_raft_log_fsync_duration_seconds_bucket[5m]))) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "Every write to {{ $labels.instance }} waits {{ $value | humanizeDuration }} for its disk"
           action: "Who else writes to this disk? The log (`Z4_PEER_DATA_DIR`) may have one of its own."
 
-      - alert: Z4WritesRefused
-        expr: sum by (job) (rate(z4_raft_refused_commands_total{reason="Busy"}[5m])) > 0
+      - alert: Z4WritesRejected
+        expr: sum by (job) (rate(z4_raft_rejected_commands_total{reason="Busy"}[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -119,7 +119,7 @@ groups:
           summary: "One task of a hundred is delivered {{ $value | humanizeDuration }} late or more"
           action: "Workers are too few or too slow: start more, or raise their concurrency."
 
-      - alert: Z4TasksWait
+      - alert: Z4TasksOverdue
         expr: max by (job, task_namespace) (z4_oldest_due_age_seconds) > 600
         for: 5m
         labels: {severity: warning}
@@ -135,7 +135,7 @@ groups:
           summary: "A schedule in {{ $labels.job }} is {{ $value | humanizeDuration }} late"
           action: "Find it in the console's overview or with `z4t schedule list`. `z4t schedule get` prints its error."
 
-      - alert: Z4TasksDie
+      - alert: Z4DeadTasksIncreasing
         expr: >-
           sum by (job, task_namespace) (z4_tasks{state="dead"})
           - (sum by (job, task_namespace) (z4_tasks{state="dead"} offset 15m)

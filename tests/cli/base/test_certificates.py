@@ -41,7 +41,7 @@ async def test_peers_and_z4t_report_an_expired_certificate(ended: TlsFiles) -> N
                 one.send(address, heartbeat(attempts))
                 one.flush()
                 await until(lambda attempts=attempts: len(own.lost) >= attempts)
-        (told,) = [each for each in logs if each["event"] == "certificate_refused"]
+        (told,) = [each for each in logs if each["event"] == "certificate_rejected"]
         assert told["address"] == address
         assert whose in told["reason"]
         refused = await asyncio.to_thread(called, "z4t", "--ca", ended.authority, "-t", address, "info")

@@ -65,7 +65,7 @@ def test_fault_injection_is_rejected_unless_it_is_enabled(
     first, second, _ = peers
     for peer in (first, second):
         assert z4t.main(["-t", first.service_address, "fault", "drop", peer.name]) == 1
-        assert f"{peer.name} takes no faults: start it with Z4_FAULTS=true" in capsys.readouterr().err
+        assert f"disabled on {peer.name}. To enable it on a test cluster" in capsys.readouterr().err
 
 
 def test_error_reports_the_problem_of_each_endpoint(silent: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -25,7 +25,7 @@ def test_example_file_defines_three_peers_and_a_reader() -> None:
     assert list(plan.peers) == ["peer1", "peer2", "peer3", "analyst"]
     assert plan.peers["analyst"].settings == {
         "cluster_name": "development",
-        "faults": "true",
+        "fault_injection": "true",
         "tags": "reader",
     }
     assert (plan.peers["peer1"].ports.service, plan.peers["peer2"].ports.sql) == (6355, 3307)
@@ -57,7 +57,7 @@ def test_empty_values_are_unset_and_a_tilde_expands_to_the_home_directory(tmp_pa
         ),
         ("peers:\n  a:\n    sql_port: many\n", ":3: a.sql_port: must be a port number from 0 to 65535"),
         ("settings:\n  join: x:1\npeers: {a: }\n", ":2: settings.join follows from the file: leave it out"),
-        ("peers:\n  a: {faults: {x: y}}\n", ":2: a.faults must be one value, or a list"),
+        ("peers:\n  a: {fault_injection: {x: y}}\n", ":2: a.fault_injection must be one value, or a list"),
         ("peers:\n  a:\n  b: {sql_port: 3306}\n", ":3: b: sql_port 3306 is also that of a: sql_port 3306"),
         ("peers:\n  a: {sql_port: 0}\n", ":2: a: sql_port 0 is none: give one from 1 to 65535"),
         ("peers:\n  a b:\n", ":2: a b: must be 1 to 255 bytes of printable characters without spaces"),

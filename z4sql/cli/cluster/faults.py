@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 def add(commands: Commands) -> None:
     """Register the ``fault`` command and its subcommands."""
     fault = add_command(
-        commands, "fault", None, "inject faults into peers with Z4_FAULTS=true, to test your programs"
+        commands,
+        "fault",
+        None,
+        "inject faults into peers with Z4_FAULT_INJECTION=true, to test your programs",
     )
     switches = fault.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
     dropping = add_command(

@@ -234,14 +234,15 @@ def _measure_metadata(request: pb.CreateTaskRequest) -> int:
 def _check_batch(request: pb.CreateTasksRequest, size_bytes: int) -> None:
     """Raise `CallError` if the batch is empty, or has more metadata than can be encoded without a stall."""
     if not request.tasks:
-        raise invalid("tasks", "is empty")
+        raise invalid("tasks", "must not be empty")
     if (
         size_bytes > MAX_BATCH_METADATA_BYTES
         and sum(map(_measure_metadata, request.tasks)) > MAX_BATCH_METADATA_BYTES
     ):
         raise CallError(
             StatusCode.INVALID_ARGUMENT,
-            f"metadata: a batch may have at most {MAX_BATCH_METADATA_BYTES} bytes of it; split the batch",
+            f"metadata: the total for a batch must not exceed {MAX_BATCH_METADATA_BYTES} bytes. Split the "
+            "batch",
             reason=TOO_LARGE,
             field="metadata",
         )

@@ -99,7 +99,7 @@ class Forwarder:
         if len(self._queue) >= _QUEUED_TASKS_MAX or self._queued_bytes >= _QUEUED_BYTES_MAX:
             raise CallError(
                 StatusCode.RESOURCE_EXHAUSTED,
-                "too many writes wait for the leader; nothing was done, retry after a pause",
+                "too many writes are waiting to be forwarded to the leader. Nothing was done; retry later",
                 reason="BUSY",
                 retry_ms=50,
             )

@@ -112,10 +112,14 @@ def refusal_error(problem: Refusal) -> CallError:
         return unique_key_held(problem.task_id)
     if isinstance(problem, QuotaExceeded):
         return quota_exceeded(problem)
-    made = f" made task {problem.task_id}" if problem.task_id else " was used for another batch"
+    made = (
+        f"a different request, which created task {problem.task_id}"
+        if problem.task_id
+        else "a different batch"
+    )
     return CallError(
         StatusCode.ALREADY_EXISTS,
-        f"request_id: an earlier request with other content{made}",
+        f"request_id: already used for {made}. Use a new ID for each request",
         reason="REQUEST_ID_REUSED",
         field="request_id",
     )

@@ -257,7 +257,7 @@ class Connection:
     def _open_session(
         self, name: str, user: User | None, database: str | None, attributes: dict[str, str]
     ) -> SessionView:
-        own, held = user.connections_max if user else 0, self._registry.count_of(name)
+        own, held = user.max_connections if user else 0, self._registry.count_of(name)
         for allowed in (self._settings.connections_per_user_max, own):
             if allowed and held >= allowed:
                 raise mysql_error(1226, name, allowed)

@@ -52,7 +52,7 @@ spec:
             - {name: Z4_TLS_KEY_FILE, value: /etc/z4/tls.key}
             - {name: Z4_TLS_CA_FILE, value: /etc/z4/ca.crt}
             {{- if .Values.clientCertificates }}
-            - {name: Z4_TLS_CLIENTS, value: required}
+            - {name: Z4_TLS_CLIENT_AUTH, value: required}
             - {name: Z4_TLS_CLIENT_CA_FILE, value: /etc/z4/client-ca.crt}
             {{- end }}
             # For z4t within the pod: its certificate has this name, and not that of the loopback.

@@ -90,11 +90,13 @@ class Hello:
         """
         said = decode_object(body)
         if said.get("version") != FEED_VERSION:
-            raise FeedBroken(f"copy of version {said.get('version')}; this peer speaks {FEED_VERSION}")
+            raise FeedBroken(
+                f"unsupported feed version {said.get('version')}; this peer supports {FEED_VERSION}"
+            )
         try:
             return cls(**{field.name: said[field.name] for field in fields(cls)})
         except KeyError as missing:
-            raise FeedBroken(f"hello without {missing}") from None
+            raise FeedBroken(f"invalid HELLO frame: missing field {missing}") from None
 
 
 def frame(kind: FrameType, *parts: bytes) -> bytes:
@@ -112,11 +114,11 @@ async def read_frame(reader: asyncio.StreamReader) -> tuple[FrameType, bytes]:
     """
     length, number = HEAD.unpack(await reader.readexactly(HEAD.size))
     if length > FRAME_BYTES_MAX:
-        raise FeedBroken(f"frame of {length} bytes")
+        raise FeedBroken(f"frame is too large: {length} bytes exceeds the limit of {FRAME_BYTES_MAX}")
     try:
         kind = FrameType(number)
     except ValueError:
-        raise FeedBroken(f"frame of unknown type {number}") from None
+        raise FeedBroken(f"unknown frame type {number}") from None
     return kind, await reader.readexactly(length)
 
 
@@ -131,7 +133,7 @@ def decode_object(body: bytes) -> dict[str, Any]:
     except ValueError as error:
         raise FeedBroken(str(error)) from None
     if not isinstance(said, dict):
-        raise FeedBroken("not an object")
+        raise FeedBroken("invalid frame body: expected a JSON object")
     return said
 
 
@@ -142,7 +144,7 @@ def decode_numbers(layout: struct.Struct, body: bytes) -> tuple[int, ...]:
         FeedBroken: If the body has the wrong length.
     """
     if len(body) != layout.size:
-        raise FeedBroken(f"body of {len(body)} bytes; expected {layout.size}")
+        raise FeedBroken(f"invalid frame body: expected {layout.size} bytes, got {len(body)}")
     return layout.unpack(body)
 
 
@@ -291,7 +293,7 @@ class ChangeFeed:
                     (number,) = decode_numbers(READ, body[: READ.size])
                     refusal, answer = READ.pack(number), self._answer_rows(writer, number, body)
                 else:
-                    raise FeedBroken(f"unexpected {kind.name}")
+                    raise FeedBroken(f"unexpected {kind.name} frame")
                 if len(reads) >= _READS_MAX:
                     answer.close()
                     _send(writer, frame(_ANSWERS[kind], refusal))
@@ -316,14 +318,14 @@ class ChangeFeed:
         now_s = time.monotonic()
         if reason != self._broken or now_s - self._broken_said_s > _SAID_AGAIN_S:
             self._broken, self._broken_said_s = reason, now_s
-            _log.warning("feed_broken", reason=reason)
+            _log.warning("feed_connection_failed", reason=reason)
 
     async def _greet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> _Subscriber:
         """Perform the handshake, which resumes at the subscriber's position or sends it a new checkpoint."""
         async with asyncio.timeout(_HELLO_TIMEOUT_S):
             kind, body = await read_frame(reader)
         if kind is not FrameType.HELLO:
-            raise FeedBroken(f"unexpected {kind.name}")
+            raise FeedBroken(f"unexpected {kind.name} frame")
         hello = Hello.decode(body)
         told = ""
         while absence := self._source.absence():
@@ -350,7 +352,7 @@ class ChangeFeed:
                 raise
             about |= {"path": str(path), "index": index}
             _send(writer, frame(FrameType.CHECKPOINT, json.dumps(about).encode()))
-            _log.info("checkpoint_made", index=index)
+            _log.info("checkpoint_created", index=index)
         return _Subscriber(self._source, identity, writer, index + 1, self._buffer_bytes_max)
 
     def _fits(self, hello: Hello) -> bool:
@@ -538,12 +540,12 @@ class _Subscriber:
                     raise FeedBroken("the replica was replaced")
                 entries = self._source.entries(Index(self._next), _READ_BYTES)
                 if not entries:
-                    raise FeedBroken("the log does not reach back")
+                    raise FeedBroken("the entries that the subscriber needs are no longer in the log")
                 _send(self._writer, _entries_frame(applied, entries))
                 self._next = entries[-1].index + 1
                 await self._writer.drain()
         except (FeedBroken, OSError, RaftError) as error:
-            _log.info("feed_lost", next=self._next, reason=str(error))
+            _log.info("feed_catch_up_failed", next_index=self._next, reason=str(error))
             self._writer.close()
             return
         self._catching_up = None

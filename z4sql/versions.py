@@ -49,8 +49,8 @@ OLDEST_REPLAYED: Final = RELEASES[0].cluster_version
 def who_reads(cluster_version: int) -> str:
     """Return the part of an error message that names the release to use for an unsupported version."""
     if cluster_version > NEWEST:
-        return f"a newer z4 than this, {RELEASE}, wrote it: use that one"
+        return f"it was written by a release newer than this one ({RELEASE}); use that release"
     if cluster_version < RELEASES[0].cluster_version:
-        return f"a z4 before {RELEASES[0].name} wrote it, and only that one reads it"
+        return f"it was written by a release older than {RELEASES[0].name}, and only that release can read it"
     *_, last = (release for release in RELEASES if release.cluster_version <= cluster_version + 1)
-    return f"this is {RELEASE}, and z4 {last.name} is the last that reads it: run that one first"
+    return f"z4 {RELEASE} cannot read it; upgrade to z4 {last.name} first"

@@ -111,8 +111,8 @@ def test_priorities_groups_and_limits_are_set_shown_and_enforced(run: Run, clien
     ):
         assert run(*wrong)[0] == 2
     code, _, err = run("task", "create", "lanes", "--priority", "10")
-    assert code == 2 and "priority: must lie between 0 and 9" in err
-    with pytest.raises(InvalidArgument, match="a task has a group or a limit key, not both"):
+    assert code == 2 and "priority: must be between 0 and 9" in err
+    with pytest.raises(InvalidArgument, match="limit_key: cannot be combined with group"):
         client.create("lanes", group="a", limit_key="b")
 
 
@@ -164,10 +164,10 @@ def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> No
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
-        ({"max_concurrency": -5}, "max_concurrency: must lie between -1 and 1000000000, is -5"),
+        ({"max_concurrency": -5}, "max_concurrency: must be between -1 and 1000000000, got -5"),
         ({"max_concurrency": 1 << 40}, "max_concurrency: must be smaller"),
-        ({"rate_limit": 1e9}, "rate_limit: must lie between 0 and 1000000"),
-        ({"rate_limit": 1e-13}, "rate_limit: must be 0, or at least 1e-07"),
+        ({"rate_limit": 1e9}, "rate_limit: must be between 0 and 1000000"),
+        ({"rate_limit": 1e-13}, "rate_limit: must be 0 or at least 1e-07"),
     ],
 )
 def test_invalid_limit_error_uses_the_client_parameter_name(

@@ -55,7 +55,7 @@ from tests.system.ledger import (
 from z4sql.delivery.levels import LOWER_EVERY
 from z4sql.tasks.keys import SEQUENCE_BITS
 
-GIVEN_BACK = "the consumer left without an answer"
+GIVEN_BACK = "the consumer disconnected before acknowledging the task"
 """The event detail that the cluster records when it releases a disconnected consumer's lease."""
 _ENDS = {Word.ACK: "done", Word.DEAD: "dead"}
 

@@ -16,7 +16,7 @@ from z4sql.delivery.consumer import Consumer, Delivery
 from z4sql.delivery.due_queue import DueQueue, DueQueues
 from z4sql.delivery.leases import Done, SettlementBatcher, TaskLease
 from z4sql.delivery.retention import Retention
-from z4sql.delivery.scheduler import Scheduler
+from z4sql.delivery.scheduler import Scheduler, _DueSchedule
 from z4sql.sql.__main__ import main as sql_main
 from z4sql.sql.supervisor import SqlSupervisor
 from z4sql.tasks import lanes, lifecycle
@@ -27,7 +27,7 @@ from z4sql.tasks.lifecycle import SettleKind, Settlement, SettleOutcome
 from z4sql.tasks.namespaces import NamespaceSettings
 from z4sql.tasks.record import Order
 from z4sql.tasks.requests import KnownRequest, RequestTable
-from z4sql.tasks.schedules import ScheduleTable
+from z4sql.tasks.schedules import ScheduleTable, schedule_of
 from z4sql.tasks.unique_keys import KeyHolder, UniqueKeys
 
 _AHEAD_US = 200_000
@@ -146,7 +146,8 @@ def _sql() -> int:
 def one_replica_differs() -> None:
     """Inject a bug that makes peer2 store a different error text than the other peers."""
     if os.environ["Z4_PEER_ID"] == "peer2":
-        lifecycle._UNANSWERED = b"the lease ended somehow"  # type: ignore[misc]
+        true = lifecycle._try_again
+        lifecycle._try_again = lambda record, at_us, error: true(record, at_us, error + b"!")
 
 
 def unique_keys_are_free() -> None:
@@ -160,12 +161,15 @@ def unique_keys_are_free() -> None:
 
 def occurrences_are_made_twice() -> None:
     """Inject a bug that creates two tasks for each occurrence of a schedule."""
-    true = Scheduler._make
+    true = Scheduler._propose
 
-    def make(self: Scheduler, key: bytes) -> bool:
-        return true(self, key) and true(self, key)
+    def propose(self: Scheduler, due: _DueSchedule, now_us: int) -> None:
+        schedule = schedule_of(self._context.store, due.key)
+        if schedule is not None and schedule.is_due(now_us):
+            self._context.propose(self._commands.make_owed(schedule), lambda _: None)
+        true(self, due, now_us)
 
-    Scheduler._make = make  # type: ignore[method-assign]
+    Scheduler._propose = propose  # type: ignore[method-assign]
     ScheduleTable.waits_for = lambda self, occurrence: True  # type: ignore[method-assign]
 
 

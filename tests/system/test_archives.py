@@ -184,7 +184,7 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
         cluster.client.cancel("other", cluster.client.create("other", delay=timedelta(hours=1)))
         assert run("z4", "archive", "--to", str(tmp_path / "file" / "no"), "--once", "other").returncode == 1
         elsewhere = run("z4", "archive", "--to", str(tmp_path / "other"), "--once")
-        assert elsewhere.returncode == 1 and "'mail' is archived to file://" in elsewhere.stderr
+        assert elsewhere.returncode == 1 and "'mail' is already archived to file://" in elsewhere.stderr
         assert "1 task in namespace=other/day=" in elsewhere.stdout
         mail, new = cluster.client.namespaces.get("mail"), cluster.client.namespaces.set("new")
         assert mail.archive == f"file://{tmp_path}/archive" and (new.archive, new.archived_until) == (

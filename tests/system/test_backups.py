@@ -180,7 +180,9 @@ def test_restore_rejects_an_invalid_backup_before_writing_anything(
     with file.open("wb") as target:
         write_backup(target, later, ())
     refused = restored(file, peer)
-    assert refused.returncode == 1 and "a newer z4" in refused.stderr and not peer.directory.exists()
+    assert (
+        refused.returncode == 1 and "a release newer than" in refused.stderr and not peer.directory.exists()
+    )
     file.write_bytes(data)
     assert restored(file, peer).returncode == 0
     assert "is not empty" in restored(file, peer).stderr
@@ -315,7 +317,7 @@ def test_recovered_peer_runs_alone_and_rejects_its_former_members(tmp_path: Path
             client.keys.in_shard("sessions").set("ada", "7")
         running = called("z4", "recover", "--yes", *_directories(survivor))
         assert running.returncode == 1
-        assert "another process has it open: stop the peer that runs there first" in running.stderr
+        assert "stop the peer that is using this directory" in running.stderr
         survivor.kill()
         alive = called("z4", "recover", "--yes", *_directories(survivor))
         assert alive.returncode == 1
@@ -370,7 +372,7 @@ async def test_recover_without_certificates_does_not_treat_a_tls_peer_as_dead(tm
             last_index=1,
             clock_us=0,
         )
-        with pytest.raises(CannotRecover, match="and speaks TLS"):
+        with pytest.raises(CannotRecover, match="uses TLS"):
             await who_goes_on(found, (), None)
 
 

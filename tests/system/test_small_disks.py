@@ -126,15 +126,15 @@ def test_creates_are_rejected_until_a_purge_when_a_majority_is_low_on_disk(clust
                     assert code in (grpc.StatusCode.RESOURCE_EXHAUSTED.value[0], 429), f"{way}: {code} {text}"
                     assert "DISK_LOW" in reason, way
                     assert f"{first.name} has 1" in text and "MB" in text, text
-            with pytest.raises(Overloaded, match="purged"):
+            with pytest.raises(Overloaded, match="Purge tasks"):
                 create(client, "refused")
-            with pytest.raises(Overloaded, match="updates are refused"):
+            with pytest.raises(Overloaded, match="cannot create or update tasks"):
                 client.update("due", kept, payload=b"more")
             for peer in cluster.members:
                 # Followers learn about the low disk space later than the leader.
                 words = ["-t", peer.service_address, *_PROPOSED]
                 wait_for(lambda words=words: z4t.main(words) != 0, 10, f"{peer.name} refuses values")
-            with pytest.raises(Overloaded, match="values are refused until most peers"):
+            with pytest.raises(Overloaded, match="cannot write values"):
                 sessions.set("bob", "7")
             assert sessions.delete("ada")
             assert z4t.main(["-t", first.service_address, "status"]) == 1
@@ -174,7 +174,7 @@ def test_single_peer_restarts_and_can_purge_when_its_disk_is_full(cluster: Small
     disk, later = cluster.disks[peer.name], datetime(2100, 1, 1, tzinfo=UTC)
     with Client([peer.service_address]) as client:
         cluster.ledger.write(client, 20)
-        with pytest.raises(Overloaded, match="MB left"):
+        with pytest.raises(Overloaded, match="MB free"):
             for _ in range(DISK * MIB // 200_000):
                 client.create_many(
                     NewTask("large", deliver_at=later, payload=os.urandom(20_000)) for _ in range(10)
@@ -184,7 +184,7 @@ def test_single_peer_restarts_and_can_purge_when_its_disk_is_full(cluster: Small
         disk.fill()
         peer.start()
         cluster.wait_healthy(peer)
-        assert "ballast_given_up" in peer.log_text()
+        assert "ballast_released" in peer.log_text()
         wait_for(lambda: "DISK_LOW" in refusals(peer)["CreateTask"], 10, "it refuses creates")
         assert z4t.main(["-t", peer.service_address, "namespace", "purge", "large", "--yes"]) == 0
         wait_for(lambda: accepts(cluster, client), 30, "creates are accepted again")
@@ -206,7 +206,7 @@ def test_peer_with_a_full_disk_yields_leadership_restarts_and_catches_up(cluster
         disk.fill()
         victim.start()
         cluster.wait_healthy(victim)
-        assert "ballast_given_up" in victim.log_text()
+        assert "ballast_released" in victim.log_text()
         writer.wait_acknowledged(50)
         assert victim.running()
         disk.empty()
@@ -224,7 +224,7 @@ def test_only_creates_are_rejected_when_the_reserve_exceeds_the_disk_size(tmp_pa
             peer.environment["Z4_DISK_RESERVE"] = "1000TB"
             peer.start()
             cluster.wait_healthy(peer)
-            wait_for(lambda: "creates_refused" in peer.log_text(), 10, "creates are refused")
+            wait_for(lambda: "creates_rejected" in peer.log_text(), 10, "creates are refused")
             for way, (code, reason, _) in refusals(peer).items():
                 assert code and "DISK_LOW" in reason, way
             assert get(peer, "/readyz")[0] == 200

@@ -273,7 +273,7 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
     assert json.loads(asked)["items"][0]["value"] == "1"
     refused = told(without, "bus", "propose", "sessions", '{"sweep": {}}', code=2)
     assert "operation: must be one that clients may ask for" in refused
-    assert "no key-value store called 'other'" in told(first, "kv", "get", "a", "--shard", "other", code=2)
+    assert "unknown key-value store 'other'" in told(first, "kv", "get", "a", "--shard", "other", code=2)
     assert "whole" in told(without, "backup", tmp_path / "copy") + told(
         without, "backup", "verify", tmp_path / "copy"
     )

@@ -54,13 +54,13 @@ def test_unsupported_version_stops_machine_with_explanatory_error(tmp_path: Path
     machine, log = opened(tmp_path / "state"), TaskLog()
     log.create(machine, [NewTask("n")])
     before = TaskReader(machine.store).state_hash()
-    with pytest.raises(NewerCommand, match="a newer z4 than this"):
+    with pytest.raises(NewerCommand, match="a release newer than"):
         machine.apply([log.add(log.builder.raise_cluster_version(NEWEST + 1))])
     assert TaskReader(machine.store).state_hash() == before
     for version, wrote in (
-        (b"%d" % (NEWEST + 1), "a newer z4"),
-        (b"1", "a z4 before 0.1.0"),
-        (b"", "a z4 before 0.1.0"),
+        (b"%d" % (NEWEST + 1), "a release newer than"),
+        (b"1", "a release older than 0.1.0"),
+        (b"", "a release older than 0.1.0"),
     ):
         batch = Batch()
         batch.put(FORMAT_KEY, version)
@@ -73,7 +73,7 @@ def test_unsupported_version_stops_machine_with_explanatory_error(tmp_path: Path
 def test_older_data_names_the_last_release_that_reads_it(monkeypatch: pytest.MonkeyPatch) -> None:
     later = [Release(f"0.{number}.0", number + 1, 1) for number in range(1, 6)]
     monkeypatch.setattr(versions, "RELEASES", later)
-    assert "z4 0.3.0 is the last that reads it" in who_reads(3)
+    assert "upgrade to z4 0.3.0 first" in who_reads(3)
 
 
 def test_consecutive_releases_use_the_same_peer_protocol() -> None:

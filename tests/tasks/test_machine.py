@@ -263,7 +263,7 @@ def test_state_in_unsupported_format_is_rejected(machine: TaskMachine, log: Task
     batch.put(FORMAT_KEY, b"1")
     machine.store.write(batch)
     machine.close()
-    with pytest.raises(OtherFormat, match=r"a z4 before 0\.1\.0 wrote it"):
+    with pytest.raises(OtherFormat, match=r"a release older than 0\.1\.0"):
         machine.open()
 
 

@@ -61,10 +61,10 @@ def test_pattern_settings_apply_to_all_matching_namespaces(tmp_path: Path) -> No
 def test_pattern_is_rejected_for_tasks_limits_and_schedules() -> None:
     build = TaskLog().builder
     (refused,) = build.create_tasks([NewTask("mail.*"), NewTask("mail.a")]).invalid.values()
-    assert str(refused) == "namespace: 'mail.*' means all that begin so: name one of them"
-    with pytest.raises(InvalidTask, match="name one of them"):
+    assert str(refused) == "namespace: 'mail.*' is a pattern; specify a single namespace"
+    with pytest.raises(InvalidTask, match="is a pattern"):
         build.set_limit("mail.*", "key", max_concurrency=1)
-    with pytest.raises(InvalidTask, match="name one of them"):
+    with pytest.raises(InvalidTask, match="is a pattern"):
         ScheduleCommands(build).set("mail.*", "s", checked_plan(pb.Schedule(every_ms=5_000), None, 0))
 
 

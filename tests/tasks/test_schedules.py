@@ -199,23 +199,23 @@ def test_ended_schedule_can_be_set_again_only_with_same_timing() -> None:
     over_us = us("2026-12-25T00:00")
     again = pb.Schedule(cron="0 9 * * *", last_day="2026-12-24", payload=b"of a new release")
     assert checked_plan(again, former, over_us).payload == again.payload
-    with pytest.raises(InvalidTask, match="no time that is yet to come"):
+    with pytest.raises(InvalidTask, match="no future occurrences"):
         checked_plan(pb.Schedule(cron="0 10 * * *", last_day="2026-12-24"), former, over_us)
 
 
 @pytest.mark.parametrize(
     ("plan", "field", "says"),
     [
-        (pb.Schedule(), "cron", "one of them"),
-        (pb.Schedule(cron="0 9 * * *", every_ms=5_000), "cron", "one of them"),
+        (pb.Schedule(), "cron", "exactly one"),
+        (pb.Schedule(cron="0 9 * * *", every_ms=5_000), "cron", "exactly one"),
         (pb.Schedule(cron="0 0 9 * * *"), "cron", "five fields"),
         (pb.Schedule(cron="0 25 * * *"), "cron", "hour"),
         (pb.Schedule(cron="0 0 30 2 *"), "cron", ""),
         (pb.Schedule(cron="0 9 * * *", time_zone="Berlin"), "time_zone", "did you mean Europe/Berlin?"),
-        (pb.Schedule(cron="0 9 * * *", time_zone="../etc/passwd"), "time_zone", "no time zone"),
-        (pb.Schedule(cron="0 9 * * *", time_zone="localtime"), "time_zone", "no time zone"),
-        (pb.Schedule(cron="0 9 * * *", last_day="2020-01-01"), "last_day", "no time that is yet to come"),
-        (pb.Schedule(cron="0 9 * * *", first_day="1.5.2026"), "first_day", "2026-12-31"),
+        (pb.Schedule(cron="0 9 * * *", time_zone="../etc/passwd"), "time_zone", "unknown time zone"),
+        (pb.Schedule(cron="0 9 * * *", time_zone="localtime"), "time_zone", "unknown time zone"),
+        (pb.Schedule(cron="0 9 * * *", last_day="2020-01-01"), "last_day", "no future occurrences"),
+        (pb.Schedule(cron="0 9 * * *", first_day="1.5.2026"), "first_day", "YYYY-MM-DD"),
         (pb.Schedule(cron="0 9 * * *", first_day="2099-01-02", last_day="2099-01-01"), "last_day", "before"),
         (pb.Schedule(every_ms=5_000, first_day="9999-12-01"), "first_day", "9900"),
         (pb.Schedule(every_ms=999), "every_ms", "1000"),
@@ -223,7 +223,7 @@ def test_ended_schedule_can_be_set_again_only_with_same_timing() -> None:
         (
             pb.Schedule(every_ms=5_000, overlap="queue", limit_key="k"),
             "overlap",
-            "leave group and limit_key out",
+            "cannot be combined",
         ),
         (pb.Schedule(every_ms=5_000, catch_up="some"), "catch_up", "last, none, all"),
         (pb.Schedule(every_ms=5_000, catch_up_within_ms=5), "catch_up_within_ms", "catch_up = all"),

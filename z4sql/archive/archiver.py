@@ -79,7 +79,9 @@ class Destination:
         try:
             self._files, root = pyarrow.fs.FileSystem.from_uri(location)
         except (pa.ArrowException, OSError, ValueError) as problem:
-            raise ArchiveProblem(f"{self.location}: {Redactor([location]).redact(str(problem))}") from None
+            raise ArchiveProblem(
+                f"cannot open archive {self.location}: {Redactor([location]).redact(str(problem))}"
+            ) from None
         self._root = PurePosixPath(root)
         self._is_local = isinstance(self._files, pyarrow.fs.LocalFileSystem)
 
@@ -124,10 +126,12 @@ class Destination:
         found, named = self._files.get_file_info([source, target])
         if found.type is pyarrow.fs.FileType.NotFound:
             if named.type is pyarrow.fs.FileType.NotFound:
-                raise ArchiveProblem(f"{target} is missing: the cluster was told that it is there")
+                raise ArchiveProblem(
+                    f"{target} not found, but the cluster records it as archived; restore the file"
+                )
             return
         if not found.is_file:
-            raise ArchiveProblem(f"{source} is not a file")
+            raise ArchiveProblem(f"cannot rename {source}: it is not a regular file")
         self._files.move(source, target)
         self.sync(name_of(part))
 
@@ -194,7 +198,7 @@ class Destination:
         try:
             return pyarrow.parquet.ParquetFile(path, filesystem=self._files)
         except pa.ArrowInvalid as problem:
-            raise ArchiveProblem(f"{path}: {problem}") from None
+            raise ArchiveProblem(f"cannot read Parquet file {path}: {problem}") from None
 
 
 def _schema_of(namespace: str) -> pa.Schema:
@@ -278,7 +282,8 @@ class Archiver:
         archive = await self._get(namespace)
         if archive.revision and archive.location != self._destination.location:
             raise ArchiveProblem(
-                f"{namespace!r} is archived to {archive.location!r}: use that location, or --disable it first"
+                f"namespace {namespace!r} is already archived to {archive.location!r}; use that location, "
+                "or stop that archive first with --disable"
             )
         if not archive.revision:
             # Check before registering the archive, because retention then waits until tasks are written.

@@ -104,7 +104,7 @@ def write_backup(target: BinaryIO, info: BackupInfo, files: Iterable[StateFile])
                 digest.update(chunk)
                 written_bytes += archive.write(chunk)
             if written_bytes != size_bytes:
-                raise BrokenBackup(f"{name} has {written_bytes} bytes, and not {size_bytes}")
+                raise BrokenBackup(f"cannot back up {name}: expected {size_bytes} bytes, got {written_bytes}")
             archive.write(bytes(-size_bytes % tarfile.BLOCKSIZE))
             sums.append(f"{digest.hexdigest()}  {name}\n")
 
@@ -146,7 +146,7 @@ def read_backup(source: BinaryIO, into: Path | None = None) -> BackupInfo:
                 if checked is not None:
                     break
                 if content is None or "/" in member.name or member.name.startswith("."):
-                    raise BrokenBackup(f"holds {member.name!r}, which no backup has")
+                    raise BrokenBackup(f"is not a valid backup: unexpected entry {member.name!r}")
                 if member.name == _SUMS:
                     checked = _checked(info, sums, content.read(_SMALL_BYTES_MAX).decode())
                 elif info is None:
@@ -160,13 +160,17 @@ def read_backup(source: BinaryIO, into: Path | None = None) -> BackupInfo:
                     return checked
     except (zstd.ZstdError, tarfile.TarError, EOFError, ValueError, TypeError) as problem:
         raise BrokenBackup(f"cannot be read as a backup: {problem}") from problem
-    raise BrokenBackup("is not whole: its end is missing" if checked is None else "goes on behind its end")
+    raise BrokenBackup(
+        "is truncated: the checksum file is missing"
+        if checked is None
+        else "has unexpected data after the end of the backup"
+    )
 
 
 def _checked(info: BackupInfo | None, sums: dict[str, str], text: str) -> BackupInfo:
     told = {name: digest for digest, _, name in (line.partition("  ") for line in text.splitlines())}
     if info is None or told.keys() != sums.keys():
-        raise BrokenBackup("has not the files that it should have")
+        raise BrokenBackup("is damaged: its files do not match the checksum list")
     for name, digest in sums.items():
         if told[name] != digest:
             raise BrokenBackup(f"is damaged: {name} fails its checksum")

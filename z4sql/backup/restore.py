@@ -86,11 +86,11 @@ def remedy(problem: BaseException | None) -> str:
     The text starts with punctuation, so that it can be appended to the error message.
     """
     if isinstance(problem, OtherFormat | NewerCommand):
-        return "; this peer's data is whole, and nothing of it was changed"
+        return "; this peer's data is intact and was not modified"
     if isinstance(problem, DiskFull):
-        return "; nothing is lost: make room on that disk, or enlarge it, and start the peer again"
+        return "; no data was lost. Free up space on the disk or enlarge it, then restart the peer"
     if isinstance(problem, StoreInUse):
-        return ": stop the peer that runs there first"
+        return "; stop the peer that is using this directory first"
     if isinstance(problem, OnlyCopyDamaged):
         return (
             "; acknowledged writes may be lost. Copy both data directories. If other peers have a majority, "
@@ -104,11 +104,11 @@ def remedy(problem: BaseException | None) -> str:
         )
     if not isinstance(problem, Corrupt | DataLost):
         return ""
-    wrong = "is damaged" if isinstance(problem, Corrupt) else "is not all there, or of different times"
+    wrong = "is damaged" if isinstance(problem, Corrupt) else "is incomplete or inconsistent"
     return (
-        f"; this peer's data {wrong}, and nothing of it was changed: while the others have a majority, "
-        "`z4t remove-peer` it, move its two data directories away, start it, and `z4t add-peer` it again; "
-        "without one, keep them, and restore a backup (`z4 restore`)"
+        f"; this peer's data {wrong} and was not modified. If the other peers have a majority, "
+        "run `z4t remove-peer`, move both data directories aside, start the peer, and run `z4t "
+        "add-peer`. Otherwise, keep the directories and restore a backup (`z4 restore`)"
     )
 
 
@@ -258,7 +258,7 @@ def _check_empty(directory: Path) -> None:
     """Raise `CannotRecover` if `directory` contains anything other than ``lost+found``."""
     if directory.exists() and any(entry.name != _OF_THE_DISK for entry in directory.iterdir()):
         raise CannotRecover(
-            f"{directory} is not empty: restore into new directories, or move what is there away"
+            f"{directory} is not empty; restore into a new directory, or move its contents elsewhere"
         )
 
 
@@ -348,7 +348,10 @@ def _prepared(state: Path, info: BackupInfo, now_us: int, *, paused: bool) -> tu
     machine.open()
     try:
         if machine.applied_index != info.applied_index:
-            raise StorageError(f"the state is at {machine.applied_index}, not {info.applied_index}")
+            raise StorageError(
+                f"invalid backup: its state is at log index {machine.applied_index}, expected "
+                f"{info.applied_index}"
+            )
         count_us = now_us - machine.clock.offset_us
         _begin_anew(machine, count_us, paused=paused)
         machine.let_found(FIRST_NODE, Index(machine.applied_index + _LATER_MAX))
@@ -472,8 +475,8 @@ async def who_goes_on(
         shown = await asyncio.gather(*(asyncio.to_thread(certificate_at, address) for address in silent))
         if guarded := [address for address, certificate in zip(silent, shown, strict=True) if certificate]:
             raise CannotRecover(
-                f"{' and '.join(guarded)} may be alive, and speaks TLS: run this with all settings of "
-                "`z4 server`, certificates too"
+                f"a peer that uses TLS may still be running at {' and '.join(guarded)}. Run this command "
+                "with all settings of `z4 server`, including the certificates"
             )
     hosts = [answer.host for answer in answers if answer.host is not None]
     return sorted({host.name for host in hosts if host.cluster_id == found.cluster_id and host.leader})
@@ -514,12 +517,15 @@ def make_cluster_of_one(state_dir: Path, log_dir: Path, address: str) -> None:
 def _opened(state_dir: Path, log_dir: Path) -> tuple[RocksLogStore, TaskMachine]:
     recorded = WatermarkFile(state_dir / WATERMARK_FILE).read()
     if not (log_dir / "CURRENT").exists() and not (recorded and any(map(Path.is_file, log_dir.glob("*")))):
-        raise StorageError(f"{log_dir} holds no log: is its disk mounted, and is it this peer's directory?")
+        raise StorageError(
+            f"no Raft log found in {log_dir}; check that the disk is mounted and that this is the "
+            "peer's log directory"
+        )
     store = open_log_store(log_dir, recorded, accept_loss=True)
     try:
         identity = store.identity()
         if identity is None:
-            raise StorageError(f"{log_dir}: this peer belongs to no cluster, and has nothing to go on with")
+            raise StorageError(f"cannot recover from {log_dir}: this peer never joined a cluster")
         node = dict(identity.replicas)[TASKS]
         machine = TaskMachine(state_directory(state_dir, TASKS, node))
         check_state(machine, store, identity, TASKS, node)

@@ -96,9 +96,9 @@ class ClockWatch:
             try:
                 await self.step()
             except RaftError as error:
-                _log.info("clocks_not_compared", reason=str(error))
+                _log.info("clock_comparison_failed", reason=str(error))
             except Exception:
-                _log.exception("clocks_not_compared")
+                _log.exception("clock_comparison_failed")
 
     async def step(self) -> None:
         """Compare the voters' clocks if this peer is the leader and a comparison is due.
@@ -122,7 +122,7 @@ class ClockWatch:
             if not self._leadership.is_caught_up:
                 return
             if host.time.clocks.passed_us() >= until_us:
-                _log.warning("clocks_not_answered", answers=len(answers))
+                _log.warning("clock_quorum_timed_out", responses=len(answers))
                 break
             answers = await host.ask_clocks(_ANSWER_S, telling=False, urgent=is_awaited)
         if not self._leadership.is_caught_up:
@@ -156,7 +156,7 @@ class ClockWatch:
         every = {self._host.config.name: own, **answers}
         agreed = agree(every.values(), max(len(voters) - len(every), 0), offset_us)
         if agreed.count_us > STEP_US and machine.clock_us:
-            _log.info("time_made_up", by=_signed(agreed.count_us), by_s=agreed.count_us / 1e6)
+            _log.info("clock_caught_up", by=_signed(agreed.count_us), by_s=agreed.count_us / 1e6)
         if self._leadership.leads and agreed.count_us <= STEP_US:
             time.make_up(agreed.count_us)
         else:

@@ -140,7 +140,9 @@ class Disks:
                     _take_ballast(room)
                 except OSError as problem:
                     self._ballast_at_s = now_s + _REFUSED_S
-                    _log.warning("ballast_not_taken", directory=str(room.directory), error=str(problem))
+                    _log.warning(
+                        "ballast_allocation_failed", directory=str(room.directory), error=str(problem)
+                    )
 
     def _room(self, directory: Path) -> Room:
         usage, files = shutil.disk_usage(directory), os.statvfs(directory)
@@ -170,7 +172,10 @@ def _cut_ballast(room: Room, left_bytes: int) -> None:
     else:
         ballast.unlink()
     _log.warning(
-        "ballast_given_up", directory=str(room.directory), free_bytes=room.free_bytes, left_bytes=left_bytes
+        "ballast_released",
+        directory=str(room.directory),
+        free_bytes=room.free_bytes,
+        remaining_bytes=left_bytes,
     )
 
 

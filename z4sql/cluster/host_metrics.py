@@ -36,42 +36,65 @@ class HostWatch:
         self.latest: HostReading | None = None
         """The most recent sample, or None until the host has joined a cluster."""
         self._host = host
-        self._busy = Gauge("z4_host_busy_ratio", "part of the wall time that a worker was busy", ["worker"])
-        self._stalls = Counter("z4_host_loop_stalls_total", "turns that came late by a heartbeat or more")
-        self._refused = Counter(
-            "z4_raft_rejected_commands_total", "commands that were not accepted", ["reason"]
+        self._busy = Gauge(
+            "z4_host_busy_ratio", "Fraction of wall-clock time that each worker was busy.", ["worker"]
         )
-        self._syncs = Spread("z4_raft_log_fsync_duration_seconds", "how long fsyncs of the log took", _SYNC_S)
-        self._made = Spread("z4_raft_snapshot_duration_seconds", "how long snapshots took to make", _MADE_S)
+        self._stalls = Counter(
+            "z4_host_loop_stalls_total", "Event loop iterations delayed by at least one heartbeat interval."
+        )
+        self._refused = Counter(
+            "z4_raft_rejected_commands_total",
+            "Commands rejected before they were added to the log.",
+            ["reason"],
+        )
+        self._syncs = Spread(
+            "z4_raft_log_fsync_duration_seconds", "Duration of Raft log fsync calls.", _SYNC_S
+        )
+        self._made = Spread("z4_raft_snapshot_duration_seconds", "Time taken to create a snapshot.", _MADE_S)
         self._silences = Counter(
-            "z4_raft_missed_heartbeats_total", "times that a follower heard no leader for two heartbeats"
+            "z4_raft_missed_heartbeats_total",
+            ("Number of times that this follower received no leader message for two heartbeat intervals."),
         )
         self._silence = Gauge(
             "z4_raft_leader_max_contact_gap_seconds",
-            "the longest time in the last minute that a follower did not hear its leader",
+            "Longest time without a message from the leader during the last minute.",
         )
         self._silences_us: deque[int] = deque(maxlen=_READINGS_KEPT)
         self._syncs_s: deque[tuple[float, ...]] = deque(maxlen=_READINGS_KEPT)
-        self._queued_max = Gauge("z4_raft_max_queued_commands", "beyond which commands are refused")
-        self._pending = Gauge("z4_raft_pending_commands", "commands in the log that are not decided")
-        self._reads = Gauge("z4_raft_pending_reads", "reads that wait for their index")
-        self._unapplied = Gauge("z4_raft_unapplied_entries", "committed entries that wait for the state")
-        self._stalled = Gauge("z4_raft_state_stalled", "1 while the state's store takes no more")
-        self._repairing = Gauge("z4_raft_log_repairing", "1 while the log lacks entries that it had synced")
-        self._damaged = Gauge("z4_state_damaged_shards", "shards whose state is damaged on this peer")
-        self._restores = Counter("z4_state_restores_total", "damaged states restored from another peer")
-        self._log_bytes = Gauge("z4_raft_log_bytes", "the log on the disk")
-        self._snapshot_bytes = Gauge("z4_raft_snapshot_bytes", "snapshots on the disk")
-        self._lag = Gauge("z4_raft_member_lag_entries", "entries that a member lacks", ["member"])
+        self._queued_max = Gauge(
+            "z4_raft_max_queued_commands", "Queue length above which commands are rejected."
+        )
+        self._pending = Gauge(
+            "z4_raft_pending_commands", "Commands in the log whose outcome is not yet known."
+        )
+        self._reads = Gauge("z4_raft_pending_reads", "Reads waiting for their read index.")
+        self._unapplied = Gauge("z4_raft_unapplied_entries", "Committed entries that are not yet applied.")
+        self._stalled = Gauge(
+            "z4_raft_state_stalled", "1 if writes to the state store are stalled, otherwise 0."
+        )
+        self._repairing = Gauge(
+            "z4_raft_log_repairing", "1 while lost log entries are being repaired, otherwise 0."
+        )
+        self._damaged = Gauge(
+            "z4_state_damaged_shards", "Number of shards whose state is damaged on this peer."
+        )
+        self._restores = Counter("z4_state_restores_total", "Damaged states restored from another peer.")
+        self._log_bytes = Gauge("z4_raft_log_bytes", "Size of the Raft log on disk.")
+        self._snapshot_bytes = Gauge("z4_raft_snapshot_bytes", "Total size of the snapshots on disk.")
+        self._lag = Gauge(
+            "z4_raft_member_lag_entries", "Replication lag of each member, in log entries.", ["member"]
+        )
         self._unheard = Gauge(
-            "z4_raft_member_last_contact_seconds", "since a member was last heard", ["member"]
+            "z4_raft_member_last_contact_seconds", "Time since the last message from each member.", ["member"]
         )
         self._clocks = Gauge(
-            "z4_clock_offset_seconds", "what a member's clock is ahead of the cluster's", ["member"]
+            "z4_clock_offset_seconds",
+            "How far each member's clock is ahead of the cluster's clock.",
+            ["member"],
         )
         self._transfers = Gauge(
             "z4_raft_snapshot_transfer_bytes",
-            "how much of a snapshot has been sent to a member (out) or received (in)",
+            "Snapshot bytes sent to a member (out) or received from it (in).",
             ["direction", "member"],
         )
 

@@ -91,13 +91,15 @@ class KeyStores:
             except RaftError as error:
                 raise CallError(
                     StatusCode.UNAVAILABLE,
-                    f"shard: whether there is one called {name!r} is not known now: {error}; retry",
+                    f"cannot look up key-value store {name!r}: {error}; it is safe to retry",
                     retry_ms=50,
                 ) from None
             shard = self._registry.shard(name)
         if shard is None:
             # Do not use NOT_FOUND, which a client would mistake for a missing key.
-            raise invalid("shard", f"there is no key-value store called {name!r}: see `z4t shard list`")
+            raise invalid(
+                "shard", f"unknown key-value store {name!r}; run `z4t shard list` to list the stores"
+            )
         return shard
 
     def leader(self, shard: ShardId) -> grpc.aio.Channel | None:

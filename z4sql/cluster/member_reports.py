@@ -166,8 +166,8 @@ class MemberReports:
         if 2 * (len(voters) - len(low)) > len(voters):
             return ""
         return (
-            f"values are refused until most peers that have this store have room on their disks: "
-            f"{_figures(low)}; what is deleted gives room back"
+            "cannot write values until a majority of this store's peers have enough disk space: "
+            f"{_figures(low)}. Delete keys or add disk space, then retry"
         )
 
     def _low(self) -> list[pb.MemberReport]:
@@ -186,10 +186,10 @@ class MemberReports:
                 if room.free_bytes < 2 * room.reserve_bytes:
                     pause_s = _POLL_FAST_S
             except OSError as problem:
-                _log.error("disk_not_seen", error=str(problem))
+                _log.error("disk_check_failed", error=str(problem))
             except Exception:
                 # Membership and the local state can change at any time. No error may stop the reports.
-                _log.exception("member_not_reported")
+                _log.exception("member_report_failed")
             await asyncio.sleep(pause_s)
 
     @property
@@ -210,7 +210,7 @@ class MemberReports:
         was_low, self._is_low = self._is_low, has_little or self._host.lacks_room
         self._trouble = ""
         if self._is_low and (room.lacks_inodes or not has_little):
-            self._trouble = "few inodes are left" if room.lacks_inodes else "a quota may be used up"
+            self._trouble = "few inodes are left" if room.lacks_inodes else "a disk quota may be exhausted"
         now_s = time.monotonic()
         if self._is_low and (not was_low or now_s - self._low_said_s > _SAID_AGAIN_S):
             self._low_said_s = now_s
@@ -219,10 +219,10 @@ class MemberReports:
                 directory=str(room.directory),
                 free_bytes=room.free_bytes,
                 reserve_bytes=room.reserve_bytes,
-                trouble=self._trouble or None,
+                error=self._trouble or None,
             )
         elif was_low and not self._is_low:
-            _log.info("disk_has_room", directory=str(room.directory), free_bytes=room.free_bytes)
+            _log.info("disk_space_recovered", directory=str(room.directory), free_bytes=room.free_bytes)
         self._host.save_space(saving=self._is_low)
         reading = self._host_watch.latest
         # Give the state priority over the log, because entries must be applied before the log can be
@@ -265,7 +265,7 @@ class MemberReports:
                 Rpc.REPORT_MEMBER, report.SerializeToString(), _TIMEOUT_S, wait_s=_POLL_S
             )
         except CallError as problem:
-            _log.debug("report_unanswered", reason=problem.message)
+            _log.debug("member_report_not_delivered", reason=problem.message)
             return
         said = (
             pb.MemberReportResponse() if answer is None else pb.MemberReportResponse.FromString(answer.data)
@@ -314,12 +314,12 @@ class MemberReports:
         refusal = ""
         if low and not self._is_majority(status, with_room):
             refusal = (
-                "creates and updates are refused until a majority of the peers has room on its disks: "
-                f"{_figures(low)}; what is purged gives room back"
+                "cannot create or update tasks until a majority of peers have enough disk space: "
+                f"{_figures(low)}. Purge tasks or add disk space, then retry"
             )
         if bool(refusal) != bool(self._refusal):
             _log.warning(
-                "creates_refused" if refusal else "creates_accepted", low=[one.member_id for one in low]
+                "creates_rejected" if refusal else "creates_accepted", low=[one.member_id for one in low]
             )
         self._refusal = refusal
         now_s = time.monotonic()
@@ -334,9 +334,9 @@ class MemberReports:
         try:
             await self._host.transfer_leadership(furthest, _HAND_ON_TIMEOUT_S, shard)
         except RaftError as problem:
-            _log.warning("leadership_not_handed_on", to=furthest, reason=str(problem))
+            _log.warning("leadership_transfer_failed", to=furthest, reason=str(problem))
             return
-        _log.info("leadership_handed_on", to=furthest, reason="disk_low")
+        _log.info("leadership_transferred", to=furthest, reason="disk_low")
 
     def _with_room(self, status: ReplicaStatus) -> set[str]:
         """Return the names of the reachable voters that have not reported low disk space."""
@@ -357,9 +357,11 @@ class MemberReports:
 
 def _figures(low: list[pb.MemberReport]) -> str:
     return ", ".join(
-        f"{one.member_id}'s is low, as {one.disk_error}"
+        f"{one.member_id} is low on disk space ({one.disk_error})"
         if one.disk_error
-        else f"{one.member_id} has {one.disk_free_bytes / _MB:.0f} MB left, of a reserve of "
-        f"{one.disk_reserve_bytes / _MB:.0f} MB"
+        else (
+            f"{one.member_id} has {one.disk_free_bytes / _MB:.0f} MB free (reserve: "
+            f"{one.disk_reserve_bytes / _MB:.0f} MB)"
+        )
         for one in low
     )

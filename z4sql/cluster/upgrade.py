@@ -77,7 +77,7 @@ class Upgrade:
         if known > former and time.monotonic() - self._left_s >= _REPLACED_S:
             command = self._builder.raise_cluster_version
             await self._forwarding.carry_out(lambda: command(known), _COMMIT_TIMEOUT_S)
-            _log.info("cluster_version_raised", former=former, version=known)
+            _log.info("cluster_version_raised", previous_version=former, version=known)
 
     async def _ask(self, name: str) -> tuple[str, int] | None:
         """Return a member's release and newest supported cluster version, or None if it does not respond."""

@@ -184,7 +184,7 @@ class Dispatcher:
             async with asyncio.timeout(_CLOSE_S):
                 await leadership.hand_back()
         except TimeoutError:
-            _log.warning("leases_not_given_back")
+            _log.warning("lease_release_timed_out")
 
     async def close(self) -> None:
         """Prepare for shutdown: release unsent tasks as `hand_back` does, and close all consumers."""
@@ -205,7 +205,7 @@ class Dispatcher:
         leadership, self._leadership = self._leadership, None
         if leadership is not None:
             leadership.stop(why)
-            _log.info("delivery_ended", why=why.name.lower())
+            _log.info("delivery_stopped", reason=why.name.lower())
 
     def _failed(self, error: Exception) -> None:
         """Log an unexpected exception and restart delivery after a delay.

@@ -42,6 +42,9 @@ from z4sql.tasks.namespaces import NamespaceSettings, backoff_ms
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import FLAG_BY_CLOCK, Record, State, task_id_of, token_of
 
+_EXPIRED_ERROR: Final = "the lease expired before the task was acknowledged"
+_DISCONNECTED_ERROR: Final = "the consumer disconnected before acknowledging the task"
+_V3_DISCONNECTED_ERROR: Final = "the consumer left without an answer"
 _BUSY_PAUSE_S: Final = 0.1
 _ENDING_S_MAX: Final = 30.0
 """How long a release or an expiry may be in flight before it is considered lost, in seconds."""
@@ -269,7 +272,11 @@ class LeaseTable:
         kind, at_us, error = SettleKind.RELEASE, self._due_again_us(lease), ""
         if lease.sent:
             kind, at_us = SettleKind.NACK, self._context.builder.stamp_us()
-            error = "the consumer left without an answer"
+            error = (
+                _DISCONNECTED_ERROR
+                if self._context.builder.cluster_version() >= 4
+                else _V3_DISCONNECTED_ERROR
+            )
             if lease.attempts >= self._context.settings(namespace_of(lease.place)).max_attempts:
                 kind = SettleKind.DEAD
         ended = self._begin_to_end(lease.place, lease.until_us)
@@ -356,7 +363,9 @@ class LeaseTable:
             if outcome is SettleOutcome.DONE and lease is not None:
                 self._lose(lease)
 
-        self._settlements.add(Settlement(due.place, token, kind, now_us), ended)
+        # If the error is empty, the state machine stores the text that cluster version 3 uses.
+        error = _EXPIRED_ERROR if self._context.builder.cluster_version() >= 4 else ""
+        self._settlements.add(Settlement(due.place, token, kind, now_us, error), ended)
 
     def _expire(self, due: Due) -> None:
         """Add a task that is past its expire_at to the next `Retire` command."""

@@ -82,7 +82,7 @@ class Retention:
         self._sweeping: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._sweeping = asyncio.create_task(self._sweep(), name="retention of tasks")
+        self._sweeping = asyncio.create_task(self._sweep(), name="task retention")
 
     def stop(self) -> None:
         if self._sweeping is not None:
@@ -284,7 +284,7 @@ class Retention:
             found = context.due.due(name.encode(), after=after, until_us=to_us, limit=_DUES_PER_STEP)
             missed = self._queues.make_up_for_missed(name, found)
             if missed:
-                _log.error("due_tasks_overlooked", namespace=name, count=missed)
+                _log.error("due_tasks_missed", namespace=name, count=missed)
             self._worked_s += self._loop.time() - begun_s
             await asyncio.sleep(0)
 

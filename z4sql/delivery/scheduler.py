@@ -87,7 +87,7 @@ class Scheduler:
         self._running: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._running = asyncio.create_task(self._run(), name="tasks of schedules")
+        self._running = asyncio.create_task(self._run(), name="scheduler")
 
     def stop(self) -> None:
         if self._running is not None:

@@ -70,7 +70,7 @@ class Sessions:
         self._finding: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._finding = asyncio.create_task(self._find(), name="leases of earlier leaders")
+        self._finding = asyncio.create_task(self._find(), name="session recovery")
 
     def stop(self) -> None:
         if self._finding is not None:
@@ -90,7 +90,7 @@ class Sessions:
         claim, scope = consumer.claim, consumer.namespaces.scope
         if not claim.session:
             return
-        require(self.found.is_set(), "a session begins when its former leases are known")
+        require(self.found.is_set(), "cannot start a session before session recovery has finished")
         sessions = self._sessions.setdefault(claim.session, {})
         if scope in sessions and sessions[scope].stream >= claim.stream:
             raise SessionTakenOver
@@ -161,7 +161,7 @@ class Sessions:
                 entries = context.log.entries(Index(entries[-1].index + 1), _READ_BYTES)
         except RaftError as error:
             # Leases that were not recovered remain valid until they expire.
-            _log.warning("leases_not_found", reason=f"{type(error).__name__}: {error}")
+            _log.warning("session_recovery_failed", reason=f"{type(error).__name__}: {error}")
         except Exception as error:
             context.failed(error)
             return

@@ -217,11 +217,12 @@ def check_archive(archive: pb.Archive, now_us: int) -> None:
             raise InvalidTask(name, f"has {size} bytes; the limit is {_TEXT_BYTES_MAX}")
     after = archive.after
     if after and (len(after) not in (TIME_BYTES, _TAIL_BYTES) or position_us(after) < 0):
-        raise InvalidTask(
-            "after", "must be as ReadFinished or GetArchive gave it, or empty for the beginning"
-        )
+        raise InvalidTask("after", "must be empty or a position returned by ReadFinished or GetArchive")
     if position_us(after) > now_us:
-        raise InvalidTask("after", "lies in the future: what finishes until then would never be archived")
+        raise InvalidTask(
+            "after",
+            "must not be in the future, because tasks that finish before then would never be archived",
+        )
 
 
 def position_us(position: bytes) -> int:

@@ -524,9 +524,7 @@ class CommandBuilder:
         new_namespace(namespace, may_be_pattern=True)
         for name, limit in (("max_tasks", max_tasks), ("max_bytes", max_bytes)):
             if limit is not None and limit < NO_LIMIT:
-                raise InvalidTask(
-                    name, f"must be at least 0, or {NO_LIMIT} to remove the limit, but is {limit}"
-                )
+                raise InvalidTask(name, f"must be at least 0, or {NO_LIMIT} to remove the limit, got {limit}")
         quota = pb.SetQuota(namespace=namespace, max_tasks=max_tasks, max_bytes=max_bytes)
         return pb.Command(
             version=self.cluster_version(), stamp_us=self.stamp_us(), set_quota=quota
@@ -595,13 +593,15 @@ def _unique_task(task: NewTask) -> pb.UniqueTask:
     """
     for name in ("unique_for_ms", "on_existing"):
         if getattr(task, name) and not task.unique_key:
-            raise InvalidTask(name, "says something of the unique key, which is not given: give unique_key")
+            raise InvalidTask(name, "requires unique_key")
     if not 0 <= task.unique_for_ms <= UNIQUE_FOR_MS_MAX:
-        raise InvalidTask("unique_for_ms", f"must not exceed {UNIQUE_FOR_MS_MAX}, which are ten years")
+        raise InvalidTask(
+            "unique_for_ms", f"must be between 0 and {UNIQUE_FOR_MS_MAX} (10 years), got {task.unique_for_ms}"
+        )
     names = {kind.name.lower(): kind for kind in OnExisting}
     if (on_existing := names.get(task.on_existing or "skip")) is None:
         checked_name("on_existing", task.on_existing)
-        raise InvalidTask("on_existing", f"must be one of {', '.join(names)}, is {task.on_existing!r}")
+        raise InvalidTask("on_existing", f"must be one of {', '.join(names)}, got {task.on_existing!r}")
     return pb.UniqueTask(
         on_existing=pb.UniqueTask.OnExisting.Name(on_existing), period_us=task.unique_for_ms * 1_000
     )
@@ -631,10 +631,14 @@ def settings_outcome(result: bytes) -> NamespaceSettings:
         RequestIdReused: If the request ID was already used for a different request.
     """
     if result[0] == _CONFLICT:
-        raise RequestIdReused("request_id: was used for another request")
+        raise RequestIdReused("request_id: already used for a different request; use a new request ID")
     if result[0]:
         return decode_settings(result[1:])
-    raise InvalidTask(*json.loads(result[1:]))
+    name, problem = json.loads(result[1:])
+    # The stored text is replicated state, so it is reworded here instead of in the state machine.
+    raise InvalidTask(
+        name, problem.replace("the least", "the minimum").replace("the greatest", "the maximum")
+    )
 
 
 def digest(data: bytes) -> bytes:
@@ -796,7 +800,7 @@ class LifeCommands:
             forget: The keys of finished tasks to delete.
             expire: The keys of scheduled tasks whose expire_at has passed.
         """
-        require(len(forget) + len(expire) <= RETIRED_MAX, "a step of retirement is bounded")
+        require(len(forget) + len(expire) <= RETIRED_MAX, "too many tasks in one Retire command")
         return self._command(retire=pb.Retire(forget=forget, expire=expire))
 
     def _command(
@@ -839,14 +843,14 @@ def checked_etag(etag: str) -> bytes:
         value = b""
     if len(value) != ETAG_BYTES:
         raise InvalidTask(
-            "etag", f"must be the {2 * ETAG_BYTES} hexadecimal digits that a read of the task gave"
+            "etag", f"must be {2 * ETAG_BYTES} hexadecimal digits, as returned when the task is read"
         )
     return value
 
 
 def _fill_update(command: pb.ChangeTask, change: TaskChange) -> None:
     if change.metadata is None and change.payload is None:
-        raise InvalidTask("update", "gives neither metadata nor payload")
+        raise InvalidTask("update", "must specify metadata, payload or both")
     if change.metadata is not None:
         if len(change.metadata) > METADATA_PAIRS_MAX:
             raise InvalidTask(

@@ -172,14 +172,14 @@ def parse_id(text: str) -> tuple[int, int]:
         InvalidTask: If the ID is malformed.
     """
     if len(text) != ID_CHARACTERS:
-        raise InvalidTask("task_id", f"must have {ID_CHARACTERS} characters, has {len(text)}")
+        raise InvalidTask("task_id", f"must have {ID_CHARACTERS} characters, got {len(text)}")
     try:
         number = int(text.encode("ascii").translate(_TO_DIGITS), 32)
     except ValueError:
         foreign = next(character for character in text if character not in _CHARACTERS)
-        raise InvalidTask("task_id", f"{foreign!r} is not a character of ids") from None
+        raise InvalidTask("task_id", f"contains the invalid character {foreign!r}") from None
     if number >> 128:
-        raise InvalidTask("task_id", f"must begin with 0 to {_FIRST_MAX}")
+        raise InvalidTask("task_id", f"must start with a digit from 0 to {_FIRST_MAX}")
     return (number >> 64) - BIAS, number & (1 << 64) - 1
 
 

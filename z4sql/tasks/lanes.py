@@ -342,7 +342,7 @@ class Lane:
     def count_out(self) -> None:
         """Decrement the number of waiting tasks."""
         if self.waiting <= 0:
-            require(False, "a task that waits in a lane is counted there")
+            require(False, "a lane's waiting count must not become negative")
         self.waiting -= 1
         if not self.waiting:
             # No waiting task stores an arrival count, so it is safe to reset.
@@ -636,7 +636,7 @@ class LaneTable:
             part = place[:-SUFFIX_BYTES]
             lane = self._changing(part, name)
             if lane.running <= 0:
-                require(False, "a task that runs in a lane is counted there")
+                require(False, "a lane's running count must not become negative")
             lane.running -= 1
             if not lane.is_group:
                 if part in self.limited or lane.has_own_limits or lane.next_start_us:

@@ -56,6 +56,7 @@ K = TypeVar("K", bound=IntEnum)
 
 _CHANGED_RANGE = struct.Struct("<II")
 _UNANSWERED: Final = b"the lease ended without an answer"
+"""The error for an expired lease if the command has none. It is replicated state and must not change."""
 _SCHEDULED, _LEASED, _DONE = int(State.SCHEDULED), int(State.LEASED), int(State.DONE)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _NOTHING_ASKED: Final = pb.ChangeTask()
@@ -251,7 +252,7 @@ def known_kind(kinds: type[K], number: int) -> K:
     try:
         return kinds(number)
     except ValueError:
-        raise NewerCommand(f"{kinds.__name__} {number}") from None
+        raise NewerCommand(f"unknown {kinds.__name__} value {number}") from None
 
 
 def lease_result(tokens: Sequence[int]) -> bytes:
@@ -638,7 +639,7 @@ def replace_waiting(
     """
     place = table.located(id_place)
     found = table.find(place)
-    require(found is not None, "a task that waits can be replaced")
+    require(found is not None, "the task to replace must exist")
     assert found is not None
     former, record = Record(found), Record(data)
     record.created_at_us, record.events = former.created_at_us, former.events

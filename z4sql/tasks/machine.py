@@ -201,7 +201,7 @@ class TaskMachine:
 
     @property
     def store(self) -> Store:
-        require(self._store is not None, "the machine is open")
+        require(self._store is not None, "the state machine must be open")
         assert self._store is not None
         return self._store
 
@@ -404,7 +404,7 @@ class _Slice:
         """Apply one log entry, and return the result of each of its commands."""
         require(
             entry.index == self._index + 1,
-            "entries are applied in order, each once",
+            "entries must be applied in order, exactly once",
             index=entry.index,
             applied=self._index,
         )
@@ -537,7 +537,7 @@ class _Slice:
                 self._batch.put(CLOCK_KEY, self._clock.encode())
                 return b""
             case _:
-                raise NewerCommand("command of an unknown kind")
+                raise NewerCommand("unknown command kind")
 
     def _refresh_lanes(self, command: pb.RefreshLanes) -> bytes:
         for lane in command.lanes:
@@ -696,7 +696,7 @@ class _Slice:
 
     def _take_sequences(self, count: int) -> int:
         """Reserve ``count`` ordinals in the current entry for tasks or leases, and return the first."""
-        require(self._made + count < _TASKS_MAX, "an entry makes no more than sequences have room for")
+        require(self._made + count < _TASKS_MAX, "too many tasks or leases in one log entry")
         first = self._made
         self._made += count
         return first
@@ -862,7 +862,7 @@ def _parse(data: bytes) -> pb.Command:
     try:
         command = pb.Command.FromString(data)
     except DecodeError as error:
-        raise NewerCommand(f"command that cannot be read: {error}") from error
+        raise NewerCommand(f"cannot decode command: {error}") from error
     if not OLDEST_REPLAYED <= command.version <= NEWEST:
         raise NewerCommand(f"the log has cluster version {command.version}; {who_reads(command.version)}")
     return command

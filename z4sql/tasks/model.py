@@ -131,7 +131,7 @@ def new_namespace(name: str, *, may_be_pattern: bool = False) -> bytes:
     if _CONTROL.search(name):
         raise InvalidTask("namespace", "must not contain control characters")
     if name.endswith("*") and not may_be_pattern:
-        raise InvalidTask("namespace", f"{name!r} means all that begin so: name one of them")
+        raise InvalidTask("namespace", f"{name!r} is a pattern; specify a single namespace")
     return namespace
 
 
@@ -156,7 +156,7 @@ def id_place(namespace: str, task_id: str) -> bytes:
     part = namespace_part(checked_namespace(namespace))
     deliver_at_us, sequence = parse_id(task_id)
     if not -BIAS <= deliver_at_us < BIAS:
-        raise InvalidTask("task_id", "holds a time out of range")
+        raise InvalidTask("task_id", "encodes a timestamp that is out of range")
     return part + place(deliver_at_us, sequence)
 
 
@@ -172,8 +172,8 @@ def range_places(namespace: str, from_us: int, to_us: int) -> tuple[bytes, bytes
 def out_of_range(field_name: str, instant_us: int) -> InvalidTask:
     """Return the validation error for a timestamp that is outside the supported range."""
     if instant_us == NANOS_WRONG_US:
-        return InvalidTask(field_name, "has nanos outside 0 to 999999999")
-    return InvalidTask(field_name, "must lie in the years 1970 to 9999")
+        return InvalidTask(field_name, "nanos must be between 0 and 999999999")
+    return InvalidTask(field_name, "must be between the years 1970 and 9999")
 
 
 def checked_extras(task: NewTask) -> dict[int, bytes]:
@@ -185,12 +185,12 @@ def checked_extras(task: NewTask) -> dict[int, bytes]:
     extras: dict[int, bytes] = {}
     if task.priority:
         if not 0 <= task.priority <= PRIORITY_MAX:
-            raise InvalidTask("priority", f"must lie between 0 and {PRIORITY_MAX}, is {task.priority}")
+            raise InvalidTask("priority", f"must be between 0 and {PRIORITY_MAX}, got {task.priority}")
         extras[Extra.PRIORITY] = bytes((task.priority,))
     if task.group and task.limit_key:
         raise InvalidTask(
             "limit_key",
-            "a task has a group or a limit key, not both: limit the namespace, or use one of them",
+            "cannot be combined with group; use only one of them, or set a limit on the namespace",
         )
     if task.group:
         extras[Extra.GROUP] = checked_name("group", task.group)
@@ -227,16 +227,18 @@ def check_time(task: NewTask, due_us: int) -> None:
         InvalidTask: If a time is out of range, or if expire_at is not after an explicit delivery time.
     """
     if task.tts_seconds < 0:
-        raise InvalidTask("tts_seconds", f"must not be negative, is {task.tts_seconds}")
+        raise InvalidTask("tts_seconds", f"must not be negative, got {task.tts_seconds}")
     if task.tts_seconds > TTS_SECONDS_MAX:
-        raise InvalidTask("tts_seconds", f"must not exceed {TTS_SECONDS_MAX}, which are 7000 years")
+        raise InvalidTask(
+            "tts_seconds", f"must not exceed {TTS_SECONDS_MAX} (7000 years), got {task.tts_seconds}"
+        )
     if not DELIVER_AT_MIN_US <= due_us <= DELIVER_AT_MAX_US:
         raise out_of_range("deliver_at", due_us)
     if task.expire_at_us is not None:
         if not DELIVER_AT_MIN_US <= task.expire_at_us <= DELIVER_AT_MAX_US:
             raise out_of_range("expire_at", task.expire_at_us)
         if task.expire_at_us <= due_us and task.deliver_at_us is not None and not task.is_delayed:
-            raise InvalidTask("expire_at", "must be later than the time of delivery")
+            raise InvalidTask("expire_at", "must be later than deliver_at")
 
 
 def check_sizes(task: NewTask) -> bytes:

@@ -123,15 +123,15 @@ def check_change(change: SettingsChange) -> None:
     if until_us is not None and not 0 <= until_us <= DELIVER_AT_MAX_US:
         raise out_of_range("paused_until", until_us)
     if until_us and change.paused is False:
-        raise InvalidTask("paused_until", "contradicts paused = false; give one of them")
+        raise InvalidTask("paused_until", "cannot be combined with paused = false")
     for name, value in change.given().items():
         if name not in LIMITS:
             continue
         least, greatest = LIMITS[name]
         if not least <= value <= greatest:
-            raise InvalidTask(name, f"must lie between {least} and {greatest}, is {value}")
+            raise InvalidTask(name, f"must be between {least} and {greatest}, got {value}")
         if name.endswith("rate_limit") and 0 < value < _RATE_MIN:
-            raise InvalidTask(name, f"must be 0, or at least {_RATE_MIN}, is {value}")
+            raise InvalidTask(name, f"must be 0 or at least {_RATE_MIN}, got {value}")
 
 
 def merged(settings: NamespaceSettings, change: Mapping[str, object], now_us: int) -> NamespaceSettings:

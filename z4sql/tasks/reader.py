@@ -141,7 +141,7 @@ class TaskReader:
         payload = self._store.get(PAYLOAD + id_place_of(place, fields))
         require(
             payload is not None and len(payload) == fields.payload_length,
-            "a payload has the length that was written",
+            "the stored payload must have the length in its record",
         )
         assert payload is not None
         return payload

@@ -169,7 +169,7 @@ def read_header(record: bytes) -> Header:
     """Return a copy of the header of an encoded record."""
     header = Header.from_buffer_copy(record)
     if header.version != RECORD_VERSION:
-        require(False, "records are of the version that this program writes", version=header.version)
+        require(False, "unsupported record version", version=header.version)
     return header
 
 
@@ -199,7 +199,7 @@ class Record(Header):
 
     def __init__(self, data: bytes) -> None:
         if self.version != RECORD_VERSION:
-            require(False, "records are of the version that this program writes", version=self.version)
+            require(False, "unsupported record version", version=self.version)
         self.was_state = self.state
         self.was_flags = self.flags
         self.was_at_us = self.stands_at_us
@@ -222,7 +222,7 @@ class Record(Header):
         self.last_error_length = len(error)
         self.events_length = len(events)
         if len(owner) + len(error) + len(events) >= 1 << 16:
-            require(False, "the parts of a record are as short as their lengths can tell")
+            require(False, "record fields exceed the maximum encoded length")
         extras = encode_extras(self.extras)
         self.flags = self.flags | FLAG_EXTRAS if extras else self.flags & ~FLAG_EXTRAS
         parts = (self.request_id, self._origin, extras, events, self.payload)

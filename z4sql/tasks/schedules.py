@@ -183,7 +183,7 @@ class ScheduleTable:
         """Advance a schedule past ``occurrence``, for which ``created`` tasks were created."""
         key = schedule_key(occurrence.namespace, occurrence.name)
         former = self._read(key)
-        require(former is not None, "a schedule whose tasks are created is there")
+        require(former is not None, "the schedule to advance must exist")
         assert former is not None
         _, last_us, count = _STATE.unpack_from(former)
         state = _STATE.pack(occurrence.next_us, occurrence.last_us or last_us, count + created)
@@ -244,7 +244,7 @@ class Calendar:
         if first is not None and last is not None and last < first:
             raise InvalidTask("last_day", "must not be before first_day")
         if first is not None and first.year > _YEAR_MAX:
-            raise InvalidTask("first_day", f"must not lie behind the year {_YEAR_MAX}")
+            raise InvalidTask("first_day", f"must not be after the year {_YEAR_MAX}")
         self._first_us = None if first is None else self._start_us(first)
         if last is not None and last.year > _YEAR_MAX:
             last = None
@@ -366,15 +366,15 @@ def _zone(name: str) -> tzinfo:
         # A high cutoff lets difflib reject most names without comparing them in full.
         near = get_close_matches(name, known, n=1, cutoff=0.8)
         near = near or [one for one in known if one.endswith(f"/{name}")]
-        hint = f"did you mean {near[0]}?" if near else "give one as Europe/Berlin"
-        raise InvalidTask("time_zone", f"{name!r} is no time zone; {hint}") from None
+        hint = f"did you mean {near[0]}?" if near else "use an IANA name such as Europe/Berlin"
+        raise InvalidTask("time_zone", f"unknown time zone {name!r}; {hint}") from None
 
 
 def _day(field: str, text: str) -> date | None:
     try:
         return date.fromisoformat(text) if text else None
     except ValueError:
-        raise InvalidTask(field, f"{text!r} is no day; give one as 2026-12-31") from None
+        raise InvalidTask(field, f"invalid date {text!r}; use the format YYYY-MM-DD") from None
 
 
 _TIMES: Final = ("cron", "every_ms", "time_zone", "first_day", "last_day")
@@ -402,13 +402,14 @@ def checked_plan(given: pb.Schedule, former: pb.Schedule | None, now_us: int) ->
     plan = pb.Schedule()
     plan.CopyFrom(given)
     if bool(plan.cron) == bool(plan.every_ms):
-        raise InvalidTask("cron", "give a cron expression or every_ms, one of them")
+        raise InvalidTask("cron", "specify exactly one of cron and every_ms")
     if plan.every_ms and not EVERY_MS_MIN <= plan.every_ms <= EVERY_MS_MAX:
         raise InvalidTask(
-            "every_ms", f"must lie between {EVERY_MS_MIN} (a second) and {EVERY_MS_MAX} (366 days)"
+            "every_ms",
+            (f"must be between {EVERY_MS_MIN} (1 second) and {EVERY_MS_MAX} (366 days), got {plan.every_ms}"),
         )
     if plan.jitter_ms > JITTER_MS_MAX:
-        raise InvalidTask("jitter_ms", f"must not exceed {JITTER_MS_MAX}, which are a day")
+        raise InvalidTask("jitter_ms", f"must not exceed {JITTER_MS_MAX} (1 day), got {plan.jitter_ms}")
     plan.catch_up = plan.catch_up or CATCH_UPS[0]
     if not plan.overlap:
         # With catch_up = all, missed occurrences must not be skipped while the first one runs.
@@ -416,13 +417,16 @@ def checked_plan(given: pb.Schedule, former: pb.Schedule | None, now_us: int) ->
         plan.overlap = lined_up if plan.catch_up == "all" else OVERLAPS[0]
     for field, value, known in (("overlap", plan.overlap, OVERLAPS), ("catch_up", plan.catch_up, CATCH_UPS)):
         if value not in known:
-            raise InvalidTask(field, f"must be one of {', '.join(known)}, is {value!r}")
+            raise InvalidTask(field, f"must be one of {', '.join(known)}, got {value!r}")
     if plan.catch_up_within_ms and plan.catch_up != "all":
-        raise InvalidTask("catch_up_within_ms", "is for catch_up = all")
+        raise InvalidTask("catch_up_within_ms", "requires catch_up = all")
     if plan.overlap == "queue" and (plan.group or plan.limit_key):
         raise InvalidTask(
             "overlap",
-            "queue runs the tasks of the schedule as a group of their own: leave group and limit_key out",
+            (
+                "queue cannot be combined with group or limit_key, because it puts the schedule's tasks "
+                "in a dedicated group"
+            ),
         )
     same_interval = former is not None and former.every_ms == plan.every_ms
     plan.anchor_us = former.anchor_us if former is not None and same_interval else now_us
@@ -430,9 +434,7 @@ def checked_plan(given: pb.Schedule, former: pb.Schedule | None, now_us: int) ->
     plan.created_at_us = now_us if former is None else former.created_at_us
     is_said_again = former is not None and has_same_times(plan, former)
     if Calendar(plan).after(now_us) is None and not is_said_again:
-        raise InvalidTask(
-            "last_day" if plan.last_day else "cron", "the schedule has no time that is yet to come"
-        )
+        raise InvalidTask("last_day" if plan.last_day else "cron", "the schedule has no future occurrences")
     return plan
 
 
@@ -500,7 +502,7 @@ class ScheduleCommands:
         """
         new_namespace(namespace)
         if len(checked_name("name", name)) > NAME_BYTES_MAX:
-            raise InvalidTask("name", f"must not have more than {NAME_BYTES_MAX} bytes")
+            raise InvalidTask("name", f"must not exceed {NAME_BYTES_MAX} bytes")
         command = pb.SetSchedule(namespace=namespace, name=name, keep_next=keep_next)
         if plan is not None:
             for problem in self._builder.create_tasks([_task(namespace, name, plan, None)]).invalid.values():

@@ -84,7 +84,9 @@ class CounterTable:
 
     def forget(self, batch: Batch, name: bytes) -> None:
         """Delete the counters of a namespace, which must have no tasks."""
-        require(not any(self._counts.pop(name, ())), "a namespace that is deleted has no tasks")
+        require(
+            not any(self._counts.pop(name, ())), "cannot delete the counters of a namespace that has tasks"
+        )
         self._changed.discard(name)
         batch.delete(COUNTER + name)
 

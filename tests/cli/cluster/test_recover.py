@@ -63,9 +63,9 @@ def damaged(place: Path) -> None:
 @pytest.mark.parametrize(
     ("prepare", "reason"),
     [
-        (lambda _: None, "peer holds no log: is its disk mounted"),
-        (nothing, "peer holds no log: is its disk mounted"),
-        (no_cluster, "this peer belongs to no cluster"),
+        (lambda _: None, "no Raft log found in"),
+        (nothing, "no Raft log found in"),
+        (no_cluster, "never joined a cluster"),
         (state_of_another, "are directories of two hosts mixed up?"),
         (no_state, "db holds no state of replica 1 of peer1"),
         (damaged, "this peer's data is damaged"),
@@ -96,7 +96,7 @@ def test_recover_asks_to_stop_a_running_peer(tmp_path: Path) -> None:
         assert running.stdout.readline()
         refused = recover(tmp_path)
         running.communicate()
-    assert "peer: another process has it open: stop the peer that runs there first" in refused.stderr
+    assert "stop the peer that is using this directory" in refused.stderr
 
 
 def recover(place: Path) -> subprocess.CompletedProcess[str]:

@@ -185,7 +185,7 @@ async def test_copy_waits_until_its_peer_joins_the_cluster(
         peer.write("joined")
         await asyncio.wait_for(copy.wait_ready(), WAIT_S)
         said = "".join(capfd.readouterr())
-        assert "feed_broken" not in said
+        assert "feed_connection_failed" not in said
         assert "copy_disconnected" not in said
     finally:
         running.cancel()

@@ -126,7 +126,7 @@ async def test_settling_a_delivery_twice_raises(client: AsyncClient) -> None:
     async with client.consume("twice") as deliveries:
         delivery = await anext(deliveries)
         assert await delivery.ack() is Outcome.DONE
-        with pytest.raises(RuntimeError, match="settled before"):
+        with pytest.raises(RuntimeError, match="already settled"):
             await delivery.nack("after all")
 
 
@@ -143,13 +143,13 @@ async def test_errors_identify_invalid_arguments_and_unreachable_endpoints(clien
     with pytest.raises(InvalidArgument, match="namespaces"):
         async with client.consume([]):
             pass
-    with pytest.raises(ValueError, match="credit must lie between"):
+    with pytest.raises(ValueError, match="prefetch: must be between"):
         client.consume("x", prefetch=0)
-    with pytest.raises(ValueError, match="limit must not be negative"):
+    with pytest.raises(ValueError, match="limit: must not be negative"):
         client.consume("x", limit=-1)
     async with AsyncClient("127.0.0.1:1", timeout_s=0.3) as nowhere:
         for ask in (nowhere.consume("x").__aenter__, partial(nowhere.get, "x", "0" * 26)):
-            with pytest.raises(Unavailable, match=r"no peer of 127\.0\.0\.1:1 answered within 0.3 s"):
+            with pytest.raises(Unavailable, match=r"no response from 127\.0\.0\.1:1 within 0.3 s"):
                 await ask()
         with pytest.raises(Unavailable, match="check the endpoints"):
             await nowhere.create("x")
@@ -169,7 +169,7 @@ async def test_delivery_stays_open_when_a_nack_or_extension_is_rejected(client: 
         with pytest.raises(InvalidArgument, match="lease_ms"):
             await delivery.extend(timedelta(days=8))
         assert await delivery.ack() is Outcome.DONE
-        with pytest.raises(RuntimeError, match="entered once"):
+        with pytest.raises(RuntimeError, match="cannot enter a consumer twice"):
             await deliveries.__aenter__()
 
 
@@ -308,7 +308,7 @@ async def test_leases_survive_a_brief_disconnect_but_not_a_long_one(
             proxy.cut()
             await all_are("scheduled")
             proxy.shut = False
-            # The buffered tasks are redelivered, and the iterator must not yield their old leases.
+            # The buffered tasks are redelivered, and the iterator must not be a generator their old leases.
             seen = []
             for _ in ids[1:]:
                 delivery = await anext(deliveries)

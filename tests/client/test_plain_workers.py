@@ -49,7 +49,7 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     compiler = TYPESCRIPT / "node_modules" / ".bin" / "tsc"
     # An interrupted download can leave an incomplete compiler.
     if not compiler.exists() or subprocess.run([compiler, "--version"], capture_output=True).returncode:
-        pytest.skip("node, or the compiler in clients/typescript/node_modules, is not there")
+        pytest.skip("node, or the compiler in clients/typescript/node_modules, is not installed")
     directory = tmp_path_factory.mktemp("typescript")
     pack = ["npm", "pack", "--silent", "--pack-destination", str(directory)]
     name = subprocess.run(pack, cwd=TYPESCRIPT, check=True, capture_output=True, text=True).stdout.split()[-1]
@@ -108,7 +108,7 @@ def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, 
         # The worker releases the task immediately instead of letting its lease expire.
         said, _ = worker.communicate(timeout=60)
         assert said.splitlines()[-1] == "stopped", said
-        assert client.get("typescript", stuck).last_error.startswith("given back: the worker stopped")
+        assert client.get("typescript", stuck).last_error.startswith("the worker stopped")
     finally:
         worker.kill()
         worker.communicate()

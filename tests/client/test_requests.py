@@ -59,7 +59,7 @@ def test_lease_duration_is_rounded_up(lease: timedelta) -> None:
         ({"metadata": {"a": "\ud800"}}, InvalidArgument, "metadata"),
         ({"delay": timedelta(seconds=-1)}, InvalidArgument, "delay"),
         ({"delay": 5}, TypeError, "delay"),
-        ({"delay": timedelta(1), "deliver_at": datetime.now(UTC)}, ValueError, "give deliver_at or delay"),
+        ({"delay": timedelta(1), "deliver_at": datetime.now(UTC)}, ValueError, "cannot set both"),
         ({"deliver_at": datetime(2030, 1, 1)}, ValueError, "deliver_at"),  # noqa: DTZ001 - deliberately naive
         ({"deliver_at": "tomorrow"}, TypeError, "deliver_at"),
         ({"expire_at": 5}, TypeError, "expire_at"),
@@ -78,8 +78,11 @@ def test_invalid_task_error_names_the_field(
     [
         {"max_attempts": -1},
         {"max_attempts": 99_999_999_999},
-        {"retention_seconds": 1 << 32},
-        {"min_backoff_ms": -5},
+        {"retention": timedelta(seconds=1 << 32)},
+        {"retention": timedelta(milliseconds=1500)},
+        {"max_concurrency": -1},
+        {"rate_limit_per_key": 0},
+        {"min_backoff": timedelta(milliseconds=-5)},
         {"lease": timedelta(seconds=-1)},
         {"lease": timedelta(days=999)},
     ],
@@ -93,7 +96,7 @@ def test_out_of_range_number_error_names_the_field(setting: dict[str, Any]) -> N
                 await client.namespaces.set("n", **setting)
 
     (name,) = setting
-    with pytest.raises(InvalidArgument, match=rf"^{name}: must (lie between|not|be smaller)"):
+    with pytest.raises(InvalidArgument, match=rf"^{name}: "):
         _run(ask())
 
 
@@ -116,35 +119,39 @@ def test_invalid_endpoint_is_rejected_before_connecting(endpoint: str) -> None:
     async def make() -> None:
         AsyncClient(["127.0.0.1:6355", "[::1]:6355", endpoint])
 
-    with pytest.raises(ValueError, match="^endpoints: .* is not HOST:PORT"):
+    with pytest.raises(ValueError, match="^endpoints: invalid address"):
         _run(make())
 
 
 @pytest.mark.parametrize(
     ("ask", "kind", "field"),
     [
-        (lambda client: client.get(5, "id"), TypeError, "namespace: must be str, is int"),
+        (lambda client: client.get(5, "id"), TypeError, "namespace: must be str, got int"),
         (lambda client: client.get("n", 7), TypeError, "task_id: must be str"),
-        (lambda client: client.get("\ud800", "id"), InvalidArgument, "namespace: is not valid Unicode"),
+        (lambda client: client.get("\ud800", "id"), InvalidArgument, "namespace: must be valid Unicode"),
         (lambda client: client.cancel("n", "id", etag="\ud800"), InvalidArgument, "etag"),
         (lambda client: client.update("n", "id", metadata={"a": 1}), TypeError, "metadata"),
         (
             lambda client: client.update("n", "id", payload="text"),
             TypeError,
-            "payload: must be bytes, is str",
+            "payload: must be bytes, got str",
         ),
         (lambda client: client.change_tasks("n", "purge", states=5), TypeError, "states: must be a sequence"),
         (lambda client: client.change_tasks("n", "purge", states=[5]), TypeError, "states: must be str"),
         (
             lambda client: client.change_tasks("n", "purge", states=[]),
             InvalidArgument,
-            "states: selects nothing",
+            "states: must not be empty",
         ),
-        (lambda client: client.change_tasks("n", "purge", task_ids=()), InvalidArgument, "task_ids: selects"),
+        (
+            lambda client: client.change_tasks("n", "purge", task_ids=()),
+            InvalidArgument,
+            "task_ids: must not be empty",
+        ),
         (lambda client: client.change_tasks("n", "purge", task_ids=iter(())), TypeError, "task_ids: must be"),
         (lambda client: client.change_tasks("n", "purge", task_ids=None), TypeError, "task_ids: must be"),
         (lambda client: client.change_tasks("n", "purge", task_ids=""), TypeError, "task_ids: must be a seq"),
-        (lambda client: anext(client.list("n", states=[])), InvalidArgument, "states: selects nothing"),
+        (lambda client: anext(client.list("n", states=[])), InvalidArgument, "states: must not be empty"),
         (
             lambda client: anext(client.list("n", page_size=-1)),
             InvalidArgument,
@@ -153,7 +160,9 @@ def test_invalid_endpoint_is_rejected_before_connecting(endpoint: str) -> None:
         (lambda client: client.namespaces.get(5), TypeError, "name"),
         (lambda client: client.namespaces.pause("\ud800"), InvalidArgument, "name"),
         (lambda client: client.namespaces.set("n", backoff_multiplier="2"), TypeError, "backoff_multiplier"),
-        (lambda client: client.consume(5), TypeError, "namespaces: must be a sequence, is int"),
+        (lambda client: client.namespaces.set("n", retention=None), TypeError, "retention"),
+        (lambda client: client.namespaces.set("n", max_attempts=None), TypeError, "max_attempts"),
+        (lambda client: client.consume(5), TypeError, "namespaces: must be a sequence, got int"),
         (lambda client: client.consume(["\ud800"]), InvalidArgument, "namespaces"),
         (lambda client: client.consume("n", name=5), TypeError, "name: must be str"),
     ],
@@ -217,7 +226,7 @@ def test_invalid_certificate_files_are_rejected_before_connecting(tmp_path: Path
 
     with pytest.raises(OSError, match="missing.crt"):
         _run(make(Tls(tmp_path / "missing.crt")))
-    with pytest.raises(ValueError, match=r"^ca_file: .*words.crt holds nothing in PEM"):
+    with pytest.raises(ValueError, match=r"^ca_file: .*words.crt is not in PEM format"):
         _run(make(Tls(tmp_path / "words.crt")))
     with pytest.raises(ValueError, match="together"):
         _run(make(Tls(key_file=tmp_path / "words.crt")))
@@ -287,9 +296,9 @@ def test_unresolvable_endpoints_and_invalid_client_options_raise_clear_errors() 
         with pytest.raises(ValueError, match=re.escape(repr(impossible))):
             Client(impossible)
     for no_time in (0, -1, float("nan"), None, "5"):
-        with pytest.raises(ValueError, match=f"timeout_s.* is {no_time!r}"):
+        with pytest.raises(ValueError, match=f"timeout_s.* got {no_time!r}"):
             Client(timeout_s=no_time)  # type: ignore[arg-type]
-    with Client() as client, pytest.raises(TypeError, match="a Client stays in its process"):
+    with Client() as client, pytest.raises(TypeError, match="cannot pickle a Client"):
         pickle.dumps(client)
 
 

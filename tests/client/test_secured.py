@@ -107,13 +107,13 @@ async def test_consumer_reconnects_with_the_new_token_from_its_file(
     secured: Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     former, new, ended = TOKENS["renewed"], new_token(), asyncio.Event()
-    file, lost = tmp_path / "token", ClusterConnection.lost
+    file, lost = tmp_path / "token", ClusterConnection.on_call_failed
 
     def noted(*given: Any, **named: Any) -> bool:
         ended.set()
         return lost(*given, **named)
 
-    monkeypatch.setattr(ClusterConnection, "lost", noted)
+    monkeypatch.setattr(ClusterConnection, "on_call_failed", noted)
     file.write_text(f"{former}\n")
     tls = Tls(secured.authority)
     async with (
@@ -160,7 +160,7 @@ def test_unknown_token_is_rejected_immediately(secured: Secured) -> None:
 
 
 def test_token_requires_tls_for_a_remote_endpoint() -> None:
-    with pytest.raises(ValueError, match="needs TLS"):
+    with pytest.raises(ValueError, match="without TLS"):
         Client("peer1.example:6355", token="secret")
 
 

@@ -43,7 +43,7 @@ def test_clock_advances_and_rejects_negative_steps_and_naive_times(cluster: Test
     before = cluster.clock.now()
     after = cluster.clock.advance_to(before + timedelta(minutes=1))
     assert after >= before + timedelta(minutes=1)
-    with pytest.raises(ValueError, match="never goes back"):
+    with pytest.raises(ValueError, match="backward"):
         cluster.clock.advance(seconds=-1)
     with pytest.raises(ValueError, match="zone"):
         cluster.clock.advance_to(before.replace(tzinfo=None))
@@ -76,10 +76,10 @@ def test_restart_during_a_handler_does_not_use_an_attempt(
         while (task := cluster.client.get(namespace, task_id)).state != "done":
             assert time.monotonic() < deadline, task
             time.sleep(0.05)
-        while f"cluster_back namespaces={namespace}" not in caplog.text:
+        while f"cluster_reconnected namespaces={namespace}" not in caplog.text:
             assert time.monotonic() < deadline, caplog.text
             time.sleep(0.05)
-        assert f"cluster_away namespaces={namespace} for_s=" in caplog.text
+        assert f"cluster_unreachable namespaces={namespace} duration_s=" in caplog.text
     finally:
         restarted.set()
         worker.stop()

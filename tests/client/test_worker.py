@@ -234,7 +234,7 @@ def _retry_in(after_s: float) -> Exception:
     ("name", "fail", "said"),
     [
         ("surrogates", lambda: ValueError("no \ud800"), r"ValueError: no \?"),
-        ("wordless", _Wordless, "_Wordless: _Wordless without a text"),
+        ("wordless", _Wordless, "_Wordless: <unprintable _Wordless>"),
         ("by_itself", asyncio.CancelledError, "the handler (was c|raised C)ancelled"),
         ("too_late", lambda: _retry_in(float("inf")), "ValueError: after_s must lie between 0 and 31622400"),
         ("own_verdict", lambda: _Later("soon"), "^soon$"),
@@ -376,7 +376,9 @@ def test_worker_survives_misbehaving_handlers_and_reports_their_errors(
     assert "ended well" in log.read_text()
     for namespace in (*ENDLESS, BLOCKING):
         task = task_of(namespace)
-        assert (task.state, task.attempts) == ("scheduled", 1) and "given back" in task.last_error, task
+        assert (task.state, task.attempts) == ("scheduled", 1) and "the worker stopped" in task.last_error, (
+            task
+        )
 
 
 def test_coroutine_returned_by_a_sync_handler_is_awaited(cluster: TestCluster) -> None:
@@ -432,7 +434,7 @@ def test_worker_logs_an_unknown_namespace(cluster: TestCluster, caplog: pytest.L
     worker.handler("known")(print)
     worker.handler("mistyped")(print)
     with running(worker):
-        wait_for(lambda: "namespace_unknown" in caplog.text)
+        wait_for(lambda: "namespace_not_found" in caplog.text)
     assert "mistyped" in caplog.text and "=known" not in caplog.text
 
 
@@ -456,18 +458,18 @@ def test_invalid_handler_is_rejected_at_registration() -> None:
         yield
 
     for wrong in (generator, generates):
-        with pytest.raises(TypeError, match="must not yield"):
+        with pytest.raises(TypeError, match="must not be a generator"):
             worker.handler("n")(wrong)
-    with pytest.raises(TypeError, match="name the namespace"):
+    with pytest.raises(TypeError, match="missing namespace"):
         worker.handler(print)  # type: ignore[arg-type]  # without parentheses
     for concurrency in (0, 10_001):
-        with pytest.raises(ValueError, match="concurrency must lie between 1 and 10000"):
+        with pytest.raises(ValueError, match="concurrency: must be between 1 and 10000"):
             worker.handler("n", concurrency=concurrency)
 
 
 def test_process_handler_is_rejected_when_fork_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(os, "fork")
-    with pytest.raises(ValueError, match="process=True: this system cannot fork"):
+    with pytest.raises(ValueError, match="lacks fork"):
         Worker("127.0.0.1:1").handler("n", process=True)
 
 
@@ -579,7 +581,7 @@ def test_running_tasks_are_released_when_the_grace_period_expires(
     for namespace, task_id in (("drained", slow), ("drained-threads", stuck)):
         task = client.get(namespace, task_id, linearizable=True)
         assert (task.state, task.attempts) == ("scheduled", 1)
-        assert "given back" in task.last_error
+        assert "the worker stopped" in task.last_error
 
 
 IN_PROCESSES = """

@@ -113,10 +113,10 @@ ANYWHERE = {
     "returns": Kind(lambda: "whatever"),
     "exception": Kind(lambda: _raise(ValueError("wrong")), "^ValueError: wrong$"),
     "base_exception": Kind(lambda: _raise(_Odd("odd")), "^_Odd: odd$"),
-    "untold": Kind(lambda: _raise(_Untold()), "^_Untold: _Untold without a text$"),
+    "untold": Kind(lambda: _raise(_Untold()), "^_Untold: <unprintable _Untold>$"),
     "exit": Kind(lambda: sys.exit(3), "^SystemExit: 3$"),
     "interrupt": Kind(lambda: _raise(KeyboardInterrupt()), "^KeyboardInterrupt"),
-    "cancelled": Kind(lambda: _raise(asyncio.CancelledError()), "^the handler was cancelled$"),
+    "cancelled": Kind(lambda: _raise(asyncio.CancelledError()), "^the handler was canceled$"),
     "stop_iteration": Kind(lambda: _raise(StopIteration(7)), "StopIteration"),
     "generator_exit": Kind(lambda: _raise(GeneratorExit()), "^GeneratorExit"),
     "recursion": Kind(_recurse, "^RecursionError: "),
@@ -143,12 +143,12 @@ ASYNC_ONLY: dict[str, tuple[Callable[[], Awaitable[None]], Kind]] = {
     "task_group": (_raise_in_a_task_group, Kind(lambda: None, "^no such address$", "dead")),
 }
 CRASHES = {
-    "crashes": Kind(lambda: ctypes.string_at(0), "^the handler's process was ended by SIGSEGV$"),
-    "aborts": Kind(os.abort, "^the handler's process was ended by SIGABRT$"),
-    "is_killed": Kind(lambda: os.killpg(0, signal.SIGKILL), "^the handler's process was ended by SIGKILL$"),
-    "leaves": Kind(lambda: os._exit(3), "^the handler's process ended with exit status 3$"),
+    "crashes": Kind(lambda: ctypes.string_at(0), "^the handler's process was killed by SIGSEGV$"),
+    "aborts": Kind(os.abort, "^the handler's process was killed by SIGABRT$"),
+    "is_killed": Kind(lambda: os.killpg(0, signal.SIGKILL), "^the handler's process was killed by SIGKILL$"),
+    "leaves": Kind(lambda: os._exit(3), "^the handler's process exited with status 3$"),
     "becomes_a_program": Kind(
-        lambda: os.execvp("true", ["true"]), "^the handler's process ended with exit status 0$"
+        lambda: os.execvp("true", ["true"]), "^the handler's process exited with status 0$"
     ),
 }
 """Behaviors that end the process, and so are safe only in a dedicated handler process."""

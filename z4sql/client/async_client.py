@@ -77,7 +77,7 @@ class AsyncClient:
         """
         value: object = timeout_s
         if not isinstance(value, Real) or not timeout_s > 0:
-            raise ValueError(f"timeout_s must be a number of seconds above 0, is {timeout_s!r}")
+            raise ValueError(f"timeout_s: must be a positive number of seconds, got {timeout_s!r}")
         self._connection = ClusterConnection(
             [endpoints] if isinstance(endpoints, str) else endpoints, Access(token, tls)
         )
@@ -325,7 +325,9 @@ class AsyncClient:
             if task.HasField("finished_at"):
                 raise TaskFailed(task.state, task.last_error)
             if loop.time() >= deadline_s:
-                raise WaitTimeout(f"the task is {task.state}, and not finished within {timeout_s} s")
+                raise WaitTimeout(
+                    f"timed out after {timeout_s} s waiting for task {task_id}, which is still {task.state}"
+                )
 
     async def list(
         self,
@@ -623,9 +625,9 @@ def _encode_selection(field: str, value: Sequence[str]) -> Sequence[str]:
     if isinstance(value, str) and value == ALL:
         return ()
     if not isinstance(value, Sequence) or isinstance(value, str | bytes):
-        raise TypeError(f"{field}: must be a sequence, is {type(value).__name__}")
+        raise TypeError(f"{field}: must be a sequence, got {type(value).__name__}")
     if not value:
-        raise InvalidArgument(f"{field}: selects nothing; leave it out for all")
+        raise InvalidArgument(f"{field}: must not be empty; omit the argument to select all tasks")
     return value
 
 

@@ -51,7 +51,7 @@ def _find_size_error(request: pb.CreateTaskRequest, size: int) -> InvalidArgumen
     if size <= MAX_BATCH_BYTES:
         return None
     field = "payload" if len(request.payload) > size // 2 else "metadata"
-    return InvalidArgument(f"{field}: is too large, it makes a task of {size} bytes")
+    return InvalidArgument(f"{field}: is too large; the task would have {size} bytes")
 
 
 class BatchSender:
@@ -158,7 +158,9 @@ class Batcher:
         if (size_error := _find_size_error(request, size)) is not None:
             raise size_error
         if len(self._queue) >= MAX_QUEUED_TASKS:
-            raise Overloaded(f"{MAX_QUEUED_TASKS} tasks are waiting to be sent")
+            raise Overloaded(
+                f"the client's send queue is full ({MAX_QUEUED_TASKS} tasks); retry after a delay"
+            )
         future: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._queue.append((request, size, future))
         self._start_batches()

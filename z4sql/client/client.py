@@ -61,15 +61,15 @@ class _LoopThread:
         """
         if self._pid != os.getpid():
             coroutine.close()
-            raise Closed("this was begun before a fork, and belongs to the parent process")
+            raise Closed("cannot use an object that the parent process opened before a fork; open a new one")
         if sys.is_finalizing():
             coroutine.close()
-            raise Closed("the interpreter ends, and the client's thread has stopped")
+            raise Closed("cannot use the client while the interpreter is shutting down")
         if threading.current_thread() is self._thread:
             coroutine.close()
             raise RuntimeError(
-                "this is the client's own thread, which would wait for itself: use another client here, or "
-                "another thread"
+                "cannot call the client from its own background thread, because that would deadlock; "
+                "use a separate client or another thread"
             )
         with self._lock:
             if not self._is_open:
@@ -161,7 +161,7 @@ class _Blocking(Generic[A]):
         self._thread = thread
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError(f"a {type(self).__name__} stays in its process: make one in each")
+        raise TypeError(f"cannot pickle a {type(self).__name__}; create a separate client in each process")
 
 
 def _blocking_call(

@@ -77,8 +77,14 @@ _DETAILS_KEY = "grpc-status-details-bin"
 _STATUS_DETAILS_FIELD = 3
 _NEVER_SENT = ("failed to connect to all addresses", "errors resolving", "DNS resolution failed")
 """The prefixes of gRPC's error messages for a request that was never sent because there was no connection."""
-_OUTCOME_UNKNOWN = "the connection failed amid the call: look, or retry with the same request_id"
-_OUTCOME_UNKNOWN_CLOSED = "the client was closed amid the call: look, or retry with the same request_id"
+_OUTCOME_UNKNOWN = (
+    "the connection failed during the call, so the write may have been applied; "
+    "check the result, or retry with the same request_id"
+)
+_OUTCOME_UNKNOWN_CLOSED = (
+    "the client was closed during the call, so the write may have been applied; "
+    "check the result, or retry with the same request_id"
+)
 _PROBE_TIMEOUT_S = 10.0
 _PROBE_GRACE_S = 1.0
 """How long a search waits for further endpoints and verified addresses after its first probe has ended."""
@@ -131,8 +137,8 @@ def check_threads() -> None:
     """
     if not (isbuiltin(_thread.start_new_thread) and isbuiltin(select.select)):
         raise RuntimeError(
-            "threads or select are monkey-patched, and gRPC would hang: call gevent.monkey.patch_all("
-            "thread=False, select=False), or send JSON to the cluster instead of using this client"
+            "cannot use gRPC because threads or select are monkey-patched; call "
+            "gevent.monkey.patch_all(thread=False, select=False), or use the HTTP API instead of this client"
         )
 
 
@@ -142,7 +148,8 @@ def _check_endpoint(endpoint: str) -> None:
     if not host or (":" in host and not bracketed) or not port.isdecimal() or not 0 < int(port) < 1 << 16:
         redacted = Redactor([str(endpoint)]).redact(repr(endpoint))
         raise ValueError(
-            f"endpoints: {redacted} is not HOST:PORT, as in 127.0.0.1:6355; give several as a list"
+            f"endpoints: invalid address {redacted} (expected HOST:PORT, such as 127.0.0.1:6355); "
+            "pass multiple endpoints as a list"
         )
 
 
@@ -164,7 +171,7 @@ class ClusterConnection:
         """
         check_threads()
         if not endpoints:
-            raise ValueError("give at least one endpoint, HOST:PORT")
+            raise ValueError("endpoints: must contain at least one HOST:PORT address")
         for endpoint in endpoints:
             _check_endpoint(endpoint)
             access.check(endpoint)
@@ -243,8 +250,8 @@ class ClusterConnection:
             return
         if self._loop is not None and self._loop.is_running():
             raise Closed(
-                "this client is at work on another event loop: make one for each, or use Client, which any "
-                "number of threads may share"
+                "cannot use this AsyncClient because another event loop is using it; create one for each "
+                "loop, or use the thread-safe Client"
             )
         self._loop, self._search_task = loop, None
         self._channels.clear()
@@ -321,7 +328,7 @@ class ClusterConnection:
                 failure = self._convert_error(error, timeout_s, is_uncertain=is_uncertain)
                 if error.code() not in _RETRYABLE_CODES or (is_uncertain and is_long_running):
                     raise failure from None
-                self.lost(endpoint or "", error.code(), has_response=False)
+                self.on_call_failed(endpoint or "", error.code(), has_response=False)
                 attempt_timeout_s *= 2
                 wait_s, backoff_s = backoff_s, min(backoff_s * 2, _MAX_BACKOFF_S)
             # Sleep outside the except clause, where the exception would keep its channel alive.
@@ -353,8 +360,8 @@ class ClusterConnection:
         """Return the error for a call to which no peer responded within `timeout_s`."""
         peers = ", ".join(sorted(self._discovery.endpoints))
         return Unavailable(
-            f"no peer of {peers} answered within {timeout_s:g} s{reason and f' ({reason})'}: "
-            "check the endpoints, TLS, and whether the peers run"
+            f"no response from {peers} within {timeout_s:g} s{reason and f' ({reason})'}: "
+            "check the endpoints and the TLS settings, and that the peers are running"
         )
 
     def _convert_error(self, error: grpc.aio.AioRpcError, timeout_s: float, *, is_uncertain: bool) -> Z4Error:
@@ -362,7 +369,7 @@ class ClusterConnection:
         code, peer_message = error.code(), _read_peer_message(error)
         if code is StatusCode.UNIMPLEMENTED and not peer_message:
             return error_from_status(
-                code.value[0], "the peer does not know this call: is every member of the cluster upgraded?"
+                code.value[0], "the peer does not support this call; upgrade all peers of the cluster"
             )
         failure = error_from_status(code.value[0], error.details() or code.name, _read_reason(error))
         if is_uncertain:
@@ -401,7 +408,7 @@ class ClusterConnection:
         self._streams.add(call)
         return call
 
-    def lost(self, endpoint: str, code: StatusCode, *, has_response: bool) -> bool:
+    def on_call_failed(self, endpoint: str, code: StatusCode, *, has_response: bool) -> bool:
         """Record that a call or stream to `endpoint` failed.
 
         Args:
@@ -604,7 +611,7 @@ class Tls:
             ValueError: A file is not in PEM format, or only one of `certificate_file` and `key_file` is set.
         """
         if (self.certificate_file is None) != (self.key_file is None):
-            raise ValueError("give certificate_file and key_file together")
+            raise ValueError("certificate_file and key_file must be set together")
         return grpc.ssl_channel_credentials(
             _read_pem("ca_file", self.ca_file),
             _read_pem("key_file", self.key_file),
@@ -665,7 +672,9 @@ class Access:
         if not (token.isascii() and token.isprintable()):
             raise ValueError("invalid token: it must be a single line of printable ASCII characters")
         if token and self.tls is None and not _is_loopback(endpoint):
-            raise ValueError(f"a token for {endpoint} needs TLS: give tls=Tls(ca_file=...), or --ca FILE")
+            raise ValueError(
+                f"cannot send a token to {endpoint} without TLS; pass tls=Tls(ca_file=...) or --ca FILE"
+            )
 
     def metadata(self, endpoint: str, cluster_id: str = "") -> Metadata | None:
         """Return the headers for a call to `endpoint`. Peers outside `cluster_id`, if given, reject it."""
@@ -687,7 +696,7 @@ def _read_pem(name: str, file: str | Path | None) -> bytes | None:
         return None
     data = Path(file).read_bytes()
     if b"-----BEGIN " not in data:
-        raise ValueError(f"{name}: {file} holds nothing in PEM")
+        raise ValueError(f"{name}: {file} is not in PEM format")
     return data
 
 

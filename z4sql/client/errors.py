@@ -113,7 +113,7 @@ class TaskFailed(Z4Error):
     """
 
     def __init__(self, state: str, last_error: str) -> None:
-        super().__init__(f"the task is {state}{last_error and f': {last_error}'}")
+        super().__init__(f"the task finished in state {state}{last_error and f': {last_error}'}")
         self.state = state
         self.last_error = last_error
 
@@ -152,7 +152,7 @@ class Retry(HandlerVerdict):
     """
 
     def __init__(self, error: str = "", *, after_s: float | timedelta | None = None) -> None:
-        super().__init__(error or "the handler asked for another attempt")
+        super().__init__(error or "the handler requested a retry")
         self.after_s = validate_delay_s(after_s)
 
 
@@ -181,7 +181,7 @@ def validate_delay_s(after: float | timedelta | None) -> float | None:
     """
     after_s = after.total_seconds() if isinstance(after, timedelta) else after
     if after_s is not None and not 0 <= after_s <= MAX_DELAY_S:
-        raise ValueError(f"after_s must lie between 0 and {MAX_DELAY_S} s, is {after_s}")
+        raise ValueError(f"after_s: must be between 0 and {MAX_DELAY_S} s, got {after_s}")
     return after_s
 
 
@@ -224,5 +224,5 @@ def format_error(error: object) -> str:
     try:
         text = str(error)
     except BaseException:  # `__str__` is arbitrary user code.
-        text = f"{type(error).__name__} without a text"
+        text = f"<unprintable {type(error).__name__}>"
     return text[:_MAX_ERROR_CHARACTERS].encode(errors="replace").decode()

@@ -152,10 +152,10 @@ def check_process(creator_pid: int) -> None:
     """
     if _hooks.is_grpc_unusable:
         raise Closed(
-            "this process was forked while gRPC was at work in its parent, and gRPC does not outlive that: "
-            "close AsyncClient and other users of gRPC before the fork, or start processes with "
-            "multiprocessing's 'spawn'"
+            "cannot use gRPC in this process because it was forked while gRPC threads were running; "
+            "close AsyncClient and other gRPC channels before the fork, or use the 'spawn' start method "
+            "of multiprocessing"
         )
     if creator_pid != os.getpid():
-        raise Closed("this client was made before a fork: make one in the new process")
+        raise Closed("cannot use a client that was created before a fork; create one in the child process")
     _hooks.is_used = True

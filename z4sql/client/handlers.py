@@ -261,7 +261,7 @@ def handler_loop() -> Iterator[asyncio.AbstractEventLoop]:
         loop.call_soon_threadsafe(loop.stop)
         thread.join(_EXIT_TIMEOUT_S if cancellation.done() else 0)
         if thread.is_alive():
-            log.warning("handlers_left_running: they did not end when they were cancelled")
+            log.warning("handlers_abandoned: async handlers did not exit after cancellation")
         else:
             loop.close()
 
@@ -274,7 +274,7 @@ def run_handlers(loop: asyncio.AbstractEventLoop, finished: threading.Event) -> 
             loop.run_forever()
         except BaseException as error:
             # A task that a handler started raised this. The other handlers must continue.
-            log.error("handler_loop_interrupted by=%s", type(error).__name__, exc_info=error)
+            log.error("handler_loop_interrupted exception=%s", type(error).__name__, exc_info=error)
 
 
 async def _cancel_others() -> None:
@@ -316,7 +316,7 @@ def to_task_result(task: Task, returned: object) -> bytes:
     try:
         return encode_result(returned)
     except InvalidArgument as error:
-        log.warning("result_not_kept task=%s: %s", task.id, error)
+        log.warning("result_discarded task=%s: %s", task.id, error)
         return b""
 
 
@@ -328,6 +328,6 @@ def get_verdict_delay(verdict: Retry | Snooze) -> timedelta | None:
     try:
         after_s = validate_delay_s(getattr(verdict, "after_s", None))
     except (TypeError, ValueError) as error:
-        log.warning("pause_not_kept by=%s: %s", type(verdict).__name__, error)
+        log.warning("retry_delay_ignored exception=%s: %s", type(verdict).__name__, error)
         return None
     return None if after_s is None else timedelta(seconds=after_s)

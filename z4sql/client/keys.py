@@ -358,7 +358,7 @@ class AsyncKeys:
             except TimeoutError:
                 raise self._connection.timeout_error(self._timeout_s) from None
             except grpc.aio.AioRpcError as error:
-                if not self._connection.lost(endpoint, error.code(), has_response=has_response):
+                if not self._connection.on_call_failed(endpoint, error.code(), has_response=has_response):
                     raise error_from_status(
                         error.code().value[0], error.details() or error.code().name
                     ) from None
@@ -524,7 +524,9 @@ class Mirror(Mapping[str, bytes]):
         if not self._loaded.is_set():
             error = self._watch_task.exception() if self._watch_task.done() else None
             await self.__aexit__(None, None, None)
-            raise error or Unavailable(f"no peer told all keys within {self._timeout_s:g} s")
+            raise error or Unavailable(
+                f"timed out after {self._timeout_s:g} s loading the keys of the mirror; it is safe to retry"
+            )
         return self
 
     async def __aexit__(
@@ -619,7 +621,7 @@ def _decode_change(message: pb.KeyChange) -> KeyChange:
 def _encode_value(value: bytes | str) -> bytes:
     """Return `value` as bytes, encoding a string as UTF-8. Raise `TypeError` for any other type."""
     if not isinstance(value, str | bytes):
-        raise TypeError(f"value: must be bytes or str, is {type(value).__name__}")
+        raise TypeError(f"value: must be bytes or str, got {type(value).__name__}")
     return value.encode() if isinstance(value, str) else value
 
 
@@ -627,5 +629,5 @@ def _to_ttl_ms(ttl: timedelta) -> int:
     """Return `ttl` in milliseconds. Raise `InvalidArgument` unless it is positive and at most 366 days."""
     ttl_ms = to_ms(ttl, "ttl", _MAX_TTL_S * 1_000)
     if not ttl_ms:
-        raise InvalidArgument("ttl: must be a millisecond at least")
+        raise InvalidArgument("ttl: must be at least 1 ms")
     return ttl_ms

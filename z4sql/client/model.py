@@ -93,7 +93,7 @@ class NewTask:
             request.unique_for_ms = to_ms(self.unique_for, "unique_for")
         if self.delay is not None:
             if self.deliver_at is not None:
-                raise ValueError("give deliver_at or delay, not both")
+                raise ValueError("cannot set both deliver_at and delay; pass only one of them")
             # Send a relative delay. If the local clock lags the cluster's, an absolute time would be early.
             request.tts_seconds, request.tts_ms = divmod(to_ms(self.delay, "delay"), 1_000)
         if self.deliver_at is not None:
@@ -370,13 +370,13 @@ def to_ms(duration: timedelta, field_name: str, limit_ms: int = _MAX_MS) -> int:
     """
     value: object = duration
     if not isinstance(value, timedelta):
-        raise TypeError(f"{field_name}: must be a timedelta, is {type(duration).__name__}")
+        raise TypeError(f"{field_name}: must be a timedelta, got {type(duration).__name__}")
     duration_ms = -(-duration // timedelta(milliseconds=1))
     if duration < timedelta(0):
-        raise InvalidArgument(f"{field_name}: must not be negative, is {duration.total_seconds():g} s")
+        raise InvalidArgument(f"{field_name}: must not be negative, got {duration.total_seconds():g} s")
     if duration_ms > limit_ms:
         raise InvalidArgument(
-            f"{field_name}: must not exceed {timedelta(milliseconds=limit_ms)}, is {duration}"
+            f"{field_name}: must not exceed {timedelta(milliseconds=limit_ms)}, got {duration}"
         )
     return duration_ms
 
@@ -405,9 +405,9 @@ def set_timestamp(timestamp: Timestamp, at: datetime, field_name: str) -> None:
     """
     value: object = at
     if not isinstance(value, datetime):
-        raise TypeError(f"{field_name}: must be a datetime, is {type(value).__name__}")
+        raise TypeError(f"{field_name}: must be a datetime, got {type(value).__name__}")
     if at.tzinfo is None:
-        raise ValueError(f"{field_name} needs a time zone, for example datetime.now(UTC)")
+        raise ValueError(f"{field_name}: must have a time zone, for example datetime.now(UTC)")
     microseconds = (at - _EPOCH) // timedelta(microseconds=1)
     timestamp.seconds, fraction = divmod(microseconds, 1_000_000)
     timestamp.nanos = fraction * 1000
@@ -464,40 +464,42 @@ def _check_field(name: str, field: FieldDescriptor, value: object) -> None:
     entry = field.message_type
     if entry is not None and entry.GetOptions().map_entry:
         if not isinstance(value, Mapping):
-            raise TypeError(f"{name}: must be a mapping of str to str, is {type(value).__name__}")
+            raise TypeError(f"{name}: must be a mapping of str to str, got {type(value).__name__}")
         for text in (text for pair in value.items() for text in pair):
             if not isinstance(text, str):
-                raise TypeError(f"{name}: must be a mapping of str to str, holds {text!r}")
+                raise TypeError(f"{name}: must be a mapping of str to str, but contains {text!r}")
             _check_unicode(name, text)
     elif isinstance(field.default_value, list):
         # The field is repeated. protobuf 5 lacks `is_repeated`, and protobuf 7 lacks `label`.
         expected_type = _TYPES.get(field.type)
         if not isinstance(value, Sequence) or isinstance(value, str | bytes):
-            raise TypeError(f"{name}: must be a sequence, is {type(value).__name__}")
+            raise TypeError(f"{name}: must be a sequence, got {type(value).__name__}")
         for item in value:
             if expected_type is not None:
                 _check_scalar(name, field.type, expected_type, item)
     elif field.type in _TYPES:
         _check_scalar(name, field.type, _TYPES[field.type], value)
     elif not isinstance(value, float | int):
-        raise TypeError(f"{name}: must be a number, is {type(value).__name__}")
+        raise TypeError(f"{name}: must be a number, got {type(value).__name__}")
 
 
 def _check_scalar(name: str, kind: int, expected_type: type, value: object) -> None:
     if not isinstance(value, expected_type):
-        raise TypeError(f"{name}: must be {expected_type.__name__}, is {type(value).__name__}")
+        raise TypeError(f"{name}: must be {expected_type.__name__}, got {type(value).__name__}")
     if isinstance(value, str):
         _check_unicode(name, value)
     if kind in _INTEGER_RANGES and isinstance(value, int):
         minimum, maximum = _INTEGER_RANGES[kind]
         if value < minimum:
-            raise InvalidArgument(f"{name}: must {'be larger' if minimum else 'not be negative'}, is {value}")
+            raise InvalidArgument(
+                f"{name}: must {f'be at least {minimum}' if minimum else 'not be negative'}, got {value}"
+            )
         if value > maximum:
-            raise InvalidArgument(f"{name}: must be smaller, is {value}")
+            raise InvalidArgument(f"{name}: the value {value} is too large")
 
 
 def _check_unicode(name: str, text: str) -> None:
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise InvalidArgument(f"{name}: is not valid Unicode") from None
+        raise InvalidArgument(f"{name}: must be valid Unicode, but contains a lone surrogate") from None

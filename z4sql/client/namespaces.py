@@ -187,7 +187,7 @@ class AsyncNamespaces:
         """
         request = build_message(pb.ListLimitsRequest, _ARGUMENT_NAMES, namespace=name, limit_key=limit_key)
         if not limit_key:
-            raise InvalidArgument("limit_key: is required")
+            raise InvalidArgument("limit_key: must not be empty")
         return Limit.from_message((await self._list_limits(request)).limits[0])
 
     async def limits(self, name: str) -> AsyncIterator[Limit]:

@@ -55,11 +55,12 @@ def check_fork_support() -> None:
         RuntimeError: gevent has patched forks or signals, so process exits would be missed.
     """
     if not hasattr(os, "fork"):
-        raise ValueError("process=True: this system cannot fork processes; run several workers instead")
+        raise ValueError(
+            "cannot use process=True because this system lacks fork(); run several workers instead"
+        )
     if "gevent" in f"{os.fork.__module__} {signal.signal.__module__}":
         raise RuntimeError(
-            "process=True: fork and signals are monkey-patched, and ends of processes would be missed: call "
-            "gevent.monkey.patch_all(thread=False, select=False, os=False, signal=False)"
+            "cannot use process=True because gevent has monkey-patched fork or signals; call gevent.monkey.patch_all(thread=False, select=False, os=False, signal=False)"
         )
 
 
@@ -209,7 +210,7 @@ class ProcessCall:
             returned, error = process.connection.recv()
         except Exception:
             # The template was killed first, or the handler wrote to the connection's file descriptor.
-            error = ProcessExited("the handler's process has gone")
+            error = ProcessExited("lost the connection to the handler's process")
         with self._lock:
             self._process = None
         if self._is_killed or isinstance(error, ProcessExited):
@@ -380,14 +381,14 @@ def _send_final_error(connection: Connection, error: BaseException) -> None:
 
 
 def _build_start_error(error: OSError) -> ProcessStartFailed:
-    return ProcessStartFailed(None, f"no process could be started for the handler: {error.strerror}")
+    return ProcessStartFailed(None, f"cannot start a process for the handler: {error.strerror}")
 
 
 def _build_exit_error(code: int) -> ProcessExited:
     if code >= 0:
-        return ProcessExited(f"the handler's process ended with exit status {code}")
+        return ProcessExited(f"the handler's process exited with status {code}")
     names = {item.value: item.name for item in signal.Signals}
-    return ProcessExited(f"the handler's process was ended by {names.get(-code, f'signal {-code}')}")
+    return ProcessExited(f"the handler's process was killed by {names.get(-code, f'signal {-code}')}")
 
 
 def _handle_tasks(connection: Connection, functions: Mapping[int, Callable[[Task], Any]]) -> None:

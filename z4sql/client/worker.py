@@ -46,8 +46,8 @@ Handler = TypeVar("Handler", bound=Callable[[Task], object])
 _DRAIN_POLL_S: Final = 0.1
 _CANCEL_TIMEOUT_S: Final = 1.0
 """How long to wait for a canceled handler to exit, in seconds."""
-_STOPPED: Final = "given back: the worker stopped before it was done"
-_CANCELLED: Final = "the handler was cancelled"
+_STOPPED: Final = "the worker stopped before the handler finished"
+_CANCELLED: Final = "the handler was canceled"
 
 
 @dataclass(slots=True, frozen=True)
@@ -139,15 +139,17 @@ class Worker:
             RuntimeError: `process` is True, and gevent has monkey-patched forks or signals.
         """
         if not isinstance(namespace, str):
-            raise TypeError('name the namespace: @worker.handler("NAMESPACE")')
+            raise TypeError('missing namespace; use the decorator as @worker.handler("NAMESPACE")')
         if not 1 <= concurrency <= MAX_PREFETCH:
-            raise ValueError(f"concurrency must lie between 1 and {MAX_PREFETCH}")
+            raise ValueError(f"concurrency: must be between 1 and {MAX_PREFETCH}, got {concurrency}")
         if process:
             check_fork_support()
 
         def register(function: Handler) -> Handler:
             if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-                raise TypeError("a handler must not yield: its task would be done before it began")
+                raise TypeError(
+                    "a handler must not be a generator function, because its body would never run"
+                )
             self._registrations.append(_Registration(namespace, function, concurrency, lease, process))
             return function
 
@@ -168,7 +170,10 @@ class Worker:
         """
         check_threads()
         if _has_loop():
-            raise RuntimeError("an event loop runs here, as in notebooks: await worker.run_async()")
+            raise RuntimeError(
+                "cannot call run() from a running event loop, such as a notebook's; "
+                "use await worker.run_async()"
+            )
         signals = threading.current_thread() is threading.main_thread()
         try:
             with self._processes() as processes, handler_loop() as handlers:
@@ -259,11 +264,11 @@ class Worker:
     ) -> None:
         """Receive and settle tasks on the current loop, while async handlers run on the loop `handlers`."""
         if not self._registrations:
-            raise ValueError("the worker has no handlers: register some with @worker.handler(NAMESPACE)")
+            raise ValueError("the worker has no handlers; register one with @worker.handler(NAMESPACE)")
         shutdown = _Shutdown()
         with self._lock:
             if self._running is not None:
-                raise RuntimeError("the worker runs already")
+                raise RuntimeError("the worker is already running")
             self._running = shutdown
             if self._is_stop_pending:
                 shutdown.requested.set()
@@ -283,9 +288,7 @@ class Worker:
                     await self._work(client, stack, create_runner, shutdown)
                     log.info("worker_stopped")
             if processes is not None and processes.is_lost:
-                raise RuntimeError(
-                    "the process that starts those of handlers was killed: run the worker again"
-                )
+                raise RuntimeError("the process that forks handler processes was killed; restart the worker")
         finally:
             with self._lock:
                 self._running = None
@@ -404,7 +407,7 @@ class _HandlerRunner:
         self._handlers = handlers
         self._context = context
         is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
-            getattr(function, "__call__", None)  # noqa: B004 - asks for what kind it is, not whether
+            getattr(function, "__call__", None)  # noqa: B004 - inspects the method, not its existence
         )
         self._processes = processes if registration.process else None
         self._threads = (
@@ -471,7 +474,7 @@ class _HandlerRunner:
             renewer.stop()
             await _settle(delivery, run)
         except Z4Error as error:
-            log.error("settling_failed task=%s", delivery.task.id, exc_info=error)
+            log.error("settlement_failed task=%s", delivery.task.id, exc_info=error)
         except asyncio.CancelledError:
             # The worker is stopping.
             run.cancel()
@@ -480,7 +483,7 @@ class _HandlerRunner:
             if delivery.is_settled:
                 return
             if not run.ended.done():
-                log.warning("handler_left_running task=%s: it does not end", delivery.task.id)
+                log.warning("handler_abandoned task=%s: it did not exit after cancellation", delivery.task.id)
             if not run.ended.done() or isinstance(run.ended.result(), asyncio.CancelledError):
                 await delivery.nack(_STOPPED, delay=timedelta(0))
             else:
@@ -494,7 +497,7 @@ async def _warn_if_unknown(client: AsyncClient, namespace: str) -> None:
     try:
         await client.namespaces.get(namespace)
     except NotFound:
-        log.warning("namespace_unknown namespace=%s: nothing was created in it yet", namespace)
+        log.warning("namespace_not_found namespace=%s: check the name if tasks are expected", namespace)
     except Z4Error:
         # A token with the consume role may lack the read role.
         return

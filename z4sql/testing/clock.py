@@ -79,7 +79,7 @@ class Clock:
         """
         by += timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds, milliseconds=milliseconds)
         if by < timedelta(0):
-            raise ValueError("the clock of a cluster never goes back")
+            raise ValueError(f"cannot move the clock backward (by {-by})")
         with self._lock:
             (offset_us,) = _OFFSET.unpack_from(self._memory)
             _OFFSET.pack_into(self._memory, 0, offset_us + by // timedelta(microseconds=1))
@@ -99,5 +99,5 @@ class Clock:
             ValueError: `at` is in the clock's past or has no time zone.
         """
         if at.tzinfo is None:
-            raise ValueError("give a time with a zone, for example clock.now() + timedelta(hours=3)")
+            raise ValueError("at: must have a time zone, for example clock.now() + timedelta(hours=3)")
         return self.advance(at - self.now())

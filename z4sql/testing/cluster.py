@@ -105,7 +105,9 @@ class TestCluster:
             if self._start_once():
                 return
         self.stop()
-        raise ClusterFailed(f"the peer did not find free ports in {_MAX_START_ATTEMPTS} tries")
+        raise ClusterFailed(
+            f"cannot start the peer: its ports were in use in all {_MAX_START_ATTEMPTS} attempts"
+        )
 
     def restart(self, *, crash: bool = False) -> None:
         """Restart the peer with its data and addresses unchanged. Existing clients reconnect automatically.
@@ -119,7 +121,7 @@ class TestCluster:
         """
         self._stop_process(crash=crash)
         if not self._start_once():
-            raise ClusterFailed("another program took a port of the peer while it was down")
+            raise ClusterFailed("cannot restart the peer: another program is now using one of its ports")
 
     def stop(self) -> None:
         """Close `client`, stop the peer and delete its directory."""
@@ -147,7 +149,7 @@ class TestCluster:
         if "cannot listen on" in text:
             return False
         self.stop()
-        raise ClusterFailed(f"the peer did not come up:\n{text[-4000:]}")
+        raise ClusterFailed(f"the peer failed to start; its log ends with:\n{text[-4000:]}")
 
     def _wait_ready(self) -> bool:
         import grpc

@@ -54,7 +54,7 @@ def free_ports(count: int) -> list[int]:
         if port not in _reserved and lock_port(port) and _is_free(port):
             _reserved.add(port)
             found.append(port)
-    raise NoFreePort(f"no {count} free ports among {candidates.start} to {candidates.stop - 1}")
+    raise NoFreePort(f"cannot find {count} free ports between {candidates.start} and {candidates.stop - 1}")
 
 
 def free_address() -> str:

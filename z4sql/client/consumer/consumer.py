@@ -63,7 +63,7 @@ class Consumer:
             RuntimeError: The context was entered before.
         """
         if self._stream_task is not None:
-            raise RuntimeError("a consumer is entered once: make another one with consume()")
+            raise RuntimeError("cannot enter a consumer twice; create a new one with consume()")
         self._stream_task = asyncio.create_task(self._stream.run(self._timeout_s), name="z4 consumer")
         self._stream_task.add_done_callback(self._on_stream_done)
         self._leases.stalls.tick(asyncio.get_running_loop().time())

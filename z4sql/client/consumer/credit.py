@@ -17,9 +17,9 @@ class Credit:
             ValueError: `size` or `limit` is out of range.
         """
         if not 1 <= size <= MAX_PREFETCH:
-            raise ValueError(f"credit must lie between 1 and {MAX_PREFETCH}")
+            raise ValueError(f"prefetch: must be between 1 and {MAX_PREFETCH}, got {size}")
         if limit is not None and limit < 0:
-            raise ValueError(f"limit must not be negative, is {limit}")
+            raise ValueError(f"limit: must not be negative, got {limit}")
         self.remaining = float("inf") if limit is None else limit
         """The number of tasks that may still be received."""
         self.freed = 0

@@ -198,7 +198,7 @@ class Delivery:
 
     def _check_unsettled(self) -> None:
         if self.is_settled:
-            raise RuntimeError(f"{self!r} was settled before: say once how it went")
+            raise RuntimeError(f"{self!r} is already settled; a delivery can be settled only once")
 
     async def _settle(self, message: pb.Ack | pb.Nack) -> Outcome:
         self._check_unsettled()
@@ -214,10 +214,10 @@ def encode_result(result: bytes | str) -> bytes:
     """
     value: object = result
     if not isinstance(value, bytes | str):
-        raise TypeError(f"result: must be bytes or str, is {type(value).__name__}")
+        raise TypeError(f"result: must be bytes or str, got {type(value).__name__}")
     content = value.encode(errors="replace") if isinstance(value, str) else value
     if len(content) > MAX_RESULT_BYTES:
-        raise InvalidArgument(f"result: has {len(content)} bytes; the limit is {MAX_RESULT_BYTES}")
+        raise InvalidArgument(f"result: must be at most {MAX_RESULT_BYTES} bytes, got {len(content)}")
     return content
 
 

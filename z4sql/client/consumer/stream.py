@@ -104,7 +104,7 @@ class ConsumeStream:
         try:
             await self._serve(call)
         except grpc.aio.AioRpcError as error:
-            if not self._connection.lost(endpoint, error.code(), has_response=self._has_response):
+            if not self._connection.on_call_failed(endpoint, error.code(), has_response=self._has_response):
                 raise error_from_status(error.code().value[0], error.details() or error.code().name) from None
             self.problem = error.details() or error.code().name
             is_broken = not is_leader_change(error)
@@ -128,7 +128,9 @@ class ConsumeStream:
         elif self.started.is_set() and now_s - self._warned_s >= _WARNING_INTERVAL_S:
             self._is_outage_logged, self._warned_s = True, now_s
             namespaces, outage_s = ",".join(self.start.namespaces), now_s - self._outage_start_s
-            log.warning("cluster_away namespaces=%s for_s=%.0f: %s", namespaces, outage_s, self.problem)
+            log.warning(
+                "cluster_unreachable namespaces=%s duration_s=%.0f: %s", namespaces, outage_s, self.problem
+            )
 
     async def _serve(self, call: grpc.aio.StreamStreamCall) -> None:
         """Read from and write to `call` until it closes. Raise `AioRpcError` if it fails."""
@@ -163,7 +165,7 @@ class ConsumeStream:
         session_loss = self._leases.session_loss
         if self._is_outage_logged:
             self._is_outage_logged = False
-            log.info("cluster_back namespaces=%s", ",".join(self.start.namespaces))
+            log.info("cluster_reconnected namespaces=%s", ",".join(self.start.namespaces))
         if response.HasField("started"):
             self.start.consumer = response.started.consumer
             if session_loss.is_set():

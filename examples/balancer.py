@@ -35,12 +35,12 @@ class Balancer:
         self.delays_s: list[float] = []
         """The time in seconds from the start of each remote flow until this balancer saw it."""
         self.lost = 0
-        self.waiting: dict[str, str | None] = {}
+        self.pending: dict[str, str | None] = {}
         """The changes to publish, by flow: the value of a new flow, or None for a flow that has ended."""
         self.own: dict[str, str] = {}
         """The server and start time of each of this balancer's active flows."""
 
-    def changed(self, flow: str, value: bytes | None) -> None:
+    def on_change(self, flow: str, value: bytes | None) -> None:
         """Update the statistics after a change of any balancer's flow. `value` is None if it was removed."""
         is_own = flow.startswith(f"flows/{self.name}/")
         if value is None:
@@ -55,12 +55,12 @@ class Balancer:
             arrival_s = start_s + number / FLOWS_PER_SECOND
             await asyncio.sleep(max(0, arrival_s - time.time()))
             flow = f"flows/{self.name}/{number}"
-            self.own[flow] = self.waiting[flow] = f"{SERVERS[number % len(SERVERS)]} {arrival_s:.6f}"
+            self.own[flow] = self.pending[flow] = f"{SERVERS[number % len(SERVERS)]} {arrival_s:.6f}"
             flows.append((arrival_s, flow))
             while arrival_s - flows[0][0] > FLOW_LIFETIME_S:
                 _, ended = flows.popleft()
                 del self.own[ended]
-                self.waiting[ended] = None
+                self.pending[ended] = None
 
     async def publish(self, client: AsyncClient) -> None:
         """Publish this balancer's flows under a lease, in consecutive batches of pending changes."""
@@ -68,14 +68,14 @@ class Balancer:
             while True:
                 if lease.lost.is_set():  # The lease may have expired, and this balancer's flows with it.
                     lease.lost.clear()
-                    self.waiting = {**self.own, **self.waiting}
-                batch = {flow: self.waiting.pop(flow) for flow in list(self.waiting)[:BATCH_SIZE]}
+                    self.pending = {**self.own, **self.pending}
+                batch = {flow: self.pending.pop(flow) for flow in list(self.pending)[:BATCH_SIZE]}
                 try:
                     if batch:
                         await client.keys.write(batch, lease=lease.name)
                         continue
                 except PreconditionFailed:
-                    self.waiting = {**batch, **self.waiting}
+                    self.pending = {**batch, **self.pending}
                 await asyncio.sleep(0.001)
 
 
@@ -83,7 +83,7 @@ async def main(name: str, endpoints: str) -> None:
     balancer = Balancer(name)
     async with (
         AsyncClient(endpoints.split(","), timeout_s=60) as client,
-        client.keys.mirror("flows/", balancer.changed) as flows,
+        client.keys.mirror("flows/", balancer.on_change) as flows,
         asyncio.TaskGroup() as tasks,
     ):
         balancer.delays_s.clear()  # Ignore the flows that existed before startup.
@@ -92,11 +92,11 @@ async def main(name: str, endpoints: str) -> None:
         while True:
             await asyncio.sleep(1)
             delays_s, balancer.delays_s = sorted(balancer.delays_s), []
-            latency = "nobody else is there"
+            latency = "no flows from other balancers"
             if delays_s:
                 p99_ms = delays_s[int(len(delays_s) * 0.99)] * 1000
-                latency = f"followed {len(delays_s)} new ones, 99 of 100 within {p99_ms:.0f} ms"
-            print(f"{name}: {len(flows)} flows, {len(balancer.own)} mine, {balancer.lost} lost; {latency}")
+                latency = f"{len(delays_s)} new remote flows, p99 latency {p99_ms:.0f} ms"
+            print(f"{name}: {len(flows)} flows, {len(balancer.own)} local, {balancer.lost} lost; {latency}")
 
 
 if __name__ == "__main__":

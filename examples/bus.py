@@ -32,7 +32,7 @@ class Votes(TableMachine):
         return Index(int(self.table.get(b"applied") or 0))
 
 
-def host(directory: Path, port: int) -> Host:
+def create_host(directory: Path, port: int) -> Host:
     address = f"127.0.0.1:{port}"
     config = HostConfig(name=str(port), address=address, listen=address, data_dir=directory / "log")
     return Host(config, lambda shard, node: Votes(MemoryTable(state_directory(directory, shard, node))))
@@ -40,16 +40,16 @@ def host(directory: Path, port: int) -> Host:
 
 async def main() -> None:
     with TemporaryDirectory() as directory:
-        hosts = [host(Path(directory, str(port)), port) for port in PORTS]
-        buses = [Bus(each, SHARDS) for each in hosts]
-        for each in hosts:
-            await each.start(bootstrap=each is hosts[0])
+        hosts = [create_host(Path(directory, str(port)), port) for port in PORTS]
+        buses = [Bus(host, SHARDS) for host in hosts]
+        for host in hosts:
+            await host.start(bootstrap=host is hosts[0])
         await buses[0].propose("votes", b"ada", timeout_s=10)
-        for each in hosts[1:]:
-            await hosts[0].add_member(each.config.name, each.config.address, timeout_s=10)
-        print("followers propose:", await buses[1].propose("votes", b"ada", timeout_s=10))
-        print("and another one sees it:", await buses[2].query("votes", b"ada", timeout_s=10))
-        await asyncio.gather(*(each.stop() for each in hosts))
+        for host in hosts[1:]:
+            await hosts[0].add_member(host.config.name, host.config.address, timeout_s=10)
+        print("votes after a proposal on a follower:", await buses[1].propose("votes", b"ada", timeout_s=10))
+        print("votes read on another follower:", await buses[2].query("votes", b"ada", timeout_s=10))
+        await asyncio.gather(*(host.stop() for host in hosts))
 
 
 asyncio.run(main())

@@ -1,19 +1,19 @@
-# A cluster on this machine, to develop against:  z4 up examples/cluster.yaml
-# Ctrl-C ends it. Only `peers` has to be there, with a name for each.
+# A local cluster for development. Start it with: z4 up examples/cluster.yaml
+# Press Ctrl-C to stop it. Only `peers` is required.
 
-# data: cluster-data       # where the peers keep what they have; without it nothing is kept
+# data: cluster-data       # The data directory. Without it, all data is deleted on exit.
 
-settings:                  # of every peer: the settings of `z4 server`, see docs/reference/settings.md
+settings:                  # The `z4 server` settings of all peers. See docs/reference/settings.md
   cluster_name: development
-  fault_injection: true    # `z4t fault` may inject faults
+  fault_injection: true    # Enables `z4t fault`.
 
-peers:                     # by name; each may have settings of its own
+peers:                     # The peers by name. Each peer can override settings.
   peer1:
     service_port: 6355
     peer_port: 6356
     sql_port: 3306
     metrics_port: 2112
-  peer2:                   # its ports are 6455, 6456, 3307 and 2113, and so on
+  peer2:                   # Ports are assigned automatically: 6455, 6456, 3307 and 2113.
   peer3:
   analyst:
-    tags: [reader]         # a copy to query at ease: it never votes, and holds nobody up
+    tags: [reader]         # A read replica for queries. It never votes and never delays writes.

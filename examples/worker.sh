@@ -1,11 +1,12 @@
 #!/bin/sh
-# A worker in shell: runs a command for each task of a namespace as it comes due, and says how that went.
+# A shell worker that runs a command for each due task of a namespace, and reports the outcome.
 #
 #     examples/worker.sh NAMESPACE COMMAND [ARGUMENT...]
 #
-# The command reads the payload. Exit code 0: the task is done, and keeps what was printed; 75: not now; any other:
-# it is tried again later. The command receives SIGTERM if its lease cannot be confirmed.
-# Z4 is the address of a peer, Z4_TOKEN a token if one is needed. Takes curl and jq.
+# The command reads the payload from stdin. If it exits with 0, the task is done and stdout is stored as its result.
+# Exit code 75 snoozes the task, and any other code fails the attempt.
+# The command receives SIGTERM if its lease cannot be confirmed.
+# Set Z4 to the URL of a peer, and Z4_TOKEN to an access token if one is required. Requires curl and jq.
 namespace=$1 calls=0 output=$(mktemp) pid=$(mktemp)
 shift
 session=$(head -c 16 /dev/urandom | base64)
@@ -19,7 +20,7 @@ call() {
 settle() { # KIND FIELDS
 	call Settle "$(jq -n --arg n "$namespace" --arg t "$token" "{namespaces: [\$n], $1: [{lease_token: \$t} + $2]}")"
 }
-keep() { # Extends the lease of 60 s, and stops the command 45 s after the last confirmed extension was sent.
+renew() { # Extends the lease of 60 s, and stops the command 45 s after the last confirmed extension was sent.
 	sent=$(date +%s) max_time=5
 	while sleep 1 && now=$(date +%s) && [ $((now - sent)) -lt 45 ]; do
 		[ $((now - sent)) -ge 20 ] || continue
@@ -29,21 +30,21 @@ keep() { # Extends the lease of 60 s, and stops the command 45 s after the last 
 }
 
 while true; do
-	calls=$((calls + 1)) # with its session, a task whose answer was lost comes again at once
-	answer=$(call Lease "$(jq -n --arg n "$namespace" --arg s "$session" --argjson c $calls \
+	calls=$((calls + 1)) # The session lets the leader redeliver a task immediately if a response is lost.
+	response=$(call Lease "$(jq -n --arg n "$namespace" --arg s "$session" --argjson c $calls \
 		'{namespaces: [$n], lease_ms: 60000, wait_ms: 30000, session: $s, session_call: $c}')") || { sleep 1; continue; }
-	token=$(printf '%s' "$answer" | jq -r '.deliveries[0].leaseToken // empty')
+	token=$(printf '%s' "$response" | jq -r '.deliveries[0].leaseToken // empty')
 	[ -n "$token" ] || continue
-	keep >/dev/null &
-	keeping=$!
-	printf '%s' "$answer" | jq -r '.deliveries[0].task.payload' | base64 -d |
+	renew >/dev/null &
+	renewer=$!
+	printf '%s' "$response" | jq -r '.deliveries[0].task.payload' | base64 -d |
 		sh -c 'echo $$ >"$0" && exec "$@"' "$pid" "$@" >"$output"
 	code=$?
-	kill $keeping
+	kill $renewer
 	case $code in
 	0) kind=acks fields="{result: \"$(head -c 4096 "$output" | base64 -w 0)\"}" ;;
 	75) kind=nacks fields='{snooze: true}' ;;
 	*) kind=nacks fields="{error: \"exit code $code\"}" ;;
 	esac
-	until settle $kind "$fields" >/dev/null; do sleep 1; done # when the answer was lost, it is said again
+	until settle $kind "$fields" >/dev/null; do sleep 1; done # Retry if the response is lost.
 done

@@ -1,20 +1,20 @@
--- Tasks that belong to your transactions: a row is written together with whatever else changes, or not at all.
+-- A transactional outbox. Insert a row in the same transaction as your other changes, and the relay creates its task.
 CREATE TABLE z4_outbox (
     number bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     key uuid NOT NULL DEFAULT gen_random_uuid(),
     namespace text NOT NULL,
     payload bytea NOT NULL DEFAULT '',
-    -- A text, JSON say, takes the place of payload: there its backslashes would be escapes.
+    -- Use this column instead of payload for text such as JSON, because bytea treats backslashes as escapes.
     payload_text text CHECK (payload_text IS NULL OR payload = ''),
-    -- Texts by name; what is no text becomes one.
+    -- The metadata of the task. Values that are not strings are converted to JSON strings.
     metadata jsonb NOT NULL DEFAULT '{}' CHECK (jsonb_typeof(metadata) = 'object'),
-    -- NULL: now.
+    -- If NULL, the task is due immediately.
     deliver_at timestamptz CHECK (deliver_at BETWEEN '1970-01-01Z' AND '9999-01-01Z'),
-    -- Why the cluster refused it: correct the row, and set this to NULL.
+    -- The reason why the cluster rejected the task. To retry, correct the row and set this column to NULL.
     error text
 );
 
--- Wakes the relay. Without this it looks every five seconds.
+-- Notifies the relay of new rows. Without this trigger, the relay polls every five seconds.
 CREATE FUNCTION z4_outbox_written() RETURNS trigger LANGUAGE plpgsql AS
 $$ BEGIN NOTIFY z4_outbox; RETURN NULL; END $$;
 

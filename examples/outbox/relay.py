@@ -80,7 +80,7 @@ def main(address: str, endpoints: str) -> None:
                         for _ in database.notifies(timeout=5, stop_after=1):
                             pass
             except (psycopg.OperationalError, Z4Error) as error:
-                print(f"trying again: {error}", file=sys.stderr)
+                print(f"retrying after an error: {error}", file=sys.stderr)
                 time.sleep(1)
 
 

@@ -165,7 +165,7 @@ def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> No
     ("change", "problem"),
     [
         ({"max_concurrency": -5}, "max_concurrency: must be between -1 and 1000000000, got -5"),
-        ({"max_concurrency": 1 << 40}, "max_concurrency: must be smaller"),
+        ({"max_concurrency": 1 << 40}, "max_concurrency: .* is too large"),
         ({"rate_limit": 1e9}, "rate_limit: must be between 0 and 1000000"),
         ({"rate_limit": 1e-13}, "rate_limit: must be 0 or at least 1e-07"),
     ],
@@ -175,7 +175,7 @@ def test_invalid_limit_error_uses_the_client_parameter_name(
 ) -> None:
     with pytest.raises(InvalidArgument, match=problem):
         client.namespaces.set_limit("words", "key", **change)
-    with pytest.raises(InvalidArgument, match="priority: must not be negative, is -1"):
+    with pytest.raises(InvalidArgument, match="priority: must not be negative"):
         client.create("words", priority=-1)
 
 
@@ -559,7 +559,7 @@ def test_task_wait_prints_results_and_reports_failures(client: Client, run: Run)
     code, _, err = run("task", "wait", "left", dead)
     assert code == 1 and "dead: no ink" in err
     code, _, err = run("task", "wait", "left", open_, "--timeout", "100ms")
-    assert code == 4 and "not finished within 0.1 s" in err
+    assert code == 4 and "timed out after 0.1 s" in err
     assert "größer" in run("task", "get", "left", first)[1]
 
 

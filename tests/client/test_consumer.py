@@ -473,3 +473,29 @@ async def test_draining_consumer_yields_buffered_tasks_and_leases_no_more(
         assert {await delivery.ack() for delivery in held} == {Outcome.DONE} and len(held) == 5
     attempts = [task.attempts async for task in client.list("draining")]
     assert sorted(attempts) == [0] * 7 + [1] * 5
+
+
+async def test_none_removes_a_limit_and_omitted_settings_are_unchanged(client: AsyncClient) -> None:
+    namespaces, backoff = client.namespaces, timedelta(milliseconds=1500)
+    await namespaces.set("unset", min_backoff=backoff, max_concurrency=0, rate_limit=5, rate_limit_per_key=2)
+    changed = await namespaces.set("unset", rate_limit=None)
+    assert (changed.min_backoff, changed.max_concurrency, changed.rate_limit) == (backoff, 0, None)
+    assert (await namespaces.set("unset", max_concurrency=None)).max_concurrency is None
+    await namespaces.set_limit("unset", "key", max_concurrency=3, rate_limit=7)
+    limit = await namespaces.set_limit("unset", "key", rate_limit=None)
+    assert (limit.max_concurrency, limit.rate_limit) == (3, 2)
+
+
+@pytest.mark.parametrize("is_reported", [False, True])
+def test_blocking_consumer_uses_an_attempt_only_after_reporting_the_start(
+    cluster: TestCluster, is_reported: bool
+) -> None:
+    client, namespace = cluster.client, f"reported-{is_reported}"
+    task_id = client.create(namespace)
+    with client.consume(namespace, limit=1, report_start=True) as deliveries:
+        delivery = next(iter(deliveries))
+        if is_reported:
+            assert delivery.report_start()
+    with client.consume(namespace, limit=1) as deliveries:
+        task = next(iter(deliveries)).task
+    assert (task.id, task.attempts) == (task_id, 2 if is_reported else 1)

@@ -116,10 +116,10 @@ def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, 
 
 def test_typescript_worker_stops_when_its_request_is_rejected(cluster: TestCluster, package: Path) -> None:
     program = f"""
-        import {{ Refused, Worker }} from "z4-worker";
+        import {{ Rejected, Worker }} from "z4-worker";
         const worker = new Worker("{cluster.address}", {{ log: () => undefined }});
         const error = await worker.handler("a".repeat(256), () => undefined).run().catch((error) => error);
-        console.log(error instanceof Refused, error.code, error.message);
+        console.log(error instanceof Rejected, error.code, error.message);
     """
     run = ["node", "--input-type=module", "--eval", program]
     said = subprocess.run(run, cwd=package, capture_output=True, text=True, timeout=60, check=True)

@@ -235,10 +235,10 @@ def _retry_in(after_s: float) -> Exception:
     [
         ("surrogates", lambda: ValueError("no \ud800"), r"ValueError: no \?"),
         ("wordless", _Wordless, "_Wordless: <unprintable _Wordless>"),
-        ("by_itself", asyncio.CancelledError, "the handler (was c|raised C)ancelled"),
-        ("too_late", lambda: _retry_in(float("inf")), "ValueError: after_s must lie between 0 and 31622400"),
+        ("by_itself", asyncio.CancelledError, "the handler was canceled"),
+        ("too_late", lambda: _retry_in(float("inf")), "ValueError: after_s: must be between 0 and 31622400"),
         ("own_verdict", lambda: _Later("soon"), "^soon$"),
-        ("never", lambda: _retry_in(float("nan")), "ValueError: after_s must lie between 0 and 31622400"),
+        ("never", lambda: _retry_in(float("nan")), "ValueError: after_s: must be between 0 and 31622400"),
     ],
 )
 @pytest.mark.parametrize("plain", [False, True], ids=["async", "plain"])

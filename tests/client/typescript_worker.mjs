@@ -1,4 +1,4 @@
-// Handlers of the TypeScript worker that end in every way; `node typescript_worker.mjs ENDPOINT`.
+// A worker whose handler produces every possible outcome. Usage: `node typescript_worker.mjs ENDPOINT`.
 
 import { Dead, Retry, Snooze, Worker } from "z4-worker";
 

@@ -16,7 +16,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client
 
 ROOT = Path(__file__).resolve().parents[2]
-LINE = re.compile(r"(\w): (\d+) flows, (\d+) mine, (\d+) lost; (?:followed (\d+) .* within (\d+) ms)?")
+LINE = re.compile(r"(\w): (\d+) flows, (\d+) local, (\d+) lost; (?:(\d+) new .* latency (\d+) ms)?")
 
 
 class Balancer:

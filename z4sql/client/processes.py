@@ -60,7 +60,8 @@ def check_fork_support() -> None:
         )
     if "gevent" in f"{os.fork.__module__} {signal.signal.__module__}":
         raise RuntimeError(
-            "cannot use process=True because gevent has monkey-patched fork or signals; call gevent.monkey.patch_all(thread=False, select=False, os=False, signal=False)"
+            "cannot use process=True because gevent has monkey-patched fork or signals; call "
+            "gevent.monkey.patch_all(thread=False, select=False, os=False, signal=False)"
         )
 
 

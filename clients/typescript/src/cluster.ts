@@ -1,14 +1,21 @@
-// Calls one cluster as JSON, through any of the given endpoints at which that cluster responds.
+// Sends JSON calls to one cluster, through any endpoint at which that cluster responds.
 
-import { Refused } from "./errors.js";
+import { Rejected } from "./errors.js";
 
-const PAUSE_FIRST_MS = 50,
-  PAUSE_MAX_MS = 2_000,
+const INITIAL_BACKOFF_MS = 50,
+  MAX_BACKOFF_MS = 2_000,
   PROBE_TIMEOUT_MS = 5_000,
   /** How long to wait for the other endpoints after one has reported its cluster. */
   PROBE_GRACE_MS = 1_000,
-  /** Ends of calls that may go otherwise at another time, or through another peer. */
-  PASSING = new Set(["unavailable", "deadline_exceeded", "resource_exhausted", "canceled", "internal", "aborted"]);
+  /** The error codes of calls that may succeed if they are retried, possibly on another peer. */
+  RETRYABLE_CODES = new Set([
+    "unavailable",
+    "deadline_exceeded",
+    "resource_exhausted",
+    "canceled",
+    "internal",
+    "aborted",
+  ]);
 
 interface Identity {
   /** Empty if the peer belongs to no cluster, or runs release 0.2.0 and denies the call. */
@@ -28,48 +35,52 @@ export class Cluster {
     endpoints: string | string[],
     private readonly token: string,
   ) {
-    this.urls = [endpoints].flat().map((one) => (one.includes("://") ? one : `http://${one}`).replace(/\/$/, ""));
-    if (!this.urls.length) throw new Error("name a peer of the cluster, for example 127.0.0.1:6355");
+    this.urls = [endpoints].flat().map((item) => (item.includes("://") ? item : `http://${item}`).replace(/\/$/, ""));
+    if (!this.urls.length) throw new Error("endpoints: must contain at least one address, such as 127.0.0.1:6355");
   }
 
-  /** Call until a peer answers, `signal` aborts or `untilMs` (by `performance.now()`) is over. Throws `Refused`. */
-  async call<Answer>(
+  /**
+   * Send a call, and retry it until a peer responds, `signal` aborts or `performance.now()` reaches `deadlineMs`.
+   *
+   * @throws {Rejected} If the cluster rejects the call permanently.
+   */
+  async call<Result>(
     method: string,
     request: () => object,
-    { timeoutMs, untilMs = Infinity, signal }: { timeoutMs: number; untilMs?: number; signal?: AbortSignal },
-  ): Promise<Answer> {
-    for (let pauseMs = PAUSE_FIRST_MS; ; pauseMs = Math.min(2 * pauseMs, PAUSE_MAX_MS)) {
+    { timeoutMs, deadlineMs = Infinity, signal }: { timeoutMs: number; deadlineMs?: number; signal?: AbortSignal },
+  ): Promise<Result> {
+    for (let backoffMs = INITIAL_BACKOFF_MS; ; backoffMs = Math.min(2 * backoffMs, MAX_BACKOFF_MS)) {
       let url: string | undefined;
       try {
         if (!this.usable.length) await (this.probing ??= this.probe().finally(() => (this.probing = undefined)));
         signal?.throwIfAborted();
         url = this.usable[0];
-        if (url) return await this.callOnce<Answer>(url, method, request(), timeoutMs, signal, this.id);
+        if (url) return await this.callOnce<Result>(url, method, request(), timeoutMs, signal, this.id);
       } catch (error) {
-        if (error instanceof Refused || signal?.aborted || performance.now() + pauseMs >= untilMs) throw error;
-        this.usable = this.usable.filter((one) => one !== url);
+        if (error instanceof Rejected || signal?.aborted || performance.now() + backoffMs >= deadlineMs) throw error;
+        this.usable = this.usable.filter((item) => item !== url);
       }
-      await pause(pauseMs, signal);
+      await sleep(backoffMs, signal);
     }
   }
 
-  /** Find the endpoints that belong to the worker's cluster. Throws `Refused` if they belong to several. */
+  /** Find the endpoints that belong to the worker's cluster. Throws `Rejected` if they belong to several. */
   private async probe(): Promise<void> {
     const found = new Map<string, Identity>(),
       finished = new AbortController();
     let grace: ReturnType<typeof setTimeout> | undefined,
-      problem: unknown = new Error(`no peer of ${this.urls.join(", ")} responded`);
+      failure: unknown = new Error(`no response from ${this.urls.join(", ")}`);
     const probeOne = async (url: string) => {
       try {
         found.set(url, await this.identify(url, finished.signal));
         grace ??= setTimeout(() => finished.abort(), PROBE_GRACE_MS);
       } catch (error) {
-        problem = error;
+        failure = error;
       }
     };
     await Promise.all(this.urls.map(probeOne));
     clearTimeout(grace);
-    if (!found.size) throw problem;
+    if (!found.size) throw failure;
     this.adopt(found);
     const members = this.urls.filter((url) => found.get(url)?.clusterId === this.id);
     this.usable = members.length ? members : [...found.keys()];
@@ -77,14 +88,14 @@ export class Cluster {
 
   /** Adopt the endpoints' cluster, unless it may be an unrelated one that took over some of them. */
   private adopt(found: Map<string, Identity>): void {
-    const named = [...found].filter(([, { clusterId }]) => clusterId),
-      owners = named.map(([url, { clusterId }]) => `${url} to cluster ${clusterId}`).join(", ");
-    if (new Set(named.map(([, { clusterId }]) => clusterId)).size > 1)
-      throw new Refused(
+    const identified = [...found].filter(([, { clusterId }]) => clusterId),
+      owners = identified.map(([url, { clusterId }]) => `${url} to cluster ${clusterId}`).join(", ");
+    if (new Set(identified.map(([, { clusterId }]) => clusterId)).size > 1)
+      throw new Rejected(
         `the endpoints belong to different clusters (${owners}). Pass the endpoints of one cluster only.`,
         "cluster_mismatch",
       );
-    const { clusterId = this.id, formerClusterIds = [] } = named[0]?.[1] ?? {};
+    const { clusterId = this.id, formerClusterIds = [] } = identified[0]?.[1] ?? {};
     if (this.id && clusterId !== this.id && !formerClusterIds.includes(this.id) && found.size < this.urls.length)
       throw new Error(`the endpoints no longer belong to cluster ${this.id} (${owners})`);
     this.id = clusterId;
@@ -96,26 +107,26 @@ export class Cluster {
       try {
         return await this.callOnce<Identity>(url, method, {}, PROBE_TIMEOUT_MS, signal, "");
       } catch (error) {
-        if (!(error instanceof Refused)) throw error;
+        if (!(error instanceof Rejected)) throw error;
       }
     }
     return {};
   }
 
-  private async callOnce<Answer>(
+  private async callOnce<Result>(
     url: string,
     method: string,
     request: object,
     timeoutMs: number,
     signal: AbortSignal | undefined,
     clusterId: string,
-  ): Promise<Answer> {
-    const ending = new AbortController(),
-      end = () => ending.abort(),
+  ): Promise<Result> {
+    const controller = new AbortController(),
+      end = () => controller.abort(),
       timer = setTimeout(end, timeoutMs);
     signal?.addEventListener("abort", end);
     try {
-      const answer = await fetch(`${url}/z4.${method}`, {
+      const response = await fetch(`${url}/z4.${method}`, {
         method: "POST",
         headers: {
           "content-type": "application/json",
@@ -123,13 +134,13 @@ export class Cluster {
           ...(this.token && { authorization: `Bearer ${this.token}` }),
         },
         body: JSON.stringify(request),
-        signal: ending.signal,
+        signal: controller.signal,
       });
-      if (answer.ok) return (await answer.json()) as Answer;
-      const problem = (await answer.json().catch(() => ({}))) as { code?: string; message?: string },
-        code = problem.code ?? "unavailable",
-        message = problem.message ?? `${method} was answered with status ${answer.status}`;
-      throw PASSING.has(code) ? new Error(message) : new Refused(message, code);
+      if (response.ok) return (await response.json()) as Result;
+      const failure = (await response.json().catch(() => ({}))) as { code?: string; message?: string },
+        code = failure.code ?? "unavailable",
+        message = failure.message ?? `${method} failed with HTTP status ${response.status}`;
+      throw RETRYABLE_CODES.has(code) ? new Error(message) : new Rejected(message, code);
     } finally {
       clearTimeout(timer);
       signal?.removeEventListener("abort", end);
@@ -137,8 +148,8 @@ export class Cluster {
   }
 }
 
-/** Ends early, without an error, when `signal` aborts. */
-export function pause(ms: number, signal?: AbortSignal): Promise<void> {
+/** Wait for `ms` milliseconds. Resolve early, without an error, if `signal` aborts. */
+export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
   return new Promise((resolve) => {
     const end = () => {
       clearTimeout(timer);

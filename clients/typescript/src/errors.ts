@@ -1,16 +1,16 @@
-// What a handler throws to say how its task goes on, and what ends a worker.
+// The errors that a handler throws to decide what happens to its task, and the error that stops a worker.
 
-/** Try again: after `afterMs`, or by the namespace's backoff. */
+/** Fails the attempt. The task is retried after `afterMs` milliseconds (default: the namespace's backoff). */
 export class Retry extends Error {
   constructor(
-    message = "the handler asked for another attempt",
+    message = "the handler requested a retry",
     readonly afterMs?: number,
   ) {
     super(message);
   }
 }
 
-/** Not now: as `Retry`, but the attempt does not count. */
+/** Postpones the task by `afterMs` milliseconds (default: the minimum backoff). The attempt does not count. */
 export class Snooze extends Error {
   constructor(
     readonly afterMs?: number,
@@ -20,11 +20,11 @@ export class Snooze extends Error {
   }
 }
 
-/** The task cannot succeed: no further attempt. */
+/** Fails the task permanently. It is not retried. */
 export class Dead extends Error {}
 
-/** The cluster refuses a call for good: a wrong name, no token, or no right to consume. */
-export class Refused extends Error {
+/** The cluster rejected a call permanently, for example because the namespace is invalid or permission is denied. */
+export class Rejected extends Error {
   constructor(
     message: string,
     readonly code: string,

@@ -1,6 +1,6 @@
-// Workers for z4: handlers of namespaces, run as their tasks become due.
+// The public API of the z4 worker, which runs a handler for each task that becomes due.
 
-export { Dead, Refused, Retry, Snooze } from "./errors.js";
+export { Dead, Rejected, Retry, Snooze } from "./errors.js";
 export type { Result, Task } from "./task.js";
 export { Worker } from "./worker.js";
 export type { Handler, HandlerOptions, WorkerOptions } from "./worker.js";

@@ -1,4 +1,4 @@
-// Tells the holder of a lease, from the holder's own clock, that the lease may have expired.
+// Detects that a lease may have expired, using only the worker's own clock.
 
 /** The part of a lease that its holder relies on. The rest covers clock drift and the time to react. */
 const SAFE_FRACTION = 0.9,
@@ -21,9 +21,9 @@ export class LeaseDeadline {
   private fraction = FIRST_SAFE_FRACTION;
   private timer: ReturnType<typeof setTimeout> | undefined;
 
-  /** Watch a lease of `lengthMs` that has just been received, until `finished` aborts. */
+  /** Watch a lease of `durationMs` that has just been received, until `finished` aborts. */
   constructor(
-    readonly lengthMs: number,
+    readonly durationMs: number,
     finished: AbortSignal,
   ) {
     finished.addEventListener("abort", () => clearTimeout(this.timer), { once: true });
@@ -46,7 +46,7 @@ export class LeaseDeadline {
   }
 
   private check(): void {
-    const remainingMs = this.lengthMs * this.fraction - this.elapsedMs();
+    const remainingMs = this.durationMs * this.fraction - this.elapsedMs();
     if (remainingMs <= 0) this.expiry.abort();
     else this.timer = setTimeout(() => this.check(), Math.min(remainingMs, POLL_MS));
   }

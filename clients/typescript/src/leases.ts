@@ -1,12 +1,12 @@
-// What a worker says of its leases: what comes up while a call is under way goes together with the next one.
+// Sends acks, nacks and lease extensions. Requests that arrive during a call are batched into the next one.
 
 import type { Cluster } from "./cluster.js";
 
 const SETTLE_TIMEOUT_MS = 10_000,
-  /** How long it is tried to say how a task ended; then the task comes again. */
-  PATIENCE_MS = 60_000;
+  /** How long a call is retried. If it still fails, the lease expires and the task is redelivered. */
+  RETRY_TIMEOUT_MS = 60_000;
 
-export interface Saying {
+export interface LeaseChange {
   kind: "acks" | "nacks" | "extensions";
   leaseToken: string;
   result?: string;
@@ -18,47 +18,47 @@ export interface Saying {
 
 interface Settlement {
   leaseToken: string;
-  /** 0: done. 9: the lease had ended before. */
+  /** The gRPC status code: 0 if the change was applied, or 9 if the lease had already ended. */
   status: number;
   message: string;
 }
 
-interface Waiting {
-  saying: Saying;
+interface PendingChange {
+  change: LeaseChange;
   /** The cluster that granted the lease. In another cluster, its token may name another task. */
   clusterId: string;
-  answered: (settlement: Settlement) => void;
-  failed: (error: unknown) => void;
+  resolve: (settlement: Settlement) => void;
+  reject: (error: unknown) => void;
 }
 
 export class Leases {
-  private waiting: Waiting[] = [];
-  private calling = false;
+  private pending: PendingChange[] = [];
+  private isSending = false;
 
   constructor(
     private readonly cluster: Cluster,
     private readonly namespace: string,
   ) {}
 
-  /** Resolves when it is durable, or refused. */
-  say(saying: Saying, clusterId: string): Promise<Settlement> {
-    return new Promise((answered, failed) => {
-      this.waiting.push({ saying, clusterId, answered, failed });
-      if (!this.calling) void this.settle();
+  /** Queue `change`, and resolve once the cluster has committed or rejected it. */
+  submit(change: LeaseChange, clusterId: string): Promise<Settlement> {
+    return new Promise((resolve, reject) => {
+      this.pending.push({ change, clusterId, resolve, reject });
+      if (!this.isSending) void this.settle();
     });
   }
 
   private async settle(): Promise<void> {
-    this.calling = true;
-    await null; // so that what is said in this turn goes together
-    while (this.waiting.length) {
-      const some = this.waiting.splice(0, 1000);
-      let sent = some;
+    this.isSending = true;
+    await null; // Yield, so that requests from the same tick share one call.
+    while (this.pending.length) {
+      const batch = this.pending.splice(0, 1000);
+      let sent = batch;
       const request = () => {
         const message: Record<string, unknown> = { namespaces: [this.namespace] };
-        sent = some.filter(({ clusterId }) => !clusterId || clusterId === this.cluster.id);
-        for (const { saying } of sent) {
-          const { kind, ...fields } = saying;
+        sent = batch.filter(({ clusterId }) => !clusterId || clusterId === this.cluster.id);
+        for (const { change } of sent) {
+          const { kind, ...fields } = change;
           ((message[kind] ??= []) as object[]).push(fields);
         }
         return message;
@@ -66,20 +66,20 @@ export class Leases {
       try {
         const { settled } = await this.cluster.call<{ settled: Settlement[] }>("Queue/Settle", request, {
           timeoutMs: SETTLE_TIMEOUT_MS,
-          untilMs: performance.now() + PATIENCE_MS,
+          deadlineMs: performance.now() + RETRY_TIMEOUT_MS,
         });
-        const answers = new Map(settled.map((one) => [one.leaseToken, one]));
-        for (const { saying, answered } of sent)
-          answered(
-            answers.get(saying.leaseToken) ?? { leaseToken: saying.leaseToken, status: 2, message: "no answer" },
+        const settlements = new Map(settled.map((item) => [item.leaseToken, item]));
+        for (const { change, resolve } of sent)
+          resolve(
+            settlements.get(change.leaseToken) ?? { leaseToken: change.leaseToken, status: 2, message: "no result" },
           );
         // A promise ignores a second result, so this affects only the leases that were not sent.
-        for (const { saying, answered } of some)
-          answered({ leaseToken: saying.leaseToken, status: 9, message: "the cluster was replaced" });
+        for (const { change, resolve } of batch)
+          resolve({ leaseToken: change.leaseToken, status: 9, message: "the cluster was replaced" });
       } catch (error) {
-        for (const { failed } of some) failed(error);
+        for (const { reject } of batch) reject(error);
       }
     }
-    this.calling = false;
+    this.isSending = false;
   }
 }

@@ -1,21 +1,21 @@
-// A task as its handler sees it, from the JSON of a lease.
+// The task that a handler receives, and its conversion from JSON.
 
 export interface Task {
   id: string;
   namespace: string;
   payload: Uint8Array;
-  /** The payload as text; undefined when it is not UTF-8. */
+  /** The payload as a string, or undefined if it is not valid UTF-8. */
   text: string | undefined;
   metadata: Record<string, string>;
-  /** 1 in the first attempt. */
+  /** The number of attempts, including the current one. */
   attempts: number;
-  /** Why the attempt before failed. */
+  /** The error of the last failed attempt, or an empty string. */
   lastError: string;
   deliverAt: Date;
   createdAt: Date;
 }
 
-/** What a done task keeps of what its handler returned: up to 4 KiB. */
+/** The return value of a handler. It is stored as the task's result if it is at most 4 KiB. */
 export type Result = string | Uint8Array | void;
 
 export interface TaskMessage {
@@ -32,9 +32,9 @@ export interface TaskMessage {
   leaseUntil: string;
 }
 
-export const RESULT_BYTES_MAX = 4096;
+export const MAX_RESULT_BYTES = 4096;
 
-export function taskOf(message: TaskMessage): Task {
+export function decodeTask(message: TaskMessage): Task {
   const { id, namespace, metadata, attempts, lastError } = message;
   return {
     id,
@@ -49,6 +49,6 @@ export function taskOf(message: TaskMessage): Task {
   };
 }
 
-export function base64(content: Uint8Array): string {
+export function toBase64(content: Uint8Array): string {
   return btoa(Array.from(content, (byte) => String.fromCharCode(byte)).join(""));
 }

@@ -1,23 +1,23 @@
-// A worker: runs handlers until it is stopped. Its manners are those of the Python worker (docs/how-to/run-a-worker.md).
+// The worker, which runs handlers until it is stopped. It follows the same rules as the Python worker.
 
-import { Cluster, pause } from "./cluster.js";
-import { Dead, Refused, Retry, Snooze } from "./errors.js";
+import { Cluster, sleep } from "./cluster.js";
+import { Dead, Rejected, Retry, Snooze } from "./errors.js";
 import { LeaseDeadline } from "./lease-deadline.js";
 import { Leases } from "./leases.js";
-import type { Saying } from "./leases.js";
-import { RESULT_BYTES_MAX, base64, taskOf } from "./task.js";
+import type { LeaseChange } from "./leases.js";
+import { MAX_RESULT_BYTES, toBase64, decodeTask } from "./task.js";
 import type { Result, Task, TaskMessage } from "./task.js";
 
-const WAIT_MS = 10_000,
-  /** An answer may be so late. Then another peer is asked: one whose machine is gone never says so. */
-  SILENCE_MS = 5_000,
-  ANSWER_MS = 10_000,
-  CONCURRENCY_MAX = 1_000,
-  ERROR_CHARACTERS_MAX = 2_000,
-  /** After this part of a lease it is extended: two more tries fit into what is left. */
+const LONG_POLL_MS = 10_000,
+  /** How long after a long poll should have returned the worker tries another peer, in case the machine is down. */
+  RESPONSE_GRACE_MS = 5_000,
+  CONNECT_TIMEOUT_MS = 10_000,
+  MAX_CONCURRENCY = 1_000,
+  MAX_ERROR_CHARACTERS = 2_000,
+  /** The fraction of a lease after which it is extended. This leaves time for two retries. */
   EXTEND_AT = 1 / 3,
   RETRY_MS = 20,
-  LATE_MS = 1_000;
+  ABORT_TIMEOUT_MS = 1_000;
 
 const INTERRUPTED = {
   kind: "nacks",
@@ -26,66 +26,67 @@ const INTERRUPTED = {
   error: "the handler was stopped because its lease could not be confirmed",
 } as const;
 
-/** `signal` aborts when the lease has ended or may have ended, or when the worker has to stop. */
+/** A function that processes a task. `signal` aborts when the lease may have ended or the worker must stop. */
 export type Handler = (task: Task, signal: AbortSignal) => Result | Promise<Result>;
 
 export interface HandlerOptions {
-  /** How many run at once: 10. */
+  /** The maximum number of tasks that run concurrently, from 1 to 1,000 (default: 10). */
   concurrency?: number;
-  /** How long the cluster waits for a sign of life; else the namespace's ack deadline. */
+  /** The lease duration, which the worker renews while the handler runs (default: the namespace's ack deadline). */
   leaseMs?: number;
 }
 
 export interface WorkerOptions {
-  /** Shown as the lease owner. */
+  /** The name that is recorded as the lease owner of each task (default: assigned by the leader). */
   name?: string;
+  /** The access token (default: none). */
   token?: string;
-  /** What runs when the worker stops may take so long: 30 s. */
+  /** How long running handlers may continue after the worker is stopped (default: 30,000). */
   graceMs?: number;
-  /** Told what went wrong, in words. */
+  /** The function that receives warnings (default: `console.warn`). */
   log?: (message: string) => void;
 }
 
 export class Worker {
   private readonly cluster: Cluster;
-  private readonly crews: Crew[] = [];
+  private readonly runners: HandlerRunner[] = [];
   private readonly options: Required<Omit<WorkerOptions, "token">>;
   private readonly stopping = new AbortController();
 
-  /** `endpoints`: peers of the cluster, `HOST:PORT` or with `https://` before it. */
+  /** Create a worker. Each endpoint is the address of a peer: `HOST:PORT`, or `https://HOST:PORT` for TLS. */
   constructor(endpoints: string | string[] = "127.0.0.1:6355", options: WorkerOptions = {}) {
     const { token = "", name = "", graceMs = 30_000, log = (message) => console.warn(message) } = options;
     this.cluster = new Cluster(endpoints, token);
     this.options = { name, graceMs, log };
   }
 
-  /** Register a handler. One that returns is done with its task; one that throws gives it back. */
+  /** Register the handler of a namespace. If it returns, the task is done. If it throws, the attempt fails. */
   handler(namespace: string, handler: Handler, { concurrency = 10, leaseMs = 0 }: HandlerOptions = {}): this {
-    if (!(concurrency >= 1 && concurrency <= CONCURRENCY_MAX))
-      throw new RangeError(`concurrency must lie between 1 and ${CONCURRENCY_MAX}`);
-    this.crews.push(new Crew(this.cluster, namespace, handler, concurrency, leaseMs, this.options));
+    if (!(concurrency >= 1 && concurrency <= MAX_CONCURRENCY))
+      throw new RangeError(`concurrency: must be between 1 and ${MAX_CONCURRENCY}, got ${concurrency}`);
+    this.runners.push(new HandlerRunner(this.cluster, namespace, handler, concurrency, leaseMs, this.options));
     return this;
   }
 
-  /** Take no more, let what runs end within the grace period, give the rest back. */
+  /** Stop accepting tasks, let running handlers finish within the grace period, and return the remaining tasks. */
   stop(): void {
     this.stopping.abort();
   }
 
-  /** Run until `stop`, SIGTERM or SIGINT. Throws `Refused` when the cluster refuses for good. */
+  /** Run until `stop`, SIGTERM or SIGINT. Throw `Rejected` if the cluster rejects the worker permanently. */
   async run(): Promise<void> {
-    if (!this.crews.length) throw new Error("the worker has no handlers: register some with worker.handler()");
+    if (!this.runners.length) throw new Error("the worker has no handlers; register one with worker.handler()");
     const stop = () => this.stop(),
       signals = (globalThis as { process?: Signals }).process;
     for (const name of ["SIGTERM", "SIGINT"]) signals?.once?.(name, stop);
     try {
       await Promise.all(
-        this.crews.map(async (crew) => {
+        this.runners.map(async (runner) => {
           try {
-            await crew.take(this.stopping.signal);
+            await runner.consume(this.stopping.signal);
           } finally {
             this.stop();
-            await crew.finish();
+            await runner.finish();
           }
         }),
       );
@@ -96,8 +97,8 @@ export class Worker {
 }
 
 interface Signals {
-  once?(name: string, heeded: () => void): void;
-  off?(name: string, heeded: () => void): void;
+  once?(name: string, listener: () => void): void;
+  off?(name: string, listener: () => void): void;
 }
 
 interface Delivery {
@@ -107,24 +108,24 @@ interface Delivery {
   clusterId: string;
 }
 
-/** A task that this worker has: its handler runs, or it is being said how that went. */
-interface Held {
+/** A leased task whose handler is running or whose ack or nack is in flight. */
+interface HeldTask {
   settled: Promise<void>;
-  /** Aborts when the task is not this worker's any more. */
-  losing: AbortController;
-  /** Aborts when its lease need not be extended any more. */
-  keeping: AbortController;
+  /** Aborts when the lease is lost or the grace period has expired. */
+  interruption: AbortController;
+  /** Aborts when the lease no longer needs to be extended. */
+  renewal: AbortController;
 }
 
-/** One handler, and what runs of it. */
-class Crew {
+/** Leases the tasks of one registered handler, and runs the handler for each of them. */
+class HandlerRunner {
   private readonly leases: Leases;
-  private readonly held = new Map<Delivery, Held>();
-  private readonly session = base64(crypto.getRandomValues(new Uint8Array(16)));
+  private readonly held = new Map<Delivery, HeldTask>();
+  private readonly session = toBase64(crypto.getRandomValues(new Uint8Array(16)));
   private calls = 0;
-  private reached = false;
-  private busy = 0;
-  private freed: () => void = () => undefined;
+  private hasConnected = false;
+  private running = 0;
+  private onSlotFreed: () => void = () => undefined;
 
   constructor(
     private readonly cluster: Cluster,
@@ -137,147 +138,147 @@ class Crew {
     this.leases = new Leases(cluster, namespace);
   }
 
-  /** Lease no more tasks than handlers can run, until `signal` aborts. */
-  async take(signal: AbortSignal): Promise<void> {
-    signal.addEventListener("abort", () => this.freed(), { once: true });
+  /** Lease and start tasks, up to the concurrency limit, until `signal` aborts. */
+  async consume(signal: AbortSignal): Promise<void> {
+    signal.addEventListener("abort", () => this.onSlotFreed(), { once: true });
     while (!signal.aborted) {
-      const free = this.concurrency - this.busy;
+      const free = this.concurrency - this.running;
       if (!free) {
-        await new Promise<void>((resolve) => (this.freed = resolve));
+        await new Promise<void>((resolve) => (this.onSlotFreed = resolve));
         continue;
       }
       try {
-        for (const delivery of await this.lease(free, signal)) this.begin(delivery);
+        for (const delivery of await this.lease(free, signal)) this.start(delivery);
       } catch (error) {
         if (!signal.aborted) throw error;
       }
     }
   }
 
-  /** What was on its way when the last call was given up goes back, then what runs may end. */
+  /** Release the tasks that were in transit, wait for the running handlers, and nack the unfinished tasks. */
   async finish(): Promise<void> {
-    await this.lease(0).catch((error) => this.options.log(`leases_not_given_back: ${textOf(error)}`));
-    await this.allSettled(this.options.graceMs);
-    for (const { losing } of this.held.values()) losing.abort();
-    await this.allSettled(LATE_MS);
-    for (const [{ leaseToken, clusterId }, { keeping }] of this.held) {
-      keeping.abort();
-      const error = "given back: the worker stopped before it was done";
-      await this.leases.say({ kind: "nacks", leaseToken, delayMs: "0", error }, clusterId).catch(() => undefined);
+    await this.lease(0).catch((error) => this.options.log(`release_failed: ${formatError(error)}`));
+    await this.waitUntilSettled(this.options.graceMs);
+    for (const { interruption } of this.held.values()) interruption.abort();
+    await this.waitUntilSettled(ABORT_TIMEOUT_MS);
+    for (const [{ leaseToken, clusterId }, { renewal }] of this.held) {
+      renewal.abort();
+      const error = "the worker stopped before the handler finished";
+      await this.leases.submit({ kind: "nacks", leaseToken, delayMs: "0", error }, clusterId).catch(() => undefined);
     }
   }
 
-  /** Wait for that, for so long at most. */
-  private async allSettled(ms: number): Promise<void> {
-    const over = new AbortController();
-    await Promise.race([Promise.all([...this.held.values()].map((one) => one.settled)), pause(ms, over.signal)]);
-    over.abort();
+  /** Wait until all held tasks are settled, for at most `ms` milliseconds. */
+  private async waitUntilSettled(ms: number): Promise<void> {
+    const finished = new AbortController();
+    await Promise.race([Promise.all([...this.held.values()].map((item) => item.settled)), sleep(ms, finished.signal)]);
+    finished.abort();
   }
 
   private async lease(maxTasks: number, signal?: AbortSignal): Promise<Delivery[]> {
     let clusterId = "";
     const request = () => {
       clusterId = this.cluster.id;
-      const held = [...this.held.keys()].filter((one) => !one.clusterId || one.clusterId === clusterId);
+      const held = [...this.held.keys()].filter((item) => !item.clusterId || item.clusterId === clusterId);
       return {
         namespaces: [this.namespace],
         consumer: this.options.name,
         leaseMs: this.leaseMs,
         maxTasks,
-        waitMs: maxTasks ? WAIT_MS : 0,
+        waitMs: maxTasks ? LONG_POLL_MS : 0,
         session: this.session,
         sessionCall: ++this.calls,
-        ...(held.length && { held: held.map((one) => one.leaseToken) }),
+        ...(held.length && { held: held.map((item) => item.leaseToken) }),
       };
     };
     const { deliveries } = await this.cluster.call<{ deliveries: Delivery[] }>("Queue/Lease", request, {
-      timeoutMs: WAIT_MS + SILENCE_MS,
-      // Once it was there, a cluster is waited for.
-      ...(!(signal && this.reached) && { untilMs: performance.now() + ANSWER_MS }),
+      timeoutMs: LONG_POLL_MS + RESPONSE_GRACE_MS,
+      // After the first successful call, retry indefinitely, so that the worker survives an outage.
+      ...(!(signal && this.hasConnected) && { deadlineMs: performance.now() + CONNECT_TIMEOUT_MS }),
       ...(signal && { signal }),
     });
-    this.reached = true;
+    this.hasConnected = true;
     return deliveries.map((delivery) => ({ ...delivery, clusterId }));
   }
 
-  private begin(delivery: Delivery): void {
+  private start(delivery: Delivery): void {
     const { task, leaseToken, clusterId } = delivery,
-      losing = new AbortController(),
-      keeping = new AbortController();
-    this.busy++;
-    const deadline = new LeaseDeadline(Date.parse(task.leaseUntil) - Date.parse(task.lastRetry), keeping.signal);
+      interruption = new AbortController(),
+      renewal = new AbortController();
+    this.running++;
+    const deadline = new LeaseDeadline(Date.parse(task.leaseUntil) - Date.parse(task.lastRetry), renewal.signal);
     deadline.signal.addEventListener("abort", () => {
       this.options.log(`lease_unconfirmed task=${task.id}: the lease may have expired`);
-      losing.abort();
+      interruption.abort();
     });
-    void this.keep(delivery, deadline, losing, keeping.signal);
-    const settled = this.handle(task, losing.signal)
-      .then((saying) => {
-        keeping.abort();
-        this.busy--;
-        this.freed();
+    void this.renew(delivery, deadline, interruption, renewal.signal);
+    const settled = this.handle(task, interruption.signal)
+      .then((change) => {
+        renewal.abort();
+        this.running--;
+        this.onSlotFreed();
         // If the lease is still valid, the interruption must not cost the task an attempt.
-        const isInterrupted = deadline.signal.aborted && saying.kind === "nacks";
-        return this.leases.say({ leaseToken, ...(isInterrupted ? INTERRUPTED : saying) }, clusterId);
+        const isInterrupted = deadline.signal.aborted && change.kind === "nacks";
+        return this.leases.submit({ leaseToken, ...(isInterrupted ? INTERRUPTED : change) }, clusterId);
       })
       .then(({ status, message }) => {
-        if (status) this.options.log(`not_settled task=${task.id}: ${message}`);
+        if (status) this.options.log(`settlement_rejected task=${task.id}: ${message}`);
       })
-      .catch((error) => this.options.log(`settling_failed task=${task.id}: ${textOf(error)}`))
+      .catch((error) => this.options.log(`settlement_failed task=${task.id}: ${formatError(error)}`))
       .finally(() => this.held.delete(delivery));
-    this.held.set(delivery, { settled, losing, keeping });
+    this.held.set(delivery, { settled, interruption, renewal });
   }
 
-  /** Run the handler; what is to be said of the task. */
-  private async handle(task: TaskMessage, signal: AbortSignal): Promise<Omit<Saying, "leaseToken">> {
+  /** Run the handler, and return the ack or nack to send. */
+  private async handle(task: TaskMessage, signal: AbortSignal): Promise<Omit<LeaseChange, "leaseToken">> {
     try {
-      const result = contentOf(await this.handler(taskOf(task), signal));
-      if (result.length <= RESULT_BYTES_MAX) return { kind: "acks", result: base64(result) };
-      this.options.log(`result_not_kept task=${task.id}: has ${result.length} bytes; the limit is ${RESULT_BYTES_MAX}`);
+      const result = encodeResult(await this.handler(decodeTask(task), signal));
+      if (result.length <= MAX_RESULT_BYTES) return { kind: "acks", result: toBase64(result) };
+      this.options.log(`result_discarded task=${task.id}: ${result.length} bytes exceed ${MAX_RESULT_BYTES}`);
       return { kind: "acks" };
     } catch (error) {
       if (!(error instanceof Retry || error instanceof Snooze || error instanceof Dead))
-        this.options.log(`handler_failed task=${task.id}: ${textOf(error)}`);
-      return { kind: "nacks", ...verdictOf(error) };
+        this.options.log(`handler_failed task=${task.id}: ${formatError(error)}`);
+      return { kind: "nacks", ...buildNack(error) };
     }
   }
 
-  /** Extend a lease until `signal` aborts. When it had ended all the same, `losing` does. */
-  private async keep(
+  /** Extend a lease until `signal` aborts. If the lease has already ended, abort `interruption`. */
+  private async renew(
     { leaseToken, clusterId }: Delivery,
     deadline: LeaseDeadline,
-    losing: AbortController,
+    interruption: AbortController,
     signal: AbortSignal,
   ): Promise<void> {
     for (;;) {
-      await pause(Math.max(deadline.lengthMs * EXTEND_AT - deadline.elapsedMs(), RETRY_MS), signal);
+      await sleep(Math.max(deadline.durationMs * EXTEND_AT - deadline.elapsedMs(), RETRY_MS), signal);
       if (signal.aborted) return;
       const sent = LeaseDeadline.now(),
-        answer = await this.leases.say({ kind: "extensions", leaseToken }, clusterId).catch(() => undefined);
-      if (answer && !answer.status) deadline.confirm(sent);
-      if (answer?.status && !signal.aborted) {
-        this.options.log(`lease_lost token=${leaseToken}: ${answer.message}`);
-        losing.abort();
+        response = await this.leases.submit({ kind: "extensions", leaseToken }, clusterId).catch(() => undefined);
+      if (response && !response.status) deadline.confirm(sent);
+      if (response?.status && !signal.aborted) {
+        this.options.log(`lease_lost token=${leaseToken}: ${response.message}`);
+        interruption.abort();
         return;
       }
     }
   }
 }
 
-function contentOf(result: Result): Uint8Array {
+function encodeResult(result: Result): Uint8Array {
   if (typeof result === "string") return new TextEncoder().encode(result);
   return result instanceof Uint8Array ? result : new Uint8Array();
 }
 
-function verdictOf(error: unknown): Omit<Saying, "kind" | "leaseToken"> {
-  const text = textOf(error).slice(0, ERROR_CHARACTERS_MAX);
+function buildNack(error: unknown): Omit<LeaseChange, "kind" | "leaseToken"> {
+  const text = formatError(error).slice(0, MAX_ERROR_CHARACTERS);
   if (error instanceof Dead) return { dead: true, error: text };
   if (!(error instanceof Retry || error instanceof Snooze)) return { error: text };
   const delay = error.afterMs === undefined ? {} : { delayMs: String(Math.ceil(error.afterMs)) };
   return { error: error.message, ...delay, ...(error instanceof Snooze && { snooze: true }) };
 }
 
-function textOf(error: unknown): string {
-  if (error instanceof Refused || error instanceof Dead) return error.message;
+function formatError(error: unknown): string {
+  if (error instanceof Rejected || error instanceof Dead) return error.message;
   return error instanceof Error ? `${error.name}: ${error.message}` : String(error);
 }

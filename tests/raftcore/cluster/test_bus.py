@@ -66,5 +66,5 @@ def test_bus_example_runs() -> None:
         [sys.executable, "examples/bus.py"], cwd=ROOT, capture_output=True, text=True, timeout=60, check=False
     )
     assert ran.returncode == 0, ran.stderr
-    assert "followers propose: b'2'" in ran.stdout
-    assert "and another one sees it: b'2'" in ran.stdout
+    assert "proposal on a follower: b'2'" in ran.stdout
+    assert "read on another follower: b'2'" in ran.stdout

@@ -103,9 +103,9 @@ class Request:
             RuntimeError: If the response is already complete or the event type is unsupported.
         """
         if self._gone:
-            raise BrokenPipeError("the client is gone")
+            raise BrokenPipeError("the client has disconnected")
         if self._complete:
-            raise RuntimeError(f"{event['type']} after the end of the answer")
+            raise RuntimeError(f"cannot send {event['type']}: the response is already complete")
         connection, number = self._connection, self._number
         match event["type"]:
             case "http.response.start":
@@ -131,7 +131,7 @@ class Request:
                 connection.engine.send_trailers(number, event["headers"])
                 self._complete = True
             case other:
-                raise RuntimeError(f"nothing here sends {other}")
+                raise RuntimeError(f"unsupported ASGI event type {other!r}")
         if self._complete and self._more:
             connection.answered(number)
         connection.flush_soon()

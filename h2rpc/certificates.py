@@ -25,9 +25,12 @@ def problem_of(certificate: bytes) -> str:
     read, now = x509.load_pem_x509_certificate(certificate), datetime.now(UTC)
     name, begins, ends = read.subject.rfc4514_string(), read.not_valid_before_utc, read.not_valid_after_utc
     if now > ends:
-        return f"that of {name} ended at {ends:%Y-%m-%d %H:%M:%S} UTC"
+        return f"the certificate of {name} expired at {ends:%Y-%m-%d %H:%M:%S} UTC"
     if now < begins:
-        return f"that of {name} begins at {begins:%Y-%m-%d %H:%M:%S} UTC: is the clock of this machine right?"
+        return (
+            f"the certificate of {name} is not valid before {begins:%Y-%m-%d %H:%M:%S} UTC; check this "
+            "machine's clock"
+        )
     return ""
 
 

@@ -161,7 +161,7 @@ class Http2Connection(asyncio.Protocol):
             ConnectionError: If the connection is closing and accepts no new streams.
         """
         if self._end is not _End.NO or self.transport.is_closing():
-            raise ConnectionError("the other end takes no new calls")
+            raise ConnectionError("cannot open a stream: the connection is closing")
         number = self.engine.request(headers)
         self._streams[number] = stream
         self.flush_soon()

@@ -192,7 +192,7 @@ class Http2Engine:
             raise Broken(str(error)) from None
         self._tell()
         if self._idle_events > _IDLE_EVENTS_MAX:
-            raise Broken("a flood of frames that say nothing")
+            raise Broken("received too many empty frames")
         return size
 
     def _part_bytes(self, data: bytes) -> int:

@@ -94,7 +94,7 @@ class GrpcApp:
         """Serve one POST request with the content type application/grpc."""
         if "http.response.trailers" not in scope.get("extensions", {}):
             await send({"type": "http.response.start", "status": 426, "headers": ((b"upgrade", b"h2c"),)})
-            await send({"type": "http.response.body", "body": b"gRPC takes HTTP/2\n"})
+            await send({"type": "http.response.body", "body": b"gRPC requires HTTP/2\n"})
             return
         with suppress(OSError):  # The client has disconnected.
             await self._answer(scope, receive, send)
@@ -105,9 +105,7 @@ class GrpcApp:
         try:
             handler = self.handler(path)
             if handler is None:
-                raise CallEnded(
-                    StatusCode.UNIMPLEMENTED, f"there is no method {path[:MAX_QUOTED_CHARACTERS]}"
-                )
+                raise CallEnded(StatusCode.UNIMPLEMENTED, f"unknown method {path[:MAX_QUOTED_CHARACTERS]}")
             await call.run(handler, partial(self._admit, path))
         except CallEnded as ended:
             await call.end(ended.code, ended.details, ended.metadata)
@@ -115,15 +113,17 @@ class GrpcApp:
             if call.refusal is not None:
                 await call.end(call.refusal.code, call.refusal.details)
             elif call.time_remaining() == 0.0:
-                await call.end(StatusCode.DEADLINE_EXCEEDED, "the deadline has passed")
+                await call.end(StatusCode.DEADLINE_EXCEEDED, "deadline exceeded")
             else:
                 # Assume that the server cancelled. If the client did, it never sees this status.
-                await call.end(StatusCode.UNAVAILABLE, "the server stops: connect again")
+                await call.end(StatusCode.UNAVAILABLE, "the server is shutting down; reconnect to continue")
         except BrokenPipeError:
             raise
         except Exception as error:
             _log.exception("call_failed", method=path)
-            await call.end(StatusCode.UNKNOWN, f"{type(error).__name__}: see the server's log")
+            await call.end(
+                StatusCode.UNKNOWN, f"internal error ({type(error).__name__}); see the server log for details"
+            )
         else:
             await call.end(call.code(), call.details())
 
@@ -174,7 +174,9 @@ class ServerCall:
         while not messages.whole:
             if self._half_closed:
                 if messages.is_cut:
-                    raise CallEnded(StatusCode.INTERNAL, "the request ends within a message")
+                    raise CallEnded(
+                        StatusCode.INTERNAL, "the request body is truncated in the middle of a message"
+                    )
                 return grpc.aio.EOF
             event = await self._receive()
             if event["type"] != "http.request":
@@ -287,7 +289,7 @@ class ServerCall:
     async def _only_request(self) -> Any:
         request = await self.read()
         if request is grpc.aio.EOF or self._messages.whole:
-            raise CallEnded(StatusCode.UNIMPLEMENTED, "this method takes exactly one message")
+            raise CallEnded(StatusCode.UNIMPLEMENTED, "this method requires exactly one request message")
         return request
 
     async def _requests(self) -> AsyncIterator[Any]:

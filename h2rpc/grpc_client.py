@@ -113,7 +113,7 @@ class Channel:
             call.write(request() if callable(request) else request, last=True)
             answer = await call.read()
             if answer is None or await call.read() is not None:
-                raise CallEnded(StatusCode.INTERNAL, "the answer is not one message")
+                raise CallEnded(StatusCode.INTERNAL, "invalid response: expected exactly one message")
             return answer
         finally:
             call.cancel()
@@ -189,7 +189,7 @@ class ClientCall:
         if (status := status_of(headers)) is not None:
             self._end(None if status.code is StatusCode.OK else status)
         elif ended:
-            self._end(CallEnded(StatusCode.INTERNAL, "the answer ends without a status"))
+            self._end(CallEnded(StatusCode.INTERNAL, "invalid response: missing gRPC status"))
 
     def on_data(self, data: bytes, ended: bool) -> None:
         try:

@@ -87,7 +87,7 @@ class DirectCall:
         return 0
 
     def stop(self) -> None:
-        self.end(CallEnded(StatusCode.UNAVAILABLE, "the server stops: connect again"))
+        self.end(CallEnded(StatusCode.UNAVAILABLE, "the server is shutting down; reconnect to continue"))
 
     def _take(self) -> None:
         """Process the messages received so far.
@@ -198,7 +198,7 @@ class UnaryCall(DirectCall):
     def _take(self) -> None:
         messages = self._messages
         if len(messages.whole) > 1 or (self._half_closed and (not messages.whole or messages.is_cut)):
-            raise CallEnded(StatusCode.UNIMPLEMENTED, "this method takes exactly one message")
+            raise CallEnded(StatusCode.UNIMPLEMENTED, "this method requires exactly one request message")
         if not self._half_closed:
             messages.keep(self.end)
             return

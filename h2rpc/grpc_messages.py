@@ -162,7 +162,9 @@ class Messages:
     def _inflated(self, message: bytes, budget_bytes: int) -> bytes | Packed:
         if self._encoding not in (b"gzip", b"deflate"):
             named = self._encoding[:MAX_QUOTED_CHARACTERS].decode("latin-1")
-            raise CallEnded(StatusCode.UNIMPLEMENTED, f"compressed as {named!r}: use gzip or deflate")
+            raise CallEnded(
+                StatusCode.UNIMPLEMENTED, f"unsupported message encoding {named!r}; use gzip or deflate"
+            )
         inflater = zlib.decompressobj(_EITHER_HEADER)
         allowed_bytes = min(max(budget_bytes, _ORDINARY_RATIO * len(message), 1), _UNPACKED_AT_ONCE_BYTES)
         begun = _next(inflater, message, min(self._bytes_max, allowed_bytes))
@@ -190,7 +192,7 @@ class Packed:
         """
         whole = _next(zlib.decompressobj(_EITHER_HEADER), self._message, self._bytes_max + 1)
         if len(whole) > self._bytes_max:
-            raise _too_large("a compressed message", self._bytes_max)
+            raise _too_large("the decompressed message", self._bytes_max)
         return whole
 
     def unpack_soon(self) -> asyncio.Future[bytes]:
@@ -225,12 +227,12 @@ def _next(inflater: zlib._Decompress, packed: bytes, bytes_max: int) -> bytes:
     except zlib.error as error:
         raise _damaged(str(error)) from None
     if len(part) < bytes_max and not inflater.eof:
-        raise _damaged("it has no end")
+        raise _damaged("the data is truncated")
     return part
 
 
 def _damaged(how: str) -> CallEnded:
-    return CallEnded(StatusCode.INTERNAL, f"a compressed message is damaged: {how}")
+    return CallEnded(StatusCode.INTERNAL, f"cannot decompress the message: {how}")
 
 
 GiveUp = Callable[[CallEnded], None]
@@ -239,12 +241,13 @@ GiveUp = Callable[[CallEnded], None]
 def _busy() -> CallEnded:
     return CallEnded(
         StatusCode.RESOURCE_EXHAUSTED,
-        "too many large messages come at once; nothing was done, retry after a pause",
+        "the server is receiving too many large messages; the request was not executed, so it is safe "
+        "to retry after a delay",
     )
 
 
 def _too_large(what: str, bytes_max: int) -> CallEnded:
-    return CallEnded(StatusCode.RESOURCE_EXHAUSTED, f"{what} is larger than the most, {bytes_max}")
+    return CallEnded(StatusCode.RESOURCE_EXHAUSTED, f"{what} exceeds the size limit of {bytes_max} bytes")
 
 
 def framed(message: bytes) -> bytes:
@@ -292,7 +295,9 @@ class CallOptions(NamedTuple):
                     _unpacked(value)
                 except binascii.Error:
                     quoted = name[:MAX_QUOTED_CHARACTERS]
-                    raise CallEnded(StatusCode.INVALID_ARGUMENT, f"{quoted!r}: is not base64") from None
+                    raise CallEnded(
+                        StatusCode.INVALID_ARGUMENT, f"invalid metadata {quoted!r}: the value is not base64"
+                    ) from None
         return cls(timeout, encoding)
 
 
@@ -310,7 +315,9 @@ def status_of(headers: Headers) -> CallEnded | None:
     if (code := named.get(b"grpc-status")) is None:
         if (http := named.get(b":status", b"200")) == b"200":
             return None
-        return CallEnded(StatusCode.UNIMPLEMENTED, f"no gRPC: HTTP status {http.decode('latin-1')}")
+        return CallEnded(
+            StatusCode.UNIMPLEMENTED, f"not a gRPC response (HTTP status {http.decode('latin-1')})"
+        )
     details = unquote(named.get(b"grpc-message", b"").decode("latin-1"))
     return CallEnded(_CODES.get(code, StatusCode.UNKNOWN), details)
 
@@ -318,7 +325,10 @@ def status_of(headers: Headers) -> CallEnded | None:
 def _timeout_s(value: bytes) -> float:
     unit = _UNITS_S.get(value[-1:].decode("latin-1"))
     if unit is None or not value[:-1].isdigit() or len(value) > 9:
-        raise CallEnded(StatusCode.INTERNAL, "grpc-timeout: up to 8 digits and one of H, M, S, m, u, n")
+        raise CallEnded(
+            StatusCode.INTERNAL,
+            "invalid grpc-timeout: expected up to 8 digits followed by H, M, S, m, u or n",
+        )
     return int(value[:-1]) * unit
 
 

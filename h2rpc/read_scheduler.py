@@ -319,7 +319,7 @@ class Metered(Generic[T]):
         return None
 
 
-_under_way: ContextVar[Metered[Any] | None] = ContextVar("call under way", default=None)
+_under_way: ContextVar[Metered[Any] | None] = ContextVar("current_call", default=None)
 
 
 def call_task(part: Awaitable[T]) -> asyncio.Task[T]:

@@ -168,7 +168,7 @@ class ReplicaLimits:
 
     def __post_init__(self) -> None:
         problems = [
-            f"{name} must be positive, is {getattr(self, name)}"
+            f"{name} must be positive, got {getattr(self, name)}"
             for name in self.__slots__
             if getattr(self, name) <= 0
         ]
@@ -248,7 +248,10 @@ class Replica:
         if self.state.role is not _LEADER or self._stopped:
             raise NotLeader(self.state.leader)
         if len(command) > self._limits.command_bytes_max:
-            raise PayloadTooLarge(f"{len(command)} bytes; the limit is {self._limits.command_bytes_max}")
+            raise PayloadTooLarge(
+                f"the command has {len(command)} bytes, which exceeds the limit of "
+                f"{self._limits.command_bytes_max}"
+            )
         self._queue.push(command, done, cost_us)
 
     def change_membership(self, change: ConfigChange, based_on: Index, done: ChangeDone) -> None:
@@ -348,7 +351,8 @@ class Replica:
         """Continue after the state was replaced by one at ``index``, which is committed in the local log."""
         require(
             self.state.applied <= index <= min(self.state.commit, self.state.durable),
-            "a restored state is covered by the log and is not older than the one it replaces",
+            "a restored state must be covered by the log and must not be older than the state that it "
+            "replaces",
             index=index,
             applied=self.state.applied,
             commit=self.state.commit,
@@ -508,7 +512,7 @@ class Applier:
         """Make another range of committed entries available to `take`."""
         require(
             committed.lo <= self._committed_end <= committed.hi,
-            "committed ranges join",
+            "committed ranges must be contiguous",
             committed=committed,
             committed_end=self._committed_end,
         )
@@ -537,7 +541,7 @@ class Applier:
         taken = self._within_bound(entries)
         require(
             taken and taken[0].index == lo and taken[-1].index < self._committed_end,
-            "entries are applied in order and only when committed",
+            "entries must be committed before they are applied, and applied in order",
             wanted=lo,
             committed_end=self._committed_end,
         )
@@ -560,7 +564,7 @@ class Applier:
         if request != self._load:
             return
         self._load = None
-        require(entries, "committed entries that are not applied are never compacted", request=request)
+        require(entries, "unapplied entries must not be compacted", request=request)
         self._loaded = [entry for entry in entries or () if entry.index < self._committed_end]
 
     def applied(self, last: Index) -> list[Entry]:
@@ -568,7 +572,7 @@ class Applier:
         handed = self._handed
         require(
             not handed or last < self._next,
-            "only what was handed out comes back applied",
+            "only dispatched entries can be applied",
             last=last,
             next=self._next,
         )
@@ -610,7 +614,7 @@ class PendingEntry:
             self.change_done(self.index)
         require(
             len(results) == len(self.dones),
-            "applying gives one result per command",
+            "the state machine must return one result per command",
             index=self.index,
             commands=len(self.dones),
             results=len(results),
@@ -648,7 +652,10 @@ class CommandQueue:
         """
         size = self._bytes + len(command)
         if self._commands and (size > self._bytes_max or len(self._commands) >= self._commands_max):
-            raise Busy(f"{len(self._commands)} commands of {self._bytes} bytes are queued")
+            raise Busy(
+                f"the command queue is full ({len(self._commands)} commands, {self._bytes} bytes); retry "
+                "after a delay"
+            )
         self._bytes = size
         self._commands.append(command)
         self._dones.append(done)
@@ -706,7 +713,7 @@ class PendingTable:
     def add(self, entry: PendingEntry) -> None:
         require(
             not self._own or (self._own[-1].term == entry.term and self._own[-1].index < entry.index),
-            "a leader appends in order",
+            "the leader must append entries in order",
             index=entry.index,
             term=entry.term,
         )
@@ -796,7 +803,9 @@ class PendingTable:
 
 
 def unknown_outcome() -> RaftError:
-    return OutcomeUnknown("the entry was proposed, and its fate is not known here")
+    return OutcomeUnknown(
+        "the entry was proposed, but this replica cannot determine whether it was committed"
+    )
 
 
 @dataclass(slots=True)
@@ -836,7 +845,7 @@ class ReadTable:
             Busy: If too many reads are pending.
         """
         if self._count >= self._reads_max:
-            raise Busy(f"{self._count} reads wait for confirmation")
+            raise Busy(f"too many reads ({self._count}) are waiting for confirmation; retry after a delay")
         self._count += 1
         self._arriving.append(done)
 
@@ -885,7 +894,7 @@ class ReadTable:
         while at is not None and at <= now:
             waiting = self._by_age.popleft()
             self._unconfirmed.pop(waiting.id, None)
-            self._finish(waiting, ReadFailed("no leader confirmed the read in time"))
+            self._finish(waiting, ReadFailed("the read timed out before a leader confirmed it"))
             at = self.give_up_at()
 
     def fail_all(self) -> None:

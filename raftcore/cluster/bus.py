@@ -153,12 +153,12 @@ class Bus:
         """Try this host first and follow its redirects. Without a redirect, try every member in order."""
         shard = self._names.get(place) if isinstance(place, str) else place
         if shard is None:
-            known = ", ".join(sorted(self._names)) or "no names"
-            raise NotAccepted(f"no shard is called {place!r}: this host knows {known}")
+            known = ", ".join(sorted(self._names)) or "none"
+            raise NotAccepted(f"unknown shard {place!r} (known shards: {known})")
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
         own = self._host.config.address
-        places, problem = [own], "nobody leads it"
+        places, problem = [own], "the shard has no leader"
         asked_of: set[str] = set()
         while (left_s := deadline_s - loop.time()) > 0:
             if not places:
@@ -185,7 +185,7 @@ class Bus:
                 raise CommandRefused(said.decode())
             if (named := said.decode()) and named not in asked_of:
                 places = [named]
-        raise NotAccepted(f"shard {place} did not answer within {timeout_s} s: {problem}")
+        raise NotAccepted(f"the request to shard {place} timed out after {timeout_s} s: {problem}")
 
     def _addresses(self) -> Iterable[str]:
         """Return the addresses of all members of the cluster that this host knows."""
@@ -196,7 +196,7 @@ class Bus:
         asked, number, timeout_s = _HEAD.unpack_from(request)
         shard, data = ShardId(number), request[_HEAD.size :]
         if shard in self._closed:
-            return _answer(_Outcome.REFUSED, f"shard {shard} is not for the bus".encode())
+            return _answer(_Outcome.REFUSED, f"shard {shard} does not accept requests from the bus".encode())
         served = self._served.get(shard)
         try:
             if served is not None:
@@ -210,7 +210,7 @@ class Bus:
                 await self._host.barrier(timeout_s, shard)
             machine = self._host.machine(shard)
             if not isinstance(machine, QueriedMachine):
-                return _answer(_Outcome.REFUSED, f"shard {shard} answers no queries".encode())
+                return _answer(_Outcome.REFUSED, f"shard {shard} does not support queries".encode())
             return _answer(_Outcome.DONE, machine.query(data))
         except PayloadTooLarge as error:
             return _answer(_Outcome.REFUSED, str(error).encode())

@@ -309,9 +309,9 @@ class RemoteHosts:
         status = self._host.status(step.shard)
         if not isinstance(step, EndReplica):
             if status is None or status.role is not Role.LEADER:
-                raise PeerRefused(f"{self._host.config.name} does not lead shard {step.shard}")
+                raise PeerRefused(f"{self._host.config.name} is not the leader of shard {step.shard}")
             if status.membership_index != based_on:
-                raise PeerRefused(f"the members of shard {step.shard} have changed meanwhile")
+                raise PeerRefused(f"the membership of shard {step.shard} changed after the step was planned")
         await carry_out(self._host, step)
 
 

@@ -211,7 +211,7 @@ def plan(desired: DesiredState, observed: ObservedState, now: int) -> PlacementP
         if shard in observed.others and wanted.copies:
             obstacles += _Copies(shard, desired, observed, hosts).obstacles()
         elif shard in observed.created and wanted.copies:
-            obstacles.append(f"{wanted.name} has no leader: see `z4t shard list`")
+            obstacles.append(f"shard {wanted.name} has no leader; see `z4t shard list`")
     return PlacementPlan(steps, tuple(obstacles), replaced_in_us)
 
 
@@ -428,16 +428,19 @@ class _Votes:
     def obstacles(self) -> Iterator[str]:
         """Yield messages that explain why there are too few voters, or why an ineligible host still votes."""
         if len(self.voting) < self._asked_count:
-            yield f"{len(self.voting)} of {self._asked_count} hosts vote: no other can"
+            yield (
+                f"the cluster has only {len(self.voting)} of {self._asked_count} voters: no other peer is "
+                "eligible"
+            )
         for name in sorted(self.voting - self._fit):
             if name == self._leader:
-                yield f"{name} leads on: no other host can"
+                yield f"{name} remains the leader: no other peer is eligible"
             elif self.hosts.desired[name].is_draining:
-                yield f"{name} keeps its vote: no other host can take it over"
+                yield f"{name} remains a voter: no other peer can replace it"
             elif name not in self.hosts.present:
-                yield f"{name} is silent, and keeps its vote: no other host can take it over"
+                yield (f"{name} is unreachable but remains a voter: no other peer can replace it")
             else:
-                yield f"{name} keeps its vote: too few others are there without it"
+                yield f"{name} remains a voter: too few other voters are reachable"
 
     def _ranked(self, names: Iterable[str]) -> list[str]:
         """Sort hosts by the number of other eligible voters in their zone, and then by when they joined."""
@@ -513,12 +516,14 @@ class _Copies:
         """Yield messages that explain how and why the shard's placement differs from the desired one."""
         name, wanted = self._wanted.name, self._wanted
         for host in sorted(self._voting - self._fit):
-            yield f"{host} keeps its copy of {name}: no other host can take it"
+            yield f"cannot move the replica of {name} from {host}: no other peer is eligible"
         if len(self._voting) < wanted.copies:
-            yield f"{name} has {len(self._voting)} of {wanted.copies} copies: no other host can take one"
+            yield (
+                f"{name} has only {len(self._voting)} of {wanted.copies} replicas: no other peer is eligible"
+            )
         waited_for = wanted.voters - self._voting | wanted.readers - self._voting - self._listening
         for host in sorted(waited_for & self._hosts.members.keys() - self._hosts.present):
-            yield f"{host} gets its copy of {name} when it answers"
+            yield f"{host} will receive a replica of {name} when it becomes reachable"
 
     def ranked(self, names: Collection[str], voting: Collection[str]) -> list[str]:
         """Sort candidate hosts from best to worst.

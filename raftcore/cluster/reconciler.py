@@ -157,7 +157,7 @@ class Reconciler:
                         is_done = await self._look()
                 except Exception as error:
                     # Errors are expected when members or leaders change, and must not stop the loop.
-                    log.debug("step_not_taken", reason=f"{type(error).__name__}: {error}")
+                    log.debug("placement_check_failed", reason=f"{type(error).__name__}: {error}")
             else:
                 # Discard the observations, which become stale while another host is in charge.
                 self._copies, self._places = Copies(), {}
@@ -180,7 +180,7 @@ class Reconciler:
         desired = self._desired_state()
         planned = plan(desired, replace(self._observe(), failed=()), _now())
         kept = [
-            f"{name} keeps its copy of {_name(desired, shard)}, which has no leader"
+            f"cannot move the replica of {_name(desired, shard)} from {name}: the shard has no leader"
             for name, shard in self._held_up()
         ]
         problems = dict.fromkeys(reason for _, reason in self._failed.values())
@@ -205,7 +205,7 @@ class Reconciler:
             NotLeader: If this host is not the leader of the first shard.
         """
         if not others_can_lead(self._desired_state(), self._observe(), _now(), name):
-            raise MembershipError(f"no other host could lead: {name} goes on as before")
+            raise MembershipError(f"cannot drain {name}: no other peer is eligible to be the leader")
 
     def hosts_for(self, wanted: DesiredShard) -> int:
         """Return the number of hosts that could be voters of a new shard with the placement ``wanted``.
@@ -237,7 +237,7 @@ class Reconciler:
                     self.hurry()
                     await asyncio.sleep(_PAUSE_S)
         except TimeoutError:
-            log.warning("member_not_everywhere", member=name, waited_s=_JOIN_S)
+            log.warning("member_shard_join_timed_out", member=name, waited_s=_JOIN_S)
 
     def _is_everywhere(self, name: str) -> bool:
         """Return True if the host ``name`` has the same role in every global shard as in the first shard."""
@@ -279,8 +279,9 @@ class Reconciler:
                         shards.append(created.shard)
                 elif not force:
                     raise MembershipError(
-                        f"shard {created.shard} has no leader that hands it over, and would lose the vote of "
-                        f"{name} for ever: wait until it has one; the membership is as before"
+                        f"cannot remove {name}: shard {created.shard} has no available leader and would "
+                        "permanently lose a voter. The membership is unchanged; retry when the shard has a "
+                        "leader"
                     )
             shards.append(FIRST_SHARD)
             if not force:
@@ -308,8 +309,9 @@ class Reconciler:
             ]
             if leaderless and not force and loop.time() > led_by_s:
                 raise MembershipError(
-                    f"{_name(desired, leaderless[0])} has no leader, and would lose the vote of {name} for "
-                    "ever: wait until it has one, or delete it if its other copies are lost"
+                    f"cannot remove {name}: {_name(desired, leaderless[0])} has no leader and would "
+                    "permanently lose a voter. Retry when the shard has a leader, or delete the shard if "
+                    "its other replicas are lost"
                 )
             step: Step | None = next_step_without(desired, observed, _now(), name)
             if step is None and (leaderless or observed.failed) and not force and loop.time() < deadline_s:
@@ -332,7 +334,7 @@ class Reconciler:
                 if isinstance(step, RemoveReplica) or loop.time() > deadline_s:
                     what = _name(desired, step.shard)
                     raise MembershipError(
-                        f"{name} has a copy of {what} that no other host takes over: {error}"
+                        f"cannot move the replica of {what} from {name} to another peer: {error}"
                     ) from error
                 self._failed[step] = time.monotonic(), str(error)
 
@@ -367,12 +369,12 @@ class Reconciler:
             return True
         # Log a step that keeps failing only once at the info level.
         tell = log.debug if step in self._failed else log.info
-        tell("step_taken", step=repr(step))
+        tell("placement_step_started", step=repr(step))
         try:
             await self._take(step)
         except RaftError as error:
             self._failed[step] = time.monotonic(), str(error)
-            tell("step_failed", step=repr(step), reason=str(error))
+            tell("placement_step_failed", step=repr(step), reason=str(error))
         return False
 
     def _desired_state(self) -> DesiredState:
@@ -447,7 +449,9 @@ class Reconciler:
             def command(members: Membership) -> bytes:
                 chosen = founders(step, members)
                 if not chosen.voters:
-                    raise MembershipError(f"{' and '.join(step.names)} have left the cluster")
+                    raise MembershipError(
+                        f"cannot create the shard: its peers ({', '.join(step.names)}) have left the cluster"
+                    )
                 return self._commands.create_shard(step.shard, chosen)
 
             await self._host.create_shard(command)
@@ -458,7 +462,7 @@ class Reconciler:
         name = step.name if isinstance(step, EndReplica) else self._copies.leaders[step.shard]
         at = next((each for each in self._membership(FIRST_SHARD).members if each.name == name), None)
         if at is None:
-            raise MembershipError(f"{name} is no member any more")
+            raise MembershipError(f"{name} is no longer a member of the cluster")
         led = self._copies.led.get(step.shard)
         await self._others.take(step, at, 0 if led is None else led.index)
 
@@ -521,7 +525,7 @@ class Reconciler:
                 await self._host.call(member.address, _LEAD, json.dumps([shard, name]).encode(), STEP_S)
                 return
             except (Unreachable, PeerRefused, OutcomeUnknown) as error:
-                log.debug("leadership_not_handed_over", shard=shard, asked=member.name, reason=str(error))
+                log.debug("leadership_transfer_failed", shard=shard, asked=member.name, reason=str(error))
 
     async def _asked_to_hand_over(self, request: bytes) -> bytes:
         """Handle a request to transfer a shard's leadership to a host that votes in the first shard.
@@ -532,17 +536,19 @@ class Reconciler:
         host, shard = self._host, ShardId(number)
         status, first = host.status(shard), host.status(FIRST_SHARD)
         if status is None or status.role is not Role.LEADER:
-            raise PeerRefused(f"{host.config.name} does not lead shard {shard}")
+            raise PeerRefused(f"{host.config.name} is not the leader of shard {shard}")
         member = (
             next((each for each in first.membership.members if each.name == name), None) if first else None
         )
         if first is None or member is None or member.id not in first.membership.voters:
-            raise PeerRefused(f"{name} does not vote in the cluster")
+            raise PeerRefused(f"cannot transfer leadership to {name}: it is not a voter")
         node = next((each.id for each in status.membership.members if each.name == name), None)
         is_voter = node in status.membership.voters
         if node and is_voter and status.last_index - status.match.get(node, 0) > BEHIND_MAX:
             # A transfer blocks writes, so do not start one that the target cannot complete.
-            raise PeerRefused(f"{name} is far behind in shard {shard}")
+            raise PeerRefused(
+                f"cannot transfer leadership to {name}: its replica of shard {shard} lags too far behind"
+            )
         try:
             if node is None:
                 await host.add_member(name, member.address, STEP_S, shard=shard)

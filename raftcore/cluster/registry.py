@@ -208,7 +208,10 @@ class Registry:
             [pb.Condition(key=key, expected_version=0) for key in keys],
         )
         if not written:
-            raise NotAccepted(f"somebody else has just created a shard: ask again for {wanted.name}")
+            raise NotAccepted(
+                f"cannot create shard {wanted.name}: another shard was created concurrently; it is safe to "
+                "retry"
+            )
         return shard
 
     async def place_shard(
@@ -227,7 +230,9 @@ class Registry:
             [pb.Condition(key=key, expected_value=_encoded(shard, former))],
         )
         if not written:
-            raise NotAccepted(f"somebody else has just changed {wanted.name}")
+            raise NotAccepted(
+                f"cannot update shard {wanted.name}: it was modified concurrently; it is safe to retry"
+            )
 
     async def delete_shard(self, shard: ShardId, name: str, timeout_s: float) -> None:
         """Mark a shard as deleted. The reconciler then deletes its replicas and all of their data."""
@@ -242,7 +247,7 @@ class Registry:
                 await self.keep(own(), places())
             except Exception as error:
                 # Errors are expected when the leader changes, and must not stop the loop.
-                log.debug("registry_not_written", reason=f"{type(error).__name__}: {error}")
+                log.debug("registry_write_failed", reason=f"{type(error).__name__}: {error}")
             await asyncio.sleep(_POLL_S)
 
     async def keep(self, own: HostRecord, places: Mapping[ShardId, ShardPlace]) -> None:

@@ -52,15 +52,18 @@ def decode_entry(encoded: bytes) -> Entry:
     """
     size = len(encoded)
     if size < ENTRY_HEADER_BYTES:
-        raise BadFrame(f"entry of {size} bytes")
+        raise BadFrame(f"truncated log entry: only {size} bytes")
     crc, length, term, index, kind_number = _HEADER.unpack_from(encoded)
     if length != size - ENTRY_HEADER_BYTES:
-        raise BadFrame(f"entry {index} of term {term} says {length} bytes of data in {size} bytes")
+        raise BadFrame(
+            f"invalid entry {index} of term {term}: the header specifies {length} bytes of data, but the "
+            f"whole entry has {size} bytes"
+        )
     if crc32(memoryview(encoded)[4:]) != crc:
-        raise BadFrame(f"entry {index} of term {term} fails its checksum")
+        raise BadFrame(f"checksum mismatch in entry {index} of term {term}")
     kind = _KINDS.get(kind_number)
     if kind is None:
-        raise BadFrame(f"entry {index} of term {term} is of unknown kind {kind_number}")
+        raise BadFrame(f"entry {index} of term {term} has unknown kind {kind_number}")
     return Entry(term, index, kind, encoded[ENTRY_HEADER_BYTES:], encoded)
 
 
@@ -82,11 +85,11 @@ def decode_entries(data: memoryview, at: int, count: int) -> tuple[list[Entry], 
     end = len(data)
     for _ in range(count):
         if at + ENTRY_HEADER_BYTES > end:
-            raise BadFrame(f"entries end at {at + ENTRY_HEADER_BYTES}, data at {end}")
+            raise BadFrame(f"truncated entry header: expected {at + ENTRY_HEADER_BYTES} bytes, got {end}")
         (length,) = _NUMBER.unpack_from(data, at + 4)
         to = at + ENTRY_HEADER_BYTES + length
         if to > end:
-            raise BadFrame(f"entries end at {to}, data at {end}")
+            raise BadFrame(f"truncated entry data: expected {to} bytes, got {end}")
         entries.append(decode_entry(bytes(data[at:to])))
         at = to
     return entries, at
@@ -111,16 +114,16 @@ def decode_group(data: bytes) -> list[memoryview]:
         BadFrame: If the encoded command count and lengths do not match the size of ``data``.
     """
     if len(data) < 4:
-        raise BadFrame(f"command group of {len(data)} bytes")
+        raise BadFrame(f"truncated command group: only {len(data)} bytes")
     (count,) = _NUMBER.unpack_from(data)
     at = 4 + 4 * count
     if len(data) < at:
-        raise BadFrame(f"command group of {count} commands in {len(data)} bytes")
+        raise BadFrame(f"truncated command group: {count} commands do not fit in {len(data)} bytes")
     view = memoryview(data)
     commands = []
     for length in struct.unpack_from(f"<{count}I", data, 4):
         commands.append(view[at : at + length])
         at += length
     if at != len(data):
-        raise BadFrame(f"command group ends at {at}, data at {len(data)}")
+        raise BadFrame(f"invalid command group: expected {at} bytes, got {len(data)}")
     return commands

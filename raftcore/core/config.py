@@ -50,7 +50,7 @@ class CoreConfig:
 
     def __post_init__(self) -> None:
         problems = [
-            f"{name} must be positive, is {getattr(self, name)}"
+            f"{name} must be positive, got {getattr(self, name)}"
             for name in self.__slots__
             if getattr(self, name) <= 0
         ]

@@ -165,12 +165,14 @@ class Leader:
         """
         raft = self._raft
         if self._transfer_target:
-            raise TransferInProgress(f"leadership is moving to {self._transfer_target}")
+            raise TransferInProgress(f"leadership is being transferred to replica {self._transfer_target}")
         if len(data) > raft.config.entry_bytes_max:
-            raise PayloadTooLarge(f"{len(data)} bytes, at most {raft.config.entry_bytes_max}")
+            raise PayloadTooLarge(
+                f"the entry has {len(data)} bytes, which exceeds the limit of {raft.config.entry_bytes_max}"
+            )
         uncommitted = self._uncommitted_bytes()
         if uncommitted and uncommitted + len(data) > raft.config.uncommitted_bytes_max:
-            raise Busy(f"{uncommitted} bytes are not yet committed")
+            raise Busy(f"too much uncommitted data ({uncommitted} bytes); retry after a delay")
         return raft.append_own(_COMMANDS, data)
 
     def _uncommitted_bytes(self) -> int:
@@ -255,7 +257,7 @@ class Leader:
         elif entries and progress.next == request.lo and not progress.inflights.is_full:
             require(
                 entries[0].index == request.lo and entries[-1].term == self._raft.log.term(entries[-1].index),
-                "what was loaded is what the log holds",
+                "loaded entries must match the log",
                 lo=request.lo,
                 loaded=entries[0].index,
             )
@@ -385,7 +387,7 @@ class Leader:
         """
         raft = self._raft
         if not is_voter(raft.membership, target):
-            raise UnknownMember(f"no voter {target}")
+            raise UnknownMember(f"replica {target} is not a voter")
         if target == raft.node:
             self._transfer_target = NO_NODE
             return
@@ -417,11 +419,17 @@ class Leader:
         """
         raft = self._raft
         if self._transfer_target:
-            raise TransferInProgress(f"leadership is moving to {self._transfer_target}")
+            raise TransferInProgress(f"leadership is being transferred to replica {self._transfer_target}")
         if raft.configs.index > raft.log.commit or raft.membership.outgoing or not self._has_committed():
-            raise ChangePending("another change, or this term's first entry, is not committed yet")
+            raise ChangePending(
+                "cannot change the membership until the previous change and the leader's first entry are "
+                "committed"
+            )
         if based_on != raft.configs.index:
-            raise ConfigMoved(f"the membership is that of {raft.configs.index}, not of {based_on}")
+            raise ConfigMoved(
+                f"the change is based on the membership at index {based_on}, but the current one is at "
+                f"index {raft.configs.index}"
+            )
         if isinstance(change, Promote):
             self._require_caught_up(change.id)
         self._extend_beyond_all_ids()
@@ -437,13 +445,13 @@ class Leader:
         raft = self._raft
         progress = raft.progress.get(id)
         if progress is None or id not in raft.membership.learners:
-            raise UnknownMember(f"no learner {id}")
+            raise UnknownMember(f"replica {id} is not a learner")
         lag = raft.log.last - progress.match
         if progress.state is not _REPLICATE or lag > raft.config.promote_lag_max:
-            raise NotCaughtUp(f"learner {id} is {lag} entries behind")
+            raise NotCaughtUp(f"cannot promote learner {id}: it is {lag} entries behind")
         silent_us = raft.now - progress.contact
         if silent_us >= raft.config.election_timeout_us:
-            raise NotCaughtUp(f"learner {id} was last heard {silent_us} us ago")
+            raise NotCaughtUp(f"cannot promote learner {id}: it last responded {silent_us} microseconds ago")
 
     def _extend_beyond_all_ids(self) -> None:
         """Append no-op entries until the next log index is greater than every replica id.
@@ -457,7 +465,9 @@ class Leader:
         raft = self._raft
         greatest = max(everybody(raft.membership))
         if greatest - raft.log.last > _ID_GAP_MAX:
-            raise MembershipError(f"replica id {greatest} is far beyond the log's end {raft.log.last}")
+            raise MembershipError(
+                f"replica ID {greatest} is too far beyond the last log index, {raft.log.last}"
+            )
         while raft.log.last < greatest:
             raft.append_own(EntryKind.NOOP, b"")
 

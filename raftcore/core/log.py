@@ -49,9 +49,14 @@ class RaftLog:
         applied = recovered.applied if recovered.repair_target == NO_LOG else min(recovered.applied, last)
         for what, index in (("applied", applied), ("committed", recovered.hard_state.commit)):
             if index > last:
-                raise DataLost(f"the log ends at {last} but {index} was {what}")
+                raise DataLost(
+                    f"entries are missing: the log ends at index {last}, but entry {index} was {what}"
+                )
         if recovered.applied < first - 1:
-            raise DataLost(f"the state machine stands at {recovered.applied} but the log begins at {first}")
+            raise DataLost(
+                f"entries are missing: the state machine has applied index {recovered.applied}, but the log "
+                f"starts at index {first}"
+            )
         self.first = first
         self.last = last
         self.commit = Index(max(recovered.hard_state.commit, applied))
@@ -72,7 +77,9 @@ class RaftLog:
         self._handed_bytes = 0
         self._cache(recovered.tail)
         if recovered.tail:
-            require(recovered.tail[-1].index == last, "the recovered tail ends the log", last=last)
+            require(
+                recovered.tail[-1].index == last, "the recovered tail must end at the last index", last=last
+            )
 
     @property
     def last_term(self) -> Term:
@@ -149,12 +156,20 @@ class RaftLog:
     def append(self, entries: Sequence[Entry]) -> None:
         """Append a non-empty sequence of entries, which must start at index ``last + 1``."""
         require(
-            entries[0].index == self.last + 1, "a log has no gaps", last=self.last, appended=entries[0].index
+            entries[0].index == self.last + 1,
+            "the log must have no gaps",
+            last=self.last,
+            appended=entries[0].index,
         )
         term = self.last_term
         for entry in entries:
             if entry.term != term or not self._run_terms:
-                require(entry.term >= term, "terms in a log never fall", index=entry.index, term=entry.term)
+                require(
+                    entry.term >= term,
+                    "terms in the log must not decrease",
+                    index=entry.index,
+                    term=entry.term,
+                )
                 term = entry.term
                 self._run_starts.append(entry.index)
                 self._run_terms.append(term)
@@ -169,7 +184,7 @@ class RaftLog:
         """
         require(
             truncate_from > self.commit,
-            "a committed entry is never dropped",
+            "committed entries must not be truncated",
             truncate_from=truncate_from,
             commit=self.commit,
         )
@@ -208,7 +223,7 @@ class RaftLog:
         """Set the commit index to ``index``, which must be in ``[commit, last]``. Thesis §3.5."""
         require(
             self.commit <= index <= self.last,
-            "the commit index moves forward within the log",
+            "the commit index must not decrease or exceed the last index",
             commit=self.commit,
             to=index,
             last=self.last,
@@ -217,7 +232,12 @@ class RaftLog:
 
     def advance_durable(self, index: Index) -> None:
         """Record that the entries up to ``index`` are durable, and trim the in-memory cache if it is full."""
-        require(index <= self.last, "only what is in the log is durable", index=index, last=self.last)
+        require(
+            index <= self.last,
+            "the durable index must not exceed the last index",
+            index=index,
+            last=self.last,
+        )
         self.durable = max(self.durable, index)
         self._evict()
 
@@ -255,7 +275,7 @@ class RaftLog:
             return
         require(
             index <= self.handed_out,
-            "only what was handed out is applied",
+            "only dispatched entries can be applied",
             applied=self.applied,
             to=index,
             handed_out=self.handed_out,
@@ -271,7 +291,7 @@ class RaftLog:
             return
         require(
             first <= self.applied + 1,
-            "only what is applied is compacted",
+            "only applied entries can be compacted",
             first=first,
             applied=self.applied,
         )
@@ -427,7 +447,7 @@ class WriteQueue:
         if not must_sync and (commit_may_wait or not has_committed):
             return None
         entries = log.slice(self._next_index, Index(log.last + 1)) if has_entries else []
-        require(entries is not None, "what is not written yet is in memory", next_index=self._next_index)
+        require(entries is not None, "unwritten entries must be in memory", next_index=self._next_index)
         if has_promised or has_committed:
             self._written = HardState(term, vote, log.commit)
         write = WriteSet(
@@ -450,7 +470,7 @@ class WriteQueue:
         Returns:
             The highest log index that these writes made durable, or 0 if there is none.
         """
-        require(token < self._next_token, "only a write that was issued can be durable", token=token)
+        require(token < self._next_token, "only an issued write can become durable", token=token)
         issued = self._issued
         last = Index(0)
         while issued and issued[0].token <= token:

@@ -111,21 +111,21 @@ def check_membership(membership: Membership) -> None:
             does not list exactly the ids in these sets, in order.
     """
     voters, outgoing = membership.voters, membership.outgoing
-    require(voters, "a membership has a voter", membership=membership)
+    require(voters, "a membership must have a voter", membership=membership)
     require(
         not membership.learners & (voters | outgoing),
-        "nobody is voter and learner at once",
+        "a replica cannot be both a voter and a learner",
         membership=membership,
     )
     require(
         membership.learners_next <= outgoing - voters,
-        "only outgoing voters wait to become learners",
+        "learners_next must contain only outgoing voters",
         membership=membership,
     )
     directory = [member.id for member in membership.members]
     require(
         directory == sorted(everybody(membership)),
-        "the directory names everybody once, by id",
+        "members must list each replica once, sorted by ID",
         membership=membership,
     )
 
@@ -157,7 +157,7 @@ class Changer:
         changed = self._directory_of(self._apply(self._current, change))
         require(
             len(changed.voters ^ self._current.voters) <= 1,
-            "a simple change moves at most one voter",
+            "a simple change must add or remove at most one voter",
             change=change,
         )
         check_membership(changed)
@@ -169,7 +169,7 @@ class Changer:
         The outgoing voters are dropped, and those in ``learners_next`` become learners. Thesis §4.3.
         """
         current = self._current
-        require(current.outgoing, "only a joint membership is left", membership=current)
+        require(current.outgoing, "leave_joint requires a joint configuration", membership=current)
         left = self._directory_of(
             Membership(
                 voters=current.voters,
@@ -183,7 +183,7 @@ class Changer:
     def _require_settled(self) -> None:
         """Raise `ChangePending` if the current membership is a joint configuration. Thesis §4.3."""
         if self._current.outgoing:
-            raise ChangePending("the membership is joint: its own change is not finished")
+            raise ChangePending("cannot change the membership while a joint configuration is in effect")
 
     def _apply(self, base: Membership, change: ConfigChange) -> Membership:
         voters, learners, members = base.voters, base.learners, base.members
@@ -192,7 +192,7 @@ class Changer:
                 id = NodeId(self._index)
                 require(
                     all(member.id < id for member in members),
-                    "an id is never used again",
+                    "replica IDs must not be reused",
                     id=id,
                     members=members,
                 )
@@ -200,24 +200,24 @@ class Changer:
                 members = (*members, Member(id, name, address))
             case Promote(id=id):
                 if id not in learners:
-                    raise UnknownMember(f"no learner {id}")
+                    raise UnknownMember(f"replica {id} is not a learner")
                 voters |= {id}
                 learners -= {id}
             case Demote(id=id):
                 if id not in voters:
-                    raise UnknownMember(f"no voter {id}")
+                    raise UnknownMember(f"replica {id} is not a voter")
                 _require_others(voters, id)
                 voters -= {id}
                 learners |= {id}
             case Remove(id=id):
                 if id not in voters and id not in learners:
-                    raise UnknownMember(f"no replica {id}")
+                    raise UnknownMember(f"unknown replica {id}")
                 _require_others(voters, id)
                 voters -= {id}
                 learners -= {id}
             case Relocate(id=id, address=address):
                 if all(member.id != id for member in members):
-                    raise UnknownMember(f"no replica {id}")
+                    raise UnknownMember(f"unknown replica {id}")
                 members = tuple(
                     replace(member, address=address) if member.id == id else member for member in members
                 )
@@ -241,7 +241,7 @@ class Changer:
 def _require_others(voters: frozenset[NodeId], leaving: NodeId) -> None:
     """Raise `WouldRemoveLastVoter` if ``leaving`` is the only voter."""
     if voters == {leaving}:
-        raise WouldRemoveLastVoter(f"replica {leaving} is the last voter")
+        raise WouldRemoveLastVoter(f"cannot remove or demote replica {leaving}: it is the last voter")
 
 
 class ConfigHistory:
@@ -254,14 +254,14 @@ class ConfigHistory:
     def __init__(self, configs: Sequence[tuple[Index, Membership]]) -> None:
         self._configs = list(configs)
         indexes = [index for index, _ in configs]
-        require(indexes == sorted(set(indexes)), "memberships are kept in log order", indexes=indexes)
+        require(indexes == sorted(set(indexes)), "memberships must be in log order", indexes=indexes)
         self._remember_newest()
 
     def _remember_newest(self) -> None:
         self.index, self.current = self._configs[-1] if self._configs else (Index(0), NOBODY)
 
     def append(self, index: Index, membership: Membership) -> None:
-        require(index > self.index, "memberships are kept in log order", index=index, newest=self.index)
+        require(index > self.index, "memberships must be in log order", index=index, newest=self.index)
         self._configs.append((index, membership))
         self._remember_newest()
 
@@ -340,7 +340,7 @@ def decode_membership(data: bytes) -> Membership:
     try:
         version, *counts, members_count = _HEAD.unpack_from(data)
         if version != _VERSION:
-            raise BadFrame(f"membership of unknown version {version}")
+            raise BadFrame(f"unknown membership format version {version}")
         at = _HEAD.size
         sets = []
         for count in counts:
@@ -355,8 +355,8 @@ def decode_membership(data: bytes) -> Membership:
             members.append(Member(NodeId(id), name, data[at : at + address_length].decode()))
             at += address_length
     except (struct.error, UnicodeDecodeError) as error:
-        raise BadFrame(f"membership: {error}") from error
+        raise BadFrame(f"invalid membership: {error}") from error
     if at != len(data):
-        raise BadFrame(f"membership ends at {at}, data at {len(data)}")
+        raise BadFrame(f"invalid membership: expected {at} bytes, got {len(data)}")
     voters, outgoing, learners, learners_next = sets
     return Membership(voters, outgoing, learners, learners_next, tuple(members))

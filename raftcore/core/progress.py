@@ -52,7 +52,7 @@ class Inflights:
 
     def add(self, last: Index, size: int) -> None:
         """Record a sent `Append` that has ``size`` bytes of data and ends at log index ``last``."""
-        require(not self.is_full, "the window has room for what is sent", last=last)
+        require(not self.is_full, "cannot add a message to a full inflight window", last=last)
         self._sent.append((last, size))
         self._bytes += size
 

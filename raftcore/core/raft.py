@@ -137,7 +137,10 @@ class RaftCore:
         """
         state = self.state
         if message.dst != state.node or message.shard != state.shard:
-            raise WrongReplica(f"message for {message.shard}/{message.dst} at {state.shard}/{state.node}")
+            raise WrongReplica(
+                f"replica {state.node} of shard {state.shard} received a message for replica {message.dst} "
+                f"of shard {message.shard}"
+            )
         if message.term != state.term and not self._settle_term(message):
             return
         if isinstance(message, _FROM_LEADER):
@@ -182,7 +185,7 @@ class RaftCore:
         state = self.state
         require(
             state.leader in (NO_NODE, src) and state.role is not Role.LEADER,
-            "a term has one leader",
+            "a term must have at most one leader",
             term=state.term,
             known=state.leader,
             other=src,
@@ -227,7 +230,7 @@ class RaftCore:
         Thesis §3.3.
         """
         state, former = self.state, self._role
-        require(term >= state.term, "the term never falls", term=state.term, to=term)
+        require(term >= state.term, "the term must not decrease", term=state.term, to=term)
         if term > state.term:
             state.term = term
             state.vote = NO_NODE
@@ -245,7 +248,7 @@ class RaftCore:
         state = self.state
         require(
             state.role is Role.CANDIDATE and state.writes.durable_vote == (state.term, state.node),
-            "only a candidate whose vote is durable becomes leader",
+            "a candidate's vote must be durable before it becomes the leader",
             role=state.role,
             term=state.term,
         )

@@ -56,7 +56,11 @@ class RaftState:
         self.log = RaftLog(recovered, config.tail_bytes_max)
         self.configs = ConfigHistory(recovered.configs)
         self.writes = WriteQueue(hard_state, self.log)
-        require(self.term >= self.log.last_term, "the hard state is never behind the log", term=self.term)
+        require(
+            self.term >= self.log.last_term,
+            "the current term must not be less than the last log term",
+            term=self.term,
+        )
         self.repair_target = recovered.repair_target
         """The end that a log with lost entries must reach before the replica votes again, or `NO_LOG`."""
         self.recovered_applied = recovered.applied
@@ -228,14 +232,21 @@ class RaftState:
         Entries after the snapshot are retained if `keeps_log` is true. Otherwise the log is reset. Thesis §5.
         """
         log = self.log
-        require(meta.index > log.applied, "a snapshot brings news", index=meta.index, applied=log.applied)
+        require(
+            meta.index > log.applied,
+            "a snapshot must be newer than the applied index",
+            index=meta.index,
+            applied=log.applied,
+        )
         self.installing = None
         self.recovered_applied = meta.index
         if self.keeps_log(meta):
             log.fast_forward_applied(meta.index)
             self.compact(Index(meta.index + 1))
         else:
-            require(meta.index > log.commit, "a committed entry is never replaced", index=meta.index)
+            require(
+                meta.index > log.commit, "a snapshot must not replace committed entries", index=meta.index
+            )
             log.restart_after(meta.index, meta.term)
             self.writes.restarted(meta.index)
             self.configs.reset(meta.membership_index, meta.membership)

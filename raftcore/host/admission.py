@@ -51,13 +51,15 @@ class HostAdmission:
         """
         proofs = [request.signed(secret).proof for secret in self._context.config.secrets()]
         if not any(hmac.compare_digest(proof, request.proof) for proof in proofs):
-            raise PeerRefused(f"{request.name} does not know the secret that the members share")
+            raise PeerRefused(f"cannot admit {request.name}: its cluster secret does not match")
         task = self._tasks.get(request.process)
         if task is None:
             if len(self._tasks) >= _AT_ONCE_MAX:
-                raise PeerRefused(f"{_AT_ONCE_MAX} hosts are joining already")
+                raise PeerRefused(
+                    f"too many peers are joining concurrently (limit: {_AT_ONCE_MAX}); retry later"
+                )
             task = self._tasks[request.process] = asyncio.create_task(
-                self._admit(request), name=f"letting {request.name} in"
+                self._admit(request), name=f"admit {request.name}"
             )
             task.add_done_callback(self._ended)
         await asyncio.wait([task], timeout=_ANSWER_S)
@@ -100,7 +102,7 @@ class HostAdmission:
                 await members.promote(name, _STANDSTILL_S)
         except RaftError as error:
             if self._reminders.is_due(f"{name} {request.address} {error}"):
-                log.info("host_not_admitted", member=name, address=request.address, reason=str(error))
+                log.info("join_request_rejected", member=name, address=request.address, reason=str(error))
             raise
 
     def _member(self, name: str) -> Member | None:
@@ -123,11 +125,11 @@ class HostAdmission:
         try:
             found = await self._context.transport.hello(request.address, _PROBE_S)
         except (Unreachable, PeerRefused) as error:
-            raise MembershipError(f"the leader does not reach {request.name}: {error}") from error
+            raise MembershipError(f"the leader cannot reach {request.name}: {error}") from error
         if found.process != request.process:
             raise MembershipError(
-                f"the leader finds {found.name} at {request.address}, and not the host that asks: give "
-                f"{request.name} the address at which the others reach it"
+                f"the leader reached a different process ({found.name}) at {request.address}. Configure "
+                f"{request.name} with the address at which other peers can reach it"
             )
         return found
 
@@ -147,10 +149,10 @@ class HostAdmission:
                 self._namesakes.clear()
             self._namesakes.add(request.process)
         if is_heard or (asked_before and self._members.silence_us(former.id) < BACK_WITHIN_US):
-            answers = "answers" if is_heard else "answered less than 10 min ago"
+            answers = "is running" if is_heard else "was running less than 10 minutes ago"
             raise MembershipError(
-                f"{former.name} is a member, and {answers} at {former.address}: give the host at "
-                f"{request.address} a name of its own"
+                f"duplicate peer name: member {former.name} {answers} at {former.address}. Give the peer at "
+                f"{request.address} a unique name"
             )
 
     async def _answers(self, member: Member, request: JoinRequest) -> bool:

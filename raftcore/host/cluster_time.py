@@ -203,7 +203,7 @@ class ClusterTime:
             count_us = int(asked["count_us"]) if "count_us" in asked else None
             differing = {str(name): int(ahead_us) for name, ahead_us in asked.get("differing", {}).items()}
         except (AttributeError, TypeError) as error:
-            raise ValueError(f"it is none: {error}") from None
+            raise ValueError(f"malformed field: {error}") from None
         own = self.own()
         answer = {
             "count_us": self.count_us(),
@@ -224,6 +224,6 @@ class ClusterTime:
         try:
             count_us, clock_us, is_told = int(told["count_us"]), int(told["clock_us"]), bool(told["told"])
         except (KeyError, TypeError) as error:
-            raise ValueError(f"the answer lacks {error}") from None
+            raise ValueError(f"invalid clock response: missing or malformed field {error}") from None
         middle_us = (asked_us + now_us) // 2
         return ClockAnswer(count_us - now_us, clock_us - middle_us, now_us - middle_us, is_told)

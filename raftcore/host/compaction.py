@@ -110,7 +110,7 @@ class Compactor:
         try:
             await runner.sync()
         except Stalled as error:
-            self._note("state_sync_put_off", error, shard=runner.shard)
+            self._note("state_sync_postponed", error, shard=runner.shard)
         self._loop.wake_applier()
 
     def _compact(self, runner: ReplicaRunner) -> None:
@@ -127,7 +127,7 @@ class Compactor:
         try:
             self._context.store.compact(runner.shard, runner.node, first)
         except Stalled as error:
-            self._note("compaction_put_off", error, shard=runner.shard)
+            self._note("compaction_postponed", error, shard=runner.shard)
             return
         replica.compacted(first)
         sizes.forget(first)
@@ -213,7 +213,7 @@ class Compactor:
         try:
             await asyncio.shield(reclaiming)
         except Stalled as error:
-            self._note("log_space_not_reclaimed", error)
+            self._note("log_reclaim_postponed", error)
             return False
         except asyncio.CancelledError:
             await asyncio.wait([reclaiming])
@@ -226,7 +226,7 @@ class Compactor:
             try:
                 reclaimed = await runner.reclaim()
             except Stalled as error:
-                self._note("state_space_not_reclaimed", error, shard=runner.shard)
+                self._note("state_reclaim_postponed", error, shard=runner.shard)
                 continue
             if reclaimed:
                 log.info("state_space_reclaimed", shard=runner.shard)

@@ -163,11 +163,11 @@ class HostConfig:
             *("write_retry_ms", "reclaim_bytes", "snapshot_bytes_per_s", "snapshot_idle_s"),
         )
         problems = [
-            f"{name} must be positive, is {getattr(self, name)}"
+            f"{name} must be positive, got {getattr(self, name)}"
             for name in positive
             if getattr(self, name) <= 0
         ] + [
-            f"{name} must not be negative, is {getattr(self, name)}"
+            f"{name} must not be negative, got {getattr(self, name)}"
             for name in (
                 "trailing_entries",
                 "trailing_bytes",

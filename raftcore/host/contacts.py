@@ -53,7 +53,7 @@ class Contacts:
         """How many more times in this term the leader will query the others for its own address."""
 
     def start(self) -> None:
-        self._looking = asyncio.create_task(self._run(), name="looking for members")
+        self._looking = asyncio.create_task(self._run(), name="member discovery")
         self._looking.add_done_callback(self._ended)
 
     def _ended(self, looking: asyncio.Task[None]) -> None:
@@ -79,7 +79,7 @@ class Contacts:
                 elif runner.replica.state.leader == NO_NODE:
                     await self._look_for_all(runner)
             except RaftError as error:
-                log.debug("members_not_found", name=self._context.config.name, reason=str(error))
+                log.debug("member_discovery_failed", name=self._context.config.name, reason=str(error))
 
     async def _leave_shards(self) -> None:
         """Delete the replicas that were removed from their shards while this host remains in the cluster."""

@@ -134,7 +134,7 @@ class HostContext:
         """
         handler = self.handlers.get(method)
         if handler is None or not self.is_live:
-            raise PeerRefused(f"{self.config.name} does not answer {method!r} now")
+            raise PeerRefused(f"method {method!r} is not available on {self.config.name}")
         return await handler(request)
 
     def note_met(self, name: str, address: str) -> None:
@@ -185,7 +185,7 @@ class HostContext:
             try:
                 runner.replica.stop()
             except Exception as failure:
-                log.error("replica_not_stopped", shard=runner.shard, error=str(failure))
+                log.error("replica_stop_failed", shard=runner.shard, error=str(failure))
 
 
 def now() -> Instant:

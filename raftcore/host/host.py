@@ -210,7 +210,9 @@ class Host:
             async with asyncio.timeout(timeout_s):
                 return await applied
         except TimeoutError:
-            raise OutcomeUnknown(f"the command was not applied within {timeout_s} s") from None
+            raise OutcomeUnknown(
+                f"the command was not applied within {timeout_s} s; it may still be applied later"
+            ) from None
         finally:
             self._batcher.answered()
 
@@ -837,8 +839,8 @@ class Host:
         if self.is_removed:
             name, cluster = self.config.name, self.cluster_id
             return (
-                f"{name} was removed from cluster {cluster}, which goes on without it: add it again, or "
-                "move its data away and start it as a new one"
+                f"{name} was removed from cluster {cluster}. Add it again, or move its data directory aside "
+                "and restart it as a new peer"
             )
         return self._joining.obstacle
 

@@ -99,9 +99,9 @@ def next_step(own: HostInfo, answers: Sequence[AddressAnswer]) -> Step:
         members = [host for host in members if host.cluster_id == own.cluster_id]
     if members and own.has_seed:
         return Wait(
-            f"{own.name} holds a restored state, and {members[0].name} at {members[0].address} belongs to a "
-            "cluster: start it without the list, to be a cluster of its own beside that, or move the data of "
-            "one of them away"
+            f"{own.name} has restored data, but {members[0].name} at {members[0].address} already belongs "
+            f"to a cluster. Start {own.name} without a join list to form a separate cluster, or move the "
+            "data directory of one of the two peers aside"
         )
     if members or own.cluster_id:
         return _step_to_cluster(members)
@@ -117,17 +117,21 @@ def _step_to_cluster(members: Sequence[HostInfo]) -> Step:
     clusters = {host.cluster_id: host for host in members if host.cluster_id not in replaced}
     if len(clusters) > 1:
         found = " and ".join(
-            f"{host.name} at {host.address} to {cluster}" for cluster, host in sorted(clusters.items())
+            f"{host.name} at {host.address} belongs to {cluster}"
+            for cluster, host in sorted(clusters.items())
         )
         return Wait(
-            f"there are two clusters: {found}; take one of them out of the list, or move its data away"
+            f"found more than one cluster: {found}. Remove one of these peers from the join list, or "
+            "move its data directory aside"
         )
     leaders = dict.fromkeys(host.leader for host in members if host.leader and host.cluster_id in clusters)
     if leaders:
         return Ask(tuple(leaders))
     names = " and ".join(sorted({host.name for host in members}))
     return Wait(
-        f"the cluster of {names} has no leader" if names else "no other member of its cluster answers"
+        f"the cluster of {names} has no leader"
+        if names
+        else "no other member of this peer's cluster is reachable"
     )
 
 
@@ -151,8 +155,9 @@ def conflict(own: HostInfo, other: HostInfo, *, is_listed: bool = True) -> str:
     """
     if own.cluster_id in other.replaced_cluster_ids:
         return (
-            f"{other.name} at {other.address} goes on as cluster {other.cluster_id}, in the place of cluster "
-            f"{own.cluster_id}, to which {own.name} belongs: move its data away, and start it again"
+            f"{own.name} belongs to cluster {own.cluster_id}, which was replaced by cluster "
+            f"{other.cluster_id} ({other.name} at {other.address}). Move the data directory of {own.name} "
+            "aside and restart it"
         )
     gone = (own.cluster_id, *own.replaced_cluster_ids, "")
     if other.is_removed or other.cluster_id in gone or own.cluster_id in other.former_cluster_ids:
@@ -166,8 +171,9 @@ def conflict(own: HostInfo, other: HostInfo, *, is_listed: bool = True) -> str:
     elif len(other.members) == 1 and (other.commit, other.address) < (own.commit, own.address):
         return ""
     return (
-        f"{own.name} belongs to cluster {own.cluster_id}, and {other.name} at {other.address}, which is on "
-        f"its list, to cluster {other.cluster_id}: move the data of one of them away, and start it again"
+        f"{own.name} belongs to cluster {own.cluster_id}, but {other.name} at {other.address}, which is in "
+        f"its join list, belongs to cluster {other.cluster_id}. Move the data directory of one of the two "
+        "peers aside and restart it"
     )
 
 
@@ -182,8 +188,8 @@ def duplicated(own: HostInfo, other: HostInfo) -> str:
     if not is_same or other.process == own.process or len(own.members) < 2:
         return ""
     return (
-        f"{own.name} runs at {other.address}, and the data here is a copy of what it has: stop it there "
-        "before it is started here, or move the copy away"
+        f"{own.name} is already running at {other.address}, and this data directory is a copy of its data. "
+        "Stop that process first, or move this copy aside"
     )
 
 
@@ -209,9 +215,9 @@ def superseded(own: HostInfo, hosts: Sequence[HostInfo], places: Container[str] 
         is_in_place = host.address in places or own.address.lower() in _listed(host)
         if is_copy and is_in_place and host.address in own.join:
             return (
-                f"{host.name} at {host.address} goes on as cluster {host.cluster_id} with a backup of "
-                f"{own.cluster_id}, to which {own.name} belongs, and which has no leader: move the data of "
-                f"{own.name} away, or end the other one, and start {own.name} again"
+                f"{own.name} belongs to cluster {own.cluster_id}, which has no leader, and {host.name} at "
+                f"{host.address} has restored a backup of it as cluster {host.cluster_id}. Move the data "
+                f"directory of {own.name} aside or stop the restored cluster, and then restart {own.name}"
             )
     return ""
 
@@ -226,43 +232,49 @@ def _disagreement(own: HostInfo, answers: Sequence[AddressAnswer]) -> str:
             continue
         if host.is_removed:
             return (
-                f"{host.name} at {answer.address} was removed from cluster {host.cluster_id}, and still has "
-                "its data: take it out of the list, or move that away"
+                f"{host.name} at {answer.address} was removed from cluster {host.cluster_id} but still has "
+                "its data. Remove it from the join list, or move its data directory aside"
             )
         if not host.join and not host.has_seed:
             return (
-                f"{host.name} at {answer.address} was given no list: it waits to be added, or forms a cluster"
+                f"{host.name} at {answer.address} has no join list, so it is waiting to be added or "
+                "will form a separate cluster"
             )
         if _listed(host) != _listed(own):
-            return f"{host.name} at {answer.address} was given another list: {', '.join(host.join)}"
+            return f"{host.name} at {answer.address} has a different join list: {', '.join(host.join)}"
         if host.process in reached:
-            return f"{reached[host.process]} and {answer.address} are one host: list each host once"
+            return f"{reached[host.process]} and {answer.address} are the same peer; list each peer only once"
         reached[host.process] = answer.address
         names[host.name] += 1
     name, count = names.most_common(1)[0]
-    return f"{count} hosts are called {name}: give each a name of its own" if count > 1 else ""
+    return f"{count} peers are named {name}; give each peer a unique name" if count > 1 else ""
 
 
 def _step_to_formation(own: HostInfo, hosts: Sequence[HostInfo]) -> Step:
     seeded = [host for host in hosts if host.has_seed]
     if len(seeded) > 1:
         names = " and ".join(sorted(host.name for host in seeded))
-        return Wait(f"{names} hold a restored state each: leave it with one, and move the others' data away")
+        return Wait(
+            f"more than one peer has restored data: {names}. Choose one, and move the data directories of "
+            "the others aside"
+        )
     if all(host.is_reader for host in seeded or hosts):
         names = " and ".join(sorted(host.name for host in seeded or hosts))
-        holding = "holds the restored state, and never votes" if seeded else "never vote"
-        return Wait(f"{names} {holding}: a cluster is formed by a host that does")
+        holding = "the peer with the restored data is a reader" if seeded else "all peers are readers"
+        return Wait(f"cannot form a cluster, because that requires a voter: {holding} ({names})")
     # A DNS name that resolves to several hosts is not the address of any of them.
     candidates = seeded or [
         host for host in hosts if host.address.lower() in _listed(own) and not host.is_reader
     ]
     if not candidates:
         addresses = ", ".join(sorted(host.address for host in hosts))
-        return Wait(f"the hosts have other addresses than the list: {addresses}; write them alike")
+        return Wait(
+            f"the peers' addresses ({addresses}) do not match the join list; spell them the same way in both"
+        )
     former = min(candidates, key=lambda host: host.address.lower())
     if former.process == own.process:
         return Form()
-    return Wait(f"{former.name} at {former.address} is about to form the cluster")
+    return Wait(f"waiting for {former.name} at {former.address} to form the cluster")
 
 
 def _listed(host: HostInfo) -> frozenset[str]:
@@ -285,7 +297,7 @@ class Joining:
     """A background task that joins or forms a cluster, and then watches for conflicting clusters."""
 
     def __init__(self, context: HostContext, replicas: Replicas) -> None:
-        self.obstacle = "it waits to be added to a cluster"
+        self.obstacle = "waiting to be added to a cluster"
         """The reason why this host is not yet a voter. The value is meaningless once it has joined."""
         self._context = context
         self._replicas = replicas
@@ -307,13 +319,16 @@ class Joining:
         if context.config.join:
             begin = self._join
         elif not context.cluster_id and context.config.is_reader:
-            self.obstacle = "it only reads, and waits to be added to a cluster"
+            self.obstacle = "this peer is a reader and is waiting to be added to a cluster"
         elif not context.cluster_id and (bootstrap or context.store.seed() is not None):
-            self.obstacle = "it forms a cluster, unless members of another one count on it"
+            self.obstacle = (
+                "about to form a new cluster, unless an existing cluster lists this peer as a member"
+            )
             begin = self._form_alone
         elif not context.cluster_id:
             self._tell(
-                "it waits to be added to a cluster, as it was told neither whom to join nor to form one"
+                "waiting to be added to a cluster, because this peer has no join list and bootstrap is "
+                "disabled"
             )
         self._joining = asyncio.create_task(self._supervise(begin), name="joining a cluster")
 
@@ -344,7 +359,7 @@ class Joining:
             return
         status = context.status()
         if status is not None and {member.id for member in status.membership.members} == {status.node}:
-            then = "move its directories away before it is started and added again"
+            then = "move its data directories aside before you restart it and add it again"
             context.fail(WrongCluster(self._problem(claim, then)))
 
     def _former_cluster_ids(self) -> tuple[str, ...]:
@@ -361,8 +376,9 @@ class Joining:
     def _problem(self, claim: MembershipClaim, then: str) -> str:
         name = self._context.config.name
         return (
-            f"{name} is a member of cluster {claim.cluster_id}, says {claim.name} at {claim.address}, and "
-            f"has nothing of what it held there: remove {name} from that cluster, and {then}"
+            f"{claim.name} at {claim.address} reports that {name} is a member of cluster "
+            f"{claim.cluster_id}, but {name} has no data from that cluster. Remove {name} from that "
+            f"cluster, and {then}"
         )
 
     async def _supervise(self, join: Callable[[], Awaitable[None]]) -> None:
@@ -458,7 +474,7 @@ class Joining:
         for leader in leaders:
             try:
                 await context.transport.ask_to_join(leader, request, _REQUEST_TIMEOUT_S)
-                return f"the leader at {leader} lets it in, and it copies the state"
+                return f"the leader at {leader} accepted the join request, and this peer is catching up"
             except (Unreachable, PeerRefused) as error:
                 problems.append(str(error))
         return "; ".join(problems)
@@ -467,4 +483,4 @@ class Joining:
         """Record why the host has not joined yet, and log the same reason at most once a minute."""
         self.obstacle = reason
         if self._reminders.is_due(reason):
-            log.info("cluster_awaited", name=self._context.config.name, reason=reason)
+            log.info("waiting_for_cluster", name=self._context.config.name, reason=reason)

@@ -137,7 +137,7 @@ class LogWriter:
         """Pause or resume writes. While paused, log entries and all later changes stay queued."""
         if held != self._is_held:
             self._is_held = held
-            log.info("log_held" if held else "log_resumed")
+            log.info("log_write_paused" if held else "log_resumed")
             self._listener.on_log_advanced()
 
     def write(self) -> None:
@@ -275,7 +275,7 @@ class WatermarkRecorder:
             return
         self._is_dirty = True
         if self._syncing is None:
-            self._syncing = asyncio.create_task(self._sync_while_dirty(), name="sync of the watermarks")
+            self._syncing = asyncio.create_task(self._sync_while_dirty(), name="watermark sync")
 
     async def stop(self) -> None:
         """Sync and close the file."""
@@ -300,7 +300,7 @@ class WatermarkRecorder:
     def _report(self, error: OSError) -> None:
         if not self._is_failing:
             self._is_failing = True
-            log.warning("log_watermark_not_recorded", path=str(self._file.path), error=str(error))
+            log.warning("log_watermark_write_failed", path=str(self._file.path), error=str(error))
 
 
 class Flusher:

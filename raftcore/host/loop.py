@@ -246,7 +246,7 @@ class TurnLoop:
                 runner.replica.step(message)
             except RemoteError as error:
                 counts.messages_dropped += 1
-                log.debug("message_refused", kind=type(message).__name__, src=message.src, error=str(error))
+                log.debug("message_rejected", kind=type(message).__name__, src=message.src, error=str(error))
 
     def _tell_unreachable(self) -> None:
         lost, self._lost = self._lost, set()

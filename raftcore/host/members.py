@@ -104,7 +104,9 @@ class Members:
             async with asyncio.timeout_at(deadline_s):
                 node = NodeId(await self._change(AddLearner(name, address), based_on))
         except TimeoutError:
-            raise OutcomeUnknown(f"adding {name} was not committed within {timeout_s} s") from None
+            raise OutcomeUnknown(
+                f"adding {name} timed out after {timeout_s} s; the change may still be committed"
+            ) from None
         try:
             async with asyncio.timeout_at(deadline_s) as timeout:
                 await self._invite(name, address, node)
@@ -114,8 +116,8 @@ class Members:
         except (TimeoutError, RaftError, asyncio.CancelledError) as error:
             await self._undo(node, name)
             if isinstance(error, TimeoutError):
-                problem = f"{name} at {address} came no nearer within {timeout_s} s"
-                raise MembershipError(f"{problem}; the membership is as before") from error
+                problem = f"cannot add {name} at {address}: it made no progress for {timeout_s} s"
+                raise MembershipError(f"{problem}; the membership is unchanged") from error
             if isinstance(error, (Unreachable, PeerRefused)):
                 raise MembershipError(str(error)) from error
             raise
@@ -137,8 +139,8 @@ class Members:
             return
         address = self._context.runner(self._shard).routes.get(member.id, member.address)
         if (await self._probe(name, address, min(timeout_s, _PROBE_TIMEOUT_S))).is_reader:
-            raise MembershipError(f"{name} is a reader, and never votes")
-        async with _within(timeout_s, f"{name} did not become a voter"):
+            raise MembershipError(f"cannot promote {name}: it is a reader, and readers never vote")
+        async with _within(timeout_s, f"promoting {name}"):
             await self._promote(member.id, based_on=based_on)
         log.info("member_promoted", member=name, node=member.id)
 
@@ -146,7 +148,7 @@ class Members:
         """Demote the voter ``name`` to a learner. The errors are those of `remove`."""
         member = _named(self._leader_status(), name)
         await self.check_removal(name)
-        async with _within(timeout_s, f"{name} did not give its vote back"):
+        async with _within(timeout_s, f"demoting {name}"):
             await self._change(Demote(member.id), based_on)
         log.info("member_demoted", member=name, node=member.id)
 
@@ -158,7 +160,7 @@ class Members:
             UnknownMember: If the replica is not a member.
             OutcomeUnknown: If the change was not committed within ``timeout_s`` seconds.
         """
-        async with _within(timeout_s, f"the address {address} was not committed"):
+        async with _within(timeout_s, f"changing the address of replica {node} to {address}"):
             await self._change(Relocate(node, address))
         log.info("member_relocated", node=node, address=address)
 
@@ -178,7 +180,7 @@ class Members:
         member = _named(self._leader_status(), name)
         if not force:
             await self.check_removal(name)
-        async with _within(timeout_s, f"removing {name} was not committed"):
+        async with _within(timeout_s, f"removing {name}"):
             await self._change(Remove(member.id), based_on)
         log.info("member_removed", member=name, node=member.id)
 
@@ -206,10 +208,11 @@ class Members:
                 return
             if now() - asked_at > _SILENT_ELECTION_TIMEOUTS * raft.config.election_timeout_us:
                 names = sorted(member.name for member in status.membership.members if member.id in silent)
-                verb = "does" if len(names) == 1 else "do"
+                verb = "is" if len(names) == 1 else "are"
                 raise MembershipError(
-                    f"without {name} there would be no majority, since {' and '.join(names)} {verb} not "
-                    "answer: remove who is gone for good, or bring it back"
+                    f"cannot remove or demote {name}: the cluster would lose quorum because "
+                    f"{' and '.join(names)} {verb} unreachable. Restart or remove {' and '.join(names)} "
+                    "first"
                 )
             await asyncio.sleep(_RETRY_S)
 
@@ -225,11 +228,11 @@ class Members:
         if name is None:
             target = self._furthest_voter(status)
             if target is None:
-                raise MembershipError("there is no other voter")
+                raise MembershipError("cannot transfer leadership: there is no other voter")
         else:
             target = _named(status, name).id
             if target not in status.membership.voters:
-                raise MembershipError(f"{name} does not vote")
+                raise MembershipError(f"cannot transfer leadership to {name}: it is not a voter")
         if target != status.node:
             self._replica().transfer_leadership(target)
         try:
@@ -239,9 +242,11 @@ class Members:
                     await asyncio.sleep(_RETRY_S)
                     leader = self._leader()
         except TimeoutError:
-            raise MembershipError(f"leadership did not move within {timeout_s} s") from None
+            raise MembershipError(f"the leadership transfer timed out after {timeout_s} s") from None
         if name not in (None, leader.name):
-            raise MembershipError(f"{leader.name} leads now, not {name}")
+            raise MembershipError(
+                f"the leadership transfer to {name} failed: {leader.name} became the leader"
+            )
         return leader
 
     async def propose(self, command: Callable[[Membership], bytes]) -> bytes:
@@ -276,7 +281,7 @@ class Members:
                 await self.transfer(None, min(left_s, attempt_s))
             except RaftError as error:
                 # The chosen voter may have just failed, so try again with another one.
-                log.debug("leadership_not_handed_over", reason=str(error))
+                log.debug("leadership_transfer_failed", reason=str(error))
                 await asyncio.sleep(_RETRY_S)
 
     def hears(self, node: NodeId) -> bool:
@@ -333,19 +338,19 @@ class Members:
         try:
             hello = await self._context.transport.hello(address, timeout_s)
         except (Unreachable, PeerRefused) as error:
-            raise MembershipError(f"{error}; the membership is as before") from error
+            raise MembershipError(f"{error}; the membership is unchanged") from error
         if hello.name != name:
-            raise MembershipError(f"the host at {address} is called {hello.name}, not {name}")
+            raise MembershipError(f"the peer at {address} is named {hello.name}, not {name}")
         needed = self._context.config.version_needed()
         if hello.version < needed:
             raise MembershipError(
-                f"the host at {address} runs an earlier release, which does not know the cluster's version "
-                f"{needed}: start it with the release that the members run"
+                f"the peer at {address} runs an earlier release that does not support cluster version "
+                f"{needed}. Upgrade it to the release that the members run"
             )
         if hello.cluster_id not in ("", self._context.cluster_id):
             raise MembershipError(
-                f"the host at {address} belongs to cluster {hello.cluster_id}: end it, move its "
-                "directories away, and start it without letting it form a cluster"
+                f"the peer at {address} belongs to cluster {hello.cluster_id}. Stop it, move its data "
+                "directories aside, and restart it with bootstrap disabled"
             )
         return hello
 
@@ -360,8 +365,8 @@ class Members:
                 status = self._leader_status()
                 if based_on not in (None, status.membership_index):
                     raise ConfigMoved(
-                        f"the membership was changed by entry {status.membership_index}, after {based_on}: "
-                        "look at it and decide again"
+                        f"the membership changed at index {status.membership_index}, but the request is "
+                        f"based on index {based_on}. Review the current membership and retry"
                     )
                 changed: asyncio.Future[Index] = asyncio.get_running_loop().create_future()
                 try:
@@ -381,7 +386,7 @@ class Members:
             try:
                 return await self._context.transport.invite(address, invitation, _PROBE_TIMEOUT_S)
             except Unreachable as error:
-                log.info("invitation_unanswered", member=name, address=address, error=str(error))
+                log.info("invitation_failed", member=name, address=address, error=str(error))
                 await asyncio.sleep(_RETRY_S)
 
     async def _promote(
@@ -416,8 +421,10 @@ class Members:
         except UnknownMember:
             return
         except (RaftError, TimeoutError) as error:
-            log.warning("member_not_removed_again", member=name, node=node, error=str(error))
-            raise OutcomeUnknown(f"{name} was added as a learner and could not be removed again") from error
+            log.warning("member_rollback_failed", member=name, node=node, error=str(error))
+            raise OutcomeUnknown(
+                f"{name} was added as a learner, and rolling back the change failed; check the membership"
+            ) from error
 
 
 class _CatchingUp:
@@ -486,11 +493,13 @@ async def _within(timeout_s: float, failure: str) -> AsyncIterator[None]:
         async with asyncio.timeout(timeout_s):
             yield
     except TimeoutError:
-        raise OutcomeUnknown(f"{failure} within {timeout_s} s") from None
+        raise OutcomeUnknown(
+            f"{failure} timed out after {timeout_s} s; the change may still be committed"
+        ) from None
 
 
 def _named(status: ReplicaStatus, name: str) -> Member:
     for member in status.membership.members:
         if member.name == name:
             return member
-    raise UnknownMember(f"nobody is called {name}")
+    raise UnknownMember(f"unknown peer {name!r}")

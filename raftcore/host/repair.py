@@ -149,7 +149,9 @@ class Repairer:
             if not _is_damaged(runner):
                 break
             if self._reminders.is_due(f"shard {runner.shard}"):
-                log.error("state_not_restored", shard=runner.shard, error=str(runner.damage), peers=failures)
+                log.error(
+                    "state_restore_failed", shard=runner.shard, error=str(runner.damage), peers=failures
+                )
             # A halted leader blocks its shard, so it must find a successor quickly.
             is_urgent = runner.is_halted and raft.role is Role.LEADER
             retry_s = _TICK_S if is_urgent else min(2 * retry_s, _MAX_RETRY_S)
@@ -233,7 +235,7 @@ class Repairer:
         if runner is None or runner.node != request["source"] or runner.stopped:
             raise PeerRefused(f"{name} does not run replica {request['source']} of shard {request['shard']}")
         if _is_damaged(runner):
-            raise PeerRefused(f"the replica on {name} is damaged too")
+            raise PeerRefused(f"the replica on {name} is also damaged")
         if runner.applied > runner.replica.state.applied:
             raise PeerRefused(f"the log on {name} is being repaired")
         return runner

@@ -98,8 +98,8 @@ class Replicas:
             return
         if identity.name != config.name:
             raise StorageError(
-                f"{config.data_dir} belongs to {identity.name}: start it under that name, or {config.name} "
-                "with directories of its own"
+                f"{config.data_dir} belongs to {identity.name}, not {config.name}. Start the peer as "
+                f"{identity.name}, or give {config.name} a separate data directory"
             )
         store.discard_all_but(identity.replicas)
         if not identity.is_removed:
@@ -138,7 +138,7 @@ class Replicas:
         context, name = self._context, self._context.config.name
         async with context.changing:
             if not context.running:
-                raise PeerRefused(f"{name} is stopping")
+                raise PeerRefused(f"{name} is shutting down")
             if is_new(invitation, name, context.identity):
                 await self._replace(invitation)
         self._loop.wake()
@@ -199,7 +199,7 @@ class Replicas:
     def look_for_created_shards(self) -> None:
         """Start to create the local replicas of any new shards that this host's states list."""
         if self._due() is not None:
-            creating = asyncio.create_task(self._create_all(), name="creation of shards")
+            creating = asyncio.create_task(self._create_all(), name="shard creation")
             self._creating.add(creating)
             creating.add_done_callback(self._creating.discard)
 
@@ -251,7 +251,11 @@ class Replicas:
             own = Member(node, context.config.name, context.config.address)
             membership = Membership(frozenset((node,)), members=(own,))
             behind = SnapshotMeta(index, created.term, membership, index, behind.id)
-        require(applied in (0, behind.index), "a shard begins empty, or with a backup", applied=applied)
+        require(
+            applied in (0, behind.index),
+            "the state of a new shard must be empty or restored from a backup",
+            applied=applied,
+        )
         identity = with_replica(context.identity, shard, node, behind.index)
         try:
             context.store.begin(identity, shard, node, behind)
@@ -284,7 +288,7 @@ class Replicas:
             assert context.identity is not None
             others = tuple(each for each in context.identity.replicas if each[0] != runner.shard)
             context.identity = replace(context.identity, replicas=others)
-            log.info("shard_left", name=context.config.name, shard=runner.shard, node=runner.node)
+            log.info("replica_deleted", name=context.config.name, shard=runner.shard, node=runner.node)
             try:
                 context.store.set_identity(context.identity)
                 del context.runners[runner.shard]
@@ -325,7 +329,7 @@ class Replicas:
             try:
                 await runner.stop(sync=sync)
             except Exception as error:
-                log.error("state_not_closed", shard=runner.shard, error=f"{type(error).__name__}: {error}")
+                log.error("state_close_failed", shard=runner.shard, error=f"{type(error).__name__}: {error}")
 
     async def _run(self, shard: ShardId, node: NodeId) -> ReplicaRunner:
         machine = self._check_state(shard, node)
@@ -378,7 +382,10 @@ def begun(machine: StateMachine, identity: HostIdentity, shard: ShardId) -> Inde
     behind = dict(identity.begun).get(shard, Index(0))
     if behind:
         if not isinstance(machine, NewShardMachine):
-            raise StorageError(f"{type(machine).__name__} cannot begin behind an entry of another shard")
+            raise StorageError(
+                f"{type(machine).__name__} cannot be used for a new shard: it does not implement "
+                "NewShardMachine"
+            )
         machine.begin(behind)
     return behind
 
@@ -432,11 +439,13 @@ def leave_others(
     """
     former = store.identity()
     if former is None:
-        raise StorageError("this peer belongs to no cluster")
+        raise StorageError("this peer does not belong to a cluster")
     writes = []
     for shard, node in former.replicas:
         if store.pending_install(shard, node) is not None:
-            raise StorageError("this peer was receiving a snapshot, and has no whole state: take another one")
+            raise StorageError(
+                "this peer's state is incomplete because it was installing a snapshot; use another peer"
+            )
         log = store.recover(shard, node, applied(shard, node), 0)
         member = Member(node, former.name, address)
         membership = Membership(voters=frozenset((node,)), members=(member,))
@@ -477,7 +486,7 @@ def is_new(invitation: Invitation, name: str, identity: HostIdentity | None) -> 
     if identity is not None and identity.cluster_id != invitation.cluster_id:
         raise PeerRefused(f"{name} belongs to cluster {identity.cluster_id}")
     if invitation.name != name:
-        raise PeerRefused(f"this host is called {name}, not {invitation.name}")
+        raise PeerRefused(f"this peer is named {name}, not {invitation.name}")
     if invitation.shard != FIRST_SHARD and (identity is None or identity.is_removed):
         raise PeerRefused(f"{name} is not a member of the cluster yet")
     former = dict(identity.replicas).get(invitation.shard) if identity is not None else None
@@ -496,8 +505,8 @@ def check_plausible(invitation: Invitation, raft: RaftState) -> None:
     """
     # A replica that has received no entries yet has an ID far beyond the end of its log.
     if invitation.node > max(raft.last_index, raft.node) + _AHEAD_MAX:
-        ends = f"the log of {invitation.name} ends at {raft.last_index}"
-        raise PeerRefused(f"no replica has id {invitation.node}: {ends}")
+        ends = f"the log of {invitation.name} ends at index {raft.last_index}"
+        raise PeerRefused(f"invalid replica ID {invitation.node}: {ends}")
 
 
 def check_removed(name: str, raft: RaftState) -> None:
@@ -511,7 +520,7 @@ def check_removed(name: str, raft: RaftState) -> None:
         PeerRefused: If the replica is the leader, is in contact with a leader, or is still a voter.
     """
     if raft.role is Role.LEADER:
-        raise PeerRefused(f"{name} still leads, as replica {raft.node}: remove it first")
+        raise PeerRefused(f"{name} is still the leader (replica {raft.node}); remove it first")
     if raft.is_removed:
         return
     is_member = raft.node in everybody(raft.membership)
@@ -520,11 +529,13 @@ def check_removed(name: str, raft: RaftState) -> None:
     silence_us = raft.now - max(raft.started_at, raft.leader_contact)
     if raft.leader != NO_NODE or silence_us < _SILENT_ELECTION_TIMEOUTS * raft.config.election_timeout_us:
         if raft.last_index or raft.leader != NO_NODE:
-            raise PeerRefused(f"{name} still hears its leader, as replica {raft.node}: remove it first")
+            raise PeerRefused(
+                f"{name} is still in contact with its leader (replica {raft.node}); remove it first"
+            )
     elif is_voter(raft.membership, raft.node):
         raise PeerRefused(
-            f"{name} still votes, as replica {raft.node}, and was not told that it is removed: when it is, "
-            "move its directories away"
+            f"{name} is still a voter (replica {raft.node}) and has no record of its removal. If it was "
+            "removed, move its data directories aside"
         )
 
 

@@ -358,7 +358,7 @@ class ReplicaRunner:
         await self.verify(path, is_scrub=True)
         if damage is not None and damage is self.damage and not self.is_restoring:
             self.damage = store.damage = None
-            log.info("state_intact_again", shard=self.shard)
+            log.info("state_damage_cleared", shard=self.shard)
 
     async def _link_state(self, path: Path) -> Index:
         async with self._maintenance:
@@ -483,7 +483,7 @@ class ReplicaRunner:
                 if sync:
                     await self.sync_held()
             except Stalled as error:
-                log.info("state_sync_put_off", shard=self.shard, error=str(error))
+                log.info("state_sync_postponed", shard=self.shard, error=str(error))
             finally:
                 await asyncio.to_thread(self._thread.shutdown)
                 self.machine.close()

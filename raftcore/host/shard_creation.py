@@ -19,6 +19,7 @@ import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from raftcore.core.errors import BadFrame
 from raftcore.core.membership import decode_membership, encode_membership, everybody
 from raftcore.core.types import Index, Membership, NodeId, ShardId, SnapshotMeta, Term
 from raftcore.host.machine import StateMachine
@@ -62,9 +63,10 @@ class CreatedShard:
             data: The output of `encode`.
 
         Raises:
-            BadFrame: If the membership is malformed.
-            struct.error: If ``data`` is shorter than the header.
+            BadFrame: If ``data`` is truncated or malformed.
         """
+        if len(data) < _HEAD.size:
+            raise BadFrame(f"truncated shard record: expected at least {_HEAD.size} bytes, got {len(data)}")
         shard, index, term = _HEAD.unpack_from(data)
         return cls(ShardId(shard), Index(index), Term(term), decode_membership(data[_HEAD.size :]))
 

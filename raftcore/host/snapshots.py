@@ -156,9 +156,9 @@ class Manifest:
                 for path, size, crc in json.loads(data)["files"]
             )
         except (ValueError, KeyError, TypeError) as error:
-            raise BadFrame(f"snapshot manifest: {error}") from error
+            raise BadFrame(f"invalid snapshot manifest: {error}") from error
         if len({file.path for file in files}) != len(files) or any(file.size_bytes < 0 for file in files):
-            raise BadFrame("snapshot manifest: a path comes twice or a size is negative")
+            raise BadFrame("invalid snapshot manifest: duplicate path or negative file size")
         return cls(files)
 
 
@@ -185,10 +185,10 @@ def _files_below(directory: Path) -> Iterator[Path]:
 def _checked_path(path: object) -> str:
     """Return ``path`` if it is a normalized relative path without "..", or raise `ValueError`."""
     if not isinstance(path, str) or not path or "\0" in path:
-        raise ValueError(f"{path!r} is no path")
+        raise ValueError(f"invalid path {path!r}")
     parts = PurePosixPath(path).parts
     if not parts or ".." in parts or parts[0] == "/" or "/".join(parts) != path:
-        raise ValueError(f"{path!r} leads out of the snapshot")
+        raise ValueError(f"path {path!r} is outside the snapshot directory")
     return path
 
 
@@ -338,7 +338,7 @@ class OutgoingSnapshots:
         for made in list(self._made):
             idle = [peer for peer, each in made.transfers.items() if now_s - each.touched_s > idle_s]
             for peer in idle:
-                log.warning("snapshot_not_pulled", id=made.meta.id, peer=peer, idle_s=idle_s)
+                log.warning("snapshot_transfer_timed_out", id=made.meta.id, peer=peer, idle_s=idle_s)
                 self.pulled(made.meta.id, peer, ok=False)
             if not made.transfers and now_s - made.touched_s > idle_s:
                 await self._remove(made)
@@ -352,7 +352,9 @@ class OutgoingSnapshots:
         made = self._find(id, node)
         listed = made.manifest.file(path)
         if listed is None or offset < 0:
-            raise PeerRefused(f"snapshot {id} has no file {path!r} to be read from {offset}")
+            raise PeerRefused(
+                f"cannot read {path!r} at offset {offset} from snapshot {id}: unknown file or invalid offset"
+            )
         crc = 0
         with (made.directory / path).open("rb") as file:
             file.seek(offset)
@@ -390,10 +392,12 @@ class OutgoingSnapshots:
             made = _Checkpoint(runner, meta, directory, manifest, time.monotonic())
             self._context.saturation.snapshots_s.append(time.monotonic() - begun_s)
             self._made.append(made)
-            log.info("snapshot_made", id=id, index=index, bytes=manifest.size_bytes)
+            log.info("snapshot_created", id=id, index=index, bytes=manifest.size_bytes)
         except (OSError, DiskFull, Stalled) as error:
             # The log is unaffected. The peer's next response triggers another attempt.
-            log.warning("snapshot_not_made", shard=runner.shard, error=f"{type(error).__name__}: {error}")
+            log.warning(
+                "snapshot_creation_failed", shard=runner.shard, error=f"{type(error).__name__}: {error}"
+            )
         except Exception as error:
             self._context.fail(error)
         finally:
@@ -431,7 +435,7 @@ class OutgoingSnapshots:
             if made.meta.id == id and node in made.transfers:
                 made.touched_s = made.transfers[node].touched_s = now_s
                 return made
-        raise PeerRefused(f"snapshot {id} is not offered to replica {node}")
+        raise PeerRefused(f"snapshot {id} is not available to replica {node}")
 
     async def _throttle(self, size_bytes: int) -> None:
         """Sleep as long as needed to hold all transfers together to `HostConfig.snapshot_bytes_per_s`."""
@@ -513,7 +517,8 @@ class IncomingSnapshots:
             applied = await asyncio.to_thread(machine.install, files)
         if applied < meta.index:
             raise DataLost(
-                f"the state has applied {applied}, and the snapshot to install, {meta.index}, is gone"
+                f"cannot resume the installation of the snapshot at index {meta.index}: its files are "
+                f"missing, and the state is at index {applied}"
             )
         if applied == meta.index:
             store.install(shard, node, meta)
@@ -614,7 +619,7 @@ class _Pull:
                     await self._pull_all(pull)
                 return
             except (Unreachable, PeerRefused, BadFrame, OSError) as error:
-                log.warning("snapshot_pull_broken", id=self._meta.id, source=address, error=str(error))
+                log.warning("snapshot_download_failed", id=self._meta.id, source=address, error=str(error))
                 self._failures += 1
             if self._received_bytes > received_bytes:
                 retry_s = _RETRY_FIRST_S
@@ -661,7 +666,10 @@ class _Pull:
         wanted_bytes = (manifest.size_bytes - directory_bytes(self._files)) * _FREE_SHARE
         free_bytes = shutil.disk_usage(self._files).free
         if wanted_bytes > free_bytes:
-            raise OSError(f"{wanted_bytes:.0f} bytes are needed in {self._place}, {free_bytes} are free")
+            raise OSError(
+                f"not enough disk space in {self._place}: {wanted_bytes:.0f} bytes required, {free_bytes} "
+                "available"
+            )
         for path in list(_files_below(self._files)):
             if manifest.file(path.relative_to(self._files).as_posix()) is None:
                 path.unlink()
@@ -683,7 +691,10 @@ class _Pull:
                     self._received_bytes += len(data)
         if (size_bytes, crc) != (file.size_bytes, file.crc):
             path.unlink()
-            raise BadFrame(f"{file.path} of snapshot {self._meta.id} fails its checksum: it is pulled again")
+            raise BadFrame(
+                f"checksum mismatch in {file.path} of snapshot {self._meta.id}; the file will be downloaded "
+                "again"
+            )
 
     async def _install(self) -> None:
         """Suspend the replica, and replace its state and its log with the received snapshot."""
@@ -699,9 +710,19 @@ class _Pull:
                 if wanted := self._is_wanted:
                     kept = runner.replica.state.keeps_log(meta)
                     applied = await asyncio.to_thread(runner.machine.install, self._files)
-                    require(applied == meta.index, "a snapshot is what it says", applied=applied, meta=meta)
+                    require(
+                        applied == meta.index,
+                        "the installed state must match the snapshot index",
+                        applied=applied,
+                        meta=meta,
+                    )
                     has_kept = await self._write(lambda: store.install(runner.shard, runner.node, meta))
-                    require(kept == has_kept, "log and log store agree", core=kept, store=has_kept)
+                    require(
+                        kept == has_kept,
+                        "the core and the log store must agree on whether the log is retained",
+                        core=kept,
+                        store=has_kept,
+                    )
                     runner.installed(meta)
                     log.info("snapshot_installed", id=meta.id, index=meta.index, log_kept=kept)
             finally:
@@ -725,7 +746,7 @@ class _Pull:
             async with self._context.transport.pull(address) as pull:
                 await pull.pulled(self._meta.id, self._runner.node, ok=True)
         except (Unreachable, PeerRefused) as error:
-            log.debug("snapshot_end_not_told", id=self._meta.id, error=str(error))
+            log.debug("snapshot_report_failed", id=self._meta.id, error=str(error))
 
     async def _write(self, write: Callable[[], _Result]) -> _Result:
         """Call ``write`` until the log store no longer stalls, wait for the sync, and return the result."""
@@ -772,7 +793,12 @@ class _Restore(_Pull):
                 if not (self._is_wanted and self._can_install):
                     return
                 applied = await asyncio.to_thread(runner.machine.install, self._files)
-                require(applied == meta.index, "a snapshot is what it says", applied=applied, meta=meta)
+                require(
+                    applied == meta.index,
+                    "the installed state must match the snapshot index",
+                    applied=applied,
+                    meta=meta,
+                )
                 runner.restored(applied)
             finally:
                 self._loop.resume(runner)

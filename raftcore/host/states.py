@@ -61,14 +61,15 @@ def check_state(
         # The state of another shard shows that the disk is mounted, so this one is lost and can be restored.
         if first_index > begun + 1 and not any(place.glob("state-*")):
             raise DataLost(
-                f"{place} holds no state of {own}, and its log, in {log_place}, begins at entry "
-                f"{first_index}: the disk of the state may not be mounted"
+                f"the state of {own} is missing from {place}, and its log in {log_place} starts at entry "
+                f"{first_index}. Check that the state's disk is mounted"
             )
         return
     raise StorageError(
-        f"{log_place} holds the log of {own}, and {place} the state of another one, {others[0].name}: are "
-        "directories of two hosts mixed up? Nothing was changed: start each with its own log and state. If "
-        "one of these is lost, and the other hosts have a majority, move both away, and start again"
+        f"log and state do not match: {log_place} contains the log of {own}, but {place} contains the state "
+        f"of another replica ({others[0].name}). Nothing was changed. Check whether the directories of two "
+        "peers are mixed up, and start each peer with its own log and state. If one of them is lost and "
+        "the other peers have a quorum, move both aside and restart"
     )
 
 
@@ -99,7 +100,9 @@ def open_state(machine: StateMachine, min_applied: Index, scratch: Path) -> Inde
     try:
         applied = machine.open()
         if applied < min_applied:
-            raise DataLost(f"the state has applied {applied}, but the log starts after entry {min_applied}")
+            raise DataLost(
+                f"the state has applied index {applied}, but the log starts after entry {min_applied}"
+            )
     except (Corrupt, DataLost):
         machine.close()
         if directory is not None:

@@ -118,7 +118,7 @@ async def _call(options: argparse.Namespace) -> int:
                     _print(item)
                 if found.more:
                     after = os.fsdecode(found.items[-1].key)
-                    print(f"raftcore.kv: more: go on with --after {after!r}", file=sys.stderr)
+                    print(f"raftcore.kv: more keys match; continue with --after {after!r}", file=sys.stderr)
             case "watch":
                 left = options.count
                 async for change in client.watch(options.prefix, options.from_index):
@@ -164,50 +164,76 @@ _SERVE = (
     " --trailing-entries"
 )
 _COMMANDS = {
-    "serve": ("run one node until it is told to stop", _SERVE),
+    "serve": ("run a node until it receives SIGINT or SIGTERM", _SERVE),
     "set": ("set a key", "key value --ttl-ms --lease --if-version --if-value"),
     "get": ("print a key's value", "key --stale"),
     "delete": ("delete a key", "key"),
-    "keep-lease": ("begin or keep a lease, and print its number", "name ttl_ms"),
-    "end-lease": ("end a lease, and its keys", "name"),
-    "scan": ("print keys that begin with a prefix, one JSON object a line", "prefix --limit --after --stale"),
+    "keep-lease": ("create or renew a lease, and print its number", "name ttl_ms"),
+    "end-lease": ("revoke a lease and delete its keys", "name"),
+    "scan": ("print the keys with a prefix, as one JSON object per line", "prefix --limit --after --stale"),
     "watch": (
-        "print keys and then their changes, one JSON object a line",
+        "print the current keys and then their changes, as one JSON object per line",
         "--from-index --prefix --count",
     ),
     "add-node": ("add a voter", "name address"),
-    "add-learner": ("add a member that only listens", "name address"),
-    "promote": ("make a learner a voter", "name"),
+    "add-learner": ("add a learner (a non-voting member)", "name address"),
+    "promote": ("promote a learner to a voter", "name"),
     "remove-node": ("remove a member", "name"),
-    "transfer": ("move leadership, to anybody when no name is given", "name?"),
-    "info": ("print what the first endpoint knows, as JSON", ""),
-    "ping": ("succeed when the first endpoint answers", ""),
+    "transfer": ("transfer leadership to a node (default: the most up-to-date voter)", "name?"),
+    "info": ("print the status of the first endpoint as JSON", ""),
+    "ping": ("check that the first endpoint responds", ""),
 }
 _ARGUMENTS: dict[str, dict[str, Any]] = {
     "--name": {"required": True},
     "--address": {"required": True, "help": "host:port at which members and clients reach this node"},
     "--data-dir": {"required": True, "type": Path},
-    "--bootstrap": {"action": "store_true", "help": "form a cluster, when the node is new"},
-    "--in-memory": {"action": "store_true", "help": "keep the state in memory; for small states"},
+    "--bootstrap": {"action": "store_true", "help": "form a new cluster if the node has no data"},
+    "--in-memory": {"action": "store_true", "help": "store the state in memory (for small data sets)"},
     "--election-timeout-ms": {"type": int, "default": 600},
-    "--sync-interval-s": {"type": float, "default": 60.0, "help": "how often the state is made durable"},
-    "--trailing-entries": {"type": int, "default": 10_000, "help": "log kept below what is durable"},
+    "--sync-interval-s": {
+        "type": float,
+        "default": 60.0,
+        "help": "seconds between syncs of the state to disk (default: 60)",
+    },
+    "--trailing-entries": {
+        "type": int,
+        "default": 10_000,
+        "help": "number of log entries to retain after compaction (default: 10000)",
+    },
     "key": {"type": os.fsencode},
     "value": {"type": os.fsencode},
     "prefix": {"type": os.fsencode},
     "name?": {"nargs": "?", "default": ""},
-    "--ttl-ms": {"type": int, "default": 0, "help": "the key expires after this time"},
+    "--ttl-ms": {"type": int, "default": 0, "help": "time to live in milliseconds (default: no expiry)"},
     "ttl_ms": {"type": int},
-    "--lease": {"type": os.fsencode, "default": b"", "help": "the key ends with this lease"},
-    "--if-version": {"type": int, "help": "only if the key has this version; 0: is not there"},
-    "--if-value": {"type": os.fsencode, "help": "only if the key has this value"},
-    "--stale": {"action": "store_true", "help": "read what the node has, old or not"},
+    "--lease": {
+        "type": os.fsencode,
+        "default": b"",
+        "help": "lease to attach the key to; the key is deleted when the lease expires",
+    },
+    "--if-version": {
+        "type": int,
+        "help": "expected version of the key (0 means that the key must not exist)",
+    },
+    "--if-value": {"type": os.fsencode, "help": "expected value of the key"},
+    "--stale": {"action": "store_true", "help": "allow a stale read from the node's local state"},
     "--limit": {"type": int, "default": 100},
-    "--after": {"type": os.fsencode, "default": b"", "help": "begin behind this key"},
-    "--from-index": {"type": int, "default": 0, "help": "changes from there on, without the state"},
+    "--after": {"type": os.fsencode, "default": b"", "help": "key after which the scan starts"},
+    "--from-index": {
+        "type": int,
+        "default": 0,
+        "help": "log index of the first change to print, instead of the current keys",
+    },
     "--prefix": {"type": os.fsencode, "default": b""},
-    "--count": {"type": int, "default": 0, "help": "end after so many changes"},
-    "--endpoints": {"default": "127.0.0.1:7400", "help": "host:port,... of nodes"},
+    "--count": {
+        "type": int,
+        "default": 0,
+        "help": "number of changes after which to exit (default: unlimited)",
+    },
+    "--endpoints": {
+        "default": "127.0.0.1:7400",
+        "help": "comma-separated host:port list of nodes (default: 127.0.0.1:7400)",
+    },
     "--timeout-s": {"type": float, "default": 10.0},
 }
 

@@ -46,7 +46,7 @@ class KvClient:
 
     def __init__(self, endpoints: Sequence[str], timeout_s: float = 10.0, attempt_s: float = 2.0) -> None:
         if not endpoints:
-            raise ValueError("at least one endpoint is needed")
+            raise ValueError("at least one endpoint is required")
         self._endpoints = list(endpoints)
         self._timeout_s = timeout_s
         self._attempt_s = attempt_s
@@ -196,7 +196,7 @@ class KvClient:
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._timeout_s
         changes_members = request.HasField("change")
-        may_be_done, problem = False, "no node was asked"
+        may_be_done, problem = False, "the request timed out before it was sent"
         while (remaining_s := deadline_s - loop.time()) > 0:
             request.cluster_id = self._cluster_id
             attempt_s = remaining_s if changes_members else min(self._attempt_s, remaining_s)

@@ -33,7 +33,7 @@ class NotTheLeader(KvError):
         return str(self.args[0])
 
     def __str__(self) -> str:
-        return f"not the leader; it is at {self.address or 'an unknown address'}"
+        return f"not the leader (leader address: {self.address or 'unknown'})"
 
 
 class Unavailable(KvError):

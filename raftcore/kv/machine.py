@@ -227,7 +227,7 @@ class KvMachine(TableMachine):
             case "sweep":
                 self._sweep(command.sweep.limit)
             case unknown:
-                raise ValueError(f"the log is of a newer version: {unknown}")
+                raise ValueError(f"unknown operation {unknown}: the log was written by a newer release")
         return result
 
     def _set(self, wanted: pb.Set, result: pb.WriteResult) -> None:

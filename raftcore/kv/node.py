@@ -86,12 +86,12 @@ class KvNode:
             case "info":
                 return pb.Answer(info=self._info())
             case _:
-                raise BadRequest("the request holds nothing that this node knows")
+                raise BadRequest("the request is empty or has an unknown type")
 
     async def _change(self, change: pb.ChangeMembers, timeout_s: float) -> None:
         host, name, address = self.host, change.name, change.address
         if change.action.startswith("add-") and (not name or ":" not in address):
-            raise BadRequest(f"address: a node needs a name and host:port, not {name!r} and {address!r}")
+            raise BadRequest(f"address: expected a node name and host:port, got {name!r} and {address!r}")
         try:
             match change.action:
                 case "add-node":
@@ -105,7 +105,7 @@ class KvNode:
                 case "transfer":
                     await host.transfer_leadership(name or None, timeout_s)
                 case unknown:
-                    raise BadRequest(f"action: {unknown!r} is none that this node knows")
+                    raise BadRequest(f"action: unknown action {unknown!r}")
         except RaftError as error:
             raise self.store.told(error) from None
 

@@ -128,14 +128,14 @@ class KvShard:
         """Start the background task that removes expired keys on the leader. Call this after the host
         starts.
         """
-        self._sweeping = asyncio.create_task(self._sweep(), name=f"sweeps of shard {self._shard}")
+        self._sweeping = asyncio.create_task(self._sweep(), name=f"expiry sweep of shard {self._shard}")
 
     async def stop(self) -> None:
         """Stop the background task and close all watches. Call this before the host stops."""
         if self._sweeping is not None:
             self._sweeping.cancel()
             await asyncio.gather(self._sweeping, return_exceptions=True)
-        self._watches.end("this host is stopping")
+        self._watches.end("this peer is shutting down")
 
     def state(self) -> KvMachine:
         """Return the local state machine. It is valid only until the caller's next await.
@@ -162,8 +162,8 @@ class KvShard:
         try:
             if added and self.state().size_bytes + added > self._bytes_max:
                 raise Full(
-                    f"the store has {self.state().size_bytes} bytes of keys and values, and takes no more "
-                    f"than {self._bytes_max}: delete some"
+                    f"the store is full: it holds {self.state().size_bytes} bytes of keys and values, and "
+                    f"the limit is {self._bytes_max}. Delete keys to free space"
                 )
             result = await self._apply(command, timeout_s)
         except raft.RaftError as error:
@@ -198,7 +198,7 @@ class KvShard:
         _check_size("prefix", prefix)
         _check_size("after", after)
         if not 1 <= limit <= SCAN_LIMIT_MAX:
-            raise BadRequest(f"limit: must be 1 to {SCAN_LIMIT_MAX}, is {limit}")
+            raise BadRequest(f"limit: must be between 1 and {SCAN_LIMIT_MAX}, got {limit}")
         return (await self._read(timeout_s, stale=stale)).scan(prefix, limit, after)
 
     async def propose(self, command: bytes, timeout_s: float) -> bytes:
@@ -292,11 +292,13 @@ class KvShard:
                         await self._apply(pb.Command(sweep=pb.Sweep(limit=SWEEP_LIMIT)), _SWEEP_S)
                         continue
             except raft.RaftError as error:
-                log.debug("sweep_put_off", shard=self._shard, reason=str(error))
+                log.debug("sweep_postponed", shard=self._shard, reason=str(error))
             if self._host.leader(self._shard) is not None:
                 heard_s = loop.time()
             elif loop.time() - heard_s > _SILENCE_S:
-                self._watches.end("nobody tells this host what is new")
+                self._watches.end(
+                    "this peer has no contact with a leader, so the watch cannot receive changes"
+                )
             await asyncio.sleep(_SWEEP_S)
 
 
@@ -308,7 +310,7 @@ def _on_the_bus() -> Iterator[None]:
     except (NotTheLeader, Unavailable) as error:
         raise raft.NotAccepted(str(error)) from None
     except DecodeError:
-        raise BadRequest("the bytes are none that this store reads") from None
+        raise BadRequest("cannot decode the request") from None
 
 
 def check(command: pb.Command) -> int:
@@ -330,38 +332,40 @@ def check(command: pb.Command) -> int:
         case "lease":
             _check_size("name", command.lease.name)
             if not 1 <= command.lease.ttl_ms <= TTL_MS_MAX:
-                raise BadRequest(f"ttl_ms: must be 1 to {TTL_MS_MAX}, is {command.lease.ttl_ms}")
+                raise BadRequest(f"ttl_ms: must be between 1 and {TTL_MS_MAX}, got {command.lease.ttl_ms}")
         case "end_lease":
             _check_size("name", command.end_lease.name)
         case _:
-            raise BadRequest(f"operation: must be one that clients may ask for, is {kind}")
+            raise BadRequest(f"operation: unsupported operation {kind}")
     return 0
 
 
 def _check_batch(batch: pb.Batch) -> int:
     for name in ("operations", "conditions"):
         if len(getattr(batch, name)) > BATCH_MAX:
-            raise BadRequest(f"{name}: must be {BATCH_MAX} at most, are {len(getattr(batch, name))}")
+            raise BadRequest(f"{name}: must have at most {BATCH_MAX} items, got {len(getattr(batch, name))}")
     if batch.ByteSize() > BATCH_BYTES_MAX:
         # Reject it before it is forwarded, because processing it would delay the leader's heartbeats.
-        raise BadRequest(f"operations: must have {BATCH_BYTES_MAX} bytes at most, have {batch.ByteSize()}")
+        raise BadRequest(
+            f"operations: must be at most {BATCH_BYTES_MAX} bytes in total, got {batch.ByteSize()}"
+        )
     if not batch.operations:
-        raise BadRequest("operations: there is none")
+        raise BadRequest("operations: must not be empty")
     for number, condition in enumerate(batch.conditions):
         with _within(f"conditions[{number}]"):
             _check_condition(condition)
             if not (condition.HasField("expected_value") or condition.HasField("expected_version")):
-                raise BadRequest("expected_version: is needed, or expected_value")
+                raise BadRequest("expected_version: a condition requires expected_version or expected_value")
     added = 0
     for number, operation in enumerate(batch.operations):
         with _within(f"operations[{number}]"):
             kind = operation.WhichOneof("operation")
             if kind is None:
-                raise BadRequest("set: is needed, or delete")
+                raise BadRequest("set: an operation requires set or delete")
             wanted = operation.set if kind == "set" else operation.delete
             for name in ("expected_value", "expected_version"):
                 if wanted.HasField(name):
-                    raise BadRequest(f"{name}: belongs into a condition of the batch")
+                    raise BadRequest(f"{name}: not allowed in a batch operation; use a condition instead")
             if kind == "set":
                 added += _check_set(operation.set)
             else:
@@ -383,9 +387,9 @@ def _check_set(wanted: pb.Set) -> int:
     if wanted.lease:
         _check_size("lease", wanted.lease)
         if wanted.ttl_ms:
-            raise BadRequest("ttl_ms: a key ends by its lease or by a time of its own, not both")
+            raise BadRequest("ttl_ms: cannot be combined with lease")
     if wanted.ttl_ms > TTL_MS_MAX:
-        raise BadRequest(f"ttl_ms: must be {TTL_MS_MAX} at most, is {wanted.ttl_ms}; 0: the key does not end")
+        raise BadRequest(f"ttl_ms: must be at most {TTL_MS_MAX} (0 means no expiry), got {wanted.ttl_ms}")
     return len(wanted.key) + len(wanted.value)
 
 
@@ -394,10 +398,10 @@ def _check_condition(wanted: pb.Set | pb.Delete | pb.Condition) -> None:
     if wanted.HasField("expected_value"):
         _check_size("expected_value", wanted.expected_value)
         if wanted.HasField("expected_version"):
-            raise BadRequest("expected_value: give it or expected_version, not both")
+            raise BadRequest("expected_value: cannot be combined with expected_version")
 
 
 def _check_size(name: str, value: bytes) -> None:
     least, most = _SIZES[name]
     if not least <= len(value) <= most:
-        raise BadRequest(f"{name}: must have {least} to {most} bytes, has {len(value)}")
+        raise BadRequest(f"{name}: must be between {least} and {most} bytes long, got {len(value)}")

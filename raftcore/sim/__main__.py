@@ -35,7 +35,7 @@ def main() -> int:
                 if not options.quiet or not result.is_clean:
                     print(result.text, flush=True)
                 elif result.seed % _QUIET_EVERY == 0:
-                    print(f"seed {result.seed}: {clean_count} clean", flush=True)
+                    print(f"seed {result.seed}: {clean_count} passed", flush=True)
                 if not result.is_clean:
                     failed.append(result.seed)
                     if not options.keep_going:
@@ -43,27 +43,34 @@ def main() -> int:
     except KeyboardInterrupt:
         pass
     if options.seeds > 1:
-        print(f"{clean_count} seeds ran clean, failed: {failed or 'none'}; go on with --first {following}")
+        print(f"{clean_count} seeds passed, failed: {failed or 'none'}; continue with --first {following}")
     return 1 if failed else 0
 
 
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m raftcore.sim", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=200, help="how many seeds to run")
-    parser.add_argument("--first", "--from", type=int, default=1, help="the first seed: where to go on")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="how many processes run seeds")
-    parser.add_argument("--seed", type=int, help="run this seed alone")
-    parser.add_argument("--trace", action="store_true", help="print everything that happens")
-    parser.add_argument("--quiet", action="store_true", help="print failures and a line now and then")
+    parser.add_argument("--seeds", type=int, default=200, help="number of seeds to run")
+    parser.add_argument("--first", "--from", type=int, default=1, help="first seed to run")
+    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="number of worker processes")
+    parser.add_argument("--seed", type=int, help="run only this seed")
+    parser.add_argument("--trace", action="store_true", help="print every event")
+    parser.add_argument("--quiet", action="store_true", help="print only failures and periodic progress")
     parser.add_argument(
-        "--duration-ms", type=int, default=DURATION_US // 1000, help="virtual time of troubles"
+        "--duration-ms",
+        type=int,
+        default=DURATION_US // 1000,
+        help="duration of the fault injection phase, in virtual milliseconds",
     )
-    parser.add_argument("--without", action="append", default=[], choices=FAULT_NAMES, help="a fault to omit")
     parser.add_argument(
-        "--cluster", action="store_true", help="two shards, whose members follow a desired state"
+        "--without", action="append", default=[], choices=FAULT_NAMES, help="fault to disable"
     )
-    parser.add_argument("--shrink", action="store_true", help="find the faults that a failing seed needs")
-    parser.add_argument("--keep-going", action="store_true", help="report every failing seed")
+    parser.add_argument("--cluster", action="store_true", help="simulate replica placement with two shards")
+    parser.add_argument(
+        "--shrink", action="store_true", help="find the minimal set of faults with which a seed fails"
+    )
+    parser.add_argument(
+        "--keep-going", action="store_true", help="continue after a failure and report every failing seed"
+    )
     options = parser.parse_args()
     if options.seed is not None:
         options.first, options.seeds = options.seed, 1

@@ -208,7 +208,12 @@ class Oracle:
         for position, command in enumerate(decode_group(entry.data)):
             call, _ = decode_command(command)
             demand(call not in self._placed, "a command is applied at most once", call=call, index=index)
-            demand(call not in self._refused, "a refused command never appears", call=call, index=index)
+            demand(
+                call not in self._refused,
+                "a rejected command must never be committed",
+                call=call,
+                index=index,
+            )
             self._placed[call] = b"%d.%d" % (index, position)
 
     def refused(self, call: int) -> None:
@@ -223,7 +228,7 @@ class Oracle:
             self.acknowledged_count += 1
             demand(
                 self._placed.get(call) == outcome,
-                "an acknowledged write is committed, and the answer is its own",
+                "an acknowledged write must be committed and return its own result",
                 call=call,
                 outcome=outcome,
                 placed=self._placed.get(call),
@@ -231,7 +236,11 @@ class Oracle:
         elif isinstance(outcome, NotAccepted):
             self._refuse(call)
         else:
-            demand(isinstance(outcome, OutcomeUnknown), "a write ends in one of three ways", outcome=outcome)
+            demand(
+                isinstance(outcome, OutcomeUnknown),
+                "a write must succeed, be rejected or have an unknown outcome",
+                outcome=outcome,
+            )
             self.unknown_count += 1
 
     def read_ended(self, call: int, outcome: Index | RaftError, applied: Index, register: int | None) -> None:
@@ -246,12 +255,16 @@ class Oracle:
         self._end(call, outcome)
         self._calls[call].seen = register
         if isinstance(outcome, RaftError):
-            demand(isinstance(outcome, ReadFailed | NotAccepted), "a read fails cleanly", outcome=outcome)
+            demand(
+                isinstance(outcome, ReadFailed | NotAccepted),
+                "a failed read must report an expected error",
+                outcome=outcome,
+            )
             return
         self.read_count += 1
         demand(
             self._calls[call].floor <= outcome <= applied,
-            "a read sees everything committed before it began, and what it sees is applied",
+            "a read must see all earlier commits, and only applied entries",
             call=call,
             committed_at_begin=self._calls[call].floor,
             read_index=outcome,
@@ -262,7 +275,12 @@ class Oracle:
         self._end(call, outcome)
         if not isinstance(outcome, RaftError):
             self.change_count += 1
-            demand(outcome <= self._commit(), "a finished change is committed", call=call, index=outcome)
+            demand(
+                outcome <= self._commit(),
+                "a completed membership change must be committed",
+                call=call,
+                index=outcome,
+            )
 
     def stopped(self, node: NodeId, life: int) -> None:
         """Check that a graceful shutdown of incarnation ``life`` of host ``node`` completed all its calls."""
@@ -271,7 +289,9 @@ class Oracle:
             for number, call in enumerate(self._calls)
             if call.outcome is None and call.node == node and call.life == life
         ]
-        demand(not open_calls, "stopping ends every call", node=node, open=open_calls[:10])
+        demand(
+            not open_calls, "a graceful shutdown must complete every call", node=node, open=open_calls[:10]
+        )
 
     def crashed(self, node: NodeId, life: int) -> None:
         """Mark all open calls on incarnation ``life`` of the crashed host ``node`` as unknown."""
@@ -288,16 +308,16 @@ class Oracle:
     def all_ended(self) -> None:
         """Raise `Violation` if any call has not completed."""
         open_calls = [number for number, call in enumerate(self._calls) if call.outcome is None]
-        demand(not open_calls, "every call ends", open=open_calls[:10], count=len(open_calls))
+        demand(not open_calls, "every call must complete", open=open_calls[:10], count=len(open_calls))
 
     def linearizable(self) -> None:
         """Raise `Violation` if the history is not linearizable, or if the checker cannot decide that."""
         try:
             violation = check(self.history())
         except Undecided as error:
-            raise Violation(f"whether what clients saw is linearizable can be decided: {error}") from error
+            raise Violation(f"cannot decide whether the history is linearizable: {error}") from error
         if violation is not None:
-            raise Violation(f"what clients saw is linearizable: {violation}")
+            raise Violation(f"the history must be linearizable: {violation}")
 
     def history(self) -> list[Operation]:
         """Return the reads and writes for the linearizability check, except those that definitely failed."""
@@ -323,7 +343,7 @@ class Oracle:
     def _end(self, call: int, outcome: bytes | Index | RaftError) -> None:
         demand(
             self._calls[call].outcome is None,
-            "a call ends once",
+            "a call must complete only once",
             call=call,
             first=self._calls[call].outcome,
             second=outcome,
@@ -334,5 +354,10 @@ class Oracle:
 
     def _refuse(self, call: int) -> None:
         self.refused_count += 1
-        demand(call not in self._placed, "a refused write is in no log", call=call, at=self._placed.get(call))
+        demand(
+            call not in self._placed,
+            "a rejected write must not be in any log",
+            call=call,
+            at=self._placed.get(call),
+        )
         self._refused.add(call)

@@ -115,7 +115,7 @@ class Invariants:
         """Check that a host that has just started still has its durable term and its vote."""
         demand(
             raft.term >= self._durable_terms.get(host.node, 0),
-            "a restart keeps the term that was durable",
+            "a restart must preserve the durable term",
             node=host.node,
             term=raft.term,
             durable=self._durable_terms.get(host.node),
@@ -127,7 +127,11 @@ class Invariants:
         )
         voted_for = self._votes.get((host.node, raft.term), raft.vote)
         demand(
-            raft.vote == voted_for, "a restart keeps the vote", node=host.node, vote=raft.vote, cast=voted_for
+            raft.vote == voted_for,
+            "a restart must preserve the vote",
+            node=host.node,
+            vote=raft.vote,
+            cast=voted_for,
         )
         seen = self._seen[host.node] = _Seen(host.life)
         seen.term = raft.term
@@ -150,7 +154,7 @@ class Invariants:
             demand(
                 state.term > before.term
                 or (state.term == before.term and before.vote in (NO_NODE, state.vote)),
-                "the hard state never moves back, a vote never changes",
+                "the hard state must not regress, and a vote must not change",
                 node=host.node,
                 before=before,
                 state=state,
@@ -164,7 +168,12 @@ class Invariants:
             kept = [index for index, _ in image.configs if not 0 < write.truncate_from <= index]
             new = [index for index, _ in write.configs]
             in_flight = [index for index in kept + new if index > self.commit]
-            demand(len(in_flight) <= 1, "one membership change is in flight", node=host.node, at=in_flight)
+            demand(
+                len(in_flight) <= 1,
+                "at most one membership change may be in flight",
+                node=host.node,
+                at=in_flight,
+            )
 
     def sent(self, host: CheckedHost, message: Message) -> None:
         """Check that any vote or acknowledgement in an outgoing message is already durable. Thesis §3.8."""
@@ -197,12 +206,16 @@ class Invariants:
         """Check that a snapshot about to be installed matches the committed log and loses none of it."""
         image = host.store.image(host.shard, host.node)
         keeps_log = image.term_at(meta.index) == meta.term
-        demand(keeps_log == raft.keeps_log(meta), "core and store agree on what a snapshot leaves", meta=meta)
+        demand(
+            keeps_log == raft.keeps_log(meta),
+            "the core and the log store must agree on whether the log is retained",
+            meta=meta,
+        )
         if not keeps_log:
             self._keeps_committed(host.node, image, Index(meta.index + 1), "an installed snapshot")
         demand(
             meta.index <= self.commit and self.truth[meta.index - 1].term == meta.term,
-            "a snapshot is of the committed log",
+            "a snapshot must match the committed log",
             meta=meta,
         )
 
@@ -242,7 +255,8 @@ class Invariants:
             elif raft.commit > seen.commit:
                 demand(
                     image.term_at(raft.commit) == raft.term,
-                    "a leader commits by counting only what is of its own term (thesis §3.6.2)",
+                    "a leader may commit by counting replicas only for entries of its own term (thesis "
+                    "§3.6.2)",
                     node=host.node,
                     commit=raft.commit,
                     term=raft.term,
@@ -285,15 +299,15 @@ class Invariants:
             log.first - 1 <= log.applied <= log.commit <= log.last >= log.durable
             and image.first_index - 1 <= machine.flushed <= machine.applied
         ):
-            broken = "pointers are ordered"
+            broken = "the applied, commit, durable and last indexes must be consistent"
         elif raft.term < seen.term or log.commit < seen.commit or log.applied < seen.applied:
-            broken = "term, commit and applied only grow"
+            broken = "the term, commit index and applied index must not decrease"
         elif raft.leader != seen.leader and raft.term == seen.term and raft.leader and seen.leader:
-            broken = "a term has one leader"
+            broken = "a term must have at most one leader"
         elif image.last_index != log.last:
-            broken = "what a turn leaves behind is written"
+            broken = "all log changes must be written by the end of an iteration"
         elif log.durable != seen.durable and not self._is_durable(host, log.durable, image):
-            broken = "what the core takes for durable is"
+            broken = "entries that the core considers durable must be on disk"
         if broken:
             demand(
                 False,
@@ -322,7 +336,13 @@ class Invariants:
 
     def _elected(self, host: CheckedHost, raft: RaftState, image: LogImage) -> None:
         leader = self._leaders.setdefault(raft.term, host.node)
-        demand(leader == host.node, "a term elects one leader", term=raft.term, one=leader, other=host.node)
+        demand(
+            leader == host.node,
+            "at most one leader may be elected per term",
+            term=raft.term,
+            one=leader,
+            other=host.node,
+        )
         electors = {node for node in self._hosts if self._votes.get((node, raft.term)) == host.node}
         state = host.store.durable_image(host.shard, host.node).hard_state
         if state.term == raft.term and state.vote == host.node:
@@ -357,7 +377,7 @@ class Invariants:
                 continue
             demand(
                 before < match <= raft.last_index and match < progress.next,
-                "match only grows, below next",
+                "the match index must not decrease, and must be less than the next index",
                 leader=host.node,
                 peer=peer,
                 before=before,
@@ -377,7 +397,7 @@ class Invariants:
                         match < max(durable.first_index, image.first_index)
                         or durable.term_at(match) == image.term_at(match)
                     ),
-                    "a peer has on disk what its leader thinks it has",
+                    "a follower's log must be durable up to its match index",
                     leader=host.node,
                     peer=peer,
                     match=match,
@@ -391,14 +411,19 @@ class Invariants:
                 truth = self.truth[index - 1]
                 demand(
                     truth.term == entry.term and truth.digest == _digest(entry),
-                    "what is committed never changes",
+                    "a committed entry must never change",
                     node=host.node,
                     index=index,
                     truth=truth,
                     entry=entry,
                 )
                 continue
-            demand(index == len(self.truth) + 1, "commits leave no gap", node=host.node, index=index)
+            demand(
+                index == len(self.truth) + 1,
+                "committed entries must be contiguous",
+                node=host.node,
+                index=index,
+            )
             self._on_a_quorum(host.node, Index(index), entry.term, image)
             self.truth.append(Committed(entry.term, _digest(entry), raft.term))
             self._names_are_new(Index(index), entry)
@@ -415,7 +440,7 @@ class Invariants:
         members = frozenset(member.id for member in membership.members)
         self._removed |= self._members - members
         again = members & self._removed
-        demand(not again, "an id names one replica for ever", index=index, again=sorted(again))
+        demand(not again, "replica IDs must not be reused", index=index, again=sorted(again))
         self._members = members
 
     def _on_a_quorum(self, leader: NodeId, index: Index, term: Term, image: LogImage) -> None:
@@ -459,8 +484,15 @@ class Invariants:
         for entry in entries:
             seen = (previous, _digest(entry))
             first = known.setdefault((entry.index, entry.term), seen)
-            demand(first == seen, "logs match", node=node, entry=entry, previous=previous, elsewhere=first)
-            demand(entry.term >= previous, "terms never fall along a log", node=node, entry=entry)
+            demand(
+                first == seen,
+                "entries with the same index and term must be identical",
+                node=node,
+                entry=entry,
+                previous=previous,
+                elsewhere=first,
+            )
+            demand(entry.term >= previous, "terms in the log must not decrease", node=node, entry=entry)
             previous = entry.term
 
     def _vote(self, voter: NodeId, term: Term, candidate: NodeId) -> None:
@@ -471,7 +503,7 @@ class Invariants:
     def _vote_is_durable(node: NodeId, state: HardState, term: Term, candidate: NodeId) -> None:
         demand(
             state.term > term or (state.term == term and state.vote == candidate),
-            "a vote is durable before it leaves",
+            "a vote must be durable before it is sent",
             node=node,
             term=term,
             candidate=candidate,

@@ -229,7 +229,10 @@ class _Search:
                 best = at
             self.steps += 1
             if self.steps > self._steps_max:
-                raise Undecided(f"key {self._key!r}: {len(answered)} answered, {len(self._unknown)} unknown")
+                raise Undecided(
+                    f"search limit exceeded for key {self._key!r}: {len(answered)} completed calls, "
+                    f"{len(self._unknown)} with unknown outcome"
+                )
             for after in self._next(at):
                 mark = (after.low, after.done, after.taken, after.value)
                 if mark not in met:

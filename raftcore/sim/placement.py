@@ -240,7 +240,7 @@ class PlacementWorld(ParentWorld):
         """
         deadline, rests_since, look_at = self.now + _RESTS_WITHIN_US, self.now, self.now
         while self.now - rests_since < _REST_US:
-            demand(self.now < deadline, "there is an end of steps", steps=self.steps[-6:])
+            demand(self.now < deadline, "placement must converge", steps=self.steps[-6:])
             self._step()
             if self.now >= look_at:
                 look_at = self.now + _POLL_US
@@ -256,7 +256,9 @@ class PlacementWorld(ParentWorld):
             self._check_copies(self.child._membership)
         for membership in (self._membership, *(() if self.copies else (self.child._membership,))):
             voting = {member.name for member in membership.members if member.id in membership.voters}
-            demand(not any(name.startswith(READER) for name in voting), "no reader votes", voting=voting)
+            demand(
+                not any(name.startswith(READER) for name in voting), "a reader must not vote", voting=voting
+            )
             hosts = {
                 member.name: self.desired.hosts.get(member.name)
                 for member in membership.members
@@ -267,7 +269,8 @@ class PlacementWorld(ParentWorld):
             known = voting | {name for name, host in hosts.items() if host is not None}
             demand(
                 len(voting & fit) == min(wanted, len(fit & known)) and len(voting) <= max(wanted, 1),
-                "as many hosts vote as desired, and none that is drained while another can",
+                "the number of voters must match the desired state, and drained hosts must be replaced "
+                "if possible",
                 voting=sorted(voting),
                 desired=self.desired,
             )
@@ -283,7 +286,8 @@ class PlacementWorld(ParentWorld):
             len(voting & fit) == min(self.copies, len(fit))
             and len(voting) <= max(self.copies, 1)
             and not membership.learners,
-            "as many hosts have a copy as desired, and none that is drained while another can",
+            "the number of replicas must match the desired state, and drained hosts must be replaced "
+            "if possible",
             voting=sorted(voting),
             fit=sorted(fit),
             copies=self.copies,

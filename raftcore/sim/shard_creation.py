@@ -177,7 +177,7 @@ class ParentWorld(World):
         if created is not None and self.child is None:
             demand(
                 self.is_founded_well(created.membership),
-                "a new shard begins with the members that are there",
+                "a new shard must start with the current members",
                 members=created.membership,
                 there=self._membership,
             )
@@ -279,7 +279,7 @@ class ChildWorld(World):
             if not self._is_founder(host.node):
                 self._restart(host)
         while missing := everybody(self._created.membership) - self.hosts.keys():
-            demand(self._parent.now < deadline, "every member has its replica", missing=sorted(missing))
+            demand(self._parent.now < deadline, "every member must have a replica", missing=sorted(missing))
             self._step()
         self._converge(set())
 

@@ -388,7 +388,7 @@ class World:
         attempt_until = 0
         while True:
             if not self._events or self.now >= deadline:
-                demand(False, "the cluster works again", state=self._state_text())
+                demand(False, "the cluster must recover after the faults stop", state=self._state_text())
             self._step()
             leader = self._settled_leader(dead)
             if leader is None:

@@ -218,5 +218,6 @@ def check_applied(
     """Raise `DataLost` if the state is behind the log, or ahead of a log that is not being repaired."""
     if applied < first_index - 1 or (applied > last_index and repair_target == NO_LOG):
         raise DataLost(
-            f"replica {node}: the state has applied {applied}, the log holds [{first_index}, {last_index}]"
+            f"replica {node}: the applied index {applied} is outside the log's range [{first_index}, "
+            f"{last_index}]"
         )

@@ -486,7 +486,7 @@ class Store:
         """
         self._check_room_to_flush()
         if time.monotonic() < self._flush_at_s:
-            raise DiskFull(f"{self.path}: the last flush found no room, and the next one waits")
+            raise DiskFull(f"{self.path}: the last flush failed because the disk is full; flushing is paused")
         try:
             self._database.flush()
         except Exception as error:
@@ -511,7 +511,10 @@ class Store:
         now_s = time.monotonic()
         since_s = self._short_since_s = self._short_since_s or now_s
         if now_s - since_s < _FLUSH_ANYWAY_S:
-            raise DiskFull(f"{self.path}: {needed_bytes} bytes may be needed, {free_bytes} are free")
+            raise DiskFull(
+                f"not enough disk space to flush {self.path}: {needed_bytes} bytes required, {free_bytes} "
+                "available"
+            )
         self._short_since_s = now_s
 
     def compact(self, lo: bytes, hi: bytes) -> None:
@@ -632,7 +635,10 @@ class Store:
         """Raise `DiskFull` if the disk has fewer than ``needed_bytes`` free."""
         free_bytes = shutil.disk_usage(self.path).free
         if needed_bytes > free_bytes:
-            raise DiskFull(f"{self.path}: {needed_bytes} bytes are needed for a while, {free_bytes} are free")
+            raise DiskFull(
+                f"not enough temporary disk space for {self.path}: {needed_bytes} bytes required, "
+                f"{free_bytes} available"
+            )
 
     def checkpoint(self, path: Path | str) -> None:
         """Flush the store, and create a consistent copy of it using hard links. The flush releases the GIL.

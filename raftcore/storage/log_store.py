@@ -135,7 +135,7 @@ class RocksLogStore:
     def _store(self) -> Store:
         """The open store. Raises `DiskFull` if a reopen has failed and `mend` has not succeeded since."""
         if self._is_away:
-            raise DiskFull(f"{self.path} waits for room to be opened anew")
+            raise DiskFull(f"cannot reopen {self.path} until there is free disk space")
         return self._opened
 
     def identity(self) -> HostIdentity | None:
@@ -155,7 +155,7 @@ class RocksLogStore:
         self, identity: HostIdentity, shard: ShardId, node: NodeId, behind: SnapshotMeta | None
     ) -> None:
         log = self._log(shard, node)
-        require(log.last_index == 0, "the log of a new replica is empty", last_index=log.last_index)
+        require(log.last_index == 0, "the log of a new replica must be empty", last_index=log.last_index)
         batch = Batch()
         self._put_identity(batch, identity)
         first_index, previous_term = 1, 0
@@ -173,7 +173,7 @@ class RocksLogStore:
         stored = self._store.get(_SEED_KEY)
         if stored is None:
             return None
-        fields = json.loads(_checked(stored, "seed of a cluster"))
+        fields = json.loads(_checked(stored, "cluster seed"))
         return Seed(fields["index"], fields["term"], tuple(fields["former_cluster_ids"]))
 
     def set_seed(self, seed: Seed) -> None:
@@ -191,7 +191,7 @@ class RocksLogStore:
         """
         log = self._log(shard, node)
         if log.last_index >= log.first_index or log.first_index > 1 or self._store.get(log.hard_state_key):
-            raise StorageError(f"replica {node} of shard {shard} is not new: it cannot be bootstrapped")
+            raise StorageError(f"cannot bootstrap replica {node} of shard {shard}: it already has a log")
         batch = Batch()
         batch.put(log.bounds_key, _summed(_BOUNDS.pack(1, 0)))
         if membership is not None:
@@ -320,7 +320,7 @@ class RocksLogStore:
             if write.entries:
                 require(
                     write.entries[0].index == last_index + 1,
-                    "a log is written without gaps",
+                    "the log must have no gaps",
                     last_index=last_index,
                     first_written=write.entries[0].index,
                 )
@@ -374,7 +374,10 @@ class RocksLogStore:
         needed_bytes = sum(file.stat().st_size for file in self.path.glob("*.log")) + _OPENING_BYTES
         free_bytes = shutil.disk_usage(self.path).free
         if free_bytes < needed_bytes:
-            raise DiskFull(f"{self.path}: {free_bytes} bytes are free, and {needed_bytes} are needed")
+            raise DiskFull(
+                f"not enough disk space to reopen {self.path}: {needed_bytes} bytes required, {free_bytes} "
+                "available"
+            )
         # The reopen can still fail, because another writer may use up the free space in the meantime.
         self._is_away = True
         self._opened.reopen()
@@ -421,7 +424,7 @@ class RocksLogStore:
             return
         require(
             first_index <= log.last_index + 1,
-            "compaction stays within the log",
+            "the compaction index must be within the log",
             first_index=first_index,
             last_index=log.last_index,
         )
@@ -491,7 +494,9 @@ class RocksLogStore:
         term = self._term_at(log, index)
         configs = [config for config in self._read_configs(log) if config[0] <= index]
         if term is None or not configs:
-            raise DataLost(f"the log knows too little of entry {index} to name a snapshot after it")
+            raise DataLost(
+                f"cannot describe a snapshot at entry {index}: the log lacks its term or membership"
+            )
         return SnapshotMeta(index, Term(term), configs[-1][1], configs[-1][0], id)
 
     def reclaim(self) -> None:
@@ -632,7 +637,7 @@ class RocksLogStore:
         """Drop entries and memberships from ``truncate_from`` on; return the last index that is left."""
         require(
             truncate_from >= log.first_index,
-            "what is compacted is never truncated",
+            "compacted entries must not be truncated",
             truncate_from=truncate_from,
             first_index=log.first_index,
         )
@@ -715,7 +720,8 @@ def _require_summed(stored: bytes, what: str) -> None:
     with suppress(BadFrame):
         decode_membership(stored)
         raise OtherFormat(
-            f"{what} has no checksum: a version before 0.1.0 wrote it, and only that one reads it"
+            f"{what} has no checksum: it was written by a release before 0.1.0, and only that release "
+            "can read it"
         )
 
 
@@ -726,5 +732,5 @@ def _summed(value: bytes) -> bytes:
 def _checked(stored: bytes, what: str) -> bytes:
     value = stored[_CRC.size :]
     if _CRC.pack(crc32(value)) != stored[: _CRC.size]:
-        raise Corrupt(f"{what} fails its checksum")
+        raise Corrupt(f"checksum mismatch in {what}")
     return value

@@ -76,7 +76,7 @@ class LogImage:
         if write.entries:
             require(
                 write.entries[0].index == self.last_index + 1,
-                "a log is written without gaps",
+                "the log must have no gaps",
                 last_index=self.last_index,
                 first_written=write.entries[0].index,
             )
@@ -88,7 +88,7 @@ class LogImage:
     def truncate(self, index: Index) -> None:
         require(
             index >= self.first_index,
-            "what is compacted is never truncated",
+            "compacted entries must not be truncated",
             truncate_from=index,
             first_index=self.first_index,
         )
@@ -101,12 +101,14 @@ class LogImage:
             return
         require(
             first_index <= self.last_index + 1,
-            "compaction stays within the log",
+            "the compaction index must be within the log",
             first_index=first_index,
             last_index=self.last_index,
         )
         term = self.term_at(first_index - 1)
-        require(term is not None, "the entry before the log is known", first_index=first_index)
+        require(
+            term is not None, "the term of the last compacted entry must be known", first_index=first_index
+        )
         self.previous_term = Term(term or 0)
         del self.entries[: first_index - self.first_index]
         in_force = bisect_left(self.configs, first_index, key=lambda config: config[0]) - 1
@@ -187,7 +189,7 @@ class MemoryLogStore:
         self, identity: HostIdentity, shard: ShardId, node: NodeId, behind: SnapshotMeta | None
     ) -> None:
         place = shard, node
-        require(self.image(*place) == LogImage.empty(), "the log of a new replica is empty", place=place)
+        require(self.image(*place) == LogImage.empty(), "the log of a new replica must be empty", place=place)
         changes: list[_Change] = [identity] if behind is None else [identity, behind]
         self._identity = identity
         self._append([(place, change) for change in changes])
@@ -195,7 +197,7 @@ class MemoryLogStore:
     def bootstrap(self, shard: ShardId, node: NodeId, membership: Membership | None) -> None:
         image = LogImage.empty()
         if (shard, node) in self._current and self._current[shard, node] != image:
-            raise StorageError(f"replica {node} of shard {shard} has a log already")
+            raise StorageError(f"cannot bootstrap replica {node} of shard {shard}: it already has a log")
         if membership is not None:
             first, image.hard_state = first_entry(membership)
             image.entries.append(first)

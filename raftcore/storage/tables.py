@@ -175,7 +175,7 @@ class RocksTable:
             InvariantViolation: If the table is closed or has never stored a row.
             StorageError: If the checkpoint cannot be written.
         """
-        require(self._store is not None, "a copy is made of rows that are there")
+        require(self._store is not None, "the table must be open to create a checkpoint")
         assert self._store is not None
         self._store.checkpoint(path)
 

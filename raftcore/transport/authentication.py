@@ -91,7 +91,7 @@ class PeerAuthenticator:
         self._log_rejection(connection, fields.get(b":path", b""))
         return CallEnded(
             StatusCode.UNAUTHENTICATED,
-            "peer authentication failed: the caller does not know the secret that the members share",
+            "peer authentication failed: the caller's cluster secret does not match",
         )
 
     def serve(self, connection: Http2Connection, number: int, headers: Headers, ended: bool) -> UnaryCall:
@@ -150,13 +150,13 @@ class PeerAuthenticator:
                 name, proofs = str(response["name"]), str(response["proofs"]).encode()
             except CallEnded as ended:
                 if ended.code is StatusCode.UNAVAILABLE:
-                    raise ConnectionError("it closed the connection: check the TLS settings") from None
+                    raise ConnectionError("the peer closed the connection; check the TLS settings") from None
             except (ValueError, KeyError, TypeError, RecursionError):
                 pass  # A malformed response is treated like a response without proofs.
         if not self._accept(connection, _LISTENER, proofs):
             raise PermissionError(
-                "peer authentication failed: one of the two hosts does not know the secret that the members "
-                "share, or runs a release without peer authentication"
+                "peer authentication failed: the cluster secrets of the two peers do not match, or one of "
+                "them runs a release without peer authentication"
             )
         self._record_certificate(connection, name)
 

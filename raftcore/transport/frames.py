@@ -94,7 +94,7 @@ def encode_frame(messages: Sequence[Message]) -> bytes:
         elif isinstance(message, Snapshot):
             heads.append(_snapshot_head(message))
         else:
-            raise InvariantViolation(f"no encoding for {type(message).__name__}")
+            raise InvariantViolation(f"cannot encode a message of type {type(message).__name__}")
     head = heads[0] if len(heads) == 1 else b"".join(heads)
     return b"".join((_HEADER.pack(VERSION, 0, len(heads), len(head), crc32(head)), head, *bodies))
 
@@ -107,15 +107,15 @@ def decode_frame(data: bytes) -> list[Message]:
             then be discarded.
     """
     if len(data) < _HEADER_BYTES:
-        raise BadFrame(f"frame of {len(data)} bytes")
+        raise BadFrame(f"truncated frame: only {len(data)} bytes")
     version, reserved, count, heads_length, crc = _HEADER.unpack_from(data)
     if version != VERSION or reserved != 0:
-        raise BadFrame(f"frame of version {version}.{reserved}; this host speaks {VERSION}.0")
+        raise BadFrame(f"unsupported frame version {version}.{reserved}; expected {VERSION}.0")
     view = memoryview(data)
     body_at = _HEADER_BYTES + heads_length
     heads = view[_HEADER_BYTES:body_at]
     if len(heads) != heads_length or crc32(heads) != crc:
-        raise BadFrame("frame fails its checksum")
+        raise BadFrame("frame checksum mismatch")
     messages: list[Message] = []
     at = 0
     try:
@@ -138,11 +138,11 @@ def decode_frame(data: bytes) -> list[Message]:
                 message, at = _decode_snapshot(heads, at)
                 messages.append(message)
             else:
-                raise BadFrame(f"message of unknown type {number}")
+                raise BadFrame(f"unknown message type {number}")
     except (struct.error, IndexError) as error:
-        raise BadFrame(f"frame ends within a message: {error}") from error
+        raise BadFrame(f"truncated message in frame: {error}") from error
     if at != heads_length or body_at != len(data):
-        raise BadFrame(f"frame ends at {body_at}, data at {len(data)}")
+        raise BadFrame(f"invalid frame: expected {body_at} bytes, got {len(data)}")
     return messages
 
 
@@ -196,11 +196,11 @@ def _decode_snapshot(data: memoryview, at: int) -> tuple[Snapshot, int]:
     at += _SNAPSHOT.size
     to = at + id_length + membership_length
     if to > len(data):
-        raise BadFrame(f"snapshot meta ends at {to}, data at {len(data)}")
+        raise BadFrame(f"truncated snapshot metadata: expected {to} bytes, got {len(data)}")
     try:
         id_text = str(data[at : at + id_length], "utf-8")
         membership = decode_membership(bytes(data[at + id_length : to]))
     except ValueError as error:
-        raise BadFrame(f"snapshot meta: {error}") from error
+        raise BadFrame(f"invalid snapshot metadata: {error}") from error
     meta = SnapshotMeta(Index(index), Term(meta_term), membership, Index(membership_index), id_text)
     return Snapshot(ShardId(shard), NodeId(src), NodeId(dst), Term(term), meta), to

@@ -69,9 +69,9 @@ _ADDRESS = "raftcore-address-bin"
 _EXPECTED = "raftcore-expected-bin"
 _VERSION = "raftcore-version"
 _METHOD = "raftcore-method"
-_NO_PEER = "is a server's, but not its address for peers"
-_NOT_TLS = "it does not use TLS, and this host does"
-_PERHAPS_TLS = "it broke the connection off: perhaps it uses TLS, and this host does not"
+_NO_PEER = "is not a peer address: the server there does not provide the peer service"
+_NOT_TLS = "the remote peer does not use TLS, but this peer does"
+_PERHAPS_TLS = "the remote peer closed the connection; it may require TLS, which this peer does not use"
 
 _REJECTED = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.UNAUTHENTICATED)
 
@@ -254,7 +254,7 @@ class GrpcTransport:
         try:
             return _host_info(json.loads(reply))
         except (ValueError, KeyError, TypeError) as error:
-            raise Unreachable(f"what listens at {address} is no peer: {error}") from error
+            raise Unreachable(f"the server at {address} is not a peer: {error}") from error
 
     async def invite(self, address: str, invitation: Invitation, timeout_s: float) -> None:
         """Send an invitation to the host at ``address``, and wait until it is accepted.
@@ -313,13 +313,13 @@ class GrpcTransport:
         except CallEnded as error:
             if error.code in _REJECTED:
                 raise PeerRefused(f"{address}: {error.details}") from error
-            raise OutcomeUnknown(f"{address} ended the call: {error.code.name}") from error
+            raise OutcomeUnknown(f"the call to {address} failed: {error.code.name}") from error
         except TimeoutError:
-            raise OutcomeUnknown(f"{address} did not answer within {timeout_s} s") from None
+            raise OutcomeUnknown(f"the call to {address} timed out after {timeout_s} s") from None
         finally:
             call.cancel()
         if answer is None:
-            raise OutcomeUnknown(f"{address} did not answer")
+            raise OutcomeUnknown(f"{address} returned no response")
         return answer
 
     def _end_calls(self, address: str) -> None:
@@ -405,7 +405,7 @@ class GrpcTransport:
         timeout_s: float,
         metadata: tuple[tuple[str, str | bytes], ...] = (),
     ) -> bytes:
-        client, problem = self.client(address), "nobody answers in time"
+        client, problem = self.client(address), "timed out"
         try:
             async with asyncio.timeout(timeout_s):
                 while True:
@@ -428,7 +428,7 @@ class GrpcTransport:
             raise Unreachable(f"{address} cannot be reached: {problem}") from None
         except (ValueError, OverflowError):
             # The address may be malformed, because some addresses are supplied by callers.
-            raise Unreachable(f"{address!r} is no address") from None
+            raise Unreachable(f"invalid address {address!r}") from None
         finally:
             client.close()
 
@@ -461,11 +461,15 @@ class GrpcTransport:
         if shaken.get(_VERSION) != str(VERSION) or not own or cluster_id != own or not source:
             self.counts.streams_refused += 1
             if self._refusals.is_due(f"{source} {cluster_id}"):
-                log.warning("stream_refused", source=source, cluster=cluster_id, version=shaken.get(_VERSION))
+                log.warning(
+                    "stream_rejected", source=source, cluster=cluster_id, version=shaken.get(_VERSION)
+                )
             if cluster_id not in ("", own) and expected == self._config.name:
                 self._receiver.claimed(MembershipClaim(cluster_id, name, source))
             raise CallEnded(
-                grpc.StatusCode.FAILED_PRECONDITION, f"this host is of cluster {own!r}, version {VERSION}"
+                grpc.StatusCode.FAILED_PRECONDITION,
+                f"cluster ID or protocol version mismatch: this peer belongs to cluster {own!r} and "
+                f"uses version {VERSION}",
             )
         self._check_link(source)
         self._receiver.met(name, source)
@@ -474,7 +478,7 @@ class GrpcTransport:
     def _check_link(self, source: str) -> None:
         """Raise `CallEnded` if an injected fault has cut the link to ``source``."""
         if self.faults.is_cut(source):
-            raise CallEnded(grpc.StatusCode.UNAVAILABLE, "a fault that was asked for cuts this host off")
+            raise CallEnded(grpc.StatusCode.UNAVAILABLE, "the link to this peer is cut by fault injection")
 
     def _accept_frames(
         self, connection: Http2Connection, number: int, headers: Headers, ended: bool
@@ -495,7 +499,7 @@ class GrpcTransport:
             messages = decode_frame(frame)
         except BadFrame as error:
             self.counts.frames_refused += 1
-            log.warning("frame_refused", source=source, error=str(error))
+            log.warning("frame_rejected", source=source, error=str(error))
             raise CallEnded(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from None
         self._receiver.receive(messages, source)
 
@@ -512,7 +516,7 @@ class GrpcTransport:
         try:
             return self._receiver.time_asked(await self._read_request(context))
         except ValueError as error:
-            problem = f"no question about the time: {error}"
+            problem = f"invalid clock request: {error}"
             raise CallEnded(grpc.StatusCode.INVALID_ARGUMENT, problem) from None
 
     async def _serve_invitation(self, _requests: Any, context: Any) -> bytes:
@@ -527,7 +531,7 @@ class GrpcTransport:
                 tuple(map(str, fields.get("replaced_cluster_ids", ()))),
             )
         except (ValueError, KeyError, TypeError) as error:
-            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"no invitation: {error}")
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"invalid invitation: {error}")
         try:
             await self._receiver.invited(invitation)
         except PeerRefused as error:
@@ -545,7 +549,7 @@ class GrpcTransport:
                 str(fields["proof"]),
             )
         except (ValueError, KeyError, TypeError) as error:
-            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"no request to join: {error}")
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"invalid join request: {error}")
         try:
             await self._receiver.asked_to_join(request)
         except PeerRefused as error:
@@ -573,11 +577,13 @@ class GrpcTransport:
                 async with asyncio.timeout(_REQUEST_TIMEOUT_S):
                     request = await context.read()
             except TimeoutError:
-                raise ValueError(f"it did not come within {_REQUEST_TIMEOUT_S} s") from None
+                raise ValueError(f"the request was not received within {_REQUEST_TIMEOUT_S} s") from None
         if request is grpc.aio.EOF:
-            raise ValueError("nothing came")
+            raise ValueError("the request is empty")
         if len(request) > _REQUEST_BYTES_MAX:
-            raise ValueError(f"it has {len(request)} bytes, the most are {_REQUEST_BYTES_MAX}")
+            raise ValueError(
+                f"the request has {len(request)} bytes, which exceeds the limit of {_REQUEST_BYTES_MAX}"
+            )
         return bytes(request)
 
 
@@ -657,13 +663,13 @@ class _Contact:
         elif now_s - self._logged_s < _LOG_AGAIN_S:
             return
         self._logged_s = now_s
-        log.info("peer_lost", address=self.address, since_s=int(now_s - self._lost_s), reason=reason)
+        log.info("peer_unreachable", address=self.address, since_s=int(now_s - self._lost_s), reason=reason)
 
     def steady(self) -> None:
         """Log the recovery of the connection if it had failed before."""
         if self._lost_s is not None:
             away_s = int(asyncio.get_running_loop().time() - self._lost_s)
-            log.info("peer_back", address=self.address, away_s=away_s)
+            log.info("peer_reconnected", address=self.address, away_s=away_s)
             self._lost_s = None
 
 

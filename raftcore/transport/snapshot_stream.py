@@ -97,13 +97,13 @@ class SnapshotService:
         await self._admit(context)
         request = await context.read()
         if self.source is None:
-            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this host has no snapshots")
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this peer does not serve snapshots")
         assert self.source is not None
         try:
             fields = json.loads(b"" if request is grpc.aio.EOF else request)
             int(fields["node"]), int(fields.get("offset", 0)), fields["id"]
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"no snapshot request: {error}")
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"invalid snapshot request: {error}")
         return self.source, fields
 
 
@@ -183,7 +183,9 @@ class SnapshotPull:
                 raise PeerRefused(f"{self._address}: {error.details}") from error
             raise Unreachable(f"{self._address}: {error.code.name}") from error
         except TimeoutError as error:
-            raise Unreachable(f"{self._address}: silent for {self._silence_s} s") from error
+            raise Unreachable(
+                f"the snapshot transfer from {self._address} made no progress for {self._silence_s} s"
+            ) from error
         except OSError as error:
             raise Unreachable(f"{self._address}: {error}") from error
 
@@ -200,5 +202,5 @@ def decode_chunk(chunk: bytes) -> bytes:
         BadFrame: If the checksum does not match.
     """
     if len(chunk) < _CRC.size or _CRC.unpack_from(chunk)[0] != crc32(data := chunk[_CRC.size :]):
-        raise BadFrame("snapshot chunk fails its checksum")
+        raise BadFrame("checksum mismatch in snapshot chunk")
     return data

@@ -340,7 +340,7 @@ def test_recovered_peer_runs_alone_and_rejects_its_former_members(tmp_path: Path
                 peer.start()
             for peer in lost:
                 wait_for(lambda peer=peer: not peer.running(), 30, f"the end of {peer.name}")
-                assert "in the place of cluster" in peer.log.read_text()
+                assert "was replaced by cluster" in peer.log.read_text()
             assert client.get("mail", alone, linearizable=True).id == alone
             assert client.keys.get("mode").value == b"quiet"
             assert client.keys.in_shard("sessions").get("ada") is None
@@ -394,7 +394,7 @@ def test_peer_removal_is_rejected_when_it_would_lose_quorum(tmp_path: Path) -> N
         assert told.returncode == 1
         assert "silent for" in lines[dead.name] and "ready" in lines[alive.name]
         assert RELEASE in lines[alive.name]
-        assert "without peer3 there would be no majority, since peer2 does not answer" in (refused() or "")
+        assert "would lose quorum because peer2 is unreachable" in (refused() or "")
         assert called("z4t", "-t", leader.service_address, "-id", dead.name, "remove-peer").returncode == 0
         assert called("z4t", "-t", leader.service_address, "-id", alive.name, "remove-peer").returncode == 0
 

@@ -71,7 +71,7 @@ def full_disk(directory: Path, store: str) -> None:
             with Writer(ledger, others, timeout_s=1) as writer:
                 writer.wait_acknowledged(20)
                 disk.fill()
-                wait_for(lambda: "log_held" in victim.log_text(), 30, "it takes no more entries")
+                wait_for(lambda: "log_write_paused" in victim.log_text(), 30, "it takes no more entries")
                 writer.wait_acknowledged(200, 20)
                 assert victim.running()
                 disk.empty()

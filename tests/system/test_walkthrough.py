@@ -272,7 +272,7 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
     asked = told(without, "bus", "query", "sessions", '{"get": {"key": "b"}}', "--linearizable")
     assert json.loads(asked)["items"][0]["value"] == "1"
     refused = told(without, "bus", "propose", "sessions", '{"sweep": {}}', code=2)
-    assert "operation: must be one that clients may ask for" in refused
+    assert "operation: unsupported operation" in refused
     assert "unknown key-value store 'other'" in told(first, "kv", "get", "a", "--shard", "other", code=2)
     assert "whole" in told(without, "backup", tmp_path / "copy") + told(
         without, "backup", "verify", tmp_path / "copy"

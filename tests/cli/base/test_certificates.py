@@ -31,7 +31,7 @@ def ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> TlsFiles:
 async def test_peers_and_z4t_report_an_expired_certificate(ended: TlsFiles) -> None:
     shown = server_context(ended, clients="required", alpn=ALPN[:1])
     trusting = client_contexts(ended, alpn=ALPN[:1])
-    whose = "that of CN=peer2 ended at "
+    whose = "the certificate of CN=peer2 expired at "
     async with (
         station("c", "peer1", client_tls=trusting) as (one, own, _),
         station("c", "peer2", server_tls=shown) as (_, _, address),

@@ -240,8 +240,8 @@ def test_peer_without_a_cluster_reports_that_it_is_waiting_to_be_added(
         with within(_TIMEOUT_S, words[0]):
             assert z4t.main(["-t", alone.service_address, *words]) == 4, words
         said = capsys.readouterr().err
-        assert f"{alone.name} is a member of no cluster now: it waits to be added" in said, words
-        assert "neither whom to join nor to form one" in said
+        assert f"{alone.name} is a member of no cluster now: waiting to be added" in said, words
+        assert "has no join list" in said
 
 
 def test_members_fails_when_a_new_peer_knows_no_members_yet(capsys: pytest.CaptureFixture[str]) -> None:

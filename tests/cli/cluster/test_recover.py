@@ -66,8 +66,8 @@ def damaged(place: Path) -> None:
         (lambda _: None, "no Raft log found in"),
         (nothing, "no Raft log found in"),
         (no_cluster, "never joined a cluster"),
-        (state_of_another, "are directories of two hosts mixed up?"),
-        (no_state, "db holds no state of replica 1 of peer1"),
+        (state_of_another, "log and state do not match"),
+        (no_state, "the state of replica 1 of peer1 is missing"),
         (damaged, "this peer's data is damaged"),
     ],
 )

@@ -27,7 +27,7 @@ async def test_closed_shard_rejects_proposals_from_every_host(tmp_path: Path) ->
     async with cluster(tmp_path, 2) as hosts:
         buses = [Bus(host, closed=(ShardId(1),)) for host in hosts]
         for bus in buses:
-            with pytest.raises(NotAccepted, match="shard 1 is not for the bus"):
+            with pytest.raises(NotAccepted, match="shard 1 does not accept requests"):
                 await bus.propose(ShardId(1), b"no number", 20)
         assert await total(hosts[1], ShardId(1)) is None
 
@@ -51,13 +51,13 @@ async def test_every_host_can_propose_to_and_query_every_shard(
             assert await bus.query(CHILD, b"total", 20) == b"%d" % (2 * number)
         assert await buses[2].query("totals", b"total", 20, linearizable=False) in (b"2", b"4", b"6")
         assert await buses[2].query("totals", b"total", 20) == b"6"
-        with pytest.raises(NotAccepted, match="no shard is called 'total': this host knows totals"):
+        with pytest.raises(NotAccepted, match="unknown shard 'total' .known shards: totals"):
             await buses[0].propose("total", b"2", 20)
         # Each bus tries the last known leader first. Change the leader while the proposals are in flight.
         asked = asyncio.gather(*(bus.propose(CHILD, b"1", 20) for bus in buses))
         await hand_over(hosts, hosts[0] if leads(hosts[1], CHILD) else hosts[1], CHILD)
         assert len(await asked) == 3
-        with pytest.raises(NotAccepted, match="shard 9 did not answer within"):
+        with pytest.raises(NotAccepted, match="shard 9 timed out"):
             await buses[0].propose(ShardId(9), b"1", 0.3)
 
 

@@ -66,8 +66,8 @@ async def test_step_is_rejected_when_the_membership_has_changed_since_planning(t
         members = {member.name: member for member in status.membership.members}
         step = RemoveReplica(CHILD, other.config.name)
         at = members[leader.config.name]
-        with pytest.raises(PeerRefused, match="have changed meanwhile"):
+        with pytest.raises(PeerRefused, match="changed after the step was planned"):
             await remote[asking].take(step, at, status.membership_index - 1)
         await remote[asking].take(step, at, status.membership_index)
-        with pytest.raises(PeerRefused, match=f"{other.config.name} does not lead"):
+        with pytest.raises(PeerRefused, match=f"{other.config.name} is not the leader"):
             await remote[asking].take(step, members[other.config.name], status.membership_index)

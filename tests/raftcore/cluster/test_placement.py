@@ -365,7 +365,7 @@ def test_unreachable_voter_keeps_its_vote_when_no_host_can_replace_it() -> None:
     cluster.settle()
     assert cluster.steps == []
     planned = plan(cluster.desired, cluster.observed, cluster.now)
-    assert planned.obstacles == ("e is silent, and keeps its vote: no other host can take it over",)
+    assert planned.obstacles == ("e is unreachable but remains a voter: no other peer can replace it",)
 
 
 def test_unreachable_voter_is_replaced_after_the_announced_delay() -> None:
@@ -456,7 +456,7 @@ def test_replicas_stay_on_tagged_hosts_and_a_shortfall_is_reported() -> None:
     cluster.settle()
     assert voting(cluster.observed.others[SESSIONS]) == "b"
     planned = plan(cluster.desired, cluster.observed, cluster.now)
-    assert planned.obstacles == ("sessions has 1 of 2 copies: no other host can take one",)
+    assert planned.obstacles == ("sessions has only 1 of 2 replicas: no other peer is eligible",)
 
 
 def test_replicas_are_assigned_in_host_name_order() -> None:
@@ -501,7 +501,7 @@ def test_plan_reports_replicas_that_wait_for_an_unreachable_host() -> None:
         cluster.fail(host)
         want(host)
     cluster.settle()
-    told = tuple(f"{host} gets its copy of sessions when it answers" for host in "de")
+    told = tuple(f"{host} will receive a replica of sessions when it becomes reachable" for host in "de")
     assert plan(cluster.desired, cluster.observed, cluster.now).obstacles == told
 
 
@@ -509,7 +509,7 @@ def test_plan_reports_when_there_are_fewer_voters_than_desired() -> None:
     cluster = Cluster("abc", voters=5)
     cluster.settle()
     assert plan(cluster.desired, cluster.observed, cluster.now).obstacles == (
-        "3 of 5 hosts vote: no other can",
+        "the cluster has only 3 of 5 voters: no other peer is eligible",
     )
 
 

@@ -111,7 +111,7 @@ async def test_removal_changes_no_shard_when_any_shard_would_lose_quorum(tmp_pat
         await gone.stop()
         there = [leader, other]
         # The stopped host responded a moment ago, but must not be counted as reachable.
-        reason = f"without {wanted} there would be no majority, since {away} does not answer"
+        reason = f"{wanted}: the cluster would lose quorum because {away} is unreachable"
         with pytest.raises(MembershipError, match=reason):
             await ask_leader(there, lambda leader: shards[leader].remove_member(wanted, 10))
         for shard in (FIRST, CHILD):
@@ -300,11 +300,11 @@ async def test_new_leader_does_not_remove_a_host_that_a_leaderless_shard_needs(t
             await asyncio.sleep(0.01)
         last.faults.set(LinkFault(is_cut=True))
         await leader_of(others)
-        with pytest.raises(
-            MembershipError, match=f"sessions has no leader, and would lose the vote of {heir}"
-        ):
+        with pytest.raises(MembershipError, match=f"cannot remove {heir}: sessions has no leader"):
             await ask_leader(others, lambda leader: shards[leader].remove_member(heir, 20))
         # If the host to drain is the leader, it transfers leadership first.
         desired = replace(desired, hosts={**calm, heir: DesiredHost(is_draining=True)})
         planned = await ask_leader(others, lambda leader: shards[leader].plan())
-        assert f"{heir} keeps its copy of sessions, which has no leader" in planned.obstacles
+        assert (
+            f"cannot move the replica of sessions from {heir}: the shard has no leader" in planned.obstacles
+        )

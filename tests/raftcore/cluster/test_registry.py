@@ -49,10 +49,10 @@ async def test_registry_stores_desired_state_and_drops_non_members_and_restored_
         await registry.keep(own, {sessions: place, ShardId(9): place})
         assert (registry.shards(), registry.shard("sessions")) == ({sessions: wanted}, sessions)
         assert registry.places() == {sessions: place}
-        with pytest.raises(NotAccepted, match="somebody else"):
+        with pytest.raises(NotAccepted, match="created concurrently"):
             await registry.create_shard(wanted, 5, shard=ShardId(8))
         await registry.place_shard(sessions, wanted, replace(wanted, copies=3), 5)
-        with pytest.raises(NotAccepted, match="somebody else has just changed sessions"):
+        with pytest.raises(NotAccepted, match="sessions: it was modified concurrently"):
             await registry.place_shard(sessions, wanted, wanted, 5)
         await registry.delete_shard(sessions, "sessions", 5)
         assert registry.desired_state().shards == {sessions: DesiredShard("sessions", is_deleted=True)}

@@ -20,7 +20,7 @@ from raftcore.core.messages import (
     VoteReply,
 )
 from raftcore.core.raft import RaftCore
-from raftcore.core.types import AddLearner, Instant, Role
+from raftcore.core.types import AddLearner, HardState, Index, Instant, NodeId, Role, Term
 from tests.raftcore.core.cluster import (
     CONFIG,
     START,
@@ -75,7 +75,7 @@ def test_single_voter_becomes_leader_only_when_its_vote_is_durable() -> None:
     time_out(core)
     ready = core.ready()
     assert core.state.role is Role.CANDIDATE and ready is not None and ready.write is not None
-    assert ready.write.must_sync and ready.write.hard_state == (ready.write.hard_state)
+    assert ready.write.must_sync and ready.write.hard_state == HardState(Term(2), NodeId(1), Index(0))
     core.persisted(ready.write.token)
     assert core.state.role is Role.LEADER
 

@@ -315,16 +315,16 @@ def test_config_history_tracks_append_truncate_and_compact() -> None:
 
 
 def test_invalid_memberships_raise_invariant_violation() -> None:
-    with pytest.raises(InvariantViolation, match="at once"):
+    with pytest.raises(InvariantViolation, match="both a voter and a learner"):
         check_membership(membership_of(1, 2, learners=[2]))
-    with pytest.raises(InvariantViolation, match="has a voter"):
+    with pytest.raises(InvariantViolation, match="must have a voter"):
         check_membership(membership_of())
-    with pytest.raises(InvariantViolation, match="directory"):
+    with pytest.raises(InvariantViolation, match="list each replica once"):
         check_membership(Membership(voters=frozenset({NodeId(1)})))
 
 
 def test_new_learner_never_gets_an_id_in_use() -> None:
-    with pytest.raises(InvariantViolation, match="never used again"):
+    with pytest.raises(InvariantViolation, match="must not be reused"):
         Changer(membership_of(1, 7), Index(5)).simple(NEW)
 
 

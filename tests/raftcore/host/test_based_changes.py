@@ -54,7 +54,7 @@ async def test_membership_change_is_rejected_when_based_on_a_stale_index(hosts: 
         lambda: leader.remove_member("peer2", 20, decided_on),
     ]
     for change in late:
-        with pytest.raises(ConfigMoved, match=f"changed by entry {changed.membership_index}"):
+        with pytest.raises(ConfigMoved, match=f"changed at index {changed.membership_index}"):
             await change()
         assert leader.status().membership == changed.membership
     await leader.promote_member("peer2", 20, changed.membership_index)

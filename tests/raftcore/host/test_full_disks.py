@@ -114,7 +114,7 @@ async def test_host_survives_a_full_disk_and_resumes_when_space_is_freed(
         assert host.lacks_room
     assert not host.fatal.done()
     assert host.leader() is not None
-    assert capsys.readouterr().out.count("state_sync_put_off") <= 1, "a disk may be full for days"
+    assert capsys.readouterr().out.count("state_sync_postponed") <= 1, "a disk may be full for days"
     disk.failing = set()
     assert sorted(await asyncio.gather(*waiting)) == list(range(total + 1, total + 16))
     await until(lambda: not host.lacks_room)

@@ -48,7 +48,7 @@ async def test_members_in_contact_with_each_other_reject_invitations(peers: list
     for refusal in refusals:
         assert isinstance(refusal, grpc.aio.AioRpcError)
         assert refusal.code() is grpc.StatusCode.FAILED_PRECONDITION
-        assert re.search("still|no replica has id", refusal.details())
+        assert re.search("still|invalid replica ID", refusal.details())
     after = [await peer.call("status") for peer in peers]
     kept = ("node", "role", "term", "leader", "voters")
     assert [[each[key] for key in kept] for each in after] == [[each[key] for key in kept] for each in before]
@@ -64,7 +64,7 @@ async def test_isolated_voter_rejects_an_invitation_and_keeps_its_replica(peers:
         await peer.kill()
     node = (await peers[2].call("status"))["node"]
     await peers[2].until(lambda status: status["leader"] is None)
-    with pytest.raises(grpc.aio.AioRpcError, match="still votes"):
+    with pytest.raises(grpc.aio.AioRpcError, match="still a voter"):
         await invite(peers[2], node + 1000)
     await asyncio.gather(*(peer.start() for peer in peers[:2]))
     await peers[0].until(lambda status: status["leader"] is not None)

@@ -239,7 +239,7 @@ async def test_reader_is_not_promoted_until_restarted_as_a_regular_host(hosts: H
         await hosts.until_all_vote(*voters)
 
     await listens(1)
-    with pytest.raises(MembershipError, match="peer1 is a reader, and never votes"):
+    with pytest.raises(MembershipError, match="cannot promote peer1: it is a reader"):
         await hosts.ask(lambda leader: leader.promote_member(reader, 20))
     await hosts.remove(reader)
     await until(lambda: "was removed" in hosts.running[reader].absence)
@@ -259,8 +259,8 @@ async def test_join_is_rejected_when_name_is_taken_or_secret_is_wrong(
     await hosts.until_all_vote()
     await hosts.start("peer2", called="peer1")
     await hosts.start("peer3", secret="guessed")
-    await until(lambda: "a name of its own" in hosts.running["peer2"].absence)
-    await until(lambda: "does not know the secret" in hosts.running["peer3"].absence)
+    await until(lambda: "duplicate peer name" in hosts.running["peer2"].absence)
+    await until(lambda: "cluster secret does not match" in hosts.running["peer3"].absence)
     assert len(hosts.running["peer1"].status().membership.members) == 1
 
 
@@ -279,7 +279,7 @@ async def test_host_with_a_duplicate_name_does_not_replace_a_restarting_member(
     await hosts.start("copied", called=name, join=known)
     await until(lambda: f"{name} is a member, and answers at" in hosts.running["copied"].absence)
     await hosts.stop(name)
-    await until(lambda: "answered less than 10 min ago" in hosts.running["copied"].absence)
+    await until(lambda: "less than 10 minutes ago" in hosts.running["copied"].absence)
     await hosts.start(name, join=listed)
     await hosts.until_all_vote("peer1", "peer2", "peer3")
 
@@ -331,7 +331,7 @@ async def test_one_of_two_single_host_clusters_exits_when_they_share_a_join_list
     await hosts.start("peer1", "peer2", "peer3")
     ended = hosts.running["peer1"].fatal
     await until(ended.done)
-    assert "peer2 at" in str(ended.exception()) and "move the data of one" in str(ended.exception())
+    assert "peer2 at" in str(ended.exception()) and "Move the data directory of one" in str(ended.exception())
     await hosts.stop("peer1")
     hosts.wipe("peer1")
     await hosts.start("peer1")

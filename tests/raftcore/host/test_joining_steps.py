@@ -36,13 +36,13 @@ def test_exactly_one_new_host_forms_the_cluster_regardless_of_order() -> None:
     shuffled = replace(A, join=("C:1", "a:1", "b:1"))
     assert step(shuffled, shuffled, B, C) == Form()
     for other in (B, C):
-        assert step(other, A, B, C) == Wait("peer1 at a:1 is about to form the cluster")
+        assert step(other, A, B, C) == Wait("waiting for peer1 at a:1 to form the cluster")
 
 
 def test_reader_does_not_form_a_cluster() -> None:
     reader = replace(A, is_reader=True)
     assert step(B, reader, B, C) == Form()
-    assert step(reader, reader, B, C) == Wait("peer2 at b:1 is about to form the cluster")
+    assert step(reader, reader, B, C) == Wait("waiting for peer2 at b:1 to form the cluster")
 
 
 def test_existing_cluster_is_joined_even_when_some_hosts_are_unreachable() -> None:
@@ -55,24 +55,27 @@ def test_existing_cluster_is_joined_even_when_some_hosts_are_unreachable() -> No
 def test_host_with_restored_state_forms_the_cluster() -> None:
     restored = replace(C, has_seed=True)
     assert step(restored, A, B, restored) == Form()
-    assert step(A, A, B, restored) == Wait("peer3 at c:1 is about to form the cluster")
+    assert step(A, A, B, restored) == Wait("waiting for peer3 at c:1 to form the cluster")
 
 
 @pytest.mark.parametrize(
     ("hosts", "reason"),
     [
-        ((A, MEMBER, replace(C, cluster_id="y")), "two clusters: peer2 at b:1 to x and peer3 at c:1 to y"),
-        ((A, B, B), "b:1 and c:1 are one host"),
-        ((A, B, replace(C, name="peer1")), "2 hosts are called peer1"),
-        ((A, B, replace(C, join=("c:1",))), "peer3 at c:1 was given another list: c:1"),
-        ((A, B, replace(C, join=())), "peer3 at c:1 was given no list"),
+        ((A, MEMBER, replace(C, cluster_id="y")), "b:1 belongs to x and peer3 at c:1 belongs to y"),
+        ((A, B, B), "b:1 and c:1 are the same peer"),
+        ((A, B, replace(C, name="peer1")), "2 peers are named peer1"),
+        ((A, B, replace(C, join=("c:1",))), "peer3 at c:1 has a different join list: c:1"),
+        ((A, B, replace(C, join=())), "peer3 at c:1 has no join list"),
         ((A, B, replace(C, cluster_id="x", is_removed=True)), "peer3 at c:1 was removed from cluster x"),
-        ((replace(A, has_seed=True), replace(B, has_seed=True), C), "peer1 and peer2 hold a restored state"),
-        (tuple(replace(host, address=f"10.0.0.{host.name[-1]}:1") for host in (A, B, C)), "other addresses"),
-        (tuple(replace(host, is_reader=True) for host in (A, B, C)), "peer1 and peer2 and peer3 never vote"),
+        ((replace(A, has_seed=True), replace(B, has_seed=True), C), "restored data: peer1 and peer2"),
+        (
+            tuple(replace(host, address=f"10.0.0.{host.name[-1]}:1") for host in (A, B, C)),
+            "do not match the join list",
+        ),
+        (tuple(replace(host, is_reader=True) for host in (A, B, C)), "all peers are readers"),
         (
             (replace(A, is_reader=True, has_seed=True), B, C),
-            "peer1 holds the restored state, and never votes",
+            "restored data is a reader (peer1)",
         ),
     ],
 )
@@ -99,7 +102,7 @@ def test_only_one_of_two_clusters_on_a_join_list_continues() -> None:
 def test_host_with_restored_state_waits_instead_of_joining_a_cluster() -> None:
     restored = replace(A, has_seed=True)
     answer = step(restored, restored, MEMBER)
-    assert isinstance(answer, Wait) and "peer1 holds a restored state" in answer.reason
+    assert isinstance(answer, Wait) and "peer1 has restored data" in answer.reason
 
 
 def test_load_balancer_address_does_not_let_a_host_form_a_cluster() -> None:
@@ -116,7 +119,7 @@ def test_restored_copy_neither_stops_nor_replaces_the_original_cluster() -> None
     for member in (original, alone):
         assert not conflict(member, copy) and not conflict(copy, member)
     answer = step(A, A, original, copy)
-    assert isinstance(answer, Wait) and "two clusters" in answer.reason
+    assert isinstance(answer, Wait) and "more than one cluster" in answer.reason
 
 
 def test_restored_copy_yields_when_original_on_its_join_list_has_a_leader() -> None:
@@ -133,7 +136,7 @@ def test_restored_copy_yields_when_original_on_its_join_list_has_a_leader() -> N
 def test_host_with_old_data_is_superseded_when_a_backup_replaced_its_cluster() -> None:
     copy = replace(A, cluster_id="y", members=(1,), leader="a:1", former_cluster_ids=("x",))
     old, other = replace(MEMBER, leader=""), replace(C, cluster_id="x")
-    assert "peer1 at a:1 goes on as cluster y with a backup" in superseded(old, [copy, other])
+    assert "peer1 at a:1 has restored a backup of it as cluster y" in superseded(old, [copy, other])
     assert not superseded(replace(old, leader="c:1"), [copy, other])
     assert not superseded(old, [copy, replace(other, leader="c:1")]), "its own cluster is alive"
     assert not superseded(old, [replace(copy, leader="")])
@@ -147,7 +150,7 @@ def test_host_with_old_data_is_superseded_when_a_backup_replaced_its_cluster() -
 def test_copied_member_data_is_detected_when_the_original_is_running() -> None:
     original = replace(MEMBER, replica=7, members=(1, 7))
     copy = replace(original, address="d:1", process="another life")
-    assert "peer2 runs at b:1, and the data here is a copy" in duplicated(copy, original)
+    assert "peer2 is already running at b:1" in duplicated(copy, original)
     assert not duplicated(copy, copy), "it is reached at its former address, too"
     assert not duplicated(copy, replace(original, replica=1)), "another member took the address over"
     assert not duplicated(copy, replace(original, replica=0, cluster_id=""))

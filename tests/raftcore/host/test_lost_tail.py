@@ -67,7 +67,7 @@ async def test_follower_refuses_to_run_when_its_watermarks_are_lost_too(peers: l
     with pytest.raises(AssertionError, match="ended"):
         await victim.start(**environment(0.2))
     assert await victim.process.wait() != 0
-    assert "DataLost: replica" in victim.log_text() and "the state has applied" in victim.log_text()
+    assert "DataLost: replica" in victim.log_text() and "is outside the log's range" in victim.log_text()
     await write_one_by_one(leader, 0, 10)
 
 

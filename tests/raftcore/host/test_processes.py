@@ -74,11 +74,11 @@ async def test_add_member_validates_name_address_and_cluster(peers: list[Peer]) 
         await one.call("add", "peer1", two.address, 20)
     with pytest.raises(CallFailed, match="already a member"):
         await one.call("add", "peer2", one.address, 20)
-    with pytest.raises(CallFailed, match="is called peer2"):
+    with pytest.raises(CallFailed, match="is named peer2"):
         await one.call("add", "peer7", two.address, 20)
     with pytest.raises(CallFailed, match="belongs to cluster"):
         await one.call("add", "peer3", three.address, 20)
-    with pytest.raises(CallFailed, match="nobody is called"):
+    with pytest.raises(CallFailed, match="unknown peer"):
         await one.call("remove", "peer7", 20)
     assert (await one.call("status"))["members"] == ["peer1"]
 

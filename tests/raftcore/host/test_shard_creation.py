@@ -13,10 +13,11 @@ from pathlib import Path
 import pytest
 
 from raftcore.core import leader
-from raftcore.core.errors import DiskFull
-from raftcore.core.types import Index, Membership, NodeId, ShardId
+from raftcore.core.errors import BadFrame, DiskFull
+from raftcore.core.types import Index, Membership, NodeId, ShardId, Term
 from raftcore.host.host import Host
 from raftcore.host.replicas import leave_others
+from raftcore.host.shard_creation import CreatedShard
 from raftcore.replica import Replica, Turn
 from raftcore.storage.log_store import RocksLogStore
 from raftcore.storage.tables import RocksTable
@@ -219,3 +220,12 @@ async def test_host_removed_from_a_shard_does_not_recreate_its_replica(tmp_path:
         await until(lambda: leads(hosts[0], CHILD))
         await hosts[0].add_member("peer2", again.config.address, 20, shard=CHILD)
         assert again.status(CHILD).node > NodeId(2)
+
+
+def test_created_shard_decode_raises_bad_frame_when_the_record_is_truncated() -> None:
+    created = CreatedShard(ShardId(2), Index(7), Term(3), Membership(frozenset({NodeId(1)})))
+    encoded = created.encode()
+    assert CreatedShard.decode(encoded) == created
+    for length in range(len(encoded)):
+        with pytest.raises(BadFrame):
+            CreatedShard.decode(encoded[:length])

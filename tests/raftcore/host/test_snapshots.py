@@ -262,7 +262,7 @@ async def test_add_member_times_out_only_when_the_new_member_makes_no_progress(p
     assert (await leader.call("status"))["members"] == ["peer1", "peer2"]
     newcomer.process.send_signal(signal.SIGSTOP)
     await leader.until(lambda status: status["members"] == ["peer1"])
-    with pytest.raises(CallFailed, match="peer2 .* came no nearer within 3.0 s"):
+    with pytest.raises(CallFailed, match="peer2 .* made no progress for 3.0 s"):
         await leader.call("added")
     await write(leader, 0, 10)
     newcomer.process.send_signal(signal.SIGCONT)

@@ -33,11 +33,11 @@ async def test_hosts_with_swapped_state_directories_fail_to_start_and_keep_the_d
     assert len(found) > 2
     # Start each host twice, because a service manager restarts failed services.
     for host in (*hosts, *hosts):
-        with pytest.raises(StorageError, match=r"are directories of two hosts mixed up\?") as refused:
+        with pytest.raises(StorageError, match="log and state do not match") as refused:
             await host.start()
         place = tmp_path / host.config.name
-        assert f"{place / 'log'} holds the log of replica" in str(refused.value)
-        assert f"{place} the state of another one, state-1-" in str(refused.value)
+        assert f"{place / 'log'} contains the log of replica" in str(refused.value)
+        assert f"{place} contains the state of another replica (state-1-" in str(refused.value)
         assert states(tmp_path) == found
     exchange(*places)
     for host in hosts:
@@ -52,7 +52,7 @@ async def test_host_with_state_but_no_log_does_not_form_a_cluster(tmp_path: Path
     host = host_at(tmp_path, "peer1", "127.0.0.1:1")
     await host.start(bootstrap=True)
     await until(host.fatal.done)
-    assert "holds the log of no replica" in str(host.fatal.exception())
+    assert "contains the log of no replica" in str(host.fatal.exception())
     await host.stop()
     assert state.exists()
 

@@ -35,5 +35,5 @@ async def test_transfer_returns_the_target_when_it_becomes_leader() -> None:
 
 
 async def test_transfer_error_names_both_members_when_another_becomes_leader() -> None:
-    with pytest.raises(MembershipError, match="n3 leads now, not n2"):
+    with pytest.raises(MembershipError, match="to n2 failed: n3 became the leader"):
         await members(MEMBERS[2]).transfer("n2", 1)

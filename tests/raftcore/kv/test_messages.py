@@ -54,7 +54,7 @@ def batch(*operations: Operation, conditions: tuple[Condition, ...] = ()) -> Com
         (batch(Operation()), r"operations\[0\]\.set"),
         (
             batch(Operation(delete=Delete(key=b"k")), Operation(set=Set(key=b"k", expected_version=1))),
-            r"operations\[1\]\.expected_version: belongs into a condition",
+            r"operations\[1\]\.expected_version: not allowed in a batch operation",
         ),
         (
             batch(Operation(delete=Delete(key=b"k")), conditions=(Condition(key=b"k"),)),
@@ -62,7 +62,7 @@ def batch(*operations: Operation, conditions: tuple[Condition, ...] = ()) -> Com
         ),
         (
             batch(*[Operation(set=Set(key=b"k", value=b"v" * (1 << 20)))] * 8),
-            "operations: must have 8388608 bytes at most",
+            "operations: must be at most 8388608 bytes",
         ),
     ],
 )

@@ -403,7 +403,7 @@ async def test_full_store_accepts_deletes_and_renewals_but_rejects_sets(tmp_path
         await store.write(command(lease=pb.Lease(name=b"owner", ttl_ms=60_000)), 10)
         for number in range(9):
             await put(store, b"%d" % number, b"x" * 99, lease=b"owner")
-        with pytest.raises(Full, match="takes no more than 1000"):
+        with pytest.raises(Full, match="the limit is 1000"):
             await put(store, b"9", b"x" * 100)
         with pytest.raises(Full):
             batch = pb.Batch(operations=[pb.Operation(set=pb.Set(key=b"9", value=b"x" * 100))])

@@ -84,5 +84,5 @@ def test_reporting_an_entry_that_was_not_handed_out_raises() -> None:
     cluster.elect(1)
     cluster.nodes[1].applies = False
     commands(cluster, calls, 1)
-    with pytest.raises(InvariantViolation, match="only what was handed out"):
+    with pytest.raises(InvariantViolation, match="only dispatched entries"):
         cluster[1].applied(Index(99), [])

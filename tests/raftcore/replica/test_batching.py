@@ -150,7 +150,7 @@ def test_callback_can_propose_another_command() -> None:
 
 
 def test_limits_are_validated() -> None:
-    with pytest.raises(ValueError, match="group_bytes_max must be positive, is 0; reads_max"):
+    with pytest.raises(ValueError, match="group_bytes_max must be positive, got 0; reads_max"):
         ReplicaLimits(group_bytes_max=0, reads_max=-1)
 
 

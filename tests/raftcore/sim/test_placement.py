@@ -36,14 +36,14 @@ def test_simulation_detects_a_surplus_replica(monkeypatch: pytest.MonkeyPatch) -
         return (step for step in original(self) if not isinstance(step, placement.RemoveReplica))
 
     monkeypatch.setattr(placement._Copies, "steps", steps)
-    with pytest.raises(SimulationFailed, match="as many hosts have a copy as desired"):
+    with pytest.raises(SimulationFailed, match="the number of replicas must match"):
         for seed in range(1, 40):
             PlacementWorld(seed, duration_us=DURATION_US).run()
 
 
 def test_simulation_detects_a_reader_that_votes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(placement, "READER", "another tag")
-    with pytest.raises(SimulationFailed, match="no reader votes"):
+    with pytest.raises(SimulationFailed, match="a reader must not vote"):
         for seed in range(1, 20):
             PlacementWorld(seed, duration_us=DURATION_US).run()
 
@@ -55,6 +55,6 @@ def test_simulation_detects_placement_steps_that_never_terminate(
 ) -> None:
     plant(monkeypatch)
     monkeypatch.setattr(sim_placement, "_RESTS_WITHIN_US", 4_000_000)
-    with pytest.raises(SimulationFailed, match=r"there is an end of steps[^$]*--trace --cluster"):
+    with pytest.raises(SimulationFailed, match=r"placement must converge[^$]*--trace --cluster"):
         for seed in range(1, 20):
             PlacementWorld(seed, duration_us=DURATION_US).run()

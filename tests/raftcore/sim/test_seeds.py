@@ -29,7 +29,7 @@ def test_liveness_deadline_allows_time_for_queued_commands(
     """Found by the simulator: the liveness deadline must allow for queued and unapplied commands."""
     CommandsPileUp(3, duration_us=1_400_000).run()
     monkeypatch.setattr(world, "_QUEUED_COMMAND_US", 0)
-    with pytest.raises(SimulationFailed, match="the cluster works again"):
+    with pytest.raises(SimulationFailed, match="the cluster must recover"):
         CommandsPileUp(3, duration_us=1_400_000).run()
 
 

@@ -98,9 +98,9 @@ def test_isolated_host_creates_its_replica_from_a_snapshot() -> None:
 @pytest.mark.parametrize(
     ("host", "world", "first", "what"),
     [
-        (HeedsTheEntryAlone, SomebodyIsAway, 1, "every member has its replica"),
-        (VotesBeforeItsReplicaIsDurable, ParentWorld, 1, "what the core takes for durable is"),
-        (LetsMembersGoMeanwhile, ParentWorld, 21, "begins with the members that are there"),
+        (HeedsTheEntryAlone, SomebodyIsAway, 1, "every member must have a replica"),
+        (VotesBeforeItsReplicaIsDurable, ParentWorld, 1, "considers durable must be on disk"),
+        (LetsMembersGoMeanwhile, ParentWorld, 21, "must start with the current members"),
     ],
 )
 def test_simulation_detects_planted_shard_creation_bugs(
@@ -119,6 +119,6 @@ def test_simulation_detects_planted_shard_creation_bugs(
 
 def test_simulation_detects_a_second_replica_on_one_host(monkeypatch: pytest.MonkeyPatch) -> None:
     forget_the_replica(monkeypatch)
-    with pytest.raises(SimulationFailed, match="the log of a new replica is empty"):
+    with pytest.raises(SimulationFailed, match="the log of a new replica must be empty"):
         for seed in range(1, 40):
             ParentWorld(seed, duration_us=DURATION_US).run()

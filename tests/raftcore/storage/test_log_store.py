@@ -95,7 +95,7 @@ def test_data_of_another_version_raises_other_format(tmp_path: Path) -> None:
 
     cases = {
         "no checksum": (b"C", lambda _: membership),
-        "membership of unknown version 9": (b"C", lambda _: summed(b"\x09" + membership[1:])),
+        "unknown membership format version 9": (b"C", lambda _: summed(b"\x09" + membership[1:])),
         "unknown kind 77": (b"L", lambda entry: summed(entry[4:24] + b"\x4d" + entry[25:])),
     }
     for number, (said, (prefix, changed)) in enumerate(cases.items()):
@@ -131,10 +131,10 @@ def test_missing_entry_raises_data_lost(tmp_path: Path) -> None:
 
 def test_applied_index_outside_the_log_raises_data_lost(tmp_path: Path) -> None:
     store = filled(tmp_path / "log")
-    with pytest.raises(DataLost, match="applied 20"):
+    with pytest.raises(DataLost, match="applied index 20"):
         store.recover(SHARD, NODE, Index(20), 1 << 20)
     store.compact(SHARD, NODE, Index(10))
-    with pytest.raises(DataLost, match="applied 3"):
+    with pytest.raises(DataLost, match="applied index 3"):
         store.recover(SHARD, NODE, Index(3), 1 << 20)
     store.close()
 

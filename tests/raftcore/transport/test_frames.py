@@ -102,7 +102,7 @@ def test_unknown_version_or_message_type_is_rejected() -> None:
     frame = bytearray(encode_frame([TimeoutNow(1, 2, 3, 4)]))
     frame[16] = 200
     struct.pack_into("<I", frame, 12, crc32(frame[16:]))
-    with pytest.raises(BadFrame, match="unknown type 200"):
+    with pytest.raises(BadFrame, match="unknown message type 200"):
         decode_frame(bytes(frame))
     struct.pack_into("<H", frame, 0, 2)
     with pytest.raises(BadFrame, match="version 2"):

@@ -168,20 +168,20 @@ async def test_lost_peer_is_logged_once_then_periodically_and_when_it_returns(
             address = free_address()
             async with station("theirs", "stranger", address) if refused else nullcontext():
                 await fail(40)
-                assert told() == ["peer_lost"]
+                assert told() == ["peer_unreachable"]
                 monkeypatch.setattr(grpc_transport, "_LOG_AGAIN_S", 0.0)
                 await fail(1)
                 monkeypatch.undo()
                 again = told()
-                assert again[:2] == ["peer_lost"] * 2
+                assert again[:2] == ["peer_unreachable"] * 2
                 await fail(20)
                 assert told() == again
             async with station("ours", "peer2", address) as (_, there, _), asyncio.timeout(60):
-                while told()[-1] != "peer_back":
+                while told()[-1] != "peer_reconnected":
                     one.send(address, heartbeat(1))
                     one.flush()
                     await asyncio.sleep(0.01)
-                assert there.received and told() == [*again, "peer_back"]
+                assert there.received and told() == [*again, "peer_reconnected"]
 
 
 async def test_stream_from_another_cluster_is_rejected_and_counted() -> None:
@@ -221,7 +221,7 @@ async def test_time_request_from_another_cluster_is_rejected() -> None:
         with pytest.raises(Unreachable, match="INVALID_ARGUMENT"):
             await one.ask_time(address, bytes, 5)
         here.cluster_id = "other"
-        with pytest.raises(PeerRefused, match="of cluster 'c'"):
+        with pytest.raises(PeerRefused, match="belongs to cluster 'c'"):
             await one.ask_time(address, lambda: b"now?", 5)
 
 
@@ -254,7 +254,7 @@ async def test_non_peer_server_is_distinguished_from_an_unreachable_address() ->
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
     async with station("c", "peer1") as (one, _, _):
-        with pytest.raises(Unreachable, match=f"{address} is a server's, but not its address for peers"):
+        with pytest.raises(Unreachable, match=f"{address} is not a peer address"):
             await one.hello(address, 5)
     await server.stop(None)
 

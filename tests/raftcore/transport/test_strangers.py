@@ -51,7 +51,7 @@ async def test_invitation_is_limited_in_size_and_time(monkeypatch) -> None:
     async with station("", "peer1") as (_, here, address), dialled(address) as channel:
         join = channel.unary_unary(f"/{SERVICE}/Join")
         fields = {"cluster_id": "c", "shard": 1, "node": 7, "name": "peer1"}
-        with pytest.raises(grpc.aio.AioRpcError, match="the most are 65536") as refused:
+        with pytest.raises(grpc.aio.AioRpcError, match="the limit of 65536") as refused:
             await join(json.dumps({**fields, "more": "x" * 70_000}).encode(), timeout=60)
         assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
         slow = channel.stream_unary(f"/{SERVICE}/Join")(timeout=60)

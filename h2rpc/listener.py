@@ -50,7 +50,7 @@ _HTTP1_IDLE_S: Final = 120
 
 Proxies keep idle connections for 60 s and Go clients for 90 s. Closing earlier would lose requests in flight.
 """
-_LAST_WORDS_S: Final = 2.0
+_CLOSE_TIMEOUT_S: Final = 2.0
 """Time allowed at shutdown for cancelled calls to send their status, in seconds.
 
 Hundreds of calls can take a full second on a busy machine.
@@ -219,7 +219,7 @@ class Listener:
             self.scheduler.is_ending = True
             for connection in list(self._open):
                 connection.stop_streams()
-            if not await self._ended(_LAST_WORDS_S):
+            if not await self._ended(_CLOSE_TIMEOUT_S):
                 for connection in list(self._open):
                     connection.abort()
 

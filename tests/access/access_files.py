@@ -6,9 +6,9 @@ import os
 from pathlib import Path
 
 from z4sql.access.users import (
-    AccessBook,
+    UserStore,
+    format_password_hashes,
     password_hashes,
-    password_text,
     token_hash,
 )
 
@@ -23,7 +23,7 @@ tokens = ["{token_hash(TOKEN).hex()}"]
 
 [users.grafana]
 roles = ["read"]
-passwords = ["{password_text(password_hashes("secret"))}"]
+passwords = ["{format_password_hashes(password_hashes("secret"))}"]
 connections_max = 3
 """
 
@@ -34,14 +34,14 @@ def replace_file(path: Path, content: str) -> None:
     os.replace(fresh, path)
 
 
-def create_book(directory: Path, *names: str) -> AccessBook:
+def create_book(directory: Path, *names: str) -> UserStore:
     """Create users whose token and password are equal to their name."""
     path = directory / "access.toml"
     path.write_text(
         "".join(
             f'[users.{name}]\nroles = ["read"]\ntokens = ["{token_hash(name).hex()}"]\n'
-            f'passwords = ["{password_text(password_hashes(name))}"]\n'
+            f'passwords = ["{format_password_hashes(password_hashes(name))}"]\n'
             for name in names
         )
     )
-    return AccessBook(path)
+    return UserStore(path)

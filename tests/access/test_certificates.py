@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from z4sql.access.certificates import make_set
+from z4sql.access.certificates import create_certificates
 from z4sql.access.tls import TlsFiles, server_context
 from z4sql.cli import z4
 
 
 def test_generated_certificates_load_and_are_never_overwritten(tmp_path: Path) -> None:
-    written = make_set(tmp_path / "c", ["peer1"], ["localhost", "127.0.0.1"])
+    written = create_certificates(tmp_path / "c", ["peer1"], ["localhost", "127.0.0.1"])
     assert [path.name for path in written] == ["ca.crt", "ca.key", "peer1.crt", "peer1.key"]
     assert (tmp_path / "c" / "peer1.key").stat().st_mode & 0o077 == 0
     authority = (tmp_path / "c" / "ca.crt").read_bytes()
@@ -35,7 +35,7 @@ def test_signing_requires_matching_ca_certificate_and_key(
     openssl = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=own", "-days", "9"]
     files = ["-keyout", str(tmp_path / "ca.key"), "-out", str(tmp_path / "ca.crt")]
     subprocess.run([*openssl, *files], check=True, capture_output=True)
-    make_set(tmp_path, ["peer"], ["localhost"])
+    create_certificates(tmp_path, ["peer"], ["localhost"])
     peer = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
     assert shown(server_context(peer), peer.authority) == "peer"
     (tmp_path / "ca.key").write_bytes((tmp_path / "peer.key").read_bytes())

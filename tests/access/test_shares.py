@@ -17,7 +17,7 @@ from tests.sql.wire.raw import error_code, login, raw, sha2_answer
 from z4sql.rpc import methods as methods_module
 from z4sql.rpc.auth import Guard
 from z4sql.rpc.errors import CallError
-from z4sql.rpc.grpc_services import UserConnections, admission
+from z4sql.rpc.grpc_services import UserConnections, make_admission_check
 from z4sql.rpc.methods import Context, Methods
 from z4sql.sql.wire.stream import WireSettings
 
@@ -71,7 +71,7 @@ async def listen(stack: AsyncExitStack, guard: Guard, connections_max: int = 100
 
     methods = Methods(guard)
     methods.stream(WATCH, watch)
-    application = GrpcApp(admit=admission(methods))
+    application = GrpcApp(admit=make_admission_check(methods))
     application.add_generic_rpc_handlers((methods,))
     config = ListenerConfig(connections_max, guard.knows, UserConnections(guard), patience_s=3_600)
     listener = Listener(application, "127.0.0.1", 0, config=config)
@@ -113,7 +113,7 @@ async def test_open_streams_are_shared_among_users(
             return
         with pytest.raises(grpc.aio.AioRpcError) as rejected:
             await open_watch(stack, port, "ann")
-        assert CallError.as_said(rejected.value).reason == "TOO_MANY_CALLS"
+        assert CallError.from_rpc_error(rejected.value).reason == "TOO_MANY_CALLS"
         await open_watch(stack, port, "bob")
         for call in calls:
             call.cancel()

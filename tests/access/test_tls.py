@@ -21,7 +21,7 @@ from grpc import StatusCode
 from h2rpc.listener import ALPN
 from tests.access.access_files import CONTENT
 from z4sql.access import tls
-from z4sql.access.certificates import make_set
+from z4sql.access.certificates import create_certificates
 from z4sql.access.tls import TlsFiles, client_contexts, server_context
 from z4sql.cluster.peer_state import PeerState
 from z4sql.rpc.forwarding import Dialer, Leadership
@@ -45,7 +45,7 @@ def _write_unseen(file: Path, text: str) -> None:
 
 
 def test_replaced_certificate_is_presented_to_next_connection(tmp_path: Path) -> None:
-    make_set(tmp_path, ["first", "second", "third"], ["localhost"])
+    create_certificates(tmp_path, ["first", "second", "third"], ["localhost"])
     files = TlsFiles(tmp_path / "first.crt", tmp_path / "first.key", tmp_path / "ca.crt")
     context, calling = server_context(files), client_contexts(files, alpn=ALPN)
     assert shown(context, files.authority) == "first"
@@ -72,7 +72,7 @@ def test_client_certificates_are_checked_as_configured(
     tmp_path: Path, clients: str, let_in: list[str | None]
 ) -> None:
     for name in ("own", "strange"):
-        make_set(tmp_path / name, ["peer"], ["localhost"])
+        create_certificates(tmp_path / name, ["peer"], ["localhost"])
     files = TlsFiles(*(tmp_path / "own" / name for name in ("peer.crt", "peer.key", "ca.crt")))
     server = server_context(files, clients=clients)
 
@@ -97,7 +97,7 @@ def test_client_certificates_are_checked_as_configured(
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_session_is_not_resumed_after_its_ca_is_removed(tmp_path: Path, version: ssl.TLSVersion) -> None:
     for name in ("own", "former"):
-        make_set(tmp_path / name, ["peer"], ["localhost"])
+        create_certificates(tmp_path / name, ["peer"], ["localhost"])
     own, former = ((tmp_path / name / "ca.crt").read_text() for name in ("own", "former"))
     files = TlsFiles(*(tmp_path / "own" / name for name in ("peer.crt", "peer.key", "ca.crt")))
     files.authority.write_text(own + former)
@@ -114,7 +114,7 @@ def test_session_is_not_resumed_after_its_ca_is_removed(tmp_path: Path, version:
 
 def test_client_is_disconnected_when_it_floods_key_updates(tmp_path: Path) -> None:
     """A key update costs OpenSSL as much as 30 kB of data, and it would process all that are buffered."""
-    make_set(tmp_path, ["peer"], ["localhost"])
+    create_certificates(tmp_path, ["peer"], ["localhost"])
     files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
     client = ssl.create_default_context(cafile=files.authority)
     client.keylog_filename = str(tmp_path / "keys")
@@ -140,7 +140,7 @@ def test_only_flooding_client_is_disconnected_for_tiny_records(
 ) -> None:
     """All buffered records are read in one loop iteration, and 1 byte costs as much as 1 kB."""
     monkeypatch.setattr(tls, "_WINDOW_S", 60.0)
-    make_set(tmp_path, ["peer"], ["localhost"])
+    create_certificates(tmp_path, ["peer"], ["localhost"])
     files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
     client, server = ssl.create_default_context(cafile=files.authority), server_context(files)
     modest = connected(client, server)
@@ -159,7 +159,7 @@ def test_only_flooding_client_is_disconnected_for_tiny_records(
 
 
 def test_clean_shutdown_delivers_pending_data_and_completes(tmp_path: Path) -> None:
-    make_set(tmp_path, ["peer"], ["localhost"])
+    create_certificates(tmp_path, ["peer"], ["localhost"])
     files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "ca.crt")
     client = ssl.create_default_context(cafile=files.authority)
     caller, accepted, _ = connected(client, server_context(files))
@@ -207,7 +207,7 @@ def connected(
 
 async def test_calls_to_other_peers_use_replaced_ca(tmp_path: Path) -> None:
     for name in ("former", "new"):
-        make_set(tmp_path / name, ["peer"], ["localhost"])
+        create_certificates(tmp_path / name, ["peer"], ["localhost"])
     own = TlsFiles(*(tmp_path / name for name in ("peer.crt", "peer.key", "ca.crt")))
     for file in (own.certificate, own.key, own.authority):
         shutil.copy(tmp_path / "former" / file.name, file)

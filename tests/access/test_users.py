@@ -13,10 +13,10 @@ import pytest
 from tests.access.access_files import CONTENT, TOKEN, replace_file
 from z4sql.access.users import (
     PEER,
-    AccessBook,
     AccessFileError,
     Grant,
     UserRole,
+    UserStore,
     password_hashes,
     read_directory,
 )
@@ -64,7 +64,7 @@ def test_valid_file_is_reloaded_and_invalid_one_is_ignored(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("z4sql.access.users._POLL_S", 0.0)
-    book = AccessBook(file)
+    book = UserStore(file)
     assert book.by_token(TOKEN) is not None
     for broken in ("nonsense", ""):
         replace_file(file, broken)
@@ -76,7 +76,7 @@ def test_valid_file_is_reloaded_and_invalid_one_is_ignored(
 
 def test_file_is_reloaded_when_only_its_ctime_changes(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("z4sql.access.users._POLL_S", 0.0)
-    book, text = AccessBook(file), "[users.other]\n"
+    book, text = UserStore(file), "[users.other]\n"
     replace_file(file, "x" * len(text))
     assert book.by_name("other") is None
     _write_unseen(file, text)
@@ -97,7 +97,7 @@ def _write_unseen(file: Path, text: str) -> None:
 def test_empty_peer_token_authenticates_no_caller(tmp_path: Path, line: str) -> None:
     path = tmp_path / "access.toml"
     path.write_text(f'{line}\n[users.x]\nroles = ["read"]\n')
-    assert AccessBook(path).by_token("") is None
+    assert UserStore(path).by_token("") is None
 
 
 def test_peers_authenticate_each_other_during_token_rotation(tmp_path: Path) -> None:
@@ -106,7 +106,7 @@ def test_peers_authenticate_each_other_during_token_rotation(tmp_path: Path) -> 
     for number, line in enumerate(lines):
         path = tmp_path / f"{number}.toml"
         path.write_text(f"peer_token = {line}\n")
-        books.append(AccessBook(path))
+        books.append(UserStore(path))
     for before, after in pairwise(books):
         assert after.by_token(before.peer_tokens[0]) is PEER
         assert before.by_token(after.peer_tokens[0]) is PEER
@@ -134,7 +134,7 @@ def test_z4_access_prints_valid_access_file_table(
     path = tmp_path / "access.toml"
     path.write_text(said.out)
     token = said.err.strip().rsplit(" ", 1)[1]
-    user = AccessBook(path).by_token(token)
+    user = UserStore(path).by_token(token)
     assert user is not None
     assert user.passwords == (password_hashes("s3cret"),)
     assert "s3cret" not in said.out + said.err
@@ -166,7 +166,7 @@ def test_adding_tokens_to_user_preserves_access_file(tmp_path: Path) -> None:
     assert "new.one is a new user" in told and "may read all namespaces" in told, "a slip in a name shows"
     tokens.append(told.rsplit(" ", 1)[1])
     assert path.stat().st_uid == owner, "the peer may not read it any more"
-    book = AccessBook(path)
+    book = UserStore(path)
     assert [user.name for token in tokens if (user := book.by_token(token))] == [
         "mailer",
         "mailer",

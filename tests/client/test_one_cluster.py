@@ -170,7 +170,7 @@ async def test_consumer_abandons_its_leases_when_all_endpoints_move_to_a_new_clu
             for path in ("/z4.Collection/CreateTask", "/z4.Collection/CreateTasks", "/z4.Admin/GetPlan"):
                 with pytest.raises(grpc.aio.AioRpcError) as raised:
                     await channel.unary_unary(path)(request, timeout=60)
-                assert CallError.as_said(raised.value).reason == "WRONG_CLUSTER"
+                assert CallError.from_rpc_error(raised.value).reason == "WRONG_CLUSTER"
 
 
 @pytest.mark.long

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.system.idle_process import within
-from z4sql.access.certificates import make_set
+from z4sql.access.certificates import create_certificates
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
@@ -35,7 +35,7 @@ class Secured:
 def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     directory = tmp_path_factory.mktemp("secured-client")
     certificates, users = directory / "certificates", directory / "access.toml"
-    make_set(certificates, ["peer1"], ["localhost", "127.0.0.1"])
+    create_certificates(certificates, ["peer1"], ["localhost", "127.0.0.1"])
     lines = [f'peer_token = "{"p" * 40}"']
     for name, role in (
         ("root", "admin"),
@@ -93,7 +93,7 @@ def test_producer_and_consumer_roles_allow_only_their_own_calls(secured: Secured
 
 
 async def test_client_reloads_a_replaced_ca_certificate(secured: Secured, tmp_path: Path) -> None:
-    make_set(tmp_path, ["another"], ["localhost"])
+    create_certificates(tmp_path, ["another"], ["localhost"])
     authority = tmp_path / "ca.crt"
     async with AsyncClient(secured.address, timeout_s=60, token=TOKENS["root"], tls=Tls(authority)) as client:
         with pytest.raises(TimeoutError):

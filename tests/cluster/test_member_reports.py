@@ -74,7 +74,7 @@ class Leader(Follower):
 def build_reports(host: Any, disks: Disks) -> MemberReports:
     """Return the reports of a peer whose SQL process is down. `host` also acts as its leader and registry."""
     peer: Any = SimpleNamespace(
-        latest=None, state="", certificate_ends_us=lambda: 0, told=tuple, running=False
+        latest=None, state="", certificate_expiry_us=lambda: 0, told=tuple, running=False
     )
     return MemberReports(
         host, host, host, disks=disks, host_watch=peer, health=peer, certificates=peer, faults=peer, sql=peer

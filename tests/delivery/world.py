@@ -26,7 +26,7 @@ from z4sql.delivery.consumer import Claim, Closing, Consumer, Delivery
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.delivery.leases import Settled, TaskLease
 from z4sql.proto import z4_pb2 as pb
-from z4sql.rpc.messages import task_bytes, task_message
+from z4sql.rpc.messages import encode_task, task_message
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.commands import CommandBuilder, LifeCommands
 from z4sql.tasks.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange
@@ -106,7 +106,7 @@ class Observed:
     def on_survey_complete(self) -> None:
         pass
 
-    def schedules_surveyed(self, lateness_s: float) -> None:
+    def record_schedule_lateness(self, lateness_s: float) -> None:
         self.schedule_lateness_s = lateness_s
 
 
@@ -367,7 +367,7 @@ class Worker:
         assert task.id == delivery.task_id
         # The start and end of the lease must use the same clock offset, because clients subtract them.
         sent = replace(task, last_attempt_at_us=header.last_attempt_at_us + steps.offset_us)
-        assert pb.Task.FromString(task_bytes(delivery)) == task_message(sent, with_events=False)
+        assert pb.Task.FromString(encode_task(delivery)) == task_message(sent, with_events=False)
         now_us = world.stamp_us()
         shown_us = max(world.latest_us, world.clock_us())
         if task.deliver_at_us > shown_us and task.id not in world.hurried:

@@ -47,7 +47,7 @@ from tests.h2rpc.frames import (
     request,
 )
 from tests.h2rpc.serving import HANDLERS, SEEN, serving
-from z4sql.access.certificates import make_set
+from z4sql.access.certificates import create_certificates
 from z4sql.access.tls import TlsFiles, server_context
 
 ECHO = request(b"/test.Service/Echo")
@@ -394,7 +394,7 @@ async def test_client_is_disconnected_when_it_reads_none_of_a_response(secured: 
     """This covers fully written and unfinished HTTP/1.1 responses. A slow reader gets the whole body."""
     server_tls = client_tls = None
     if secured:
-        make_set(tmp_path, ["server"], ["localhost", "127.0.0.1"])
+        create_certificates(tmp_path, ["server"], ["localhost", "127.0.0.1"])
         files = TlsFiles(tmp_path / "server.crt", tmp_path / "server.key", tmp_path / "ca.crt")
         server_tls = server_context(files, alpn=ALPN)
         client_tls = ssl.create_default_context(cafile=files.authority)
@@ -734,7 +734,7 @@ async def test_stop_closes_a_client_that_violates_the_protocol_and_does_not_read
 
 
 async def test_client_certificate_reaches_the_application(tmp_path: Path) -> None:
-    make_set(tmp_path, ["server", "client"], ["localhost", "127.0.0.1"])
+    create_certificates(tmp_path, ["server", "client"], ["localhost", "127.0.0.1"])
     files = TlsFiles(tmp_path / "server.crt", tmp_path / "server.key", tmp_path / "ca.crt")
     for mutual in (False, True):
         listener = Listener(
@@ -756,7 +756,7 @@ async def test_client_certificate_reaches_the_application(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("wait_s", [0.0, 0.3])
 async def test_stop_during_tls_handshakes_closes_all_connections(tmp_path: Path, wait_s: float) -> None:
-    make_set(tmp_path, ["server"], ["localhost"])
+    create_certificates(tmp_path, ["server"], ["localhost"])
     files = TlsFiles(tmp_path / "server.crt", tmp_path / "server.key", tmp_path / "ca.crt")
     listener = Listener(told, "127.0.0.1", 0, server_context(files, alpn=ALPN))
     await listener.start()

@@ -19,11 +19,11 @@ from h2rpc.grpc_messages import Messages
 from h2rpc.listener import Listener
 from tests.access.access_files import CONTENT, TOKEN, replace_file
 from z4sql.access.users import (
-    AccessBook,
     User,
     UserRole,
+    UserStore,
+    format_password_hashes,
     password_hashes,
-    password_text,
     token_hash,
 )
 from z4sql.proto import z4_pb2 as pb
@@ -31,9 +31,9 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import Guard
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.forwarding import FORWARDED
-from z4sql.rpc.grpc_services import Services, admission, direct_calls
-from z4sql.rpc.messages import subscription_of
-from z4sql.rpc.methods import Answer, CallHeaders, Methods
+from z4sql.rpc.grpc_services import Services, direct_calls, make_admission_check
+from z4sql.rpc.messages import parse_subscription
+from z4sql.rpc.methods import CallHeaders, Methods, ResponseCallback
 
 _CLIENT = "127.0.0.1:1"
 
@@ -48,7 +48,7 @@ def file(tmp_path: Path) -> Path:
 @pytest.mark.parametrize("method", ["ListKeys", "WatchKeys"])
 def test_listing_keys_requires_read_access_to_whole_prefix(file: Path, method: str) -> None:
     file.write_text(CONTENT.replace('"produce", "consume"', '"read"'))
-    guard = Guard(AccessBook(file))
+    guard = Guard(UserStore(file))
     for prefix in ("welcome_", "welcome_emails"):
         _call(guard, f"/z4.KeyValue/{method}", pb.ListKeysRequest(prefix=prefix).SerializeToString())
     for prefix in ("", "welcome", "billing"):
@@ -159,7 +159,7 @@ _CREATE = "/z4.Collection/CreateTask"
 def test_calls_need_a_token_a_role_and_the_namespace(
     file: Path, path: str, data: pb.CreateTaskRequest, token: str, code: StatusCode | None
 ) -> None:
-    guard = Guard(AccessBook(file))
+    guard = Guard(UserStore(file))
     if code is None:
         _call(guard, path, data.SerializeToString(), token)
         return
@@ -172,7 +172,7 @@ def test_operate_role_allows_granted_namespaces_but_not_cluster_administration(t
     path = tmp_path / "access.toml"
     team = f'roles = ["operate"]\nnamespaces = ["mail_*"]\ntokens = ["{token_hash(TOKEN).hex()}"]\n'
     path.write_text("[users.team]\n" + team)
-    guard = Guard(AccessBook(path))
+    guard = Guard(UserStore(path))
     calls = {
         "Collection/ChangeTasks": pb.ChangeTasksRequest,
         "Collection/CreateTask": pb.CreateTaskRequest,
@@ -193,7 +193,7 @@ def test_scoped_reader_lists_consumers_only_in_granted_namespaces(tmp_path: Path
     path = tmp_path / "access.toml"
     hashed = token_hash(TOKEN).hex()
     path.write_text(f'[users.some]\nroles = ["read"]\nnamespaces = ["billing"]\ntokens = ["{hashed}"]\n')
-    guard = Guard(AccessBook(path))
+    guard = Guard(UserStore(path))
 
     def ask(namespace: str) -> None:
         request = pb.GetRowsRequest(table="consumers", namespace=namespace)
@@ -211,7 +211,7 @@ _STREAM = "/z4.Collection/GetTaskStream"
 
 def test_no_encoding_of_subscription_bypasses_authorization(file: Path) -> None:
     """The guard checks the same namespace that the handler reads, whatever else the message contains."""
-    guard = Guard(AccessBook(file))
+    guard = Guard(UserStore(file))
     plain = pb.StreamTasksRequest(request_id="r", namespace="other").SerializeToString()
     garbage = b"\x7a\x01\xff"
     starts = [plain, plain + garbage, *(_message(1, inner) for inner in (plain, plain + garbage))]
@@ -226,7 +226,7 @@ def test_no_encoding_of_subscription_bypasses_authorization(file: Path) -> None:
 
 
 def test_acks_on_authorized_subscription_are_accepted(file: Path) -> None:
-    guard = Guard(AccessBook(file))
+    guard = Guard(UserStore(file))
     admitted = guard.admit(_STREAM, [("authorization", f"Bearer {TOKEN}")], _CLIENT)
     assert admitted is not None
     admitted.check(pb.PullRequest(start_req=pb.StreamTasksRequest(namespace="billing")).SerializeToString())
@@ -247,13 +247,13 @@ def test_undecodable_request_is_rejected_by_every_scoped_method(tmp_path: Path, 
     replace_file(file, CONTENT.replace('"produce", "consume"', '"operate"'))
     for data in (b"\xff", b"\x0a\x05\xff", b"\x12\xff"):
         with pytest.raises(CallError) as refused:
-            _call(Guard(AccessBook(file)), path, data)
+            _call(Guard(UserStore(file)), path, data)
         assert refused.value.code is StatusCode.INVALID_ARGUMENT
 
 
 def test_revoking_permissions_terminates_open_streams(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("z4sql.access.users._POLL_S", 0.0)
-    guard = Guard(AccessBook(file))
+    guard = Guard(UserStore(file))
     said = [("authorization", f"Bearer {TOKEN}")]
     consuming = guard.admit("/z4.Queue/Consume", said, _CLIENT)
     pulling = guard.admit("/z4.Queue/Pull", [*said, ("queue", "billing")], _CLIENT)
@@ -288,7 +288,7 @@ def test_revoking_permissions_terminates_open_streams(file: Path, monkeypatch: p
 @given(st.binary(max_size=40) | st.binary(max_size=30).map(lambda inner: _message(1, inner)))
 def test_guard_checks_the_namespace_that_subscription_uses(data: bytes) -> None:
     try:
-        namespace, _ = subscription_of(data)
+        namespace, _ = parse_subscription(data)
     except CallError:
         return
     seen: list[str] = []
@@ -310,13 +310,13 @@ def _message(number: int, inner: bytes) -> bytes:
 @pytest.mark.parametrize("is_direct", [False, True])
 async def test_unauthenticated_call_is_rejected_before_body_is_received(file: Path, is_direct: bool) -> None:
     """Otherwise an unauthenticated client could fill the memory that all messages share."""
-    methods = Methods(Guard(AccessBook(file)))
+    methods = Methods(Guard(UserStore(file)))
 
-    def begin(data: bytes, _headers: CallHeaders, answer: Answer) -> None:
+    def begin(data: bytes, _headers: CallHeaders, answer: ResponseCallback) -> None:
         answer(data)
 
     methods.unary_direct(_CREATE, begin)
-    application = GrpcApp(admit=admission(methods))
+    application = GrpcApp(admit=make_admission_check(methods))
     application.add_generic_rpc_handlers((methods,))
     direct = direct_calls(methods) if is_direct else {}
     listener = Listener(application, "127.0.0.1", 0, direct=direct)
@@ -339,9 +339,9 @@ async def test_unauthenticated_request_is_not_decompressed(
     file: Path, is_direct: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A few compressed kilobytes could block the event loop while they expand to megabytes."""
-    methods = Methods(Guard(AccessBook(file)))
+    methods = Methods(Guard(UserStore(file)))
     methods.unary_direct(_CREATE, lambda data, _headers, answer: answer(data))
-    services, application = Services(methods), GrpcApp(admit=admission(methods))
+    services, application = Services(methods), GrpcApp(admit=make_admission_check(methods))
     services.add_to(application)
     listener = Listener(application, "127.0.0.1", 0, direct=direct_calls(methods) if is_direct else {})
     await listener.start()
@@ -364,7 +364,7 @@ async def test_unauthenticated_request_is_not_decompressed(
 
 
 def test_only_peers_may_mark_a_call_as_forwarded(file: Path) -> None:
-    guard = Guard(AccessBook(file))
+    guard = Guard(UserStore(file))
     with pytest.raises(CallError) as refused:
         guard.admit(_CREATE, [(FORWARDED, "1"), ("authorization", f"Bearer {TOKEN}")], _CLIENT)
     assert refused.value.code is StatusCode.PERMISSION_DENIED
@@ -372,7 +372,7 @@ def test_only_peers_may_mark_a_call_as_forwarded(file: Path) -> None:
 
 
 def test_namespace_in_metadata_is_authorized(file: Path) -> None:
-    guard = Guard(AccessBook(file))
+    guard = Guard(UserStore(file))
     _call(guard, "/z4.Queue/Pull", queue="billing")
     with pytest.raises(CallError):
         _call(guard, "/z4.Queue/Pull", queue="other")
@@ -385,7 +385,7 @@ def basic(name: str, password: str) -> list[tuple[str, str]]:
 async def test_login_token_is_invalidated_by_password_change_or_expiry(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    book = AccessBook(file)
+    book = UserStore(file)
     guard = Guard(book)
     user, token = await guard.sign_in(basic("grafana", "secret"), _CLIENT)
     assert user.name == "grafana" and token is not None
@@ -403,7 +403,10 @@ async def test_login_token_is_invalidated_by_password_change_or_expiry(
     with pytest.raises(CallError):
         guard.authenticate(basic("grafana", "secret"), _CLIENT)
     replace_file(
-        file, CONTENT.replace(password_text(password_hashes("secret")), password_text(password_hashes("new")))
+        file,
+        CONTENT.replace(
+            format_password_hashes(password_hashes("secret")), format_password_hashes(password_hashes("new"))
+        ),
     )
     book.read_again()
     with pytest.raises(CallError):

@@ -22,7 +22,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from tests.waiting import wait_for
 from z4sql.access.throttle import FIRST_DELAY_S
-from z4sql.access.users import new_token, password_hashes, password_text, token_hash
+from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, serves_sql
 from z4sql.proto import z4_pb2 as pb
@@ -52,7 +52,7 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerProcess
     """Two peers, so that one of them forwards. Only the first serves SQL."""
     directory = tmp_path_factory.mktemp("tenants")
     access = directory / "access.toml"
-    hashed = password_text(password_hashes(PASSWORD))
+    hashed = format_password_hashes(password_hashes(PASSWORD))
     access.write_text(
         f'peer_token = "{new_token()}"\n'
         + "".join(

@@ -15,7 +15,7 @@ from raftcore.core.types import Member, NodeId
 from tests.services.contexts import build_context
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, no_leader
-from z4sql.rpc.forwarding import Forwarding, LeaderAddress, moved
+from z4sql.rpc.forwarding import Forwarding, LeaderAddress, leadership_moved
 from z4sql.rpc.methods import LocalCall
 from z4sql.services.change_tasks import RANGE_TIMEOUT_S, TaskChanges
 from z4sql.services.creation.forwarder import Forwarder
@@ -200,7 +200,7 @@ def test_forwarded_stream_is_unavailable_when_leader_aborts_during_write() -> No
 
     async def refuse(_: object, context: grpc.aio.ServicerContext) -> None:
         await context.read()
-        await context.abort_with_status(moved().to_status())
+        await context.abort_with_status(leadership_moved().to_status())
 
     async def run() -> None:
         server = grpc.aio.server()

@@ -269,7 +269,7 @@ def test_batch_with_too_much_metadata_is_rejected_before_it_is_encoded(channel: 
     task = pb.CreateTaskRequest(namespace="limits", metadata={"key": "\x01" * 16_000})
     with pytest.raises(grpc.RpcError) as rejected:
         call(channel, "Collection/CreateTasks", pb.CreateTasksRequest(tasks=[task] * 300))
-    error = CallError.as_said(rejected.value)
+    error = CallError.from_rpc_error(rejected.value)
     assert (error.reason, error.field) == (TOO_LARGE, "metadata")
 
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from tests.tasks.records import INSTANTS, TOKENS, records
 from z4sql.delivery.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb
-from z4sql.rpc.messages import deliveries_bytes, done_bytes, task_bytes, task_message
+from z4sql.rpc.messages import encode_deliveries, encode_settled, encode_task, task_message
 from z4sql.tasks.keys import namespace_part, place
 from z4sql.tasks.model import Task
 from z4sql.tasks.record import task_id_of
@@ -30,10 +30,10 @@ def test_encoded_deliveries_match_protobuf_messages(found: list[Delivery], done:
     for one in found:
         task = Task.from_record(one.place, one.record, one.payload)
         message = task_message(task, with_events=False)
-        assert pb.Task.FromString(task_bytes(one)) == message
+        assert pb.Task.FromString(encode_task(one)) == message
         assert one.task_id == task.id
         expected.deliveries.add(task=message, lease_token=one.token)
     for token in done:
         expected.settled.add(lease_token=token)
-    data = b"".join([*deliveries_bytes(found), *map(done_bytes, done)])
+    data = b"".join([*encode_deliveries(found), *map(encode_settled, done)])
     assert pb.ConsumeResponse.FromString(data) == expected

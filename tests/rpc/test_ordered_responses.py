@@ -15,9 +15,9 @@ from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError
 from z4sql.rpc.ordered_responses import STREAM_SHARE
 from z4sql.services import create_tasks
 from z4sql.services.create_tasks import STREAMS_WINDOW, TaskCreates
-from z4sql.services.creation.forwarder import Made
-from z4sql.services.creation.responses import BatchAnswer
-from z4sql.services.read_tasks import pause_s
+from z4sql.services.creation.forwarder import CreateResult
+from z4sql.services.creation.responses import BatchResponse
+from z4sql.services.read_tasks import poll_interval_s
 
 pytestmark = pytest.mark.fast
 
@@ -90,7 +90,7 @@ async def test_streams_share_in_flight_window_fairly(creator: Creator, begin: Be
         await settled()
         kept, creator.kept = creator.kept, []
         for _, done in kept:
-            done(Made("0" * 26))
+            done(CreateResult("0" * 26))
     await settled()
     counts = [creator.count(str(number)) for number in range(16)]
     assert sum(counts) <= STREAMS_WINDOW + 16 * STREAM_SHARE
@@ -123,7 +123,7 @@ async def test_new_stream_makes_progress_despite_many_flooding_streams(
     for _ in range(10):
         kept, creator.kept = creator.kept, []
         for _, done in kept:
-            done(Made("0" * 26))
+            done(CreateResult("0" * 26))
         await settled()
     async with asyncio.timeout(60):
         await stream
@@ -136,8 +136,8 @@ async def test_new_stream_makes_progress_despite_many_flooding_streams(
 class Batches:
     """A fake creator that responds immediately, with responses as large as the requests."""
 
-    async def create_batch(self, data: bytes, _timeout_s: float) -> BatchAnswer:
-        return BatchAnswer(data, {})
+    async def create_batch(self, data: bytes, _timeout_s: float) -> BatchResponse:
+        return BatchResponse(data, {})
 
 
 class Idler(Sender):
@@ -150,7 +150,7 @@ class Idler(Sender):
 
 async def test_batch_streams_share_one_memory_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Streams that do not read are closed to free memory for others, unless they hold very little."""
-    monkeypatch.setattr(create_tasks, "CREATES_BYTES_MAX", 2_000_000)
+    monkeypatch.setattr(create_tasks, "MAX_CREATE_BUFFER_BYTES", 2_000_000)
     batches = TaskCreates(
         Batches(),  # type: ignore[arg-type]
         lambda *_: None,
@@ -188,8 +188,8 @@ async def test_batch_streams_share_one_memory_limit(monkeypatch: pytest.MonkeyPa
 
 
 def test_total_polling_rate_is_bounded_for_many_waiters() -> None:
-    assert pause_s(0.0, 1) == 0.01
-    assert pause_s(2.0, 1) == pytest.approx(0.2)
-    assert pause_s(50.0, 1) == 1.0
+    assert poll_interval_s(0.0, 1) == 0.01
+    assert poll_interval_s(2.0, 1) == pytest.approx(0.2)
+    assert poll_interval_s(50.0, 1) == 1.0
     for waiting in (1_000, 10_000):
-        assert all(waiting / pause_s(waited_s, waiting) <= 2_000 for waited_s in (0.0, 2.0, 50.0))
+        assert all(waiting / poll_interval_s(waited_s, waiting) <= 2_000 for waited_s in (0.0, 2.0, 50.0))

@@ -16,7 +16,7 @@ from z4sql.cluster.peer_state import PeerState
 from z4sql.rpc.health import Health
 from z4sql.server.config import load
 from z4sql.server.metrics_publisher import MetricsPublisher
-from z4sql.server.peer import Unusable, _check_directories
+from z4sql.server.peer import UnusableSettingError, _check_directories
 from z4sql.web.cluster_history import ClusterHistory
 
 pytestmark = pytest.mark.fast
@@ -87,11 +87,11 @@ def test_startup_is_rejected_when_log_is_missing_or_restore_is_incomplete(tmp_pa
     _check_directories(settings)
     (state_dir / "state-1-4").mkdir(parents=True)
     for _ in range(2):
-        with pytest.raises(Unusable, match="Z4_PEER_DATA_DIR: no Raft log found"):
+        with pytest.raises(UnusableSettingError, match="Z4_PEER_DATA_DIR: no Raft log found"):
             _check_directories(settings)
         (log_dir / "lost+found").mkdir(parents=True, exist_ok=True)
     (log_dir / "CURRENT").touch()
     _check_directories(settings)
     (state_dir / "restored").mkdir()
-    with pytest.raises(Unusable, match="Z4_DB_DATA_DIR: a restore into .* was interrupted"):
+    with pytest.raises(UnusableSettingError, match="Z4_DB_DATA_DIR: a restore into .* was interrupted"):
         _check_directories(settings)

@@ -21,7 +21,7 @@ class Idle:
 
 
 async def test_backup_is_aborted_when_client_stops_reading(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backups, "_UNREAD_S", 0.01)
+    monkeypatch.setattr(backups, "_READ_TIMEOUT_S", 0.01)
     client: Any = Idle()
     with pytest.raises(CallError, match="backup timed out"):
         await backups._send(iter([b"part"] * 3), client)

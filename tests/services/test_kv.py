@@ -328,7 +328,7 @@ async def test_watch_forwarded_to_dead_peer_fails_as_unavailable() -> None:
         keys = KeyValue(build_context(), stores)
         for _ in range(20):
             with pytest.raises(CallError) as refused:
-                await keys._watch_elsewhere(KEYS, b"", LocalCall((), None))
+                await keys._relay_watch(KEYS, b"", LocalCall((), None))
             assert refused.value.code is grpc.StatusCode.UNAVAILABLE
 
 

@@ -24,7 +24,7 @@ from raftcore.storage.base import Seed
 from raftcore.storage.log_store import RocksLogStore
 from tests.cli.called import called
 from tests.system.peers import wait_for
-from z4sql.access.certificates import make_set
+from z4sql.access.certificates import create_certificates
 from z4sql.backup.format import BackupInfo, write_backup
 from z4sql.backup.restore import CannotRecover, Survivor, restore, who_goes_on
 from z4sql.cli.cluster import backup
@@ -356,7 +356,7 @@ def test_recovered_peer_runs_alone_and_rejects_its_former_members(tmp_path: Path
 
 
 async def test_recover_without_certificates_does_not_treat_a_tls_peer_as_dead(tmp_path: Path) -> None:
-    make_set(tmp_path / "keys", ["b"], ["127.0.0.1"])
+    create_certificates(tmp_path / "keys", ["b"], ["127.0.0.1"])
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=tmp_path / "keys" / "ca.crt")
     context.load_cert_chain(tmp_path / "keys" / "b.crt", tmp_path / "keys" / "b.key")
     context.verify_mode = ssl.CERT_REQUIRED

@@ -20,7 +20,7 @@ from structlog.testing import capture_logs
 
 from raftcore.transport.frames import VERSION
 from tests.system.releases import ROOT, run_source, source_of
-from z4sql.access.certificates import make_set
+from z4sql.access.certificates import create_certificates
 from z4sql.access.users import AccessFileError, new_token, token_hash
 from z4sql.backup.restore import CannotRecover, Survivor, who_goes_on
 from z4sql.cli import z4, z4t
@@ -55,7 +55,7 @@ class SecuredCluster(LocalCluster):
     def __init__(self, directory: Path, count: int) -> None:
         super().__init__(directory, free_ports(count), sql=False)
         self.keys = keys = directory / "keys"
-        make_set(keys, [*(peer.name for peer in self.peers), "mallory"], ["127.0.0.1"])
+        create_certificates(keys, [*(peer.name for peer in self.peers), "mallory"], ["127.0.0.1"])
         for peer in self.peers:
             write_access(keys / f"{peer.name}.toml", "old")
             peer.environment |= {
@@ -146,7 +146,7 @@ def test_token_and_certificates_rotate_without_a_restart(tmp_path: Path) -> None
                     assert all(map(cluster.create, cluster.peers))
         assert not any("peer_authentication_failed" in peer.log.read_text() for peer in cluster.peers)
         for peer in cluster.peers:
-            make_set(cluster.keys, [f"{peer.name}-renewed"], ["127.0.0.1"])
+            create_certificates(cluster.keys, [f"{peer.name}-renewed"], ["127.0.0.1"])
             for suffix in (".crt", ".key"):
                 os.replace(
                     cluster.keys / f"{peer.name}-renewed{suffix}", cluster.keys / f"{peer.name}{suffix}"
@@ -243,8 +243,8 @@ def test_separate_client_ca_is_trusted_only_on_the_service_port(tmp_path: Path) 
 def test_settings_with_which_a_client_passes_as_a_peer_are_reported(
     tmp_path: Path, tokens: tuple[str, ...], clients: str, client_ca: str | None, outcome: str
 ) -> None:
-    make_set(tmp_path, ["peer1"], ["localhost"])
-    make_set(tmp_path, ["app"], ["app"], for_clients=True)
+    create_certificates(tmp_path, ["peer1"], ["localhost"])
+    create_certificates(tmp_path, ["app"], ["app"], for_clients=True)
     write_access(tmp_path / "access.toml", *tokens)
     files = {"access": "access.toml", "tls_cert": "peer1.crt", "tls_key": "peer1.key", "tls_ca": "ca.crt"}
     flags = {

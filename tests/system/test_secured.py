@@ -24,8 +24,8 @@ from google.protobuf.json_format import MessageToDict
 
 from tests.delivery.streams import Stream
 from tests.system.idle_process import within
-from z4sql.access.certificates import make_set
-from z4sql.access.users import new_token, password_hashes, password_text, token_hash
+from z4sql.access.certificates import create_certificates
+from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
@@ -105,10 +105,10 @@ tokens = ["{token_hash(LEAVER).hex()}"]
 roles = ["read"]
 namespaces = ["mail_*"]
 tokens = ["{token_hash(VIEWER).hex()}"]
-passwords = ["{password_text(password_hashes(passwords))}"]
+passwords = ["{format_password_hashes(password_hashes(passwords))}"]
 [users.operator]
 roles = ["read"]
-passwords = ["{password_text(password_hashes("all"))}"]
+passwords = ["{format_password_hashes(password_hashes("all"))}"]
 """)
     os.replace(fresh, path)
 
@@ -132,7 +132,7 @@ def _healthy(secured: Secured, peer: int) -> bool:
 def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     directory = tmp_path_factory.mktemp("secured")
     certificates, access = directory / "certificates", directory / "access.toml"
-    make_set(certificates, ["peer1", "peer2", "peer3"], ["localhost", "127.0.0.1"])
+    create_certificates(certificates, ["peer1", "peer2", "peer3"], ["localhost", "127.0.0.1"])
     _access(access)
     with LocalCluster(directory, free_ports(3)) as cluster:
         secured = Secured(cluster, certificates, access)
@@ -342,7 +342,7 @@ def test_sql_requires_tls_except_from_loopback_by_default(tmp_path: Path, requir
         except OSError:
             pytest.skip("this machine has only loopback addresses")
         outside = probe.getsockname()[0]
-    make_set(tmp_path, ["peer1"], ["127.0.0.1"])
+    create_certificates(tmp_path, ["peer1"], ["127.0.0.1"])
     _access(tmp_path / "access.toml")
     with LocalCluster(tmp_path, free_ports(1)) as cluster:
         (peer,) = cluster.peers
@@ -383,7 +383,7 @@ def test_metrics_port_listens_only_on_localhost(secured: Secured) -> None:
 
 def test_peer_port_requires_a_certificate_from_the_cluster_ca(secured: Secured, tmp_path: Path) -> None:
     authority = (secured.certificates / "ca.crt").read_bytes()
-    make_set(tmp_path / "foreign", ["peer1"], ["127.0.0.1"])
+    create_certificates(tmp_path / "foreign", ["peer1"], ["127.0.0.1"])
     foreign = tmp_path / "foreign"
     for credentials in (
         grpc.ssl_channel_credentials(authority),

@@ -66,7 +66,7 @@ def refusals(peer: FaultyPeer) -> dict[str, tuple[int, str, str]]:
                 channel.unary_unary(f"/z4.Collection/{method}")(request.SerializeToString(), timeout=20)
                 found[method] = (0, "", "")
             except grpc.RpcError as error:
-                said = CallError.as_said(error)
+                said = CallError.from_rpc_error(error)
                 found[method] = (said.code.value[0], said.reason, said.message)
         for method, request in (("CreateTaskStream", one), ("CreateTasksStream", many)):
             answers = channel.stream_stream(f"/z4.Collection/{method}")(

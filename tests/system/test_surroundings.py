@@ -16,7 +16,7 @@ import pymysql
 import pytest
 
 from tests.system.peers import children_of, wait_for
-from z4sql.access.users import new_token, password_hashes, password_text, token_hash
+from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
@@ -30,7 +30,7 @@ PASSWORD = "seen"
 def _write_access(directory: Path, *tokens: str) -> Path:
     fresh = directory / "access.new"
     hashes = [token_hash(token).hex() for token in tokens]
-    password = password_text(password_hashes(PASSWORD))
+    password = format_password_hashes(password_hashes(PASSWORD))
     fresh.write_text(
         f'[users.root]\nroles = ["admin"]\ntokens = {json.dumps(hashes)}\npasswords = ["{password}"]\n'
     )

@@ -482,7 +482,7 @@ def test_http_uses_same_tokens_and_roles_as_grpc(tmp_path: Path) -> None:
 def refusal_of(peer: PeerProcess, metadata: tuple[tuple[str, str], ...]) -> CallError:
     with grpc.insecure_channel(peer.service_address) as channel, pytest.raises(grpc.RpcError) as refused:
         channel.unary_unary(CREATE)(b"", metadata=metadata, timeout=60)
-    return CallError.as_said(refused.value)
+    return CallError.from_rpc_error(refused.value)
 
 
 def test_invalid_http_2_header_is_reported_as_malformed(peer: PeerProcess) -> None:

@@ -20,7 +20,7 @@ _DAYS: Final = 825
 _SKEW: Final = datetime.timedelta(hours=1)
 
 
-def make_set(
+def create_certificates(
     directory: Path, names: Sequence[str], hosts: Sequence[str], *, for_clients: bool = False
 ) -> list[Path]:
     """Create a certificate and private key for each name, and return the paths of the new files.
@@ -48,9 +48,9 @@ def make_set(
     for file in (*own, *(authority if is_new else ())):
         if file.exists():
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(file))
-    authority_name = "z4 development client CA" if for_clients else "z4 development authority"
-    written = _make_authority(*authority, authority_name) if is_new else []
-    subject, authority_key = _read_authority(*authority)
+    ca_name = "z4 development client CA" if for_clients else "z4 development authority"
+    written = _create_ca(*authority, ca_name) if is_new else []
+    subject, ca_key = _load_ca(*authority)
     for name in names:
         key = ec.generate_private_key(ec.SECP256R1())
         certificate = (
@@ -60,9 +60,9 @@ def make_set(
             .add_extension(_key_usage(signs_certificates=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
             .add_extension(
-                x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key()), critical=False
+                x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False
             )
-            .sign(authority_key, hashes.SHA256())
+            .sign(ca_key, hashes.SHA256())
         )
         written.append(
             _write(directory / f"{name}.crt", certificate.public_bytes(serialization.Encoding.PEM), 0o644)
@@ -71,7 +71,7 @@ def make_set(
     return written
 
 
-def _make_authority(certificate_file: Path, key_file: Path, name: str) -> list[Path]:
+def _create_ca(certificate_file: Path, key_file: Path, name: str) -> list[Path]:
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     certificate = (
@@ -87,7 +87,7 @@ def _make_authority(certificate_file: Path, key_file: Path, name: str) -> list[P
     ]
 
 
-def _read_authority(
+def _load_ca(
     certificate_file: Path, key_file: Path
 ) -> tuple[x509.Name, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey]:
     """Load a CA's subject name and private key.

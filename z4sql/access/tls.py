@@ -14,18 +14,18 @@ from typing import Any, ClassVar, Final
 import structlog
 
 _RECORD_HEAD_BYTES: Final = 5
-_IDLE_RECORDS_MAX: Final = 32
+_MAX_IDLE_RECORDS: Final = 32
 """Number of TLS records without application data allowed per connection.
 
 One more is allowed per MiB of data. Legitimate clients update their keys only after gigabytes.
 """
 _SMALL_BYTES: Final = 64
-_SMALL_RECORDS_MAX: Final = 4_096
+_MAX_SMALL_RECORDS: Final = 4_096
 """Maximum number of records smaller than `_SMALL_BYTES` on all connections within `_WINDOW_S`.
 
 Processing that many takes about a fifth of the window.
 """
-_SMALL_RECORDS_PER_LOOK: Final = 512
+_SMALL_RECORDS_PER_CHECK: Final = 512
 _WINDOW_S: Final = 0.1
 
 _log = structlog.get_logger()
@@ -76,9 +76,9 @@ class TlsFiles:
             return False
         from cryptography import x509
 
-        of_peers = {ca.subject for ca in x509.load_pem_x509_certificates(self.authority.read_bytes())}
-        of_clients = x509.load_pem_x509_certificates(self.client_authority.read_bytes())
-        return all(of_peers.isdisjoint((ca.subject, ca.issuer)) for ca in of_clients)
+        peer_cas = {ca.subject for ca in x509.load_pem_x509_certificates(self.authority.read_bytes())}
+        client_cas = x509.load_pem_x509_certificates(self.client_authority.read_bytes())
+        return all(peer_cas.isdisjoint((ca.subject, ca.issuer)) for ca in client_cas)
 
     def check(self) -> None:
         """Try to load the current files into a server context, and log the result."""
@@ -92,7 +92,11 @@ class TlsFiles:
             _log.error("certificates_load_failed", reason=str(problem))
 
 
-TLS_CLIENTS: Final = {"none": ssl.CERT_NONE, "optional": ssl.CERT_OPTIONAL, "required": ssl.CERT_REQUIRED}
+CLIENT_AUTH_MODES: Final = {
+    "none": ssl.CERT_NONE,
+    "optional": ssl.CERT_OPTIONAL,
+    "required": ssl.CERT_REQUIRED,
+}
 """The `ssl` verification mode for each client certificate policy."""
 
 
@@ -103,7 +107,7 @@ def server_context(files: TlsFiles, *, clients: str = "none", alpn: Sequence[str
 
     Args:
         files: The certificate, key and CAs.
-        clients: The client certificate policy, a key of `TLS_CLIENTS`.
+        clients: The client certificate policy, a key of `CLIENT_AUTH_MODES`.
         alpn: The ALPN protocols to offer.
 
     Raises:
@@ -120,11 +124,11 @@ def server_context(files: TlsFiles, *, clients: str = "none", alpn: Sequence[str
             context.set_alpn_protocols(alpn)
         for authority in filter(None, (files.authority, files.client_authority)):
             context.load_verify_locations(authority)
-        context.verify_mode = TLS_CLIENTS[clients]
+        context.verify_mode = CLIENT_AUTH_MODES[clients]
         return context
 
     context = _ServerContext(ssl.PROTOCOL_TLS_SERVER)
-    context.choose = _renewed(files, read)
+    context.choose = _cache_until_changed(files, read)
     return context
 
 
@@ -140,29 +144,29 @@ def client_contexts(files: TlsFiles, *, alpn: Sequence[str]) -> Callable[[], ssl
         context.set_alpn_protocols(alpn)
         return context
 
-    return _renewed(files, read)
+    return _cache_until_changed(files, read)
 
 
-def _renewed(files: TlsFiles, read: Callable[[], ssl.SSLContext]) -> Callable[[], ssl.SSLContext]:
+def _cache_until_changed(files: TlsFiles, read: Callable[[], ssl.SSLContext]) -> Callable[[], ssl.SSLContext]:
     """Return a function that caches the context from `read` and rebuilds it when the files change.
 
     If the changed files cannot be loaded, the function returns the last good context.
     """
-    mark, latest, refused = files.mark(), read(), ""
+    mark, latest, last_error = files.mark(), read(), ""
 
     def choose() -> ssl.SSLContext:
-        nonlocal mark, latest, refused
+        nonlocal mark, latest, last_error
         try:
             now = files.mark()
             if now != mark:
                 mark = now
                 latest = read()
                 _log.info("certificates_loaded", certificate=str(files.certificate))
-            refused = ""
+            last_error = ""
         except (OSError, ssl.SSLError) as problem:
             # A missing file fails on every connection, so log only when the error changes.
-            if refused != (refused := str(problem)):
-                _log.error("certificates_load_failed", reason=refused)
+            if last_error != (last_error := str(problem)):
+                _log.error("certificates_load_failed", reason=last_error)
         return latest
 
     return choose
@@ -214,7 +218,7 @@ class _Connection(ssl.SSLObject):
     _data_bytes = 0
 
     def do_handshake(self) -> None:
-        self._by_record(super().do_handshake)
+        self._run_per_record(super().do_handshake)
 
     def read(self, *args: Any, **kwargs: Any) -> Any:
         """Read decrypted data, like `ssl.SSLObject.read`.
@@ -222,7 +226,7 @@ class _Connection(ssl.SSLObject):
         Raises:
             ConnectionAbortedError: If the client sends a flood of empty or tiny records.
         """
-        data = self._by_record(partial(super().read, *args, **kwargs), self._count_idle)
+        data = self._run_per_record(partial(super().read, *args, **kwargs), self._count_idle)
         size = data if isinstance(data, int) else len(data)
         self._data_bytes += size
         if size < _SMALL_BYTES:
@@ -231,24 +235,24 @@ class _Connection(ssl.SSLObject):
 
     def unwrap(self) -> Any:
         """Shut down TLS, reading records until the client's close notification arrives."""
-        return self._by_record(super().unwrap, self._count_idle)
+        return self._run_per_record(super().unwrap, self._count_idle)
 
-    def _by_record(self, step: Callable[[], Any], on_idle: Callable[[], None] = lambda: None) -> Any:
+    def _run_per_record(self, step: Callable[[], Any], on_idle: Callable[[], None] = lambda: None) -> Any:
         """Retry the TLS operation `step`, forwarding one record at a time, and return its result.
 
         `on_idle` is called after each complete record that did not allow `step` to finish.
         """
         while True:
-            is_whole = not self.pending() and self._pass_on()
+            is_complete = not self.pending() and self._feed_record()
             try:
                 return step()
             except ssl.SSLWantReadError:
-                if is_whole:
+                if is_complete:
                     on_idle()
                 if not self.incoming.pending:
                     raise
 
-    def _pass_on(self) -> bool:
+    def _feed_record(self) -> bool:
         """Forward the received part of the current record to OpenSSL, and return True if it is complete."""
         if not self._left_bytes:
             self._head += self.incoming.read(_RECORD_HEAD_BYTES - len(self._head))
@@ -262,7 +266,7 @@ class _Connection(ssl.SSLObject):
 
     def _count_idle(self) -> None:
         self._idle_records += 1
-        if self._idle_records > _IDLE_RECORDS_MAX + (self._data_bytes >> 20):
+        if self._idle_records > _MAX_IDLE_RECORDS + (self._data_bytes >> 20):
             raise ConnectionAbortedError("too many TLS records without data")
 
     def _count_small(self) -> None:
@@ -271,7 +275,7 @@ class _Connection(ssl.SSLObject):
             small.clear()
             _Connection._since_s = now_s
         small[self] += 1
-        if not small[self] % _SMALL_RECORDS_PER_LOOK and small.total() > _SMALL_RECORDS_MAX:
+        if not small[self] % _SMALL_RECORDS_PER_CHECK and small.total() > _MAX_SMALL_RECORDS:
             raise ConnectionAbortedError("too many small TLS records")
 
 

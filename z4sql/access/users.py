@@ -48,7 +48,7 @@ class UserRole(StrEnum):
     """All permissions in all namespaces, including membership, backups and other users' SQL connections."""
 
 
-_COMPRISED_BY: Final[Mapping[UserRole, frozenset[UserRole]]] = {
+_IMPLIED_BY: Final[Mapping[UserRole, frozenset[UserRole]]] = {
     UserRole.READ: frozenset({UserRole.OPERATE, UserRole.ADMIN}),
     UserRole.PRODUCE: frozenset({UserRole.OPERATE, UserRole.ADMIN}),
     UserRole.CONSUME: frozenset({UserRole.OPERATE, UserRole.ADMIN}),
@@ -111,7 +111,7 @@ class User:
 
     def has(self, role: UserRole) -> bool:
         """Return True if the user has `role` or a role that includes it, regardless of namespace."""
-        return role in self.roles or not self.roles.isdisjoint(_COMPRISED_BY[role])
+        return role in self.roles or not self.roles.isdisjoint(_IMPLIED_BY[role])
 
     def may(self, role: UserRole, namespace: str) -> bool:
         """Return True if the user has the permissions of `role` in `namespace`."""
@@ -127,7 +127,7 @@ _ANYONE = User("anyone", frozenset({UserRole.READ}))
 _ROOT = User("root", frozenset({UserRole.ADMIN}))
 
 
-def without_accounts(name: str) -> User:
+def anonymous_user(name: str) -> User:
     """Return the user for a SQL login when no credentials are configured.
 
     The name ``root`` gets the admin role, and every other name gets read-only access.
@@ -136,7 +136,7 @@ def without_accounts(name: str) -> User:
 
 
 @dataclass(slots=True, frozen=True)
-class Directory:
+class UserDirectory:
     """The contents of an access file: users by name, and the tokens that authenticate peers."""
 
     users: Mapping[str, User]
@@ -173,7 +173,7 @@ def password_hashes(password: str) -> PasswordHashes:
     )
 
 
-def password_text(hashes: PasswordHashes) -> str:
+def format_password_hashes(hashes: PasswordHashes) -> str:
     """Format password hashes for the access file, as two hexadecimal strings separated by a colon."""
     return f"{hashes.sha2.hex()}:{hashes.native.hex()}"
 
@@ -190,7 +190,7 @@ def token_hash(token: str) -> bytes:
     return hashlib.sha256(token.encode()).digest()
 
 
-def read_directory(path: Path) -> Directory:
+def read_directory(path: Path) -> UserDirectory:
     """Load and validate the access file at `path`.
 
     Raises:
@@ -222,10 +222,10 @@ def add_to_file(path: Path, name: str, entry: Mapping[str, str | list[str]]) -> 
     # Imported lazily, because it is slow to import and only needed for writing.
     import tomlkit
 
-    former = None
+    previous = None
     if path.exists():
         read_directory(path)
-        document, former = tomlkit.parse(path.read_text()), path.stat()
+        document, previous = tomlkit.parse(path.read_text()), path.stat()
     else:
         document = tomlkit.document()
     users = document.setdefault("users", tomlkit.table(is_super_table=True))
@@ -238,9 +238,9 @@ def add_to_file(path: Path, name: str, entry: Mapping[str, str | list[str]]) -> 
     try:
         fresh.touch(mode=0o600)
         fresh.write_text(tomlkit.dumps(document))
-        if former is not None:
-            os.chown(fresh, former.st_uid, former.st_gid)
-            fresh.chmod(former.st_mode)
+        if previous is not None:
+            os.chown(fresh, previous.st_uid, previous.st_gid)
+            fresh.chmod(previous.st_mode)
         read_directory(fresh)
         fresh.replace(path)
     except OSError as problem:
@@ -250,7 +250,7 @@ def add_to_file(path: Path, name: str, entry: Mapping[str, str | list[str]]) -> 
     return is_new
 
 
-def _directory(path: Path, content: Mapping[str, object]) -> Directory:
+def _directory(path: Path, content: Mapping[str, object]) -> UserDirectory:
     unknown = set(content) - {"users", "peer_token"}
     if unknown:
         raise AccessFileError(f"{path}: unknown key {min(unknown)!r}; known: peer_token, users")
@@ -269,18 +269,18 @@ def _directory(path: Path, content: Mapping[str, object]) -> Directory:
             users[name] = replace(_user(name, entry), is_only_user=len(entries) == 1)
         except ValueError as problem:
             raise AccessFileError(f"{path}: users.{name}.{problem}") from None
-    return Directory(users, tuple(token for token in tokens if token))
+    return UserDirectory(users, tuple(token for token in tokens if token))
 
 
 def _user(name: str, entry: Mapping[str, object]) -> User:
     unknown = set(entry) - _KEYS - {_OLD_MAX_CONNECTIONS}
     if unknown:
         raise ValueError(f"{min(unknown)}: unknown key; expected one of {', '.join(sorted(_KEYS))}")
-    roles = _texts(entry, "roles", [])
+    roles = _parse_strings(entry, "roles", [])
     for role in roles:
         if role not in set(UserRole):
             raise ValueError(f"roles: unknown role {role!r} (expected one of {', '.join(UserRole)})")
-    patterns = _texts(entry, "namespaces", ["*"])
+    patterns = _parse_strings(entry, "namespaces", ["*"])
     for pattern in patterns:
         if not pattern or "*" in pattern[:-1]:
             raise ValueError(
@@ -293,13 +293,13 @@ def _user(name: str, entry: Mapping[str, object]) -> User:
         name,
         frozenset(UserRole(role) for role in roles),
         Grant(tuple(patterns)),
-        tuple(_password(text) for text in _texts(entry, "passwords", [])),
-        tuple(_hex("tokens", text, 32) for text in _texts(entry, "tokens", [])),
+        tuple(_password(text) for text in _parse_strings(entry, "passwords", [])),
+        tuple(_hex("tokens", text, 32) for text in _parse_strings(entry, "tokens", [])),
         max_connections,
     )
 
 
-def _texts(entry: Mapping[str, object], key: str, default: list[str]) -> list[str]:
+def _parse_strings(entry: Mapping[str, object], key: str, default: list[str]) -> list[str]:
     value = entry.get(key, default)
     if not isinstance(value, list) or not all(isinstance(one, str) for one in value):
         raise ValueError(f"{key}: must be a list of strings")
@@ -328,8 +328,8 @@ def _hex(key: str, text: str, size: int) -> bytes:
 
 
 _POLL_S: Final = 1.0
-_SIGNED_IN_S: Final = 86_400.0
-_SIGNED_IN_MAX: Final = 10_000
+_SESSION_TTL_S: Final = 86_400.0
+_MAX_SESSIONS: Final = 10_000
 PEER = User("peer", frozenset({UserRole.ADMIN}))
 """The user that represents another peer of the cluster, which has already authorized its client."""
 
@@ -337,7 +337,7 @@ _log = structlog.get_logger()
 
 
 @dataclass(slots=True, frozen=True)
-class _SignedIn:
+class _Session:
     """A session whose token was issued for a password. Removing the password invalidates it."""
 
     name: str
@@ -345,7 +345,7 @@ class _SignedIn:
     until_s: float
 
 
-class AccessBook:
+class UserStore:
     """Looks up users by token or name, and reloads the access file when it changes.
 
     If the file becomes unreadable or invalid, the previously loaded users stay in effect.
@@ -358,12 +358,12 @@ class AccessBook:
             AccessFileError: If the file is unreadable or invalid.
         """
         self._path = path
-        self._mark = self._mark_now()
-        self._looked_s = time.monotonic()
+        self._mark = self._fingerprint_file()
+        self._checked_s = time.monotonic()
         self._version = 0
-        self._signed_in: dict[bytes, _SignedIn] = {}
+        self._sessions: dict[bytes, _Session] = {}
         """Sessions by token hash, oldest first."""
-        self._learn(read_directory(path))
+        self._set_directory(read_directory(path))
 
     @property
     def peer_tokens(self) -> tuple[str, ...]:
@@ -384,7 +384,7 @@ class AccessBook:
         """
         self._refresh()
         digest = token_hash(token)
-        return self._by_token.get(digest) or self._by_sign_in(digest)
+        return self._by_token.get(digest) or self._find_by_session(digest)
 
     def token_for(self, name: str, password: str) -> str | None:
         """Verify a password and return a new session token, or None if the credentials are wrong.
@@ -392,29 +392,29 @@ class AccessBook:
         The token is valid only on this peer, for at most one day, and while the password remains valid.
         """
         user = self.by_name(name)
-        given = password_hashes(password) if password else None
+        provided = password_hashes(password) if password else None
         if (
             user is None
-            or given is None
-            or not any(compare_digest(given.sha2, one.sha2) for one in user.passwords)
+            or provided is None
+            or not any(compare_digest(provided.sha2, one.sha2) for one in user.passwords)
         ):
             return None
         token = new_token()
-        self._signed_in[token_hash(token)] = _SignedIn(name, given, time.monotonic() + _SIGNED_IN_S)
-        if len(self._signed_in) > _SIGNED_IN_MAX:
+        self._sessions[token_hash(token)] = _Session(name, provided, time.monotonic() + _SESSION_TTL_S)
+        if len(self._sessions) > _MAX_SESSIONS:
             # Evict from the user with the most sessions, so that one user cannot log the others out.
-            [(busiest, _)] = Counter(one.name for one in self._signed_in.values()).most_common(1)
-            del self._signed_in[next(key for key, one in self._signed_in.items() if one.name == busiest)]
+            [(busiest, _)] = Counter(one.name for one in self._sessions.values()).most_common(1)
+            del self._sessions[next(key for key, one in self._sessions.items() if one.name == busiest)]
         return token
 
-    def _by_sign_in(self, digest: bytes) -> User | None:
-        known = self._signed_in.get(digest)
+    def _find_by_session(self, digest: bytes) -> User | None:
+        known = self._sessions.get(digest)
         if known is None:
             return None
         user = self._directory.users.get(known.name)
         if user is not None and known.password in user.passwords and time.monotonic() < known.until_s:
             return user
-        del self._signed_in[digest]
+        del self._sessions[digest]
         return None
 
     def by_name(self, name: str) -> User | None:
@@ -423,25 +423,25 @@ class AccessBook:
 
     def _refresh(self) -> None:
         now_s = time.monotonic()
-        if now_s - self._looked_s < _POLL_S:
+        if now_s - self._checked_s < _POLL_S:
             return
-        self._looked_s = now_s
-        if self._mark_now() != self._mark:
+        self._checked_s = now_s
+        if self._fingerprint_file() != self._mark:
             self.read_again()
 
     def read_again(self) -> None:
         """Reload the access file and log the result. Keep the current users if it is invalid or empty."""
-        self._mark = self._mark_now()
+        self._mark = self._fingerprint_file()
         try:
             directory = read_directory(self._path)
             if not (directory.users or directory.peer_tokens):
                 raise AccessFileError(f"{self._path}: the file defines no users and may be truncated")
-            self._learn(directory)
+            self._set_directory(directory)
             _log.info("access_file_reloaded", path=str(self._path), users=len(self._directory.users))
         except AccessFileError as problem:
             _log.error("access_file_reload_failed", reason=str(problem))
 
-    def _mark_now(self) -> tuple[int, int, int]:
+    def _fingerprint_file(self) -> tuple[int, int, int]:
         try:
             status = self._path.stat()
         except OSError:
@@ -449,7 +449,7 @@ class AccessBook:
         # ctime also reflects permissions, since a file may be installed first and made readable later.
         return (status.st_ino, status.st_ctime_ns, status.st_size)
 
-    def _learn(self, directory: Directory) -> None:
+    def _set_directory(self, directory: UserDirectory) -> None:
         self._version += 1
         self._directory = directory
         self._by_token = {digest: user for user in directory.users.values() for digest in user.token_hashes}

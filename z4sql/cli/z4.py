@@ -23,9 +23,9 @@ with ImportBlocker("rich"):
         AccessFileError,
         UserRole,
         add_to_file,
+        format_password_hashes,
         new_token,
         password_hashes,
-        password_text,
         read_directory,
         token_hash,
     )
@@ -225,7 +225,7 @@ def _access(options: argparse.Namespace) -> int:
     if options.password:
         password = getpass.getpass() if sys.stdin.isatty() else sys.stdin.readline().rstrip("\n")
         try:
-            entry["passwords"] = [password_text(password_hashes(password))]
+            entry["passwords"] = [format_password_hashes(password_hashes(password))]
         except ValueError as problem:
             print(f"z4 user add: {problem}", file=sys.stderr)
             return 2
@@ -288,12 +288,12 @@ def _add_certs(parser: argparse.ArgumentParser) -> None:
 
 
 def _certs(options: argparse.Namespace) -> int:
-    from z4sql.access.certificates import make_set
+    from z4sql.access.certificates import create_certificates
 
     names = options.names or (["client"] if options.client else ["peer1", "peer2", "peer3"])
     hosts = options.host or (names if options.client else ["localhost", "127.0.0.1", "::1", *names])
     try:
-        for path in make_set(options.directory, names, hosts, for_clients=options.client):
+        for path in create_certificates(options.directory, names, hosts, for_clients=options.client):
             print(path)
     except OSError as problem:
         print(f"z4 certs: {problem.filename or options.directory}: {problem.strerror}", file=sys.stderr)

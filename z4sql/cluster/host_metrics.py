@@ -9,7 +9,7 @@ from typing import Final
 from prometheus_client import Counter, Gauge
 
 from raftcore import Host, HostReport, NotLeader, ReplicaStatus, Shares
-from z4sql.runtime.metrics import Spread
+from z4sql.runtime.metrics import BatchHistogram
 
 _SYNC_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5)
 _MADE_S: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
@@ -47,10 +47,12 @@ class HostWatch:
             "Commands rejected before they were added to the log.",
             ["reason"],
         )
-        self._syncs = Spread(
+        self._syncs = BatchHistogram(
             "z4_raft_log_fsync_duration_seconds", "Duration of Raft log fsync calls.", _SYNC_S
         )
-        self._made = Spread("z4_raft_snapshot_duration_seconds", "Time taken to create a snapshot.", _MADE_S)
+        self._made = BatchHistogram(
+            "z4_raft_snapshot_duration_seconds", "Time taken to create a snapshot.", _MADE_S
+        )
         self._silences = Counter(
             "z4_raft_missed_heartbeats_total",
             ("Number of times that this follower received no leader message for two heartbeat intervals."),

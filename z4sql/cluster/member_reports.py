@@ -33,7 +33,7 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.forwarding import Forwarding
 from z4sql.rpc.health import Health
-from z4sql.rpc.messages import parse, set_instant
+from z4sql.rpc.messages import parse, set_timestamp
 from z4sql.rpc.methods import Context, Methods
 
 _POLL_S: Final = 1.0
@@ -60,7 +60,7 @@ _log = structlog.get_logger()
 class Certificates(Protocol):
     """This peer's TLS certificates. `z4sql.server.security.Security` implements it."""
 
-    def certificate_ends_us(self) -> int:
+    def certificate_expiry_us(self) -> int:
         """Return the expiry time since the epoch, or 0 if TLS is disabled."""
 
 
@@ -243,8 +243,8 @@ class MemberReports:
             sql_down=self._sql is not None and not self._sql.running,
             state_damage=self._describe_damage(),
         )
-        if ends_us := self._certificates.certificate_ends_us():
-            set_instant(report.certificate_expires_at, ends_us)
+        if ends_us := self._certificates.certificate_expiry_us():
+            set_timestamp(report.certificate_expires_at, ends_us)
         self._note(report)
         status = self._host.status()
         if status is None:

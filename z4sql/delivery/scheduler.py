@@ -125,7 +125,7 @@ class Scheduler:
         deadline_s = time.perf_counter() + _SLICE_S
         if self._cursor is None:
             oldest_us, _ = next(waiting_in(self._context.store), (now_us, b""))
-            self._context.observer.schedules_surveyed(max(now_us - oldest_us, 0) / 1e6)
+            self._context.observer.record_schedule_lateness(max(now_us - oldest_us, 0) / 1e6)
             self._rewind_at_s = self._loop.time() + _POLL_S
         wait_s = _POLL_S
         for at_us, key in waiting_in(self._context.store, self._cursor):

@@ -20,7 +20,7 @@ from z4sql.proto.rpcs import DECLARATIONS
 from z4sql.rpc.audit_events import AuditEvent, build_event
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.forwarding import is_forwarded
-from z4sql.rpc.methods import Context, Guarded
+from z4sql.rpc.methods import AuthorizedContext, Context
 
 _GATHER_S: Final = 1.0
 _EVENTS_PER_ITERATION: Final = 200
@@ -110,6 +110,6 @@ def _write_event(caller: _Caller, event: AuditEvent, outcome: str = "done") -> N
 
 
 def _caller(context: Context) -> _Caller:
-    user = context.admitted.user_name if isinstance(context, Guarded) else None
+    user = context.admitted.user_name if isinstance(context, AuthorizedContext) else None
     # grpcio prefixes the address with its family and percent-encodes it. Log the usual HOST:PORT form.
     return _Caller(user, unquote(context.peer().removeprefix("ipv4:").removeprefix("ipv6:")))

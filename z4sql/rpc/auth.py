@@ -22,10 +22,10 @@ from h2rpc.sockets import address_text, host_of
 from raftcore.kv.shard import KEY_BYTES_MAX
 from z4sql.access.access_log import AccessLog
 from z4sql.access.throttle import LoginThrottle, Throttled
-from z4sql.access.users import EVERYTHING, PEER, AccessBook, Grant, User, UserRole
+from z4sql.access.users import EVERYTHING, PEER, Grant, User, UserRole, UserStore
 from z4sql.proto.rpcs import DECLARATIONS, Declaration, Idempotency, Rpc
 from z4sql.rpc.errors import CallError
-from z4sql.rpc.messages import get_request_type, parse, subscription_of
+from z4sql.rpc.messages import get_request_type, parse, parse_subscription
 from z4sql.rpc.redaction import redact_response
 
 AUTHORIZATION: Final = "authorization"
@@ -90,7 +90,7 @@ def _compile_scope(declaration: Declaration) -> Callable[[bytes], Sequence[str]]
     if not fields:
         return lambda _: [_ALL] if declaration.defaults_to_all else []
     if declaration.path == Rpc.GET_TASK_STREAM:  # The first message has one of two types.
-        return lambda data: [subscription_of(data)[0]]
+        return lambda data: [parse_subscription(data)[0]]
     kind = get_request_type(declaration.path)
     if declaration.keys:
         readers = [_compile_field(kind, field) for field in fields]
@@ -130,10 +130,10 @@ class _Call(NamedTuple):
     address: str
 
 
-class Admitted:
+class AuthorizedCall:
     """An authenticated caller of one RPC, whose requests are authorized before the handler sees them."""
 
-    __slots__ = ("_call", "_declaration", "_guard", "_looked", "_named", "_role", "_user")
+    __slots__ = ("_call", "_checked_version", "_declaration", "_guard", "_role", "_scopes", "_user")
 
     def __init__(self, guard: Guard, call: _Call) -> None:
         """Authenticate and authorize the caller.
@@ -146,8 +146,8 @@ class Admitted:
         self._declaration = _DECLARATIONS.get(call.path, _UNDECLARED)
         self._role = _ROLES[self._declaration.role]
         self._user = self._authorize()
-        self._looked = False
-        self._named: Sequence[str] = ()
+        self._checked_version = False
+        self._scopes: Sequence[str] = ()
         """The namespaces from the first message of a stream, which `check_again` authorizes again."""
 
     @property
@@ -171,11 +171,11 @@ class Admitted:
                 the request cannot be parsed.
         """
         first_only = self._declaration.first_message_only
-        if self._looked or self._user is PEER or not (first_only or self._user.restricted):
+        if self._checked_version or self._user is PEER or not (first_only or self._user.restricted):
             return
         named = _SCOPES[self._declaration.path](data)
         if first_only:
-            self._looked, self._named = True, named
+            self._checked_version, self._scopes = True, named
         self._check(named)
 
     def check_again(self) -> None:
@@ -197,7 +197,7 @@ class Admitted:
                 reason="PEER_TOKEN_CHANGED",
                 retry_ms=_RETRY_MS,
             ) from None
-        self._check(self._named)
+        self._check(self._scopes)
 
     def may(self, namespace: str) -> bool:
         """Return True if the caller has the role that this RPC requires in `namespace`."""
@@ -240,14 +240,14 @@ class Admitted:
             if namespace and not self.may(namespace):
                 of_keys = bool(self._declaration.keys or self._declaration.key_prefix)
                 logged = None if of_keys or namespace == _ALL else namespace
-                raise self._deny(self._user, self._role, _place(namespace, of_keys=of_keys), logged)
+                raise self._deny(self._user, self._role, _describe_scope(namespace, of_keys=of_keys), logged)
 
 
 class Guard:
     """Authenticates and authorizes the callers of the service port against the access file."""
 
-    def __init__(self, book: AccessBook) -> None:
-        self._book = book
+    def __init__(self, users: UserStore) -> None:
+        self._users = users
         self.log = AccessLog("service")
         self._passwords = LoginThrottle()
         self._wrong_tokens = LoginThrottle()
@@ -257,9 +257,9 @@ class Guard:
     @property
     def version(self) -> int:
         """A number that changes whenever permissions may have changed."""
-        return self._book.version
+        return self._users.version
 
-    def admit(self, path: str, metadata: Metadata, address: str) -> Admitted | None:
+    def admit(self, path: str, metadata: Metadata, address: str) -> AuthorizedCall | None:
         """Check the token and role of a call.
 
         Args:
@@ -279,9 +279,9 @@ class Guard:
             (key, value.decode(errors="replace") if isinstance(value, bytes) else value)
             for key, value in metadata
         ]
-        return Admitted(self, _Call(path, decoded, address))
+        return AuthorizedCall(self, _Call(path, decoded, address))
 
-    def admit_request(self, path: str, request: Request) -> Admitted | None:
+    def admit_request(self, path: str, request: Request) -> AuthorizedCall | None:
         """Call `admit` for an HTTP request."""
         return self.admit(path, request.headers.items(), address_text(request.scope.get("client")))
 
@@ -292,7 +292,7 @@ class Guard:
             CallError: UNAUTHENTICATED if the token is missing or unknown.
         """
         token = _bearer_token(metadata)
-        user = None if token is None else self._book.by_token(token)
+        user = None if token is None else self._users.by_token(token)
         if user is None:
             host = host_of(address)
             if token is not None:
@@ -309,7 +309,7 @@ class Guard:
     def identify(self, headers: Iterable[tuple[bytes, bytes]]) -> User | None:
         """Return the user whose bearer token is in the raw `headers`, or None. Nothing is logged."""
         token = _bearer_token(decode_authorization(headers))
-        return None if token is None else self._book.by_token(token)
+        return None if token is None else self._users.by_token(token)
 
     def knows(self, headers: Iterable[tuple[bytes, bytes]]) -> bool:
         """Return True if the raw `headers` contain a valid token, regardless of its permissions."""
@@ -322,7 +322,7 @@ class Guard:
         down every user behind the same proxy.
         """
         token = _bearer_token(metadata)
-        if token is None or self._book.by_token(token) is not None:
+        if token is None or self._users.by_token(token) is not None:
             return 0.0
         is_guessing = self._wrong_tokens.count_failures("", host_of(address)) >= _FREE_WRONG_TOKENS
         return _WRONG_TOKEN_DELAY_S if is_guessing else 0.0
@@ -344,7 +344,7 @@ class Guard:
             name, password = b64decode(header[len(_BASIC) :], validate=True).decode().split(":", 1)
         except ValueError:
             name = password = ""
-        host, is_known = host_of(address), self._book.by_name(name) is not None
+        host, is_known = host_of(address), self._users.by_name(name) is not None
         try:
             await self._passwords.wait(name, host)
         except (Throttled, asyncio.CancelledError) as error:
@@ -359,8 +359,8 @@ class Guard:
                 field="authorization",
                 retry_ms=_THROTTLED_RETRY_MS,
             ) from None
-        token = self._book.token_for(name, password)
-        user = self._book.by_token(token) if token else None
+        token = self._users.token_for(name, password)
+        user = self._users.by_token(token) if token else None
         if user is None:
             self._passwords.record_failure(name, host, is_known=is_known)
             self.log.record_failure(name, host, "WRONG_PASSWORD", is_known=is_known)
@@ -397,7 +397,7 @@ def token_required() -> CallError:
     )
 
 
-def _place(name: str, *, of_keys: bool) -> str:
+def _describe_scope(name: str, *, of_keys: bool) -> str:
     """Describe the namespace, key or key prefix `name` for a PERMISSION_DENIED message."""
     if len(name) > KEY_BYTES_MAX + len(_ALL):
         return f"for a name of {len(name)} characters"
@@ -408,12 +408,12 @@ def _place(name: str, *, of_keys: bool) -> str:
 
 
 class _Stream:
-    __slots__ = ("admitted", "refusal", "task")
+    __slots__ = ("admitted", "error", "task")
 
-    def __init__(self, admitted: Admitted, task: asyncio.Task[object]) -> None:
+    def __init__(self, admitted: AuthorizedCall, task: asyncio.Task[object]) -> None:
         self.admitted = admitted
         self.task = task
-        self.refusal: CallError | None = None
+        self.error: CallError | None = None
 
 
 class OpenStreams:
@@ -423,51 +423,51 @@ class OpenStreams:
         self._guard = guard
         self._streams: set[_Stream] = set()
         self._version = guard.version
-        self._looking = False
+        self._check_timer = False
 
     @contextmanager
-    def watched(self, admitted: Admitted) -> Iterator[None]:
+    def watched(self, admitted: AuthorizedCall) -> Iterator[None]:
         """Interrupt the current task, which serves a stream, if its caller loses permission.
 
         Raises:
-            CallError: The error from `Admitted.check_again`, if the stream was interrupted.
+            CallError: The error from `AuthorizedCall.check_again`, if the stream was interrupted.
         """
         task = asyncio.current_task()
         assert task is not None
         stream = _Stream(admitted, task)
         self._streams.add(stream)
-        self._look_later()
+        self._schedule_check()
         try:
             yield
         except BaseException:
-            if stream.refusal is None:
+            if stream.error is None:
                 raise
         finally:
             self._streams.discard(stream)
-        if stream.refusal is not None:
+        if stream.error is not None:
             task.uncancel()
-            raise stream.refusal
+            raise stream.error
 
-    def _look_later(self) -> None:
-        if not self._looking:
-            self._looking = True
-            asyncio.get_running_loop().call_later(_POLL_S, self._look)
+    def _schedule_check(self) -> None:
+        if not self._check_timer:
+            self._check_timer = True
+            asyncio.get_running_loop().call_later(_POLL_S, self._recheck_streams)
 
-    def _look(self) -> None:
-        self._looking = False
+    def _recheck_streams(self) -> None:
+        self._check_timer = False
         version = self._guard.version
         if version != self._version:
             self._version = version
             for stream in self._streams:
                 self._check(stream)
         if self._streams:
-            self._look_later()
+            self._schedule_check()
 
     def _check(self, stream: _Stream) -> None:
-        if stream.refusal is not None:
+        if stream.error is not None:
             return
         try:
             stream.admitted.check_again()
-        except CallError as refusal:
-            stream.refusal = refusal
+        except CallError as error:
+            stream.error = error
             stream.task.cancel()

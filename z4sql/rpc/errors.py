@@ -58,7 +58,7 @@ _RENAMED_REASONS = {
 }
 """The current name of each reason that 0.2.0 peers send under another name."""
 _RETRY_PAUSE_MS = 50
-_MESSAGE_BYTES_MAX = 1 << 10
+_MAX_MESSAGE_BYTES = 1 << 10
 """Size above which an error message is truncated, in bytes.
 
 The trailers contain the message three times in encoded form. Clients accept 8 KiB of trailers and reset the
@@ -96,7 +96,7 @@ class CallError(Exception):
     def __init__(
         self, code: StatusCode, message: str, *, reason: str = "", field: str = "", retry_ms: int = 0
     ) -> None:
-        message = _shortened(message)
+        message = _truncate_middle(message)
         super().__init__(message)
         self.code = code
         self.message = message
@@ -105,27 +105,27 @@ class CallError(Exception):
         self.retry_ms = retry_ms
         self.is_lost = False
         """True if the connection to another peer failed, so the outcome of the call is unknown."""
-        self._said: Status | None = None
+        self._remote_status: Status | None = None
 
     @classmethod
-    def as_said(cls, error: grpc.aio.AioRpcError) -> CallError:
+    def from_rpc_error(cls, error: grpc.aio.AioRpcError) -> CallError:
         """Convert the error of a call to another peer, preserving its status details."""
-        said: Status | None = None
+        status: Status | None = None
         for key, value in error.trailing_metadata() or ():
             if key == _DETAILS_KEY:
-                said = Status.FromString(value)
-        info, bad = ErrorInfo(), BadRequest()
-        for detail in said.details if said is not None else ():
+                status = Status.FromString(value)
+        info, bad_request = ErrorInfo(), BadRequest()
+        for detail in status.details if status is not None else ():
             if not detail.Unpack(info):
-                detail.Unpack(bad)
+                detail.Unpack(bad_request)
             elif info.reason in _RENAMED_REASONS:
                 info.reason = _RENAMED_REASONS[info.reason]
                 detail.Pack(info)
-        field = bad.field_violations[0].field if bad.field_violations else ""
+        field = bad_request.field_violations[0].field if bad_request.field_violations else ""
         problem = cls(error.code(), error.details() or error.code().name, reason=info.reason, field=field)
-        problem._said = said
+        problem._remote_status = status
         problem.is_lost = (
-            said is None and problem.code in _LOST and not problem.message.startswith(_NEVER_SENT)
+            status is None and problem.code in _LOST and not problem.message.startswith(_NEVER_SENT)
         )
         return problem
 
@@ -133,10 +133,10 @@ class CallError(Exception):
     def passed_on(cls, error: grpc.aio.AioRpcError) -> CallError:
         """Convert the error of a forwarded call into the error to return to the client.
 
-        This is the same as `as_said`, except that UNAUTHENTICATED becomes UNAVAILABLE.
+        This is the same as `from_rpc_error`, except that UNAUTHENTICATED becomes UNAVAILABLE.
         """
         if error.code() is not StatusCode.UNAUTHENTICATED:
-            return cls.as_said(error)
+            return cls.from_rpc_error(error)
         # The client has already authenticated here, so the other peer rejected this peer's token.
         return cls(
             StatusCode.UNAVAILABLE,
@@ -152,30 +152,30 @@ class CallError(Exception):
 
     def as_message(self) -> Status:
         """Return the error as a ``google.rpc.Status`` message, including its details."""
-        if self._said is not None:
-            return self._said
-        details = [_packed(ErrorInfo(reason=self.reason, domain=DOMAIN))]
+        if self._remote_status is not None:
+            return self._remote_status
+        details = [_pack(ErrorInfo(reason=self.reason, domain=DOMAIN))]
         if self.field:
             violation = BadRequest.FieldViolation(field=self.field, description=self.message)
-            details.append(_packed(BadRequest(field_violations=[violation])))
+            details.append(_pack(BadRequest(field_violations=[violation])))
         if self.retry_ms:
             delay = Duration()
             delay.FromMilliseconds(self.retry_ms)
-            details.append(_packed(RetryInfo(retry_delay=delay)))
+            details.append(_pack(RetryInfo(retry_delay=delay)))
         return Status(code=self.code.value[0], message=self.message, details=details)
 
 
-def _shortened(message: str) -> str:
+def _truncate_middle(message: str) -> str:
     """Cut the middle out of a long message, preserving the field name at the start and the remedy at the
     end.
     """
-    if len(encoded := message.encode(errors="replace")) <= _MESSAGE_BYTES_MAX:
+    if len(encoded := message.encode(errors="replace")) <= _MAX_MESSAGE_BYTES:
         return message
-    begin, end = encoded[: _MESSAGE_BYTES_MAX // 2], encoded[-_MESSAGE_BYTES_MAX // 2 :]
-    return f"{begin.decode(errors='ignore')}...{end.decode(errors='ignore')}"
+    head, tail = encoded[: _MAX_MESSAGE_BYTES // 2], encoded[-_MAX_MESSAGE_BYTES // 2 :]
+    return f"{head.decode(errors='ignore')}...{tail.decode(errors='ignore')}"
 
 
-def _packed(detail: ErrorInfo | BadRequest | RetryInfo) -> Any:
+def _pack(detail: ErrorInfo | BadRequest | RetryInfo) -> Any:
     packed = Any()
     packed.Pack(detail)
     return packed
@@ -186,7 +186,7 @@ def invalid(field: str, problem: str) -> CallError:
     return CallError(StatusCode.INVALID_ARGUMENT, f"{field}: {problem}", reason="INVALID_FIELD", field=field)
 
 
-def old_members(missing: str) -> CallError:
+def upgrade_incomplete(missing: str) -> CallError:
     """Return the error for a feature that is unavailable until all members are upgraded.
 
     Args:
@@ -205,7 +205,7 @@ def malformed(problem: str) -> CallError:
     return CallError(StatusCode.INVALID_ARGUMENT, problem, reason=MALFORMED)
 
 
-def reused() -> CallError:
+def request_id_reused() -> CallError:
     """Return the error for a request ID that was already used for a different request."""
     return CallError(
         StatusCode.ALREADY_EXISTS,
@@ -229,7 +229,7 @@ def quota_exceeded(violation: QuotaExceeded, prefix: str = "") -> CallError:
     )
 
 
-def no_namespace(name: str) -> CallError:
+def namespace_not_found(name: str) -> CallError:
     """Return the NOT_FOUND error for namespace `name`."""
     return CallError(
         StatusCode.NOT_FOUND,
@@ -238,7 +238,7 @@ def no_namespace(name: str) -> CallError:
     )
 
 
-def undecided() -> CallError:
+def outcome_unknown() -> CallError:
     """Return the DEADLINE_EXCEEDED error for a write whose outcome is unknown."""
     return CallError(
         StatusCode.DEADLINE_EXCEEDED,
@@ -247,7 +247,7 @@ def undecided() -> CallError:
     )
 
 
-def stopped() -> CallError:
+def shutting_down() -> CallError:
     """Return the error for a call that is interrupted by shutdown. Its outcome is unknown."""
     return CallError(
         StatusCode.UNAVAILABLE,
@@ -323,7 +323,7 @@ def from_raft(error: RaftError) -> CallError:
             return CallError(StatusCode.UNAVAILABLE, str(error), reason="STORAGE_ERROR")
 
 
-def busy() -> CallError:
+def buffer_full() -> CallError:
     """Return the error for a request that finds no free buffer memory. It is safe to retry."""
     return CallError(
         StatusCode.RESOURCE_EXHAUSTED,
@@ -333,6 +333,6 @@ def busy() -> CallError:
     )
 
 
-def shortened(text: str, max_chars: int = 80) -> str:
+def truncate(text: str, max_chars: int = 80) -> str:
     """Return a client's input truncated to ``max_chars``, for quoting in an error message."""
     return text if len(text) <= max_chars else text[:max_chars] + "..."

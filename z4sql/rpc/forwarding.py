@@ -21,8 +21,8 @@ from h2rpc.read_scheduler import call_task
 from raftcore import Host, Member, NotAccepted, PeerAuthenticator, RaftError, ReplicaStatus, Role
 from z4sql.access.tls import TlsFiles, channel_credentials
 from z4sql.rpc.auth import AUTHORIZATION, FORWARDED, NAMESPACE_KEYS, Metadata
-from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, from_raft, no_leader, old_members
-from z4sql.rpc.methods import CLUSTER_ID, CallHeaders, Context, Guarded
+from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, from_raft, no_leader, upgrade_incomplete
+from z4sql.rpc.methods import CLUSTER_ID, AuthorizedContext, CallHeaders, Context
 
 T = TypeVar("T")
 
@@ -31,7 +31,7 @@ TIMEOUT_S: Final = 10.0
 _WAIT_S: Final = 5.0
 """Maximum time to wait for a leader, in seconds."""
 _POLL_S: Final = 0.25
-_CALL_S_MIN: Final = 0.05
+_MIN_CALL_S: Final = 0.05
 _OUTDATED_S: Final = 3_600.0
 _CHANNEL: Final = (
     ("grpc.enable_http_proxy", 0),
@@ -81,8 +81,8 @@ class Leadership:
         self._dialer = dialer
         self._channels: dict[tuple[str, str], grpc.aio.Channel] = {}
         self._changed = asyncio.Event()
-        self._leads_from: int | None = None
-        self._has_begun = False
+        self._leader_since_index: int | None = None
+        self._has_started = False
         self._term = 0
         self._outdated: set[grpc.aio.Channel] = set()
         """Channels whose certificates have been replaced. They stay open so that their calls can finish."""
@@ -91,7 +91,7 @@ class Leadership:
     @property
     def leads(self) -> bool:
         """True if this peer can execute calls: it is the leader, has caught up and knows the cluster time."""
-        return self._has_begun and self.is_caught_up
+        return self._has_started and self.is_caught_up
 
     @property
     def is_caught_up(self) -> bool:
@@ -100,20 +100,22 @@ class Leadership:
         Only then does it know the newest timestamp in the log. Its own timestamps must not be earlier than
         that one.
         """
-        return self._leads_from is not None and self._state.applied_index() >= self._leads_from
+        return (
+            self._leader_since_index is not None and self._state.applied_index() >= self._leader_since_index
+        )
 
     def begin(self) -> None:
         """Record that this peer knows the cluster time and can accept writes as the leader.
 
         See `z4sql.cluster.clock_sync`.
         """
-        self._has_begun = True
+        self._has_started = True
         self._changed.set()
 
     @property
     def elected(self) -> bool:
         """True if this peer is the Raft leader, even if it has not applied all entries yet."""
-        return self._leads_from is not None
+        return self._leader_since_index is not None
 
     def current(self) -> LeaderAddress | None:
         """Return the leader that is known to this peer, or None if there is none."""
@@ -152,9 +154,9 @@ class Leadership:
         delay the calls of all others.
         """
         if self._dialer.has_changed():
-            for former in self._channels.values():
-                self._outdated.add(former)
-                asyncio.get_running_loop().call_later(_OUTDATED_S, self._end, former)
+            for previous in self._channels.values():
+                self._outdated.add(previous)
+                asyncio.get_running_loop().call_later(_OUTDATED_S, self._end, previous)
             self._channels.clear()
         channel = self._channels.get((address, user_name))
         if channel is None:
@@ -163,7 +165,7 @@ class Leadership:
 
     def _end(self, channel: grpc.aio.Channel) -> None:
         if channel in self._outdated:
-            self._ending = asyncio.create_task(channel.close())
+            self._closing = asyncio.create_task(channel.close())
             self._outdated.remove(channel)
 
     async def close(self) -> None:
@@ -173,16 +175,16 @@ class Leadership:
 
     def _on_role_change(self, status: ReplicaStatus) -> None:
         if status.role is not Role.LEADER:
-            self._leads_from = None
-            self._has_begun = False
-        elif self._leads_from is None or status.term != self._term:
-            self._leads_from = status.last_index
-            self._has_begun = False
+            self._leader_since_index = None
+            self._has_started = False
+        elif self._leader_since_index is None or status.term != self._term:
+            self._leader_since_index = status.last_index
+            self._has_started = False
         self._term = status.term
         self._changed.set()
 
 
-def moved() -> CallError:
+def leadership_moved() -> CallError:
     """Return the retryable error for a stream that is closed because the leader changed."""
     return CallError(
         StatusCode.UNAVAILABLE,
@@ -202,7 +204,7 @@ def broken_stream() -> CallError:
     )
 
 
-def undecided_change() -> CallError:
+def change_outcome_unknown() -> CallError:
     """Return the DEADLINE_EXCEEDED error for a change whose outcome is unknown."""
     return CallError(
         StatusCode.DEADLINE_EXCEEDED,
@@ -212,7 +214,7 @@ def undecided_change() -> CallError:
     )
 
 
-def time_left(context: CallHeaders) -> float:
+def time_left_s(context: CallHeaders) -> float:
     """Return the seconds until the caller's deadline, capped at `TIMEOUT_S`, which is also the default."""
     left_s = context.time_remaining()
     return TIMEOUT_S if left_s is None else min(left_s, TIMEOUT_S)
@@ -223,12 +225,12 @@ def is_forwarded(context: CallHeaders) -> bool:
     return any(key == FORWARDED for key, _ in context.invocation_metadata() or ())
 
 
-def is_plain(value: str | bytes) -> bool:
+def is_printable_ascii(value: str | bytes) -> bool:
     """Return True if `value` is a printable ASCII string, as gRPC metadata requires."""
     return isinstance(value, str) and value.isascii() and value.isprintable()
 
 
-class LeaderAnswer(NamedTuple):
+class LeaderResponse(NamedTuple):
     """The leader's encoded response and the address of its service port."""
 
     data: bytes
@@ -255,7 +257,7 @@ class Forwarding:
 
     async def unary(
         self, path: str, data: bytes, context: Context, timeout_s: float | None = TIMEOUT_S
-    ) -> LeaderAnswer | None:
+    ) -> LeaderResponse | None:
         """Forward a client's unary call to the leader.
 
         Args:
@@ -271,15 +273,15 @@ class Forwarding:
             CallError: The leader's error; UNAVAILABLE if there is no leader or the call was already
                 forwarded; or DEADLINE_EXCEEDED if the connection failed after the call was sent.
         """
-        if self._leads_for(context):
+        if self._must_execute(context):
             return None
         left_s = context.time_remaining()
         timeout_s = timeout_s if left_s is None else left_s
-        user_name = context.admitted.user_name if isinstance(context, Guarded) else ""
+        user_name = context.admitted.user_name if isinstance(context, AuthorizedContext) else ""
         try:
             return await self.ask(path, data, timeout_s, _metadata(context), user_name=user_name)
         except CallError as problem:
-            raise undecided_change() if problem.is_lost else problem from None
+            raise change_outcome_unknown() if problem.is_lost else problem from None
 
     async def ask(
         self,
@@ -291,7 +293,7 @@ class Forwarding:
         user_name: str = "",
         wait_s: float = _WAIT_S,
         on_led: Callable[[], None] = lambda: None,
-    ) -> LeaderAnswer | None:
+    ) -> LeaderResponse | None:
         """Send a request to the leader, without retrying.
 
         Args:
@@ -311,7 +313,7 @@ class Forwarding:
                 the connection failed and the outcome is unknown.
         """
         loop = asyncio.get_running_loop()
-        begun_s = loop.time()
+        started_s = loop.time()
         leader = await self._leadership.wait(wait_s if timeout_s is None else min(timeout_s, wait_s))
         if leader is None:
             raise no_leader()
@@ -319,18 +321,18 @@ class Forwarding:
         if leader.local:
             return None
         call = self._leadership.channel(leader.service_address, user_name).unary_unary(path)
-        left_s = None if timeout_s is None else max(_CALL_S_MIN, timeout_s - (loop.time() - begun_s))
+        left_s = None if timeout_s is None else max(_MIN_CALL_S, timeout_s - (loop.time() - started_s))
         try:
-            answer: bytes = await call(data, timeout=left_s, metadata=((FORWARDED, "1"), *metadata))
+            response: bytes = await call(data, timeout=left_s, metadata=((FORWARDED, "1"), *metadata))
         except grpc.aio.AioRpcError as error:
             if error.code() is StatusCode.UNIMPLEMENTED:
-                raise old_members(f"cannot call {path}") from None
+                raise upgrade_incomplete(f"cannot call {path}") from None
             raise CallError.passed_on(error) from None
-        return LeaderAnswer(answer, leader.service_address)
+        return LeaderResponse(response, leader.service_address)
 
     async def stream(self, path: str, context: Context) -> bool:
         """Forward a stream to the leader until it ends. Return False if this peer is the leader."""
-        if self._leads_for(context):
+        if self._must_execute(context):
             return False
         leader = await self._leadership.wait(_WAIT_S)
         if leader is None:
@@ -343,23 +345,23 @@ class Forwarding:
         sending = call_task(_send(context, call))
         # A message that this peer rejects is not forwarded. Cancel the call, or both the leader and the
         # client would keep waiting.
-        sending.add_done_callback(lambda ended: _refusal(ended) is None or call.cancel())
+        sending.add_done_callback(lambda ended: _find_send_error(ended) is None or call.cancel())
         watching = asyncio.create_task(self._watch(leader.service_address, call))
         try:
-            while (answer := await call.read()) is not grpc.aio.EOF:
-                await context.write(answer)
+            while (response := await call.read()) is not grpc.aio.EOF:
+                await context.write(response)
             if await call.code() is not StatusCode.OK:
                 raise broken_stream()
         except grpc.aio.AioRpcError as error:
             problem = CallError.passed_on(error)
             # gRPC reports INTERNAL if the other side closes a stream during a write.
-            raise _refusal(sending) or (broken_stream() if problem.is_lost else problem) from None
+            raise _find_send_error(sending) or (broken_stream() if problem.is_lost else problem) from None
         except asyncio.CancelledError:
-            if (refusal := _refusal(sending)) is not None:
+            if (refusal := _find_send_error(sending)) is not None:
                 raise refusal from None
             if not call.cancelled() or watching.cancelled() or not watching.done():
                 raise
-            raise moved() from None
+            raise leadership_moved() from None
         finally:
             sending.cancel()
             watching.cancel()
@@ -390,7 +392,7 @@ class Forwarding:
             CallError: If no leader confirms the read in time.
         """
         try:
-            await self._host.barrier(time_left(context))
+            await self._host.barrier(time_left_s(context))
         except RaftError as error:
             raise from_raft(error) from None
 
@@ -428,9 +430,9 @@ class Forwarding:
             async with asyncio.timeout(timeout_s):
                 return await applied
         except TimeoutError:
-            raise undecided_change() from None
+            raise change_outcome_unknown() from None
 
-    def _leads_for(self, context: Context) -> bool:
+    def _must_execute(self, context: Context) -> bool:
         """Return True if this peer is the leader and must execute the call.
 
         Raises:
@@ -454,7 +456,7 @@ class Forwarding:
                 return
 
 
-def _refusal(sending: asyncio.Task[None]) -> CallError | None:
+def _find_send_error(sending: asyncio.Task[None]) -> CallError | None:
     """Return the error with which `sending` rejected a client message, or None if there is none."""
     error = sending.exception() if sending.done() and not sending.cancelled() else None
     return error if isinstance(error, CallError) else None
@@ -474,8 +476,8 @@ def _metadata(context: Context) -> Metadata:
     HTTP headers can contain values that gRPC cannot carry. They are dropped here, and the handlers that use
     them reject them.
     """
-    named = (pair for pair in context.invocation_metadata() or () if pair[0] in NAMESPACE_KEYS)
-    return tuple((key, value) for key, value in named if is_plain(value))
+    cluster_header = (pair for pair in context.invocation_metadata() or () if pair[0] in NAMESPACE_KEYS)
+    return tuple((key, value) for key, value in cluster_header if is_printable_ascii(value))
 
 
 class Dialer:

@@ -28,7 +28,7 @@ SERVICES = tuple(
     pb.DESCRIPTOR.services_by_name[name].full_name for name in sorted(pb.DESCRIPTOR.services_by_name)
 )
 
-_STRANGERS_MESSAGE_BYTES_MAX: Final = 4 << 10
+_MAX_UNAUTHENTICATED_MESSAGE_BYTES: Final = 4 << 10
 """Request size limit for unauthenticated clients, which only use health checks and reflection."""
 _STANDARD_SERVICES: Final = "/grpc."
 """Path prefix of health checks and reflection. Their requests have the small limit for every caller."""
@@ -79,7 +79,7 @@ class _Symbols:
             return self._pool.FindMethodByName(name).containing_service.file
 
 
-def admission(methods: Methods) -> Callable[[str, Metadata, str], int]:
+def make_admission_check(methods: Methods) -> Callable[[str, Metadata, str], int]:
     """Return the callback that `GrpcApp` uses to admit a call before it reads the request.
 
     The callback takes the path, the metadata and the client address, and returns the maximum request size in
@@ -91,7 +91,7 @@ def admission(methods: Methods) -> Callable[[str, Metadata, str], int]:
             is_large_allowed = methods.admit(path, metadata, address) and not path.startswith(
                 _STANDARD_SERVICES
             )
-            return MESSAGE_BYTES_MAX if is_large_allowed else _STRANGERS_MESSAGE_BYTES_MAX
+            return MESSAGE_BYTES_MAX if is_large_allowed else _MAX_UNAUTHENTICATED_MESSAGE_BYTES
         except CallError as refusal:
             raise _end_with(refusal) from None
 
@@ -101,7 +101,7 @@ def admission(methods: Methods) -> Callable[[str, Metadata, str], int]:
 def direct_calls(methods: Methods) -> dict[bytes, Direct]:
     """Return the `Listener` handlers of the methods that respond through a callback, by path."""
 
-    admit = admission(methods)
+    admit = make_admission_check(methods)
 
     def handler(path: str, begin: DirectHandler) -> Direct:
         def answer(call: UnaryCall, result: bytes | CallError) -> None:
@@ -140,7 +140,7 @@ class UserConnections:
             self._shares.release(user)
 
 
-def malformed_answer(*, guarded: bool) -> Headers:
+def malformed_response(*, guarded: bool) -> Headers:
     """Return the response headers that a `Listener` sends if a request's headers are malformed.
 
     Such headers are not read, so the token is unknown. The status is 401 if authentication is enabled

@@ -16,9 +16,9 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 from raftcore import Host, RaftError, ReplicaStatus
 from raftcore.cluster.registry import Registry
-from z4sql.rpc.errors import shortened
+from z4sql.rpc.errors import truncate
 
-_TOLD_AT_ONCE: Final = 32
+_NOTIFICATIONS_PER_STEP: Final = 32
 _CATCH_UP_S: Final = 0.5
 """How long one readiness check waits for the peer to catch up. Kubernetes gives a probe 1 second."""
 _POLL_S: Final = 1.0
@@ -55,7 +55,7 @@ class HealthService(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # gr
         self._status = HealthCheckResponse.NOT_SERVING
         self._is_stopping = False
         self._waiting: dict[asyncio.Future[None], None] = {}
-        self._to_tell: deque[asyncio.Future[None]] = deque()
+        self._to_notify: deque[asyncio.Future[None]] = deque()
 
     def set_serving(self, serving: bool) -> None:
         if not self._is_stopping:
@@ -68,16 +68,16 @@ class HealthService(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # gr
 
     async def Check(self, request: HealthCheckRequest, context: Any) -> HealthCheckResponse:
         if request.service not in self._services:
-            await context.abort(StatusCode.NOT_FOUND, f"unknown service {shortened(request.service)!r}")
+            await context.abort(StatusCode.NOT_FOUND, f"unknown service {truncate(request.service)!r}")
         return HealthCheckResponse(status=self._status)
 
     async def Watch(self, request: HealthCheckRequest, context: Any) -> None:
-        told = None
+        sent = None
         while True:
             is_known = request.service in self._services
             status = self._status if is_known else HealthCheckResponse.SERVICE_UNKNOWN
-            if status != told:
-                told = status
+            if status != sent:
+                sent = status
                 await context.write(HealthCheckResponse(status=status))
                 continue  # The status may have changed during the write.
             change = asyncio.get_running_loop().create_future()
@@ -91,19 +91,19 @@ class HealthService(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # gr
         if status == self._status:
             return
         self._status = status
-        is_telling = bool(self._to_tell)
-        self._to_tell.extend(self._waiting)
+        is_notifying = bool(self._to_notify)
+        self._to_notify.extend(self._waiting)
         self._waiting.clear()
-        if self._to_tell and not is_telling:
-            self._tell_some()
+        if self._to_notify and not is_notifying:
+            self._notify_watchers()
 
-    def _tell_some(self) -> None:
-        for _ in range(min(_TOLD_AT_ONCE, len(self._to_tell))):
-            change = self._to_tell.popleft()
+    def _notify_watchers(self) -> None:
+        for _ in range(min(_NOTIFICATIONS_PER_STEP, len(self._to_notify))):
+            change = self._to_notify.popleft()
             if not change.done():
                 change.set_result(None)
-        if self._to_tell:
-            asyncio.get_running_loop().call_soon(self._tell_some)
+        if self._to_notify:
+            asyncio.get_running_loop().call_soon(self._notify_watchers)
 
 
 class Health:
@@ -155,13 +155,13 @@ class Health:
         Returns:
             A string of the form ``STATE: REASON``, or an empty string if the peer is ready.
         """
-        state, reason = self._phase or await self._look()
+        state, reason = self._phase or await self._check_readiness()
         if state is not self.state:
             self.state = state
             self.on_change(state)
         return "" if state is Readiness.READY else f"{state}: {reason}"
 
-    async def _look(self) -> tuple[Readiness, str]:
+    async def _check_readiness(self) -> tuple[Readiness, str]:
         """Return this peer's readiness in its cluster, and the reason if it is not ready.
 
         After startup and after each period without a leader, the peer must first apply all writes

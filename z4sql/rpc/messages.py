@@ -54,7 +54,7 @@ _LOW_MASK: Final = (1 << _LOW_BITS) - 1
 _read = JSONDecoder().raw_decode
 
 
-def set_instant(stamp: Timestamp, instant_us: int) -> None:
+def set_timestamp(stamp: Timestamp, instant_us: int) -> None:
     """Set `stamp` to `instant_us`, which is in microseconds since the epoch."""
     stamp.seconds, microseconds = divmod(instant_us, 1_000_000)
     stamp.nanos = microseconds * 1000
@@ -91,8 +91,8 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
         blocked_by=task.blocked_by,
         result=task.result,
     )
-    set_instant(message.deliver_at, task.deliver_at_us)
-    set_instant(message.created_at, task.created_at_us)
+    set_timestamp(message.deliver_at, task.deliver_at_us)
+    set_timestamp(message.created_at, task.created_at_us)
     for stamp, instant in (
         (message.last_retry, task.last_attempt_at_us),
         (message.next_attempt_at, task.next_attempt_at_us),
@@ -101,13 +101,13 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
         (message.expire_at, task.expire_at_us),
     ):
         if instant is not None:
-            set_instant(stamp, instant)
+            set_timestamp(stamp, instant)
     if with_events:
         for event in task.events:
             added = message.events.add(
                 kind=EVENT_NAMES[event.kind], attempt=event.attempt, detail=event.detail
             )
-            set_instant(added.at, event.at_us)
+            set_timestamp(added.at, event.at_us)
     return message
 
 
@@ -128,8 +128,8 @@ def namespace_message(name: str, settings: NamespaceSettings, clock: ClockSteps)
         rate_limit_per_key=settings.rate_limit_per_key,
     )
     if settings.paused_until_us is not None:
-        set_instant(message.paused_until, settings.paused_until_us)
-    set_instant(message.created_at, clock.shown(settings.created_at_us))
+        set_timestamp(message.paused_until, settings.paused_until_us)
+    set_timestamp(message.created_at, clock.shown(settings.created_at_us))
     return message
 
 
@@ -224,7 +224,7 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
     raise IndexError
 
 
-def subscription_of(data: bytes) -> tuple[str, bool]:
+def parse_subscription(data: bytes) -> tuple[str, bool]:
     """Parse the first message of GetTaskStream.
 
     The message is a StreamTasksRequest or a PullRequest, and only the former has a field 2. The same bytes
@@ -259,25 +259,25 @@ def subscription_of(data: bytes) -> tuple[str, bool]:
     raise invalid("namespace", "is required in the first message")
 
 
-def deliveries_bytes(deliveries: Sequence[Delivery]) -> list[bytes]:
+def encode_deliveries(deliveries: Sequence[Delivery]) -> list[bytes]:
     """Encode each delivery as a field of a ConsumeResponse."""
     parts = []
     for delivery in deliveries:
-        task = task_bytes(delivery)
-        token = number_bytes(delivery.token)
+        task = encode_task(delivery)
+        token = encode_large_varint(delivery.token)
         size = _length(len(task))
-        whole = 2 + len(size) + len(task) + len(token)
-        parts.append(b"".join((b"\x0a", _length(whole), b"\x0a", size, task, b"\x10", token)))
+        total = 2 + len(size) + len(task) + len(token)
+        parts.append(b"".join((b"\x0a", _length(total), b"\x0a", size, task, b"\x10", token)))
     return parts
 
 
-def done_bytes(token: int) -> bytes:
+def encode_settled(token: int) -> bytes:
     """Encode the ConsumeResponse field that confirms the settlement of the lease `token`."""
-    number = number_bytes(token)
+    number = encode_large_varint(token)
     return b"\x12" + _SMALL[1 + len(number)] + b"\x08" + number
 
 
-def task_bytes(delivery: Delivery) -> bytes:
+def encode_task(delivery: Delivery) -> bytes:
     """Encode the delivered task as a Task message, without its event history."""
     record, place = delivery.record, delivery.place
     header, at = read_header(record), HEADER_BYTES
@@ -300,24 +300,24 @@ def task_bytes(delivery: Delivery) -> bytes:
         parts += _metadata(metadata.decode())
     if delivery.payload:
         parts += (b"\x22", _length(len(delivery.payload)), delivery.payload)
-    parts += (b"\x2a", _instant(deliver_at_us))
+    parts += (b"\x2a", _encode_timestamp(deliver_at_us))
     if (at_us := header.last_attempt_at_us) != NONE:
-        parts += (b"\x32", _instant(at_us))
-    parts += (b"\x3a", _instant(header.created_at_us), _STATES[header.state])
+        parts += (b"\x32", _encode_timestamp(at_us))
+    parts += (b"\x3a", _encode_timestamp(header.created_at_us), _STATES[header.state])
     if attempts := header.attempts:
         parts += (b"\x58", varint(attempts))
     if (at_us := header.next_attempt_at_us) != NONE:
-        parts += (b"\x62", _instant(at_us))
+        parts += (b"\x62", _encode_timestamp(at_us))
     if owner:
         parts += (b"\x6a", _length(len(owner)), owner)
     if (at_us := header.lease_until_us) != NONE:
-        parts += (b"\x72", _instant(at_us))
+        parts += (b"\x72", _encode_timestamp(at_us))
     if error:
         parts += (b"\x7a", _length(len(error)), error)
     if (at_us := header.finished_at_us) != NONE:
-        parts += (b"\x82\x01", _instant(at_us))
+        parts += (b"\x82\x01", _encode_timestamp(at_us))
     if (at_us := header.expire_at_us) != NONE:
-        parts += (b"\x8a\x01", _instant(at_us))
+        parts += (b"\x8a\x01", _encode_timestamp(at_us))
     parts += (b"\x92\x01\x10", etag(record).hex().encode())
     if request_id:
         parts += (b"\x9a\x01", _length(len(request_id)), request_id)
@@ -345,7 +345,7 @@ _TEXT_EXTRAS: Final = (
 """The optional string and bytes values of a record, each with its protobuf tag in a Task message."""
 
 
-def number_bytes(number: int) -> bytes:
+def encode_large_varint(number: int) -> bytes:
     """Encode a large number, such as a lease token, as a varint.
 
     This is faster than `varint` for numbers that differ only in their low bits, because the encoding of the
@@ -373,7 +373,7 @@ def _length(number: int) -> bytes:
 
 
 @lru_cache(4096)
-def _instant(instant_us: int) -> bytes:
+def _encode_timestamp(instant_us: int) -> bytes:
     """Encode a length-prefixed Timestamp. The result is cached because many tasks share timestamps."""
     seconds, microseconds = divmod(instant_us, 1_000_000)
     message = b""

@@ -21,7 +21,7 @@ from grpc import StatusCode
 from raftcore import MembershipError, NotAccepted, OutcomeUnknown, ReadFailed, Stalled, StoreClosed
 from z4sql.access.shares import Shares
 from z4sql.access.users import PEER, User
-from z4sql.rpc.auth import Admitted, Guard, Metadata, OpenStreams
+from z4sql.rpc.auth import AuthorizedCall, Guard, Metadata, OpenStreams
 from z4sql.rpc.errors import REMOVED, CallError, from_raft, invalid
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.reader import TaskReader
@@ -53,9 +53,9 @@ UnaryHandler = Callable[[bytes, Context], Awaitable[bytes]]
 StreamHandler = Callable[[Context], Awaitable[None]]
 """The handler of a streaming RPC, which reads and writes messages through its context."""
 
-Answer = Callable[[bytes | CallError], None]
-DirectHandler = Callable[[bytes, CallHeaders, Answer], None]
-"""The handler of a unary RPC that responds by calling its `Answer` exactly once, possibly later."""
+ResponseCallback = Callable[[bytes | CallError], None]
+DirectHandler = Callable[[bytes, CallHeaders, ResponseCallback], None]
+"""The handler of a unary RPC that responds by calling its `ResponseCallback` exactly once, possibly later."""
 
 EVERYBODY: Final = "everybody"
 MAX_OPEN_CALLS = 10_000
@@ -68,12 +68,12 @@ CLUSTER_ID: Final = "z4-cluster-id"
 """The request header that names the cluster for which a call is intended."""
 _OPENING_RETRY_MS: Final = 100
 _REMOVED_RETRY_MS: Final = 1_000
-_BROKEN_OFF: Final = CallError(StatusCode.CANCELLED, "the call was interrupted")
+_INTERRUPTED: Final = CallError(StatusCode.CANCELLED, "the call was interrupted")
 _log = structlog.get_logger()
-_defects = count(1)
+_error_ids = count(1)
 
 
-def opening() -> CallError:
+def peer_starting() -> CallError:
     """Return the retryable error for a call that arrives while the peer is still opening its state."""
     return CallError(
         StatusCode.UNAVAILABLE,
@@ -112,8 +112,8 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             on_told: Called with the path, request, response or error, and context of a finished call. For a
                 stream, the request and response are empty.
         """
-        self._on_told = on_told
-        self._on_took = on_took
+        self._on_response = on_told
+        self._on_duration = on_took
         self._guard = guard
         self._shares = Shares()
         self._open = None if guard is None else OpenStreams(guard)
@@ -188,7 +188,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         """Register the handler of the unary RPC `path`."""
 
         async def answered(data: bytes, context: Context) -> bytes:
-            begun_s = time.perf_counter()
+            started_s = time.perf_counter()
             try:
                 admitted = None
                 self._check_open(path, context)
@@ -196,26 +196,26 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                     admitted = self._guard.admit(path, context.invocation_metadata() or (), context.peer())
                     if admitted is not None:
                         admitted.check(data)
-                        context = Guarded(context, admitted)
+                        context = AuthorizedContext(context, admitted)
                 if admitted is None:
                     answer = await handler(data, context)
                 else:
                     with self._hold_share(admitted.user):
                         answer = await handler(data, context)
                 self._on_ended(path, "OK")
-                self._on_told(path, data, answer, context)
+                self._on_response(path, data, answer, context)
                 return answer if admitted is None else admitted.redact(data, answer)
             except asyncio.CancelledError:
                 self._on_ended(path, "CANCELLED")
-                self._on_told(path, data, _BROKEN_OFF, context)
+                self._on_response(path, data, _INTERRUPTED, context)
                 raise
             except Exception as problem:
                 error = as_call_error(problem, path)
                 self._on_ended(path, error.code.name)
-                self._on_told(path, data, error, context)
+                self._on_response(path, data, error, context)
                 raise error from None
             finally:
-                self._on_took(path, time.perf_counter() - begun_s)
+                self._on_duration(path, time.perf_counter() - started_s)
 
         async def call(data: bytes, context: Context) -> bytes:
             try:
@@ -233,12 +233,12 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         On z4's own gRPC server, this avoids creating an asyncio task for each call.
         """
 
-        def call(data: bytes, headers: CallHeaders, answer: Answer) -> None:
-            begun_s = time.perf_counter()
+        def call(data: bytes, headers: CallHeaders, answer: ResponseCallback) -> None:
+            started_s = time.perf_counter()
 
             def ended(result: bytes | CallError) -> None:
                 self._on_ended(path, result.code.name if isinstance(result, CallError) else "OK")
-                self._on_took(path, time.perf_counter() - begun_s)
+                self._on_duration(path, time.perf_counter() - started_s)
                 answer(result)
 
             try:
@@ -285,11 +285,11 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                 if self._open is None or admitted is None:
                     await handler(context)
                 else:
-                    context = Guarded(context, admitted)
+                    context = AuthorizedContext(context, admitted)
                     with self._hold_share(admitted.user), self._open.watched(admitted):
                         await handler(context)
                 self._on_ended(path, "OK")
-                self._on_told(path, b"", b"", context)
+                self._on_response(path, b"", b"", context)
             except asyncio.CancelledError:
                 self._on_ended(path, "CANCELLED")
                 if (fault := self.fault(path, context)) is None:
@@ -318,7 +318,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             if self.fault(*call) is not None:
                 task.cancel()
 
-    def _reject(self, error: CallError, headers: CallHeaders, answer: Answer) -> None:
+    def _reject(self, error: CallError, headers: CallHeaders, answer: ResponseCallback) -> None:
         """End a direct call with `error`, after a delay if the client appears to be guessing tokens."""
         metadata = headers.invocation_metadata() or ()
         if self._guard is not None and (
@@ -385,10 +385,10 @@ class LocalCall:
         return None if self._deadline_s is None else max(0.0, self._deadline_s - time.monotonic())
 
 
-class Guarded:
+class AuthorizedContext:
     """The context of an admitted call: the messages of a stream are checked as they are read."""
 
-    def __init__(self, context: Context, admitted: Admitted) -> None:
+    def __init__(self, context: Context, admitted: AuthorizedCall) -> None:
         self._context = context
         self.admitted = admitted
         self.write = context.write
@@ -401,7 +401,7 @@ class Guarded:
         """Read and authorize the next message of the stream.
 
         Raises:
-            CallError: If `Admitted.check` rejects the message.
+            CallError: If `AuthorizedCall.check` rejects the message.
         """
         data = await self._context.read()
         if isinstance(data, bytes):
@@ -409,12 +409,12 @@ class Guarded:
         return data
 
 
-def may_tell(context: Context, namespace: str) -> bool:
+def can_access(context: Context, namespace: str) -> bool:
     """Return True if the caller has access to `namespace`, or if authentication is disabled."""
-    return not isinstance(context, Guarded) or context.admitted.may(namespace)
+    return not isinstance(context, AuthorizedContext) or context.admitted.may(namespace)
 
 
-def opened(reader: TaskReader | None) -> TaskReader:
+def require_open(reader: TaskReader | None) -> TaskReader:
     """Return `reader` after checking that it is not None.
 
     Raises:
@@ -426,7 +426,7 @@ def opened(reader: TaskReader | None) -> TaskReader:
     return reader
 
 
-def refuse_pattern(reader: TaskReader, namespace: str) -> None:
+def reject_pattern(reader: TaskReader, namespace: str) -> None:
     """Raise `CallError` if ``namespace`` is a pattern, unless tasks are stored under that exact name.
 
     Such tasks can only have been created by release 0.1.0, and they must remain accessible.
@@ -455,6 +455,6 @@ def as_call_error(problem: Exception, path: str) -> CallError:
     if isinstance(problem, NotAccepted | OutcomeUnknown | ReadFailed | MembershipError | Stalled):
         # The host raises these when it is stopping or temporarily has no readable state, for example.
         return from_raft(problem)
-    number = next(_defects)
+    number = next(_error_ids)
     _log.exception("call_failed", method=path, error_id=number)
     return CallError(StatusCode.INTERNAL, f"internal error {number}. See this peer's log for details")

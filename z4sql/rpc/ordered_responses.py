@@ -9,7 +9,7 @@ from typing import Final
 
 from h2rpc.read_scheduler import call_task
 from z4sql.rpc.methods import Context
-from z4sql.rpc.request_memory import Holder
+from z4sql.rpc.request_memory import Reservation
 
 STREAM_SHARE: Final = 4
 """The number of requests that a stream may have in flight even if the shared window is full."""
@@ -43,15 +43,15 @@ class Window:
 class OrderedResponses:
     """The responses of one stream, which are written in request order."""
 
-    def __init__(self, window: Window, holder: Holder) -> None:
+    def __init__(self, window: Window, holder: Reservation) -> None:
         """Initialize the queue. Streams may share `window`, but `holder` belongs to this stream alone."""
         self._holder = holder
         self._slots: deque[Slot] = deque()
         self._bytes = 0
         """The total size of the open slots."""
         self._window = window
-        self._under_way = 0
-        self._room = asyncio.Event()
+        self._in_flight = 0
+        self._capacity_available = asyncio.Event()
         self._changed = asyncio.Event()
         self._finished = False
         self._failure: BaseException | None = None
@@ -60,19 +60,19 @@ class OrderedResponses:
         """Wait for capacity, and reserve the slot for the response to a request of `size` bytes."""
         self._holder.hold(size)
         # Check first: there is usually capacity, and awaiting a set event costs as much as parsing a request.
-        while not self._has_room(size):
-            self._room.clear()
-            await self._room.wait()
+        while not self._has_capacity(size):
+            self._capacity_available.clear()
+            await self._capacity_available.wait()
         window = self._window
         window.items += 1
-        window.streams += not self._under_way
-        self._under_way += 1
+        window.streams += not self._in_flight
+        self._in_flight += 1
         slot = Slot(size)
         self._slots.append(slot)
         self._bytes += size
         return slot
 
-    def _has_room(self, size: int) -> bool:
+    def _has_capacity(self, size: int) -> bool:
         count, window = len(self._slots), self._window
         has_little = self._bytes + size <= _STREAM_BYTES
         if count < STREAM_SHARE:
@@ -87,8 +87,8 @@ class OrderedResponses:
         self._bytes += more_bytes
         self._holder.hold(more_bytes)
         self._window.items -= 1
-        self._under_way -= 1
-        self._window.streams -= not self._under_way
+        self._in_flight -= 1
+        self._window.streams -= not self._in_flight
         if self._slots and self._slots[0] is slot:
             self._changed.set()
 
@@ -113,7 +113,7 @@ class OrderedResponses:
                 if answer is not None:
                     size = self._slots.popleft().size
                     self._bytes -= size
-                    self._room.set()
+                    self._capacity_available.set()
                     await context.write(answer)
                     self._holder.hold(-size)
                     self._holder.goes_on()

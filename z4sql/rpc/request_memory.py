@@ -14,49 +14,49 @@ class RequestMemory:
     """A memory budget of `bytes_max` that requests, streams and their unsent responses share."""
 
     def __init__(self, bytes_max: int) -> None:
-        self._bytes_max = bytes_max
+        self._max_bytes = bytes_max
         self._held_bytes = 0
-        self._yielding: set[Holder] = set()
+        self._yielding: set[Reservation] = set()
 
     @property
     def is_crowded(self) -> bool:
         """True if more than half of the budget is in use, so large holders should not take more."""
-        return self._held_bytes > self._bytes_max // 2
+        return self._held_bytes > self._max_bytes // 2
 
     @contextmanager
-    def holder(self) -> Iterator[Holder]:
-        """Create a `Holder` whose memory is released when the context exits."""
-        holder = Holder(self)
+    def holder(self) -> Iterator[Reservation]:
+        """Create a `Reservation` whose memory is released when the context exits."""
+        reservation = Reservation(self)
         try:
-            yield holder
+            yield reservation
         finally:
-            holder.leave()
+            reservation.leave()
 
     def count(self, more_bytes: int) -> None:
         """Add `more_bytes` (possibly negative) to the total, and evict holders if it grows past the limit."""
         self._held_bytes += more_bytes
-        while more_bytes > 0 and self._held_bytes > self._bytes_max and self._make_room():
+        while more_bytes > 0 and self._held_bytes > self._max_bytes and self._evict_one():
             continue
 
-    def _make_room(self) -> bool:
+    def _evict_one(self) -> bool:
         """Evict the holder that has been stalled longest, and return False if none can be evicted.
 
         Holders with less than half the average size are skipped, because evicting them frees too little.
         """
-        holders = [one for one in self._yielding if one.held_bytes]
-        if not holders:
+        reservations = [candidate for candidate in self._yielding if candidate.held_bytes]
+        if not reservations:
             return False
-        little_bytes = sum(one.held_bytes for one in holders) / len(holders) / 2
-        large = [one for one in holders if one.held_bytes >= little_bytes]
-        min(large, key=lambda one: one.progress_s).give_way()
+        little_bytes = sum(candidate.held_bytes for candidate in reservations) / len(reservations) / 2
+        large = [candidate for candidate in reservations if candidate.held_bytes >= little_bytes]
+        min(large, key=lambda candidate: candidate.progress_s).give_way()
         return True
 
-    def may_ask(self, holder: Holder, *, is_asked: bool) -> None:
-        """Set whether `holder` can be evicted when the budget is exceeded."""
-        (self._yielding.add if is_asked else self._yielding.discard)(holder)
+    def set_evictable(self, reservation: Reservation, *, is_evictable: bool) -> None:
+        """Set whether `reservation` can be evicted when the budget is exceeded."""
+        (self._yielding.add if is_evictable else self._yielding.discard)(reservation)
 
 
-class Holder:
+class Reservation:
     """The memory usage of one request or stream within a `RequestMemory` budget."""
 
     def __init__(self, memory: RequestMemory) -> None:
@@ -65,15 +65,15 @@ class Holder:
         self.progress_s = 0.0
         """The `time.monotonic` time at which the request last made progress."""
         self.gives_way = False
-        self._has_left = False
-        self._patience = asyncio.timeout(None)
+        self._is_released = False
+        self._timeout = asyncio.timeout(None)
 
     def hold(self, more_bytes: int) -> None:
         """Account for `more_bytes` of additional memory, or release memory if it is negative.
 
         This has no effect after `give_way` or `leave`.
         """
-        if not self._has_left:
+        if not self._is_released:
             if not self.held_bytes:
                 self.goes_on()
             self.held_bytes += more_bytes
@@ -84,40 +84,40 @@ class Holder:
         self.progress_s = time.monotonic()
 
     @asynccontextmanager
-    async def yielding(self, refusal: CallError, patience_s: float | None = None) -> AsyncIterator[None]:
+    async def yielding(self, error: CallError, patience_s: float | None = None) -> AsyncIterator[None]:
         """Run a block that is interrupted if other requests need this holder's memory.
 
         Args:
-            refusal: The error to raise if this holder is evicted.
+            error: The error to raise if this holder is evicted.
             patience_s: The timeout for the block, in seconds, or None for no limit.
 
         Raises:
-            CallError: `refusal`, if this holder was evicted.
+            CallError: `error`, if this holder was evicted.
             TimeoutError: If the block took longer than `patience_s`.
         """
-        self._patience = asyncio.timeout(patience_s)
-        self.memory.may_ask(self, is_asked=True)
+        self._timeout = asyncio.timeout(patience_s)
+        self.memory.set_evictable(self, is_evictable=True)
         try:
-            async with self._patience:
+            async with self._timeout:
                 yield
         except TimeoutError:
             if not self.gives_way:
                 raise
         finally:
-            self.memory.may_ask(self, is_asked=False)
+            self.memory.set_evictable(self, is_evictable=False)
         if self.gives_way:
-            raise refusal
+            raise error
 
     def give_way(self) -> None:
         """Evict this holder: release its memory and interrupt its `yielding` block."""
         self.gives_way = True
         self.leave()
-        self.memory.may_ask(self, is_asked=False)
-        if not self._patience.expired():
-            self._patience.reschedule(0.0)
+        self.memory.set_evictable(self, is_evictable=False)
+        if not self._timeout.expired():
+            self._timeout.reschedule(0.0)
 
     def leave(self) -> None:
         """Release all of this holder's memory and stop accounting for it."""
-        self._has_left = True
+        self._is_released = True
         self.memory.count(-self.held_bytes)
         self.held_bytes = 0

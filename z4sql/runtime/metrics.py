@@ -25,7 +25,7 @@ _CALL_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.
 _ACK_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 30, 60, 300, 3600)
 
 
-class Tally(Collector):
+class FastCounter(Collector):
     """A labeled counter that is updated once and exported under each of `names`, including legacy ones."""
 
     def __init__(self, names: Sequence[str], documentation: str, labels: Sequence[str]) -> None:
@@ -51,7 +51,7 @@ class Tally(Collector):
             yield family
 
 
-class Spread(Collector):
+class BatchHistogram(Collector):
     """A labeled histogram that records a batch of observations in one call."""
 
     def __init__(
@@ -109,37 +109,37 @@ class Metrics:
             Gauge(name, "Unix time of the last snapshot created or installed, or 0")
             for name in _with_prefix("last_fsm_snapshot")
         ]
-        self._created = Tally(
+        self._created = FastCounter(
             _with_prefix("create_task_request_total"),
             "tasks created through this peer",
             ["method", "namespace"],
         )
-        self._pushed = Tally(
+        self._pushed = FastCounter(
             ["z4_pushed_task_total"],
             "tasks created through this peer",
             ["method", "task_namespace"],
         )
-        self._streamed = Tally(
+        self._streamed = FastCounter(
             _with_prefix("streamed_task_total"), "tasks sent to consumers", ["method", "namespace"]
         )
-        self._pulled = Tally(
+        self._pulled = FastCounter(
             ["z4_pulled_task_total"], "tasks sent to consumers", ["method", "task_namespace"]
         )
-        self._removed = Tally(
+        self._removed = FastCounter(
             ["z4_removed_task_total"],
             "tasks acknowledged, removed, expired, or deleted after their retention period",
             ["method", "task_namespace"],
         )
-        self._settled = Tally(
+        self._settled = FastCounter(
             ["z4_lease_operations_total"],
             "lease operations by kind and outcome",
             ["kind", "outcome"],
         )
-        self._redelivered = Tally(["z4_redelivered_tasks_total"], "repeated deliveries of tasks", [])
-        self._lateness = Spread(
+        self._redelivered = FastCounter(["z4_redelivered_tasks_total"], "repeated deliveries of tasks", [])
+        self._lateness = BatchHistogram(
             "z4_task_lateness_seconds", "delay between a task's due time and its delivery", _LATENESS_S
         )
-        self._acknowledged = Spread(
+        self._acknowledged = BatchHistogram(
             "z4_ack_latency_seconds", "time between a task's delivery and its durable ack", _ACK_S
         )
         self._credits = Gauge(
@@ -154,10 +154,10 @@ class Metrics:
             "z4_schedule_lateness_seconds",
             "age of the oldest occurrence of any schedule that has no task yet",
         )
-        self._calls = Tally(
+        self._calls = FastCounter(
             ["grpc_server_handled_total"], "completed calls by status code", ["method", "code"]
         )
-        self._calls_took = Spread(
+        self._call_durations = BatchHistogram(
             "grpc_server_handling_seconds", "duration of unary calls", _CALL_S, ["method"]
         )
         self._elections = Counter("z4_raft_elections_total", "elections in which this peer was a candidate")
@@ -168,18 +168,18 @@ class Metrics:
             Gauge(name, "Unix time at which finished tasks were last deleted, or 0")
             for name in _with_prefix("last_db_gc")
         ]
-        self._sql_statements = Tally(
+        self._sql_statements = FastCounter(
             ["z4_sql_statements_total"],
             "SQL statements by first keyword and outcome",
             ["verb", "outcome"],
         )
-        self._sql_took = Spread(
+        self._sql_durations = BatchHistogram(
             "z4_sql_statement_duration_seconds",
             "duration of SQL statements, including sending the rows",
             _CALL_S,
         )
-        self._sql_rows = Tally(["z4_sql_rows_total"], "rows returned to SQL clients", [])
-        self._sql_scanned = Tally(["z4_sql_scanned_rows_total"], "rows read by SQL queries", [])
+        self._sql_rows = FastCounter(["z4_sql_rows_total"], "rows returned to SQL clients", [])
+        self._sql_scanned = FastCounter(["z4_sql_scanned_rows_total"], "rows read by SQL queries", [])
         self._sql_connections = Gauge("z4_sql_connections", "open connections of SQL clients")
         self._state_bytes = Gauge("z4_state_bytes", "size of the state on disk, including the data for SQL")
         self._background_errors = Gauge(
@@ -194,7 +194,7 @@ class Metrics:
             "free space below which the disk is low and creates may be rejected",
             ["directory"],
         )
-        self._certificate_ends = Gauge(
+        self._certificate_expiry = Gauge(
             "z4_certificate_expiry_timestamp_seconds",
             "Unix time at which this peer's certificate expires, or 0 if it has none",
         )
@@ -214,10 +214,10 @@ class Metrics:
         self._streamed.add(count, method, namespace)
         self._pulled.add(count, method, namespace)
 
-    def delivered(self, lateness_s: Sequence[float], again: int) -> None:
-        """Record the lateness of delivered tasks, of which `again` were redeliveries."""
+    def delivered(self, lateness_s: Sequence[float], redelivered: int) -> None:
+        """Record the lateness of delivered tasks, of which `redelivered` were redeliveries."""
         self._lateness.add(lateness_s)
-        self._redelivered.add(again)
+        self._redelivered.add(redelivered)
 
     def settled(self, kind: str, outcome: IntEnum, namespace: str, count: int) -> None:
         """Count lease operations of one kind, such as ``ack``. An `outcome` of 0 means success."""
@@ -225,12 +225,12 @@ class Metrics:
         if kind == "ack" and not outcome:
             self._removed.add(count, kind, self._labels.assign(namespace))
 
-    def removed(self, why: str, namespace: str, count: int) -> None:
-        """Count tasks that were removed for the reason `why` instead of being acknowledged."""
-        if why == "retention":
+    def removed(self, reason: str, namespace: str, count: int) -> None:
+        """Count tasks that were removed for the reason `reason` instead of being acknowledged."""
+        if reason == "retention":
             for gauge in self._collected:
                 gauge.set_to_current_time()
-        self._removed.add(count, why, self._labels.assign(namespace))
+        self._removed.add(count, reason, self._labels.assign(namespace))
 
     def surveyed(self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float) -> None:
         """Record a namespace's task counts by state, and the age of its oldest due task (0 if none)."""
@@ -249,10 +249,10 @@ class Metrics:
                     continue
             missing.add(namespace)
         if freed := self._labels.release(missing):
-            for tally in (self._created, self._pushed, self._streamed, self._pulled, self._removed):
-                tally.remove(freed)
+            for counter in (self._created, self._pushed, self._streamed, self._pulled, self._removed):
+                counter.remove(freed)
 
-    def schedules_surveyed(self, lateness_s: float) -> None:
+    def record_schedule_lateness(self, lateness_s: float) -> None:
         """Record how late the latest schedule is. Only the leader does this."""
         self._schedule_lateness.set(lateness_s)
 
@@ -260,13 +260,13 @@ class Metrics:
         """Count a completed call. `code` is the name of its gRPC status."""
         self._calls.add(1, method, code)
 
-    def acknowledged(self, took_s: Sequence[float]) -> None:
+    def acknowledged(self, durations_s: Sequence[float]) -> None:
         """Record the time between delivery and ack for a batch of tasks."""
-        self._acknowledged.add(took_s)
+        self._acknowledged.add(durations_s)
 
     def took(self, method: str, seconds: float) -> None:
         """Record the duration of a unary call."""
-        self._calls_took.add((seconds,), method)
+        self._call_durations.add((seconds,), method)
 
     def delivering(self, consumers: int, leases: int, credits: int) -> None:
         """Record the current number of consumers, active leases and unused consumer credits."""
@@ -279,8 +279,8 @@ class Metrics:
         self._sql_connections.set(counts["connections"])
         for verb, outcome, count in counts.get("statements", ()):
             self._sql_statements.add(count, verb, outcome)
-        for took_ms, count in counts.get("took_ms", ()):
-            self._sql_took.add([took_ms / 1e3] * count)
+        for duration_ms, count in counts.get("took_ms", ()):
+            self._sql_durations.add([duration_ms / 1e3] * count)
         self._sql_rows.add(counts.get("rows", 0))
         self._sql_scanned.add(counts.get("scanned_rows", 0))
 
@@ -294,9 +294,9 @@ class Metrics:
         self._free_bytes.labels(directory).set(free_bytes)
         self._reserve_bytes.labels(directory).set(reserve_bytes)
 
-    def certificate(self, ends_us: int) -> None:
+    def certificate(self, expiry_us: int) -> None:
         """Record the Unix time at which the peer's certificate expires, or 0 if it has none."""
-        self._certificate_ends.set(ends_us / 1e6)
+        self._certificate_expiry.set(expiry_us / 1e6)
 
     def role(self, status: ReplicaStatus) -> None:
         """Update the leadership, term and election metrics after a role change."""

@@ -16,7 +16,7 @@ from pathlib import Path
 from socket import AF_INET, AF_INET6, SOCK_DGRAM, gethostname, socket
 from typing import Any, Final
 
-from z4sql.access.tls import TLS_CLIENTS, TlsFiles
+from z4sql.access.tls import CLIENT_AUTH_MODES, TlsFiles
 from z4sql.times import parse_duration
 from z4sql.urls import Redactor
 
@@ -47,7 +47,7 @@ def split_address(address: str) -> tuple[str, int]:
     return host, int(port)
 
 
-def _own_address(join: Sequence[str], peer_id: str, peer_port: int) -> str:
+def _find_own_address(join: Sequence[str], peer_id: str, peer_port: int) -> str:
     """Return this peer's address in `join`, identified by its port and its peer ID, host name or IP address.
 
     Raises:
@@ -58,8 +58,8 @@ def _own_address(join: Sequence[str], peer_id: str, peer_port: int) -> str:
     found = []
     for address in join:
         host, port = split_address(address.lower())
-        is_here = host in names or host.partition(".")[0] in names or _is_of_this_machine(host)
-        if is_here and port == peer_port:
+        is_local = host in names or host.partition(".")[0] in names or _is_local_address(host)
+        if is_local and port == peer_port:
             found.append(address)
     if len(found) != 1:
         raise ValueError(
@@ -73,7 +73,7 @@ def is_loopback(host: str) -> bool:
     return host == _LOOPBACK or host.startswith("127.") or host == "::1"
 
 
-def _is_of_this_machine(host: str) -> bool:
+def _is_local_address(host: str) -> bool:
     """Return True if `host` is an IP address that this machine can bind. Host names are not resolved."""
     try:
         family = AF_INET6 if ip_address(host).version == 6 else AF_INET
@@ -101,7 +101,7 @@ def _parse_boolean(text: object) -> bool:
 
 
 def _parse_client_auth(text: object) -> str:
-    if str(text) not in TLS_CLIENTS:
+    if str(text) not in CLIENT_AUTH_MODES:
         raise ValueError("must be none, optional or required")
     return str(text)
 
@@ -117,9 +117,9 @@ def _parse_address(text: object) -> str:
     return str(text)
 
 
-def _parse_addresses(given: object) -> tuple[str, ...]:
+def _parse_addresses(value: object) -> tuple[str, ...]:
     """Return the addresses in their original order, without duplicates."""
-    return tuple(dict.fromkeys(map(_parse_address, _parse_list(given))))
+    return tuple(dict.fromkeys(map(_parse_address, _parse_list(value))))
 
 
 def _parse_name(text: object) -> str:
@@ -136,15 +136,15 @@ def _parse_ip_address(text: object) -> str:
         raise ValueError("must be an IP address of this machine, such as 0.0.0.0, 127.0.0.1 or ::") from None
 
 
-def _parse_list(given: object) -> list[str]:
+def _parse_list(value: object) -> list[str]:
     """Return the items of a TOML list or a comma-separated string."""
-    written = [str(one) for one in given] if isinstance(given, list) else str(given).split(",")
-    return [one.strip() for one in written if one.strip()]
+    items = [str(item) for item in value] if isinstance(value, list) else str(value).split(",")
+    return [item.strip() for item in items if item.strip()]
 
 
-def _parse_origins(given: object) -> tuple[str, ...]:
+def _parse_origins(value: object) -> tuple[str, ...]:
     """Return the origins in lowercase and without a trailing slash, as browsers send them."""
-    origins = tuple(one.lower().removesuffix("/") for one in _parse_list(given))
+    origins = tuple(item.lower().removesuffix("/") for item in _parse_list(value))
     for origin in origins:
         if not _ORIGIN.fullmatch(origin):
             raise ValueError(
@@ -156,17 +156,17 @@ def _parse_origins(given: object) -> tuple[str, ...]:
 _TAG: Final = re.compile(r"[a-z0-9._-]+(=[A-Za-z0-9._:/-]+)?")
 
 
-def _parse_tags(given: object) -> tuple[str, ...]:
+def _parse_tags(value: object) -> tuple[str, ...]:
     """Return the sorted tags. Each name may occur only once."""
-    tags = sorted(set(_parse_list(given)))
+    tags = sorted(set(_parse_list(value)))
     for tag in tags:
         if not _TAG.fullmatch(tag):
             raise ValueError(
                 f"invalid tag {tag!r} (expected a word such as reader, or NAME=VALUE such as zone=a)"
             )
     names = [tag.partition("=")[0] for tag in tags]
-    if twice := next((name for name in names if names.count(name) > 1), ""):
-        raise ValueError(f"duplicate tag {twice}")
+    if duplicate := next((name for name in names if names.count(name) > 1), ""):
+        raise ValueError(f"duplicate tag {duplicate}")
     return tuple(tags)
 
 
@@ -415,8 +415,8 @@ class Settings:
     @property
     def bind_host(self) -> str:
         """The listen address. It is loopback unless there are both users and TLS, or `insecure` is set."""
-        guarded = self.access_file is not None and self.tls is not None
-        return "0.0.0.0" if self.insecure or guarded else _LOOPBACK  # noqa: S104 - see above
+        is_secured = self.access_file is not None and self.tls is not None
+        return "0.0.0.0" if self.insecure or is_secured else _LOOPBACK  # noqa: S104 - see above
 
     @property
     def metrics_bind_host(self) -> str:
@@ -475,7 +475,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
 
 _LINK: Final = re.compile(r"(tcp|udp|sctp)://\S+:(\d+)")
 _LINKED: Final = r"_SERVICE_(HOST|PORT(_\w+)?)|_PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?"
-_OF_CLIENTS: Final = ("ENDPOINT", "TOKEN", "TOKEN_FILE")
+_CLIENT_VARIABLES: Final = ("ENDPOINT", "TOKEN", "TOKEN_FILE")
 
 
 def _is_link(variable: str, environment: Mapping[str, str]) -> bool:
@@ -498,7 +498,7 @@ def _is_link(variable: str, environment: Mapping[str, str]) -> bool:
 
 def unknown_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the ``Z4_*`` variables that are not settings, each with the closest valid name or ""."""
-    known = [PREFIX + name.upper() for name in (*_FIELDS, *_OF_CLIENTS)]
+    known = [PREFIX + name.upper() for name in (*_FIELDS, *_CLIENT_VARIABLES)]
     return {
         variable: next(iter(get_close_matches(variable, known, n=1)), "")
         for variable in environment
@@ -506,18 +506,18 @@ def unknown_variables(environment: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def check_setting(name: str, given: object) -> None:
-    """Validate the value `given` for the setting `name`.
+def check_setting(name: str, value: object) -> None:
+    """Validate the value `value` for the setting `name`.
 
     Raises:
         ValueError: If the setting is unknown or the value is invalid.
     """
     if name not in _FIELDS:
-        raise ValueError(_unknown(name))
+        raise ValueError(_describe_unknown(name))
     try:
-        _FIELDS[name].metadata["parse"](given)
+        _FIELDS[name].metadata["parse"](value)
     except ValueError as problem:
-        raise ValueError(_redact(str(problem), given)) from None
+        raise ValueError(_redact(str(problem), value)) from None
 
 
 def _redact(message: str, value: object) -> str:
@@ -525,7 +525,7 @@ def _redact(message: str, value: object) -> str:
     return Redactor([str(value), *_parse_list(value)]).redact(message)
 
 
-def _unknown(name: str) -> str:
+def _describe_unknown(name: str) -> str:
     if name in RENAMED_SETTINGS:
         return f"the setting {name!r} has been renamed to {RENAMED_SETTINGS[name]!r}"
     near = get_close_matches(name, _FIELDS, n=1)
@@ -547,14 +547,14 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str]) -> Setting
     for old, new in RENAMED_SETTINGS.items():
         if environment.get(PREFIX + old.upper()):
             raise ConfigError(f"{PREFIX}{old.upper()} has been renamed to {PREFIX}{new.upper()}")
-    values = _given(_FIELDS, flags, environment)
+    values = _collect_values(_FIELDS, flags, environment)
     if "peer_id" not in values:
         raise ConfigError(
             f"{PREFIX}PEER_ID is required. Set it to a unique, permanent name for this peer, such as "
             f"{PREFIX}PEER_ID=peer1"
         )
     _check_tls(values)
-    _settle_addresses(values)
+    _default_advertise_address(values)
     settings = Settings(**values)  # type: ignore[arg-type]  # each field's parser returns its type
     if settings.fault_injection and (settings.access_file or settings.tls):
         raise ConfigError(
@@ -583,12 +583,12 @@ def data_directories(flags: Mapping[str, object], environment: Mapping[str, str]
         ConfigError: If the configuration file cannot be read or has an unknown key.
     """
     names = ("db_data_dir", "peer_data_dir")
-    given = _given(names, flags, environment)
-    state, log = (Path(str(given.get(name, _FIELDS[name].default))) for name in names)
+    value = _collect_values(names, flags, environment)
+    state, log = (Path(str(value.get(name, _FIELDS[name].default))) for name in names)
     return state, log
 
 
-def _given(
+def _collect_values(
     names: Iterable[str], flags: Mapping[str, object], environment: Mapping[str, str]
 ) -> dict[str, object]:
     """Return the parsed values of the settings in `names` that are set by a flag, variable or file key.
@@ -612,12 +612,12 @@ def _given(
                 values[name] = _FIELDS[name].metadata["parse"](raw)
             except ValueError as problem:
                 reason = _redact(f"{raw!r}: {problem}", raw)
-                raise ConfigError(f"{_named(origin, variable)}: {reason}") from None
+                raise ConfigError(f"{_describe_origin(origin, variable)}: {reason}") from None
             break
     return values
 
 
-def _settle_addresses(values: dict[str, object]) -> None:
+def _default_advertise_address(values: dict[str, object]) -> None:
     """Default the advertised address in `values` to this peer's entry in the ``join`` list."""
     join = values.get("join")
     if not isinstance(join, tuple) or not join:
@@ -631,7 +631,7 @@ def _settle_addresses(values: dict[str, object]) -> None:
         return
     peer_id, peer_port = str(values["peer_id"]), _parse_port(values.get("peer_port", _PEER_PORT))
     try:
-        values["peer_advertise_addr"] = _own_address(join, peer_id, peer_port)
+        values["peer_advertise_addr"] = _find_own_address(join, peer_id, peer_port)
     except ValueError as problem:
         raise ConfigError(
             f"{PREFIX}PEER_ADVERTISE_ADDR is required because it cannot be derived from {PREFIX}JOIN: "
@@ -666,7 +666,7 @@ def _check_tls(values: Mapping[str, object]) -> None:
             )
 
 
-def _named(origin: str, variable: str) -> str:
+def _describe_origin(origin: str, variable: str) -> str:
     return origin if origin == variable else f"{origin} ({variable})"
 
 
@@ -682,5 +682,5 @@ def _read_file(path: object) -> dict[str, object]:
         raise ConfigError(f"{path}: {problem}") from None
     for key in content:
         if key not in _FIELDS:
-            raise ConfigError(f"{path}: {_unknown(key)}")
+            raise ConfigError(f"{path}: {_describe_unknown(key)}")
     return content

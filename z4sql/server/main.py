@@ -20,7 +20,7 @@ from z4sql.backup.restore import remedy
 from z4sql.runtime.logging import configure_logging, set_log_level
 from z4sql.runtime.tuning import tune_memory
 from z4sql.server.config import ConfigError, Settings, unknown_variables
-from z4sql.server.peer import Peer, Unusable
+from z4sql.server.peer import Peer, UnusableSettingError
 
 _log = structlog.get_logger()
 
@@ -45,15 +45,15 @@ def run(
         The exit code: 0 after a clean shutdown, and 1 after an error, which is printed to stderr.
     """
     configure_logging(debug=settings.debug_logging_enabled)
-    for variable, nearest in unknown_variables(os.environ).items():
-        _log.warning("unknown_environment_variable", variable=variable, suggestion=nearest or None)
+    for variable, suggestion in unknown_variables(os.environ).items():
+        _log.warning("unknown_environment_variable", variable=variable, suggestion=suggestion or None)
     tune_memory(middle_generation_threshold=3)
     allow_open_files()
     try:
         return uvloop.run(
             _serve(settings, read_settings or (lambda: settings), clocks or HostClocks(), formation_wait_s)
         )
-    except (Unusable, StorageError, AccessFileError, OSError) as problem:
+    except (UnusableSettingError, StorageError, AccessFileError, OSError) as problem:
         print(f"z4 server: {problem}{remedy(problem)}", file=sys.stderr)
         return 1
 

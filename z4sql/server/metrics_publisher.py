@@ -60,15 +60,15 @@ class MetricsPublisher:
         if status is not None:
             self._metrics.positions(status)
         self._metrics.copied(self._state.snapshot_at_s())
-        self._metrics.certificate(self._security.certificate_ends_us())
+        self._metrics.certificate(self._security.certificate_expiry_us())
         self._metrics.delivering(
             dispatcher.consumers_count, dispatcher.leases_count, dispatcher.credits_count
         )
         await self._cluster.host_watch.read()
 
     def _measure_disk(self) -> None:
-        for name, room in self._cluster.disks.rooms().items():
-            self._metrics.disk(name, room.free_bytes, room.reserve_bytes)
+        for name, space in self._cluster.disks.rooms().items():
+            self._metrics.disk(name, space.free_bytes, space.reserve_bytes)
         store = self._state.store()
         errors = None if store is None else store.property_int("rocksdb.background-errors")
         self._metrics.state(directory_bytes(self._state_dir), errors or 0)

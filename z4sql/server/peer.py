@@ -17,8 +17,8 @@ from z4sql.backup.restore import UNFINISHED, WATERMARK_FILE
 from z4sql.changefeed import ChangeFeed
 from z4sql.cluster.clock_sync import ClockWatch
 from z4sql.cluster.registration import Registration
-from z4sql.rpc.grpc_services import UserConnections, direct_calls, malformed_answer
-from z4sql.rpc.methods import opening, removed
+from z4sql.rpc.grpc_services import UserConnections, direct_calls, malformed_response
+from z4sql.rpc.methods import peer_starting, removed
 from z4sql.server.config import PREFIX, Settings, is_loopback
 from z4sql.server.feed_source import FeedSource
 from z4sql.server.metrics_publisher import MetricsPublisher
@@ -35,7 +35,7 @@ _GRACE_S: Final = 2.0
 _log = structlog.get_logger()
 
 
-class Unusable(Exception):
+class UnusableSettingError(Exception):
     """A configured port or directory cannot be used. The message names the setting."""
 
 
@@ -77,7 +77,7 @@ class Peer:
         Call `stop` afterwards even if this method fails.
 
         Raises:
-            Unusable: A configured port or directory cannot be used.
+            UnusableSettingError: A configured port or directory cannot be used.
             StorageError: The log or the state cannot be opened.
             OSError: Another file or socket cannot be opened.
         """
@@ -91,7 +91,7 @@ class Peer:
         self._subscribe_to_host()
         # Opening the state can take long, so the listeners start first and respond to probes in the meantime.
         await self._metrics_listener.start()
-        methods.refusal = opening
+        methods.refusal = peer_starting
         methods.cluster_id = lambda: self.host.cluster_id
         self._web.grpc_services.set_serving(False)
         await self._service_listener.start()
@@ -166,7 +166,7 @@ class Peer:
             ListenerConfig(
                 is_known=guard.knows if guard is not None else lambda _headers: True,
                 shares=UserConnections(guard) if guard is not None else None,
-                malformed=malformed_answer(guarded=guard is not None),
+                malformed=malformed_response(guarded=guard is not None),
             ),
             direct=direct_calls(self._services.methods),
         )
@@ -244,11 +244,11 @@ def _check_directories(settings: Settings) -> None:
     """Reject data directories from which the peer would start as a new peer and delete its state.
 
     Raises:
-        Unusable: A restore was interrupted, or the state exists without its log.
+        UnusableSettingError: A restore was interrupted, or the state exists without its log.
     """
     state_dir, log_dir = settings.db_data_dir, settings.peer_data_dir
     if (state_dir / UNFINISHED).exists():
-        raise Unusable(
+        raise UnusableSettingError(
             f"{PREFIX}DB_DATA_DIR: a restore into {state_dir.absolute()} was interrupted. Move that "
             f"directory and {log_dir.absolute()} aside, and run `z4 restore` again"
         )
@@ -257,7 +257,7 @@ def _check_directories(settings: Settings) -> None:
         file.is_file() for file in log_dir.glob("*")
     )
     if any(state_dir.glob("state-*")) and not (log_dir / "CURRENT").exists() and not is_repairable:
-        raise Unusable(
+        raise UnusableSettingError(
             f"{PREFIX}PEER_DATA_DIR: no Raft log found in {log_dir.absolute()}, but {state_dir.absolute()} "
             "contains state. Check that the log's disk is mounted. If the log is lost and the other peers "
             "have a quorum, move the state directory aside and restart. If they have no quorum, keep the "
@@ -267,8 +267,8 @@ def _check_directories(settings: Settings) -> None:
 
 @contextmanager
 def _using(setting: str, *, of: type[OSError] = OSError) -> Iterator[None]:
-    """Convert an error of type `of` to `Unusable`, with a message that names `setting`."""
+    """Convert an error of type `of` to `UnusableSettingError`, with a message that names `setting`."""
     try:
         yield
     except of as problem:
-        raise Unusable(f"{PREFIX}{setting.upper()}: {problem}") from None
+        raise UnusableSettingError(f"{PREFIX}{setting.upper()}: {problem}") from None

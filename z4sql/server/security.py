@@ -12,7 +12,7 @@ import structlog
 from h2rpc.certificates import problem_of
 from h2rpc.listener import ALPN
 from z4sql.access.tls import TlsFiles, client_contexts, server_context
-from z4sql.access.users import AccessBook, AccessFileError
+from z4sql.access.users import AccessFileError, UserStore
 from z4sql.rpc.auth import Guard
 from z4sql.rpc.forwarding import Dialer
 from z4sql.server.config import PREFIX, Settings
@@ -33,7 +33,7 @@ class Security:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self._book = book = AccessBook(settings.access_file) if settings.access_file else None
+        self._users = book = UserStore(settings.access_file) if settings.access_file else None
         self._peer_tokens = book.peer_tokens if book else ()
         tls = settings.tls
         self.guard = Guard(book) if book else None
@@ -47,8 +47,8 @@ class Security:
         An access file that loses its ``peer_token`` must not open the peer port, so the last tokens remain in
         force until the peer is restarted.
         """
-        if self._book is not None:
-            self._peer_tokens = self._book.peer_tokens or self._peer_tokens
+        if self._users is not None:
+            self._peer_tokens = self._users.peer_tokens or self._peer_tokens
         return self._peer_tokens or ("",)
 
     def check_peer_authentication(self) -> None:
@@ -59,7 +59,7 @@ class Security:
             OSError: A CA file cannot be read.
         """
         settings, tls = self._settings, self._service_files()
-        if self._peer_tokens or (tls is None and self._book is None):
+        if self._peer_tokens or (tls is None and self._users is None):
             return
         remedy = "Add the same peer_token to the access file of every peer"
         if tls is None:
@@ -69,9 +69,9 @@ class Security:
         else:
             risk = f"every certificate issued by {PREFIX}TLS_CA_FILE is accepted as a peer certificate"
             remedy += f", or issue client certificates from a separate CA ({PREFIX}TLS_CLIENT_CA_FILE)"
-            if self._book is not None and settings.tls_client_auth != "none":
+            if self._users is not None and settings.tls_client_auth != "none":
                 raise AccessFileError(f"{settings.access_file}: peer_token is missing, so {risk}. {remedy}")
-        if self._book is not None and len(settings.join) > 1:
+        if self._users is not None and len(settings.join) > 1:
             _log.warning(
                 "peer_token_missing",
                 path=str(settings.access_file),
@@ -87,12 +87,12 @@ class Security:
 
     def read_again(self) -> None:
         """Reload the access file and check the certificates. New connections use the new certificates."""
-        if self._book is not None:
-            self._book.read_again()
+        if self._users is not None:
+            self._users.read_again()
         if (tls := self._service_files()) is not None:
             tls.check()
 
-    def certificate_ends_us(self) -> int:
+    def certificate_expiry_us(self) -> int:
         """Return the expiry time of this peer's certificate in microseconds since the epoch.
 
         The result is 0 if TLS is disabled or the certificate cannot be read.

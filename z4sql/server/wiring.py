@@ -26,7 +26,7 @@ from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.rpc.audit_log import AuditLog
 from z4sql.rpc.auth import EXPLAIN, HISTORY, OVERVIEW, Guard
 from z4sql.rpc.forwarding import Forwarding, Leadership
-from z4sql.rpc.grpc_services import Services, admission
+from z4sql.rpc.grpc_services import Services, make_admission_check
 from z4sql.rpc.health import Health, Readiness
 from z4sql.rpc.methods import Methods
 from z4sql.runtime.metrics import Metrics
@@ -140,7 +140,7 @@ def build_cluster(
     builder = CommandBuilder(host.time.count_us, state.clock_us, state.cluster_version, state.offset_us)
     stores = KeyStores(host, registry, leadership, bus=bus, bytes_max=settings.kv_max_bytes)
     state.on_replica = stores.open
-    faults = FaultSwitches(host, state, leadership, are_allowed=settings.fault_injection)
+    faults = FaultSwitches(host, state, leadership, is_enabled=settings.fault_injection)
     sql = SqlSupervisor(
         settings.db_data_dir / "sql" / "socket",  # Not in /tmp, where old files are deleted periodically.
         settings.bind_host,
@@ -234,7 +234,7 @@ def build_web(
 ) -> WebComponents:
     """Create the application that serves gRPC, JSON, SQL over HTTP and the console on the service port."""
     methods, bodies = services.methods, Bodies()
-    grpc, grpc_services = GrpcApp(admit=admission(methods)), Services(methods)
+    grpc, grpc_services = GrpcApp(admit=make_admission_check(methods)), Services(methods)
     grpc_services.add_to(grpc)
     cluster.health.on_change = lambda state: grpc_services.set_serving(state is Readiness.READY)
     queries = SqlQueries(cluster.sql.json_socket if settings.sql_enabled else None, guard, bodies)

@@ -29,8 +29,8 @@ from z4sql.cluster.upgrade import Upgrade
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import NO_LEADER, CallError, from_raft, invalid
-from z4sql.rpc.forwarding import time_left
-from z4sql.rpc.messages import parse, set_instant
+from z4sql.rpc.forwarding import time_left_s
+from z4sql.rpc.messages import parse, set_timestamp
 from z4sql.rpc.methods import Context, Methods
 from z4sql.services.context import ServiceContext
 from z4sql.services.faults import FaultSwitches
@@ -39,11 +39,11 @@ from z4sql.versions import NEWEST, RELEASE
 
 CHANGE_TIMEOUT_S: Final = 60.0
 """Maximum duration of a membership change, in seconds. It also applies if the caller sets no deadline."""
-_MOVE_S: Final = 5.0
+_TRANSFER_TIMEOUT_S: Final = 5.0
 """Timeout for a leadership transfer, in seconds. The target catches up within an election timeout or
 fails.
 """
-_NAME_BYTES_MAX: Final = 255
+_MAX_NAME_BYTES: Final = 255
 
 _log = structlog.get_logger()
 
@@ -99,7 +99,7 @@ class Admin:
         is set.
         """
         if parse(pb.GetClusterInfoRequest, data).from_leader:
-            forwarded = await self._passed_on(Rpc.GET_CLUSTER_INFO, data, context)
+            forwarded = await self._forward(Rpc.GET_CLUSTER_INFO, data, context)
             if forwarded is not None:
                 return forwarded
         info = pb.ClusterInfo(
@@ -116,13 +116,13 @@ class Admin:
         info.log_damage = self._host.log_damage
         info.term, info.commit_index, info.applied_index = status.term, status.commit, status.applied
         info.cluster_version = 0 if reader is None else self._builder.cluster_version()
-        set_instant(info.now, self._clock.now_us())
+        set_timestamp(info.now, self._clock.now_us())
         reading = self._host_watch.latest
         if reading is not None:
             info.host.CopyFrom(_host_status(reading))
         hosts, draining = self._registry.hosts(), self._registry.draining()
         lags = {lag.node: lag for lag in reading.report.followers} if reading is not None else {}
-        for member in sorted(status.membership.members, key=lambda one: one.name):
+        for member in sorted(status.membership.members, key=lambda item: item.name):
             server = info.members.add(
                 id=member.name,
                 address=member.address,
@@ -164,7 +164,7 @@ class Admin:
             raise invalid(
                 "member_address", f"invalid address {request.member_address!r} (expected HOST:PORT)"
             )
-        answer = await self._passed_on(Rpc.ADD_CLUSTER_MEMBER, data, context)
+        answer = await self._forward(Rpc.ADD_CLUSTER_MEMBER, data, context)
         if answer is not None:
             return answer
         if request.member_id == self._name or request.member_address == self._host.config.address:
@@ -188,7 +188,7 @@ class Admin:
     async def remove_member(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.RemoveClusterMemberRequest, data)
         _check_name(request.member_id)
-        answer = await self._passed_on(Rpc.REMOVE_CLUSTER_MEMBER, data, context)
+        answer = await self._forward(Rpc.REMOVE_CLUSTER_MEMBER, data, context)
         if answer is not None:
             return answer
         left_s = _time_left(context)
@@ -198,7 +198,7 @@ class Admin:
 
     async def move_leader(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.MoveLeaderRequest, data)
-        answer = await self._passed_on(Rpc.MOVE_LEADER, data, context)
+        answer = await self._forward(Rpc.MOVE_LEADER, data, context)
         if answer is not None:
             return answer
         if request.member_id in self._registry.draining():
@@ -210,7 +210,7 @@ class Admin:
         moved: list[Member] = []
 
         async def move() -> None:
-            timeout_s = min(_time_left(context), _MOVE_S)
+            timeout_s = min(_time_left(context), _TRANSFER_TIMEOUT_S)
             moved.append(await self._host.transfer_leadership(request.member_id or None, timeout_s))
 
         await self._change(move(), "move leadership")
@@ -220,7 +220,7 @@ class Admin:
         """Write a peer's addresses to the replicated state, unless they are already stored there."""
         request = parse(pb.MemberAddresses, data)
         _check_name(request.member_id)
-        answer = await self._passed_on(Rpc.REGISTER_MEMBER, data, context)
+        answer = await self._forward(Rpc.REGISTER_MEMBER, data, context)
         if answer is not None:
             return answer
         member = MemberAddresses(
@@ -234,10 +234,10 @@ class Admin:
         reader = self._state.reader()
         if reader is not None and reader.member(member.name) == member:
             return b""
-        await self._forwarding.carry_out(lambda: self._builder.register_member(member), time_left(context))
+        await self._forwarding.carry_out(lambda: self._builder.register_member(member), time_left_s(context))
         return b""
 
-    async def _passed_on(self, rpc: Rpc, data: bytes, context: Context) -> bytes | None:
+    async def _forward(self, rpc: Rpc, data: bytes, context: Context) -> bytes | None:
         """Forward the call and return the leader's response, or None if this peer must execute it itself."""
         # Set no default timeout, because a new member can take long to catch up. The leader fails the call if
         # it makes no progress.
@@ -264,8 +264,8 @@ class Admin:
 
 
 def _check_name(name: str) -> None:
-    if not name or len(name.encode()) > _NAME_BYTES_MAX:
-        raise invalid("member_id", f"must be 1 to {_NAME_BYTES_MAX} bytes long")
+    if not name or len(name.encode()) > _MAX_NAME_BYTES:
+        raise invalid("member_id", f"must be 1 to {_MAX_NAME_BYTES} bytes long")
 
 
 def _host_status(reading: HostReading) -> pb.HostStatus:

@@ -10,9 +10,9 @@ from z4sql.archive.paths import folder_of, is_part_of
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid
-from z4sql.rpc.forwarding import time_left
+from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import parse, task_message
-from z4sql.rpc.methods import Context, Methods, opened
+from z4sql.rpc.methods import Context, Methods, require_open
 from z4sql.services.context import ServiceContext
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.archives import SET, check_archive
@@ -20,7 +20,7 @@ from z4sql.tasks.errors import InvalidTask
 from z4sql.urls import strip_credentials
 
 PAGE_SIZE: Final = 500
-PAGE_SIZE_MAX: Final = 1_000
+MAX_PAGE_SIZE: Final = 1_000
 PAGE_BYTES: Final = 2 << 20
 """Target size of a page, in bytes. The task that reaches it is the last one in the page."""
 _DAY_US: Final = 86_400_000_000
@@ -46,68 +46,68 @@ class Archives:
 
     async def get(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.GetArchiveRequest, data)
-        passed = await self._forwarding.unary(Rpc.GET_ARCHIVE, data, context)
-        return self._message(request.namespace) if passed is None else passed.data
+        forwarded_response = await self._forwarding.unary(Rpc.GET_ARCHIVE, data, context)
+        return self._message(request.namespace) if forwarded_response is None else forwarded_response.data
 
     async def set(self, data: bytes, context: Context) -> bytes:
         """Update a namespace's archive record if its revision matches. An empty location removes the
         record.
         """
-        asked = parse(pb.SetArchiveRequest, data).archive
-        if asked.file and not is_part_of(asked.namespace, asked.file):
+        update = parse(pb.SetArchiveRequest, data).archive
+        if update.file and not is_part_of(update.namespace, update.file):
             raise invalid(
-                "file", f"must be empty or match {folder_of(asked.namespace)}/day=YYYY-MM-DD/_*.part"
+                "file", f"must be empty or match {folder_of(update.namespace)}/day=YYYY-MM-DD/_*.part"
             )
         # Before the call is forwarded, because a leader that runs 0.2.0 would store the credentials.
-        asked.location = strip_credentials(asked.location)
-        data = pb.SetArchiveRequest(archive=asked).SerializeToString()
+        update.location = strip_credentials(update.location)
+        data = pb.SetArchiveRequest(archive=update).SerializeToString()
         archive = None
-        if asked.location:
-            archive = command_pb2.Archive(**{name: getattr(asked, name) for name in _SET})
+        if update.location:
+            archive = command_pb2.Archive(**{name: getattr(update, name) for name in _SET})
 
         def make() -> bytes:
             try:
                 if archive is not None:
                     check_archive(archive, self._builder.stamp_us())
-                return self._builder.set_archive(asked.namespace, asked.revision, archive)
+                return self._builder.set_archive(update.namespace, update.revision, archive)
             except InvalidTask as problem:
                 raise invalid(problem.field, problem.problem) from None
 
-        passed = await self._forwarding.unary(Rpc.SET_ARCHIVE, data, context)
-        if passed is not None:
-            return passed.data
-        self._check_namespace(asked.namespace)
-        if await self._forwarding.carry_out(make, time_left(context)) != SET:
+        forwarded_response = await self._forwarding.unary(Rpc.SET_ARCHIVE, data, context)
+        if forwarded_response is not None:
+            return forwarded_response.data
+        self._check_namespace(update.namespace)
+        if await self._forwarding.carry_out(make, time_left_s(context)) != SET:
             raise CallError(
                 StatusCode.FAILED_PRECONDITION,
-                f"cannot update the archive of namespace {asked.namespace!r}: another archiver has changed "
+                f"cannot update the archive of namespace {update.namespace!r}: another archiver has changed "
                 "it. Read the archive record again and retry",
                 reason="ARCHIVE_CHANGED",
             )
-        return self._message(asked.namespace)
+        return self._message(update.namespace)
 
     async def read(self, data: bytes, context: Context) -> bytes:
         """Return the next page of finished tasks. All tasks in a page finished on the same UTC day."""
         request = parse(pb.ReadFinishedRequest, data)
-        if request.page_size > PAGE_SIZE_MAX:
-            raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
-        passed = await self._forwarding.unary(Rpc.READ_FINISHED, data, context)
-        if passed is not None:
-            return passed.data
+        if request.page_size > MAX_PAGE_SIZE:
+            raise invalid("page_size", f"must not exceed {MAX_PAGE_SIZE}")
+        forwarded_response = await self._forwarding.unary(Rpc.READ_FINISHED, data, context)
+        if forwarded_response is not None:
+            return forwarded_response.data
         limit = request.page_size or PAGE_SIZE
         try:
-            found, end = opened(self._state.reader()).finishes(request.namespace, request.after, limit)
+            found, end = require_open(self._state.reader()).finishes(request.namespace, request.after, limit)
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
         response = pb.ReadFinishedResponse(after=request.after)
         day = None
-        for one in found:
-            its_day = (one.task.finished_at_us or 0) // _DAY_US
-            if day is not None and its_day != day:
+        for item in found:
+            task_day = (item.task.finished_at_us or 0) // _DAY_US
+            if day is not None and task_day != day:
                 end = None
                 break
-            response.tasks.append(task_message(one.task))
-            response.after, day = one.position, its_day
+            response.tasks.append(task_message(item.task))
+            response.after, day = item.position, task_day
         if end is not None:
             response.after, response.is_end = end, True
         return response.SerializeToString()
@@ -119,7 +119,7 @@ class Archives:
             CallError: NOT_FOUND if it does not exist, or INVALID_ARGUMENT if the name is invalid.
         """
         try:
-            found = opened(self._state.reader()).settings(namespace)
+            found = require_open(self._state.reader()).settings(namespace)
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
         if found is None:
@@ -130,7 +130,7 @@ class Archives:
     def _message(self, namespace: str) -> bytes:
         """Return the encoded Archive message of `namespace`, from the local replica."""
         try:
-            archive = opened(self._state.reader()).archive(namespace)
+            archive = require_open(self._state.reader()).archive(namespace)
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
         message = pb.Archive(namespace=namespace)

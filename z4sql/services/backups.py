@@ -32,7 +32,7 @@ from z4sql.versions import RELEASE
 _CHUNK_BYTES: Final = 3 << 20
 """Bytes of file content per message, which stays below the 4 MiB that gRPC clients accept by default."""
 _BYTES_PER_S: Final = 256 << 20
-_UNREAD_S: Final = 300.0
+_READ_TIMEOUT_S: Final = 300.0
 """Time after which a backup is aborted if its client reads nothing, in seconds.
 
 The checkpoint keeps purged data on disk for as long as it exists.
@@ -41,7 +41,7 @@ _CURRENT_S: Final = 2.0
 """Timeout for catching up with a shard that has no known leader, in seconds. A leader would respond by
 then.
 """
-_LED_S: Final = 5.0
+_LEADER_WAIT_S: Final = 5.0
 """Timeout for catching up with a shard whose leader is known, in seconds."""
 
 
@@ -77,23 +77,23 @@ class Backups:
         """
         data = await context.read()
         only = ShardId(parse(pb.BackupRequest, data).shard if isinstance(data, bytes) else 0)
-        copy = self._directory / secrets.token_hex(8)
-        copies = {} if only else {TASKS: copy}
+        replica = self._directory / secrets.token_hex(8)
+        replicas = {} if only else {TASKS: replica}
         try:
             current = await self._catch_up()
-            index = Index(0) if only else await self._host.checkpoint(copy)
+            index = Index(0) if only else await self._host.checkpoint(replica)
             created = [each.shard for each in self._host.created_shards()]
             for shard in created:
                 if only in (0, shard) and self._has_state(shard):
-                    copies[shard] = copy.with_name(f"{copy.name}-{shard}")
-                    await self._host.checkpoint(copies[shard], shard)
+                    replicas[shard] = replica.with_name(f"{replica.name}-{shard}")
+                    await self._host.checkpoint(replicas[shard], shard)
             self._require_intact(only)
             # An empty replica either belongs to an empty store or is still being filled. In the latter case
             # it is not current.
-            there = copies.keys() | current
-            lacking = [shard for shard in created if shard not in there]
-            is_led = self._host.leader() is not None
-            if (only and only not in there) or (is_led and REGISTRY in lacking):
+            present = replicas.keys() | current
+            missing = [shard for shard in created if shard not in present]
+            has_leader = self._host.leader() is not None
+            if (only and only not in present) or (has_leader and REGISTRY in missing):
                 raise CallError(
                     StatusCode.UNAVAILABLE,
                     f"cannot create a backup because {self._name} has not caught up with the leader. Retry, "
@@ -101,7 +101,7 @@ class Backups:
                     retry_ms=1_000,
                 )
             if only:
-                await _send(_parts(copies), context)
+                await _send(_parts(replicas), context)
                 return
             info = pb.BackupInfo(
                 version=RELEASE,
@@ -112,16 +112,16 @@ class Backups:
                 cluster_version=self._state.cluster_version(),
             )
             await context.write(pb.BackupPart(info=info).SerializeToString())
-            await _send(_parts(copies), context)
+            await _send(_parts(replicas), context)
             names = NAMES | {shard: wanted.name for shard, wanted in self._registry.shards().items()}
-            for shard in lacking:
+            for shard in missing:
                 # Without a leader, a surviving peer's empty replica will never be filled, so skip the shard.
-                if shard in names and (is_led or self._host.status(shard) is None):
-                    await self._pass_on(shard, names[shard], context)
+                if shard in names and (has_leader or self._host.status(shard) is None):
+                    await self._forward(shard, names[shard], context)
         except RaftError as error:
             raise from_raft(error) from None
         finally:
-            for directory in copies.values():
+            for directory in replicas.values():
                 await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 
     def _require_intact(self, only: ShardId) -> None:
@@ -148,7 +148,9 @@ class Backups:
         if self._host.status(shard) is None:
             return False
         try:
-            await self._host.barrier(_CURRENT_S if self._host.leader(shard) is None else _LED_S, shard)
+            await self._host.barrier(
+                _CURRENT_S if self._host.leader(shard) is None else _LEADER_WAIT_S, shard
+            )
         except RaftError:
             return False
         return True
@@ -160,7 +162,7 @@ class Backups:
         except (NotLeader, ReadFailed):
             return False
 
-    async def _pass_on(self, shard: ShardId, name: str, context: Context) -> None:
+    async def _forward(self, shard: ShardId, name: str, context: Context) -> None:
         """Relay the files of `shard` from another peer to the client.
 
         Raises:
@@ -169,17 +171,17 @@ class Backups:
         """
         for other in self._stores.others(shard):
             call = other.stream_stream(Rpc.BACKUP)()
-            has_begun = False
+            has_started = False
             try:
                 with suppress(asyncio.InvalidStateError):  # The call has ended. Reading it reports why.
                     await call.write(pb.BackupRequest(shard=shard).SerializeToString())
                 while (part := await call.read()) is not grpc.aio.EOF:
-                    has_begun = True
+                    has_started = True
                     await context.write(part)
                 if await call.code() is StatusCode.OK:
                     return
             except grpc.aio.AioRpcError as error:
-                if has_begun:
+                if has_started:
                     raise CallError.passed_on(error) from None
             finally:
                 call.cancel()
@@ -205,11 +207,11 @@ def _is_blank(machine: StateMachine) -> bool:
     return isinstance(machine, KvMachine) and machine.is_blank
 
 
-def _parts(copies: Mapping[ShardId, Path]) -> Iterator[bytes]:
+def _parts(replicas: Mapping[ShardId, Path]) -> Iterator[bytes]:
     """Yield the files of all checkpoints as encoded BackupPart messages, each file's name before its
     content.
     """
-    for shard, directory in copies.items():
+    for shard, directory in replicas.items():
         for path in sorted(directory.iterdir()):
             file = pb.BackupFile(name=file_of(shard, path.name), size_bytes=path.stat().st_size)
             yield pb.BackupPart(file=file).SerializeToString()
@@ -224,21 +226,21 @@ async def _send(parts: Iterator[bytes], context: Context) -> None:
     A thread reads the next part during each write, because waiting for the thread is slow on a busy loop.
 
     Raises:
-        CallError: DEADLINE_EXCEEDED if the client reads nothing for `_UNREAD_S` seconds.
+        CallError: DEADLINE_EXCEEDED if the client reads nothing for `_READ_TIMEOUT_S` seconds.
     """
     loop = asyncio.get_running_loop()
     free_at_s = loop.time()
     with ThreadPoolExecutor(1, "backup") as reader:
-        coming = loop.run_in_executor(reader, next, parts, b"")
-        while part := await coming:
-            coming = loop.run_in_executor(reader, next, parts, b"")
+        incoming = loop.run_in_executor(reader, next, parts, b"")
+        while part := await incoming:
+            incoming = loop.run_in_executor(reader, next, parts, b"")
             try:
-                async with asyncio.timeout(_UNREAD_S):
+                async with asyncio.timeout(_READ_TIMEOUT_S):
                     await context.write(part)
             except TimeoutError:
                 raise CallError(
                     StatusCode.DEADLINE_EXCEEDED,
-                    f"backup timed out: the client read no data for {_UNREAD_S:.0f} seconds",
+                    f"backup timed out: the client read no data for {_READ_TIMEOUT_S:.0f} seconds",
                 ) from None
             free_at_s = max(loop.time(), free_at_s + len(part) / _BYTES_PER_S)
             if (pause_s := free_at_s - loop.time()) > 0:

@@ -14,16 +14,16 @@ from z4sql.rpc.errors import (
     OUTCOME_UNKNOWN,
     CallError,
     invalid,
-    no_namespace,
+    namespace_not_found,
     quota_exceeded,
-    reused,
+    request_id_reused,
     unique_key_held,
 )
-from z4sql.rpc.forwarding import time_left
+from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import instant_us, parse, task_message
-from z4sql.rpc.methods import Context, Methods, opened, refuse_pattern
+from z4sql.rpc.methods import Context, Methods, reject_pattern, require_open
 from z4sql.services.context import ServiceContext
-from z4sql.services.read_tasks import states_of, time_range
+from z4sql.services.read_tasks import parse_states, time_range
 from z4sql.tasks.commands import LifeCommands
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
 from z4sql.tasks.keys import SUFFIX_BYTES, format_id, unpack_place
@@ -49,7 +49,7 @@ from z4sql.tasks.model import (
 from z4sql.tasks.reader import TaskReader
 from z4sql.tasks.record import STATE_NAMES, State
 
-_NAMED_IN_ONE_GO: Final = 250
+_IDS_PER_STEP: Final = 250
 RANGE_TIMEOUT_S: Final = 600.0
 """The timeout of a bulk change if the caller sets no deadline."""
 _RANGE_KINDS: Final = {kind.name.lower(): kind for kind in RangeKind}
@@ -75,9 +75,9 @@ class TaskChanges:
     async def change_task(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.ChangeTaskRequest, data)
         change = _change(request)
-        passed = await self._forwarding.unary(Rpc.CHANGE_TASK, data, context)
-        if passed is not None:
-            answer, address = passed
+        forwarded_response = await self._forwarding.unary(Rpc.CHANGE_TASK, data, context)
+        if forwarded_response is not None:
+            answer, address = forwarded_response
             return answer + pb.ChangeTaskResponse(forwarded_to=address).SerializeToString()
         if change.kind is ChangeKind.UPDATE:
             self._reports.check_room()
@@ -90,14 +90,14 @@ class TaskChanges:
                 raise invalid(problem.field, problem.problem) from None
 
         try:
-            changed = change_outcome(await self._forwarding.carry_out(make, time_left(context)))
+            changed = change_outcome(await self._forwarding.carry_out(make, time_left_s(context)))
         except QuotaExceeded as violation:
             raise quota_exceeded(violation) from None
         if changed.problem is ChangeProblem.UNIQUE_KEY_HELD and changed.place is not None:
-            rival = format_id(*unpack_place(changed.place[-SUFFIX_BYTES:]))
-            raise unique_key_held(rival, StatusCode.FAILED_PRECONDITION)
+            key_holder = format_id(*unpack_place(changed.place[-SUFFIX_BYTES:]))
+            raise unique_key_held(key_holder, StatusCode.FAILED_PRECONDITION)
         if changed.problem is not None or changed.place is None:
-            raise self._refusal(request, change.kind, changed.problem or ChangeProblem.NOT_FOUND)
+            raise self._rejection_error(request, change.kind, changed.problem or ChangeProblem.NOT_FOUND)
         if change.kind is ChangeKind.REMOVE:
             self._metrics.removed("ChangeTask", request.namespace, 1)
             task = before
@@ -118,38 +118,38 @@ class TaskChanges:
         if kind is None:
             raise invalid("change", f"must be one of {', '.join(_RANGE_KINDS)}")
         allowed = ALLOWED_STATES[CHANGE_OF_RANGE[kind]]
-        wanted = allowed & (states_of(request.states) or allowed)
+        states_to_change = allowed & (parse_states(request.states) or allowed)
         from_us, to_us = time_range(request)
         try:
             lo, hi = range_places(request.namespace, from_us, to_us)
-            _check_named(request)
+            _check_task_ids(request)
         except InvalidTask as problem:
             field = "task_ids" if problem.field == "task_id" else problem.field
             raise invalid(field, problem.problem) from None
-        passed = await self._forwarding.unary(Rpc.CHANGE_TASKS, data, context, RANGE_TIMEOUT_S)
-        if passed is not None:
-            answer, address = passed
+        forwarded_response = await self._forwarding.unary(Rpc.CHANGE_TASKS, data, context, RANGE_TIMEOUT_S)
+        if forwarded_response is not None:
+            answer, address = forwarded_response
             return answer + pb.ChangeTasksResponse(forwarded_to=address).SerializeToString()
-        refuse_pattern(self._open_reader(), request.namespace)
+        reject_pattern(self._open_reader(), request.namespace)
         if request.dry_run:
             if request.task_ids:
-                count = sum([len(tasks) async for tasks in self._named(request, wanted)])
+                count = sum([len(tasks) async for tasks in self._find_by_ids(request, states_to_change)])
             else:
-                count = await self._count(request.namespace, from_us, to_us, wanted)
+                count = await self._count(request.namespace, from_us, to_us, states_to_change)
             return pb.ChangeTasksResponse(changed=count).SerializeToString()
         count = 0
-        if not wanted:
+        if not states_to_change:
             return pb.ChangeTasksResponse().SerializeToString()
         if request.task_ids:
-            steps = self._named_steps(request, kind, wanted, context)
+            steps = self._change_by_ids(request, kind, states_to_change, context)
         else:
             # Tasks that enter the range meanwhile are changed too, so only the deadline bounds the work.
-            steps = self._steps(lo, hi, kind, wanted, context)
+            steps = self._change_range(lo, hi, kind, states_to_change, context)
         try:
             async for changed in steps:
                 count += changed
         except CallError as error:
-            raise _broken_off(error, count) if count else error from None
+            raise _interrupted_error(error, count) if count else error from None
         except QuotaExceeded as violation:
             raise quota_exceeded(violation, f"redrive stopped after {count} tasks: ") from None
         finally:
@@ -160,9 +160,11 @@ class TaskChanges:
     async def delete_namespace(self, data: bytes, context: Context) -> bytes:
         """Purge all tasks of a namespace, and then delete the namespace."""
         request = parse(pb.DeleteNamespaceRequest, data)
-        passed = await self._forwarding.unary(Rpc.DELETE_NAMESPACE, data, context, RANGE_TIMEOUT_S)
-        if passed is not None:
-            return passed.data
+        forwarded_response = await self._forwarding.unary(
+            Rpc.DELETE_NAMESPACE, data, context, RANGE_TIMEOUT_S
+        )
+        if forwarded_response is not None:
+            return forwarded_response.data
 
         def make() -> bytes:
             return self._builder.delete_namespace(request.namespace)
@@ -173,37 +175,37 @@ class TaskChanges:
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
         if self._open_reader().settings(request.namespace) is None:
-            raise no_namespace(request.namespace)
+            raise namespace_not_found(request.namespace)
         count = 0
         try:
             # The command deletes schedules first. Otherwise a backlog could add tasks faster than the purge.
-            while (result := await self._forwarding.carry_out(make, time_left(context))) != b"\1":
+            while (result := await self._forwarding.carry_out(make, time_left_s(context))) != b"\1":
                 if result == b"\2":
                     continue
-                async for changed in self._steps(lo, hi, RangeKind.PURGE, frozenset(State), context):
+                async for changed in self._change_range(lo, hi, RangeKind.PURGE, frozenset(State), context):
                     count += changed
         except CallError as error:
-            raise _broken_off(error, count) if count else error from None
+            raise _interrupted_error(error, count) if count else error from None
         finally:
             self._metrics.removed("DeleteNamespace", request.namespace, count)
         return pb.DeleteNamespaceResponse(tasks=count).SerializeToString()
 
-    async def _steps(
+    async def _change_range(
         self, lo: bytes, hi: bytes, kind: RangeKind, states: frozenset[State], context: Context
     ) -> AsyncIterator[int]:
         """Change the tasks in a key range with bounded commands, and yield the count of each command."""
-        place: bytes | None = lo
-        while place is not None:
-            step = RangeChange(place, hi, kind, states, RANGE_LIMIT_MAX)
+        task_key: bytes | None = lo
+        while task_key is not None:
+            step = RangeChange(task_key, hi, kind, states, RANGE_LIMIT_MAX)
             result = await self._forwarding.carry_out(
                 lambda step=step: self._commands.change_tasks(step),  # type: ignore[misc]  # bound early
-                time_left(context),
+                time_left_s(context),
             )
             outcome = range_outcome(result)
             yield outcome.changed
-            place = outcome.next_place
+            task_key = outcome.next_place
 
-    async def _named_steps(
+    async def _change_by_ids(
         self, request: pb.ChangeTasksRequest, kind: RangeKind, states: frozenset[State], context: Context
     ) -> AsyncIterator[int]:
         """Change the tasks in ``task_ids`` in chunks, and yield the number changed in each chunk.
@@ -214,37 +216,39 @@ class TaskChanges:
         async def changed(task: Task) -> bool:
             change = TaskChange(id_place(task.namespace, task.id), CHANGE_OF_RANGE[kind], task.etag)
             result = await self._forwarding.carry_out(
-                lambda: self._commands.change_task(change), time_left(context)
+                lambda: self._commands.change_task(change), time_left_s(context)
             )
             return change_outcome(result).problem is None
 
-        async for tasks in self._named(request, states):
+        async for tasks in self._find_by_ids(request, states):
             outcomes = await asyncio.gather(*map(changed, tasks), return_exceptions=True)
             yield outcomes.count(True)
             for outcome in outcomes:
                 if isinstance(outcome, BaseException):
                     raise outcome
 
-    async def _named(
+    async def _find_by_ids(
         self, request: pb.ChangeTasksRequest, states: frozenset[State]
     ) -> AsyncIterator[list[Task]]:
         """Yield the tasks in ``task_ids`` that are in one of `states`, in chunks and without payloads."""
         ids = list(dict.fromkeys(request.task_ids))
-        for at in range(0, len(ids), _NAMED_IN_ONE_GO):
+        for at in range(0, len(ids), _IDS_PER_STEP):
             reader = self._open_reader()
             found = [
                 reader.get(request.namespace, task_id, with_payload=False)
-                for task_id in ids[at : at + _NAMED_IN_ONE_GO]
+                for task_id in ids[at : at + _IDS_PER_STEP]
             ]
             yield [task for task in found if task is not None and task.state in states]
             await asyncio.sleep(0)
 
-    async def _count(self, namespace: str, from_us: int, to_us: int, wanted: frozenset[State]) -> int:
-        """Count the tasks in the range that are in one of the `wanted` states."""
+    async def _count(
+        self, namespace: str, from_us: int, to_us: int, states_to_change: frozenset[State]
+    ) -> int:
+        """Count the tasks in the range that are in one of the `states_to_change` states."""
         count, after = 0, None
         while True:
             page = self._open_reader().page(
-                namespace, from_us, to_us, limit=500, after=after, states=wanted, with_payload=False
+                namespace, from_us, to_us, limit=500, after=after, states=states_to_change, with_payload=False
             )
             count += len(page.tasks)
             after = page.after
@@ -253,9 +257,11 @@ class TaskChanges:
             await asyncio.sleep(0)
 
     def _open_reader(self) -> TaskReader:
-        return opened(self._state.reader())
+        return require_open(self._state.reader())
 
-    def _refusal(self, request: pb.ChangeTaskRequest, kind: ChangeKind, problem: ChangeProblem) -> CallError:
+    def _rejection_error(
+        self, request: pb.ChangeTaskRequest, kind: ChangeKind, problem: ChangeProblem
+    ) -> CallError:
         match problem:
             case ChangeProblem.NOT_FOUND | ChangeProblem.UNIQUE_KEY_HELD:
                 return CallError(
@@ -266,7 +272,7 @@ class TaskChanges:
             case ChangeProblem.WRONG_STATE:
                 task = self._open_reader().get(request.namespace, request.task_id)
                 state = "deleted" if task is None else STATE_NAMES[task.state]
-                allowed = " or ".join(STATE_NAMES[one] for one in sorted(ALLOWED_STATES[kind]))
+                allowed = " or ".join(STATE_NAMES[item] for item in sorted(ALLOWED_STATES[kind]))
                 return CallError(
                     StatusCode.FAILED_PRECONDITION,
                     f"state: cannot {kind.name.lower()} a task that is {state}; it must be {allowed}",
@@ -281,12 +287,12 @@ class TaskChanges:
                     field="etag",
                 )
             case ChangeProblem.CONFLICT:
-                return reused()
+                return request_id_reused()
             case _:
                 assert_never(problem)
 
 
-def _check_named(request: pb.ChangeTasksRequest) -> None:
+def _check_task_ids(request: pb.ChangeTasksRequest) -> None:
     """Validate the ``task_ids`` of a request.
 
     Raises:
@@ -303,7 +309,7 @@ def _check_named(request: pb.ChangeTasksRequest) -> None:
         id_place(request.namespace, task_id)
 
 
-def _broken_off(error: CallError, count: int) -> CallError:
+def _interrupted_error(error: CallError, count: int) -> CallError:
     """Return the error for a bulk change that failed after it had changed `count` tasks."""
     return CallError(
         StatusCode.DEADLINE_EXCEEDED,

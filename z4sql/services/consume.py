@@ -26,9 +26,9 @@ from z4sql.delivery.sessions import SessionTakenOver
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid
-from z4sql.rpc.forwarding import moved
+from z4sql.rpc.forwarding import leadership_moved
 from z4sql.rpc.limits import MAX_SETTLEMENTS
-from z4sql.rpc.messages import deliveries_bytes, done_bytes, parse, set_instant
+from z4sql.rpc.messages import encode_deliveries, encode_settled, parse, set_timestamp
 from z4sql.rpc.methods import Context, Methods
 from z4sql.services.context import ServiceContext
 from z4sql.tasks.errors import InvalidTask
@@ -36,16 +36,16 @@ from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.model import checked_namespace
 from z4sql.tasks.record import LAST_ERROR_BYTES_MAX, RESULT_BYTES_MAX
 
-DELIVERIES_PER_MESSAGE_MAX: Final = 128
-OUTCOMES_PER_MESSAGE_MAX: Final = 500
+MAX_DELIVERIES_PER_MESSAGE: Final = 128
+MAX_OUTCOMES_PER_MESSAGE: Final = 500
 MESSAGE_BYTES: Final = 1 << 20
 """The target size of a response. The task that reaches it is the last one in the message."""
-UNANSWERED_MAX: Final = 20_000
+MAX_PENDING_SETTLEMENTS: Final = 20_000
 """The number of pending or unsent settlements at which the server stops reading from the consumer."""
-SESSION_BYTES_MIN: Final = 16
-SESSION_BYTES_MAX: Final = 64
-_BEGUN_PER_STEP: Final = 500
-_DELAY_MS_MAX: Final = 366 * 86_400_000
+MIN_SESSION_BYTES: Final = 16
+MAX_SESSION_BYTES: Final = 64
+_STARTS_PER_STEP: Final = 500
+_MAX_DELAY_MS: Final = 366 * 86_400_000
 _STALE: Final = "the lease has already expired or been settled"
 _NACKS: Final = {"dead": SettleKind.DEAD, "release": SettleKind.RELEASE, "snooze": SettleKind.SNOOZE}
 
@@ -97,11 +97,11 @@ class ConsumeStream:
         self._own_address = own_address
         self._context = context
         self._end = StreamEnd()
-        self._room = asyncio.Event()
-        self._room.set()
+        self._has_capacity = asyncio.Event()
+        self._has_capacity.set()
         self._settled: deque[bytes] = deque()
         """The unsent settlement results, each encoded as a field of a ConsumeResponse."""
-        self._unanswered = 0
+        self._pending = 0
 
     async def run(self) -> None:
         """Serve the stream until the client closes its side and all of its settlements are confirmed.
@@ -118,15 +118,15 @@ class ConsumeStream:
             await self._dispatcher.sessions_found()
         if not request.HasField("start"):
             raise invalid("start", "is required in the first message of the stream")
-        consumer = registered(
+        consumer = register_consumer(
             self._dispatcher, request.start, _claim(request.start), self._end, self._start_field
         )
         broken = True
         try:
             started = pb.ConsumeStarted(consumer=consumer.name, leader_service_address=self._own_address)
             await self._context.write(pb.ConsumeResponse(started=started).SerializeToString())
-            await self._take_in(consumer, request)
-            self._end.ends_with(call_task(self._read(consumer)))
+            await self._process_message(consumer, request)
+            self._end.track_reader(call_task(self._read(consumer)))
             await self._write(consumer)
             broken = False
         finally:
@@ -139,10 +139,10 @@ class ConsumeStream:
             request = parse(pb.ConsumeRequest, data)
             if request.HasField("start"):
                 raise invalid("start", "is only allowed in the first message of the stream")
-            await self._take_in(consumer, request)
-            await self._room.wait()
+            await self._process_message(consumer, request)
+            await self._has_capacity.wait()
 
-    async def _take_in(self, consumer: Consumer, request: pb.ConsumeRequest) -> None:
+    async def _process_message(self, consumer: Consumer, request: pb.ConsumeRequest) -> None:
         """Process one message of the consumer, yielding to the event loop whenever `SLICE_S` has passed."""
         if len(request.acks) + len(request.nacks) + len(request.extensions) > MAX_SETTLEMENTS:
             raise invalid(
@@ -153,7 +153,7 @@ class ConsumeStream:
         held = consumer.held  # It is empty once the consumer is closed.
         acks = [token for ack in request.acks if (token := ack.lease_token) in held and not ack.result]
         if acks:
-            self._asked(len(acks))
+            self._on_submitted(len(acks))
             consumer.acknowledge(acks, self._on_acknowledged)
         yield_at_s = time.perf_counter() + SLICE_S
         for _ in self._settle_others(consumer, request, has_acks=len(acks) < len(request.acks)):
@@ -176,7 +176,7 @@ class ConsumeStream:
         """
         held = consumer.held
         for ack in (
-            [one for one in request.acks if one.result or one.lease_token not in held] if has_acks else ()
+            [item for item in request.acks if item.result or item.lease_token not in held] if has_acks else ()
         ):
             yield
             self._ack(consumer, ack)
@@ -186,24 +186,24 @@ class ConsumeStream:
         for extension in request.extensions:
             yield
             self._extend(consumer, extension)
-        for at in range(0, len(request.started_tokens), _BEGUN_PER_STEP):
+        for at in range(0, len(request.started_tokens), _STARTS_PER_STEP):
             yield
-            consumer.begin(request.started_tokens[at : at + _BEGUN_PER_STEP])
+            consumer.begin(request.started_tokens[at : at + _STARTS_PER_STEP])
 
     def _ack(self, consumer: Consumer, ack: pb.Ack) -> None:
         if len(ack.result) > RESULT_BYTES_MAX:
             problem = f"result: has {len(ack.result)} bytes; the limit is {RESULT_BYTES_MAX}"
-            self._refuse(ack.lease_token, problem)
+            self._reject(ack.lease_token, problem)
         elif ack.result:
             self._settle(consumer, ack.lease_token, SettleKind.ACK, result=ack.result)
         else:
-            self._asked(1)
+            self._on_submitted(1)
             consumer.acknowledge((ack.lease_token,), self._on_acknowledged)
 
     def _extend(self, consumer: Consumer, extension: pb.Extension) -> None:
         lease_ms = extension.lease_ms
         if lease_ms and not LEASE_MS_MIN <= lease_ms <= LEASE_MS_MAX:
-            self._refuse(
+            self._reject(
                 extension.lease_token, f"lease_ms: must be between {LEASE_MS_MIN} and {LEASE_MS_MAX}"
             )
         else:
@@ -212,12 +212,12 @@ class ConsumeStream:
     def _nack(self, consumer: Consumer, nack: pb.Nack) -> None:
         kinds = [kind for name, kind in _NACKS.items() if getattr(nack, name)]
         if len(kinds) > 1:
-            self._refuse(nack.lease_token, f"exactly one of these fields must be set: {', '.join(_NACKS)}")
+            self._reject(nack.lease_token, f"exactly one of these fields must be set: {', '.join(_NACKS)}")
             return
         kind = kinds[0] if kinds else SettleKind.NACK
         delay_ms = nack.delay_ms if nack.HasField("delay_ms") else None
-        if delay_ms is not None and delay_ms > _DELAY_MS_MAX:
-            self._refuse(nack.lease_token, f"delay_ms: must not exceed {_DELAY_MS_MAX}")
+        if delay_ms is not None and delay_ms > _MAX_DELAY_MS:
+            self._reject(nack.lease_token, f"delay_ms: must not exceed {_MAX_DELAY_MS}")
             return
         error = nack.error[:LAST_ERROR_BYTES_MAX]
         self._settle(consumer, nack.lease_token, kind, delay_ms=delay_ms, error=error)
@@ -233,19 +233,19 @@ class ConsumeStream:
         error: str = "",
         result: bytes = b"",
     ) -> None:
-        self._asked(1)
+        self._on_submitted(1)
         consumer.settle(
             token, kind, self._on_settled, delay_ms=delay_ms, lease_ms=lease_ms, error=error, result=result
         )
 
-    def _asked(self, count: int) -> None:
-        self._unanswered += count
-        if self._unanswered >= UNANSWERED_MAX:
-            self._room.clear()
+    def _on_submitted(self, count: int) -> None:
+        self._pending += count
+        if self._pending >= MAX_PENDING_SETTLEMENTS:
+            self._has_capacity.clear()
 
     def _on_acknowledged(self, token: int, outcome: SettleOutcome) -> None:
         if outcome is SettleOutcome.DONE:
-            self._settled.append(done_bytes(token))
+            self._settled.append(encode_settled(token))
             self._end.wake.set()
         else:
             self._on_settled(Settled(token, outcome))
@@ -255,16 +255,16 @@ class ConsumeStream:
         if settled.outcome is SettleOutcome.STALE:
             message.status, message.message = StatusCode.FAILED_PRECONDITION.value[0], _STALE
         if settled.lease_until_us is not None:
-            set_instant(message.lease_until, settled.lease_until_us)
-        self._answer(message)
+            set_timestamp(message.lease_until, settled.lease_until_us)
+        self._respond(message)
 
-    def _refuse(self, token: int, problem: str) -> None:
-        self._unanswered += 1
-        self._answer(
+    def _reject(self, token: int, problem: str) -> None:
+        self._pending += 1
+        self._respond(
             pb.Settlement(lease_token=token, status=StatusCode.INVALID_ARGUMENT.value[0], message=problem)
         )
 
-    def _answer(self, message: pb.Settlement) -> None:
+    def _respond(self, message: pb.Settlement) -> None:
         self._settled.append(pb.ConsumeResponse(settled=[message]).SerializeToString())
         self._end.wake.set()
 
@@ -274,24 +274,24 @@ class ConsumeStream:
             self._end.wake.clear()
             while consumer.has_ready or self._settled:
                 async with self._dispatcher.time_slice:
-                    deliveries = consumer.take(DELIVERIES_PER_MESSAGE_MAX, MESSAGE_BYTES)
-                    answers = min(len(self._settled), OUTCOMES_PER_MESSAGE_MAX)
-                    parts = deliveries_bytes(deliveries)
-                    parts += [self._settled.popleft() for _ in range(answers)]
+                    deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, MESSAGE_BYTES)
+                    results = min(len(self._settled), MAX_OUTCOMES_PER_MESSAGE)
+                    parts = encode_deliveries(deliveries)
+                    parts += [self._settled.popleft() for _ in range(results)]
                     data = b"".join(parts)
                 if data:
                     await self._context.write(data)
-                for namespace, count in Counter([one.namespace for one in deliveries]).items():
+                for namespace, count in Counter([item.namespace for item in deliveries]).items():
                     self._on_sent(namespace, count)
-                self._unanswered -= answers
-                if self._unanswered < UNANSWERED_MAX:
-                    self._room.set()
-            if self._end.has_come() and not self._unanswered:
+                self._pending -= results
+                if self._pending < MAX_PENDING_SETTLEMENTS:
+                    self._has_capacity.set()
+            if self._end.is_input_closed() and not self._pending:
                 return
             await self._end.wake.wait()
 
 
-def registered(
+def register_consumer(
     dispatcher: Dispatcher, start: pb.ConsumeStart, claim: Claim, end: StreamEnd, start_field: str
 ) -> Consumer:
     """Validate a ConsumeStart and register its consumer with the dispatcher.
@@ -325,9 +325,9 @@ def registered(
     try:
         return dispatcher.register(start.namespaces, name, end, lease_ms=start.lease_ms, claim=claim)
     except NotLeading:
-        raise moved() from None
+        raise leadership_moved() from None
     except SessionTakenOver:
-        raise _taken_over() from None
+        raise _session_taken_over() from None
 
 
 def check_session(session: bytes, field: str) -> None:
@@ -336,8 +336,8 @@ def check_session(session: bytes, field: str) -> None:
     Raises:
         CallError: INVALID_ARGUMENT for `field` if the ID is too short or too long. An empty ID is valid.
     """
-    if session and not SESSION_BYTES_MIN <= len(session) <= SESSION_BYTES_MAX:
-        raise invalid(field, f"must be {SESSION_BYTES_MIN} to {SESSION_BYTES_MAX} bytes long")
+    if session and not MIN_SESSION_BYTES <= len(session) <= MAX_SESSION_BYTES:
+        raise invalid(field, f"must be {MIN_SESSION_BYTES} to {MAX_SESSION_BYTES} bytes long")
 
 
 def _claim(start: pb.ConsumeStart) -> Claim:
@@ -350,7 +350,7 @@ def _claim(start: pb.ConsumeStart) -> Claim:
     return Claim(start.session, start.session_stream, frozenset(start.held), report_start=start.report_start)
 
 
-def _taken_over() -> CallError:
+def _session_taken_over() -> CallError:
     return CallError(
         StatusCode.ABORTED,
         "session: a newer stream has taken over this session. Use a separate session ID for each consumer",
@@ -372,16 +372,16 @@ class StreamEnd:
     def on_lost(self, lease: TaskLease) -> None:
         """Do nothing. The task counts against the client's credit until the client settles it."""
 
-    def on_closed(self, why: Closing) -> None:
-        self._closing = why
+    def on_closed(self, reason: Closing) -> None:
+        self._closing = reason
         self.wake.set()
 
-    def ends_with(self, reading: asyncio.Task[None]) -> None:
+    def track_reader(self, reading: asyncio.Task[None]) -> None:
         """Treat the completion of `reading` as the end of the client's input."""
         self._reading = reading
         reading.add_done_callback(self._on_read)
 
-    def has_come(self) -> bool:
+    def is_input_closed(self) -> bool:
         """Return True if the client has closed its side of the stream.
 
         Raises:
@@ -391,7 +391,7 @@ class StreamEnd:
             case None:
                 pass
             case Closing.MOVED:
-                raise moved()
+                raise leadership_moved()
             case Closing.STOPPING:
                 raise CallError(
                     StatusCode.UNAVAILABLE,
@@ -400,7 +400,7 @@ class StreamEnd:
                     retry_ms=50,
                 )
             case Closing.TAKEN_OVER:
-                raise _taken_over()
+                raise _session_taken_over()
             case _:
                 assert_never(self._closing)
         if self._reading is None or not self._reading.done():

@@ -17,18 +17,18 @@ from z4sql.rpc.errors import (
     MALFORMED,
     OUTCOME_UNKNOWN,
     CallError,
-    busy,
+    buffer_full,
     no_leader,
-    undecided,
+    outcome_unknown,
 )
-from z4sql.rpc.forwarding import TIMEOUT_S, is_forwarded, time_left
+from z4sql.rpc.forwarding import TIMEOUT_S, is_forwarded, time_left_s
 from z4sql.rpc.messages import parse
-from z4sql.rpc.methods import Answer, CallHeaders, Context, Methods
+from z4sql.rpc.methods import CallHeaders, Context, Methods, ResponseCallback
 from z4sql.rpc.ordered_responses import OrderedResponses, Slot, Window
 from z4sql.rpc.request_memory import RequestMemory
 from z4sql.services.creation.creator import Creator
-from z4sql.services.creation.forwarder import ForLeader, Made
-from z4sql.services.creation.responses import created_task, refused_result, task_field
+from z4sql.services.creation.forwarder import CreateResult, QueuedCreate
+from z4sql.services.creation.responses import encode_created_task, rejected_result, task_field
 from z4sql.tasks.model import (
     REQUEST_ID_BYTES_MAX,
 )
@@ -40,10 +40,10 @@ STREAMS_WINDOW: Final = 768
 
 It also bounds the number of creates that a unary create waits for while streams saturate the peer.
 """
-CREATES_BYTES_MAX = 256 << 20
+MAX_CREATE_BUFFER_BYTES = 256 << 20
 """The memory limit for batches and streamed creates in flight, including their unread responses."""
 _STREAM_BATCHES: Final = 8
-_LAST_WORDS_S: Final = 0.1
+_CLOSE_TIMEOUT_S: Final = 0.1
 _UNREAD: Final = pb.CreateTaskRequest()
 
 
@@ -84,7 +84,7 @@ class TaskCreates:
         self._creator = creator
         self._on_created = on_created
         self._streamed = Window(STREAMS_WINDOW)
-        self._memory = RequestMemory(CREATES_BYTES_MAX)
+        self._memory = RequestMemory(MAX_CREATE_BUFFER_BYTES)
 
     def register(self, methods: Methods) -> None:
         methods.unary_direct(Rpc.CREATE_TASK, self.create_task)
@@ -94,10 +94,10 @@ class TaskCreates:
         methods.unary(Rpc.CREATE_TASKS, self.create_tasks)
         methods.stream(Rpc.CREATE_TASKS_STREAM, self.create_tasks_stream)
 
-    def create_task(self, data: bytes, headers: CallHeaders, answer: Answer) -> None:
+    def create_task(self, data: bytes, headers: CallHeaders, answer: ResponseCallback) -> None:
         self.create_one(data, headers, "CreateTask", answer)
 
-    def create_one(self, data: bytes, headers: CallHeaders, method: str, answer: Answer) -> None:
+    def create_one(self, data: bytes, headers: CallHeaders, method: str, answer: ResponseCallback) -> None:
         """Create one task, and pass the response or the error to `answer` by the caller's deadline.
 
         Args:
@@ -110,32 +110,32 @@ class TaskCreates:
             CallError: If the request is rejected immediately. In that case, `answer` is not called.
         """
         request = parse(pb.CreateTaskRequest, data)
-        is_over = False
+        is_finished = False
 
-        waiting: ForLeader | None = None
+        waiting: QueuedCreate | None = None
 
         def late() -> None:
-            nonlocal is_over
-            is_over = True
-            answer(no_leader() if waiting is not None and waiting.withdraw() else undecided())
+            nonlocal is_finished
+            is_finished = True
+            answer(no_leader() if waiting is not None and waiting.withdraw() else outcome_unknown())
 
-        def done(made: Made | CallError) -> None:
-            nonlocal is_over
-            if is_over:
+        def done(result: CreateResult | CallError) -> None:
+            nonlocal is_finished
+            if is_finished:
                 return
-            is_over = True
+            is_finished = True
             timer.cancel()
-            if isinstance(made, CallError):
-                answer(made)
+            if isinstance(result, CallError):
+                answer(result)
                 return
             self._on_created(method, request.namespace, 1)
-            task = created_task(data, request, made.task_id, made.etag, clock_us=self._clock_us)
+            task = encode_created_task(data, request, result.task_id, result.etag, clock_us=self._clock_us)
             created = task_field(task)
-            if made.forwarded_to:
-                created += pb.CreateTaskResponse(forwarded_to=made.forwarded_to).SerializeToString()
+            if result.forwarded_to:
+                created += pb.CreateTaskResponse(forwarded_to=result.forwarded_to).SerializeToString()
             answer(created)
 
-        timer = asyncio.get_running_loop().call_later(time_left(headers), late)
+        timer = asyncio.get_running_loop().call_later(time_left_s(headers), late)
         try:
             waiting = self._creator.create(data, request, done)
         except CallError:
@@ -147,66 +147,72 @@ class TaskCreates:
 
     async def create_stream(self, context: Context, items: StreamItems) -> None:
         """Serve a stream of creates, responding in request order. An invalid item does not close it."""
-        tell = self._on_stream(context)
+        on_result = self._on_stream(context)
 
         def created(namespace: str) -> None:
             self._on_created(items.method, namespace, 1)
-            tell(namespace)
+            on_result(namespace)
 
-        async with self._answers(self._streamed) as answers:
-            await answers.write(context, self._read_items(context, answers, items, created))
+        async with self._open_responses(self._streamed) as responses:
+            await responses.write(context, self._read_items(context, responses, items, created))
 
     @asynccontextmanager
-    async def _answers(self, window: Window) -> AsyncIterator[OrderedResponses]:
+    async def _open_responses(self, window: Window) -> AsyncIterator[OrderedResponses]:
         """Provide the response queue of one stream.
 
         Raises:
             CallError: If memory is exhausted and this stream has left its responses unread the longest.
         """
         with self._memory.holder() as holder:
-            async with holder.yielding(_gave_way()):
+            async with holder.yielding(_evicted_error()):
                 yield OrderedResponses(window, holder)
 
     async def _read_items(
-        self, context: Context, answers: OrderedResponses, items: StreamItems, created: Callable[[str], None]
+        self,
+        context: Context,
+        responses: OrderedResponses,
+        items: StreamItems,
+        created: Callable[[str], None],
     ) -> None:
         try:
             while (data := await context.read()) is not grpc.aio.EOF:
                 assert isinstance(data, bytes)
-                slot = await answers.open(len(data))
-                self._start_item(data, answers, slot, items, created)
+                slot = await responses.open(len(data))
+                self._start_item(data, responses, slot, items, created)
         finally:
-            answers.finish()
+            responses.finish()
 
     def _start_item(
         self,
         data: bytes,
-        answers: OrderedResponses,
+        responses: OrderedResponses,
         slot: Slot,
         items: StreamItems,
         created: Callable[[str], None],
     ) -> None:
         request = _UNREAD
 
-        def done(made: Made | CallError) -> None:
-            if isinstance(made, CallError):
-                made = items.error_of(made)
+        def done(result: CreateResult | CallError) -> None:
+            if isinstance(result, CallError):
+                result = items.error_of(result)
                 answer = pb.TaskStreamResponse(
-                    status=made.code.value[0],
-                    message=made.message,
+                    status=result.code.value[0],
+                    message=result.message,
                     request_id=request.request_id[:REQUEST_ID_BYTES_MAX],
-                    reason=made.reason,
-                    field=made.field,
+                    reason=result.reason,
+                    field=result.field,
                 ).SerializeToString()
             else:
                 created(request.namespace)
-                task = created_task(data, request, made.task_id, made.etag, clock_us=self._clock_us)
+                task = encode_created_task(
+                    data, request, result.task_id, result.etag, clock_us=self._clock_us
+                )
                 answer = task_field(task)
-                if made.forwarded_to or request.request_id:
+                if result.forwarded_to or request.request_id:
                     answer += pb.TaskStreamResponse(
-                        forwarded_to=made.forwarded_to, request_id=request.request_id
+                        forwarded_to=result.forwarded_to, request_id=request.request_id
                     ).SerializeToString()
-            answers.fill(slot, answer)
+            responses.fill(slot, answer)
 
         try:
             data = items.request_of(data)
@@ -217,54 +223,58 @@ class TaskCreates:
 
     async def create_tasks(self, data: bytes, context: Context) -> bytes:
         with self._memory.holder() as holder:
-            async with holder.yielding(busy()):  # A batch that has started is never evicted.
+            async with holder.yielding(buffer_full()):  # A batch that has started is never evicted.
                 holder.hold(len(data))
             if is_forwarded(context):
-                return await _within(call_task(self._creator.lead_batch(data)), context)
-            timeout_s = time_left(context)
-            answer = await _within(call_task(self._creator.create_batch(data, timeout_s)), context)
+                return await _wait_until_deadline(call_task(self._creator.lead_batch(data)), context)
+            timeout_s = time_left_s(context)
+            answer = await _wait_until_deadline(
+                call_task(self._creator.create_batch(data, timeout_s)), context
+            )
         self._count("CreateTasks", answer.counts, context)
         return answer.data
 
     async def create_tasks_stream(self, context: Context) -> None:
         """Serve a stream of batches. Several batches run concurrently, and responses are sent in order."""
         batches: set[asyncio.Task[None]] = set()
-        async with self._answers(Window(_STREAM_BATCHES)) as answers:
+        async with self._open_responses(Window(_STREAM_BATCHES)) as responses:
             try:
-                await answers.write(context, self._read_batches(context, answers, batches))
+                await responses.write(context, self._read_batches(context, responses, batches))
             finally:
                 for batch in batches:
                     batch.cancel()
 
     async def _read_batches(
-        self, context: Context, answers: OrderedResponses, batches: set[asyncio.Task[None]]
+        self, context: Context, responses: OrderedResponses, batches: set[asyncio.Task[None]]
     ) -> None:
         """Start each received batch and track it in `batches`. Started batches outlive this method."""
 
         def ended(batch: asyncio.Task[None]) -> None:
             batches.discard(batch)
             if not batch.cancelled() and (error := batch.exception()) is not None:
-                answers.fail(error)
+                responses.fail(error)
 
         try:
             while (data := await context.read()) is not grpc.aio.EOF:
                 assert isinstance(data, bytes)
-                batch = call_task(self._run_batch(data, answers, await answers.open(len(data)), context))
+                batch = call_task(self._run_batch(data, responses, await responses.open(len(data)), context))
                 batches.add(batch)
                 batch.add_done_callback(ended)
         finally:
-            answers.finish()
+            responses.finish()
 
-    async def _run_batch(self, data: bytes, answers: OrderedResponses, slot: Slot, context: Context) -> None:
+    async def _run_batch(
+        self, data: bytes, responses: OrderedResponses, slot: Slot, context: Context
+    ) -> None:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 response, counts = await self._creator.create_batch(data, TIMEOUT_S)
             self._count("CreateTasksStream", counts, context)
         except TimeoutError:
-            response = _refused_batch(data, undecided())
+            response = _reject_batch(data, outcome_unknown())
         except CallError as error:
-            response = _refused_batch(data, error)
-        answers.fill(slot, response)
+            response = _reject_batch(data, error)
+        responses.fill(slot, response)
 
     def _count(self, method: str, counts: Mapping[str, int], context: Context) -> None:
         self._on_batch(counts, context)
@@ -272,13 +282,13 @@ class TaskCreates:
             self._on_created(method, namespace, count)
 
 
-def _refused_batch(data: bytes, error: CallError) -> bytes:
+def _reject_batch(data: bytes, error: CallError) -> bytes:
     """Return an encoded CreateTasksResponse that reports `error` for every task of the batch."""
     count = 0 if error.reason == MALFORMED else len(pb.CreateTasksRequest.FromString(data).tasks)
-    return pb.CreateTasksResponse(results=[refused_result(error)] * count).SerializeToString()
+    return pb.CreateTasksResponse(results=[rejected_result(error)] * count).SerializeToString()
 
 
-def _gave_way() -> CallError:
+def _evicted_error() -> CallError:
     return CallError(
         StatusCode.DEADLINE_EXCEEDED,
         "stream closed: the server's buffer is full and this client is not reading responses. Unconfirmed "
@@ -287,12 +297,12 @@ def _gave_way() -> CallError:
     )
 
 
-async def _within(future: asyncio.Future[T], context: Context) -> T:
+async def _wait_until_deadline(future: asyncio.Future[T], context: Context) -> T:
     """Wait for `future` until shortly after the deadline of the call.
 
     The grace period lets the operation report its own timeout, which can state that nothing was written.
     """
     try:
-        return await asyncio.wait_for(future, time_left(context) + _LAST_WORDS_S)
+        return await asyncio.wait_for(future, time_left_s(context) + _CLOSE_TIMEOUT_S)
     except TimeoutError:
-        raise undecided() from None
+        raise outcome_unknown() from None

@@ -21,31 +21,31 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import FORWARDED
 from z4sql.rpc.errors import CallError, invalid
-from z4sql.rpc.forwarding import Leadership, is_forwarded, time_left
+from z4sql.rpc.forwarding import Leadership, is_forwarded, time_left_s
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import CallHeaders, Context, Methods
 
 _ADMIN: Final = "/z4.Admin/"
 """Path prefix of the calls that are never rejected, so that faults can still be inspected and cleared."""
 _REMIND_S: Final = 60.0
-_DELAY_MS_MAX: Final = 60_000
+_MAX_DELAY_MS: Final = 60_000
 _OTHERS: Final = "all other peers"
 
 _log = structlog.get_logger()
 
 
 class FaultSwitches:
-    """The handler of SetFaults and the faults that are active on this peer. `are_allowed` enables it."""
+    """The handler of SetFaults and the faults that are active on this peer. `is_enabled` enables it."""
 
-    def __init__(self, host: Host, state: PeerState, leadership: Leadership, *, are_allowed: bool) -> None:
+    def __init__(self, host: Host, state: PeerState, leadership: Leadership, *, is_enabled: bool) -> None:
         self._host = host
         self._state = state
         self._leadership = leadership
         self._name = host.config.name
-        self._are_allowed = are_allowed
+        self._is_enabled = is_enabled
         self._links: dict[str, str] = {}
         """The description of each faulty link, by the ID of the other peer."""
-        self._refuses_clients = False
+        self._rejects_clients = False
         self._reminder: asyncio.TimerHandle | None = None
         self._methods: Methods
 
@@ -57,11 +57,11 @@ class FaultSwitches:
     def told(self) -> Sequence[str]:
         """Return a human-readable description of each fault that is active on this peer."""
         faults = [f"{what} {other}" for other, what in sorted(self._links.items())]
-        return (*faults, "rejecting client requests") if self._refuses_clients else faults
+        return (*faults, "rejecting client requests") if self._rejects_clients else faults
 
     def refusal(self, path: str, headers: CallHeaders) -> CallError | None:
         """Return the injected error for a call of `path`, or None. Admin and forwarded calls are exempt."""
-        if not self._refuses_clients or path.startswith(_ADMIN) or is_forwarded(headers):
+        if not self._rejects_clients or path.startswith(_ADMIN) or is_forwarded(headers):
             return None
         return CallError(
             StatusCode.UNAVAILABLE,
@@ -74,15 +74,15 @@ class FaultSwitches:
         """Inject or clear faults on the peer ``member_id``, or on all peers if it is empty."""
         request = parse(pb.SetFaultsRequest, data)
         is_own = is_forwarded(context) or request.member_id in ("", self._name)
-        if is_own and not self._are_allowed:
+        if is_own and not self._is_enabled:
             raise CallError(
                 StatusCode.FAILED_PRECONDITION,
                 f"fault injection is disabled on {self._name}. To enable it on a test cluster, set "
                 "Z4_FAULT_INJECTION=true",
                 reason="FAULT_INJECTION_DISABLED",
             )
-        if request.HasField("delay_ms") and not 0 < request.delay_ms <= _DELAY_MS_MAX:
-            raise invalid("delay_ms", f"must be between 1 and {_DELAY_MS_MAX}")
+        if request.HasField("delay_ms") and not 0 < request.delay_ms <= _MAX_DELAY_MS:
+            raise invalid("delay_ms", f"must be between 1 and {_MAX_DELAY_MS}")
         fault = request.WhichOneof("fault")
         if fault is not None and not getattr(request, fault):
             raise invalid(
@@ -99,14 +99,15 @@ class FaultSwitches:
                     reason="UNKNOWN_MEMBER",
                 )
         if not is_own:
-            await self._pass_on(request, request.member_id, time_left(context))
+            await self._forward(request, request.member_id, time_left_s(context))
             return Empty().SerializeToString()
         self._set(request, members)
         if not is_forwarded(context) and not request.member_id:
             others = [name for name in members if name != self._name]
             # A peer that is down starts without faults, so its error does not matter.
             await asyncio.gather(
-                *(self._pass_on(request, name, time_left(context)) for name in others), return_exceptions=True
+                *(self._forward(request, name, time_left_s(context)) for name in others),
+                return_exceptions=True,
             )
         return Empty().SerializeToString()
 
@@ -116,7 +117,7 @@ class FaultSwitches:
         members = () if status is None else status.membership.members
         return {member.name: member.address for member in members}
 
-    async def _pass_on(self, request: pb.SetFaultsRequest, name: str, timeout_s: float) -> None:
+    async def _forward(self, request: pb.SetFaultsRequest, name: str, timeout_s: float) -> None:
         """Forward `request` to the peer `name`.
 
         Raises:
@@ -140,21 +141,21 @@ class FaultSwitches:
                 what = "disconnected from" if kind == "drop" else f"{request.delay_ms} ms delay to and from"
                 self._links[request.other_id or _OTHERS] = what
             case "refuse_clients":
-                self._refuses_clients = True
+                self._rejects_clients = True
                 self._methods.end_streams()
             case _:
                 faults.clear()
                 self._links.clear()
-                self._refuses_clients = False
+                self._rejects_clients = False
         if self._reminder is not None:
             self._reminder.cancel()
             self._reminder = None
         if self.told():
-            self._remind()
+            self._log_periodically()
         else:
             _log.warning("faults_cleared", peer=self._name)
 
-    def _remind(self) -> None:
+    def _log_periodically(self) -> None:
         """Log the active faults now and every minute, so that operators do not search for another cause."""
         _log.warning("faults_injected", peer=self._name, faults=list(self.told()), remedy="z4t fault clear")
-        self._reminder = asyncio.get_running_loop().call_later(_REMIND_S, self._remind)
+        self._reminder = asyncio.get_running_loop().call_later(_REMIND_S, self._log_periodically)

@@ -32,10 +32,10 @@ from z4sql.rpc.errors import (
     invalid,
     malformed,
     no_leader,
-    reused,
-    undecided,
+    outcome_unknown,
+    request_id_reused,
 )
-from z4sql.rpc.forwarding import is_forwarded, time_left
+from z4sql.rpc.forwarding import is_forwarded, time_left_s
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, Methods
 from z4sql.services.context import ServiceContext
@@ -45,14 +45,14 @@ KEY_CHANGED: Final = "KEY_CHANGED"
 """The error reason for a key whose version or value does not match the request's condition."""
 _LIMIT: Final = 100
 _PAUSE_S: Final = 0.03
-_ASKED_PAUSE_S: Final = 0.2
+_FORWARD_PAUSE_S: Final = 0.2
 """Delay before a retry after querying a peer that knows of no leader either, in seconds."""
 _FOR_HERE: Final = "1"
 _FOR_LEADER: Final = "leader"
 """Value of the forwarding header that lets the receiver forward the call once more, to the leader it
 knows.
 """
-_TRY_S: Final = 2.0
+_ATTEMPT_TIMEOUT_S: Final = 2.0
 """Timeout for one forwarded attempt, in seconds. It leaves time to try another peer."""
 
 Answer = Callable[[KvShard, float], Awaitable[Message]]
@@ -87,7 +87,7 @@ class KeyValue:
                 raise CallError(StatusCode.NOT_FOUND, f"key not found: {request.key!r}", field="key")
             return _key(item)
 
-        return await self._answered(Rpc.GET_KEY, request.shard, data, context, answer)
+        return await self._serve_or_forward(Rpc.GET_KEY, request.shard, data, context, answer)
 
     async def list(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.ListKeysRequest, data)
@@ -102,18 +102,18 @@ class KeyValue:
             )
             return pb.ListKeysResponse(keys=map(_key, found.items), more=found.more, index=found.index)
 
-        return await self._answered(Rpc.LIST_KEYS, request.shard, data, context, answer)
+        return await self._serve_or_forward(Rpc.LIST_KEYS, request.shard, data, context, answer)
 
     async def set(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.SetKeyRequest, data)
         command = kv.Command(set=_set(request))
-        return await self._written(Rpc.SET_KEY, request, command, context)
+        return await self._write(Rpc.SET_KEY, request, command, context)
 
     async def delete(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.DeleteKeyRequest, data)
         delete = kv.Delete(key=request.key.encode())
         _expect(request, delete)
-        return await self._written(Rpc.DELETE_KEY, request, kv.Command(delete=delete), context)
+        return await self._write(Rpc.DELETE_KEY, request, kv.Command(delete=delete), context)
 
     async def write(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.WriteKeysRequest, data)
@@ -128,7 +128,7 @@ class KeyValue:
                     batch.operations.add()
         for condition in request.conditions:
             _expect(condition, batch.conditions.add(key=condition.key.encode()))
-        return await self._written(Rpc.WRITE_KEYS, request, kv.Command(batch=batch), context)
+        return await self._write(Rpc.WRITE_KEYS, request, kv.Command(batch=batch), context)
 
     async def keep_lease(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.KeepLeaseRequest, data)
@@ -137,15 +137,15 @@ class KeyValue:
         def answer(result: kv.WriteResult) -> pb.KeyLease:
             return pb.KeyLease(name=request.name, number=result.version)
 
-        return await self._carried_out(
+        return await self._execute_or_forward(
             Rpc.KEEP_LEASE, request.shard, data, command, context=context, answer=answer
         )
 
     async def end_lease(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.EndLeaseRequest, data)
         command = kv.Command(end_lease=kv.EndLease(name=request.name.encode()))
-        _identify(request, command)
-        return await self._carried_out(
+        _assign_request_id(request, command)
+        return await self._execute_or_forward(
             Rpc.END_LEASE,
             request.shard,
             request.SerializeToString(),
@@ -162,21 +162,21 @@ class KeyValue:
         request = parse(pb.WatchKeysRequest, data)
         shard, prefix = await self._stores.find(request.shard), request.prefix.encode()
         if not self._stores.has_copy(shard) and not is_forwarded(context):
-            await self._watch_elsewhere(shard, data, context)
+            await self._relay_watch(shard, data, context)
             return
         store = self._stores.identity(shard)
         from_index = request.from_index if request.store in (0, store) else 0
-        watched = self._stores.of(shard).watch(prefix, from_index, time_left(context))
+        watched = self._stores.of(shard).watch(prefix, from_index, time_left_s(context))
         try:
             async with aclosing(watched) as watching:
-                async for told in watching:
-                    for response in self._watch_responses.encode(told, store):
+                async for message in watching:
+                    for response in self._watch_responses.encode(message, store):
                         await self._watch_responses.write(response, context)
-                    del told, response  # An idle watcher must not retain its last message.
+                    del message, response  # An idle watcher must not retain its last message.
         except RaftError as error:
-            raise _refused(error) from None
+            raise _convert_store_error(error) from None
 
-    async def _watch_elsewhere(self, shard: ShardId, data: bytes, context: Context) -> None:
+    async def _relay_watch(self, shard: ShardId, data: bytes, context: Context) -> None:
         """Relay a watch from another peer that has a replica of `shard`."""
         others = self._stores.others(shard)
         if not others:
@@ -185,8 +185,8 @@ class KeyValue:
         try:
             with suppress(asyncio.InvalidStateError):  # The call has ended. Reading it reports why.
                 await call.write(data)
-            while (told := await call.read()) is not grpc.aio.EOF:
-                await self._watch_responses.write(told, context)
+            while (message := await call.read()) is not grpc.aio.EOF:
+                await self._watch_responses.write(message, context)
             await call.code()
         except grpc.aio.AioRpcError as error:
             raise CallError.passed_on(error) from None
@@ -194,23 +194,25 @@ class KeyValue:
             call.cancel()
         raise no_leader()
 
-    async def _written(
+    async def _write(
         self,
         rpc: Rpc,
         request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.WriteKeysRequest,
         command: kv.Command,
         context: Context,
     ) -> bytes:
-        _identify(request, command)
+        _assign_request_id(request, command)
 
         def answer(result: kv.WriteResult) -> pb.WriteKeysResponse:
-            _check_done(command, result)
+            _check_result(command, result)
             return pb.WriteKeysResponse(version=result.version, index=result.index, changed=result.done)
 
         data = request.SerializeToString()
-        return await self._carried_out(rpc, request.shard, data, command, context=context, answer=answer)
+        return await self._execute_or_forward(
+            rpc, request.shard, data, command, context=context, answer=answer
+        )
 
-    async def _carried_out(
+    async def _execute_or_forward(
         self,
         rpc: Rpc,
         shard: str,
@@ -226,10 +228,10 @@ class KeyValue:
         async def write(store: KvShard, left_s: float) -> Message:
             return answer(await store.write(command, left_s))
 
-        sets = any(one.HasField("set") for one in (command, *command.batch.operations))
-        return await self._answered(rpc, shard, data, context, write, sets=sets)
+        sets = any(item.HasField("set") for item in (command, *command.batch.operations))
+        return await self._serve_or_forward(rpc, shard, data, context, write, sets=sets)
 
-    async def _answered(
+    async def _serve_or_forward(
         self,
         rpc: Rpc,
         shard_name: str,
@@ -251,62 +253,62 @@ class KeyValue:
             CallError: If the store rejects the call, no leader is found in time, or the outcome is unknown.
         """
         loop, tries = asyncio.get_running_loop(), count()
-        deadline_s = loop.time() + time_left(context)
+        deadline_s = loop.time() + time_left_s(context)
         shard = await self._stores.find(shard_name)
         if sets:
             self._reports.check_room(shard)
-        may_be_done = False
+        is_possibly_applied = False
         while True:
             left_s, pause_s = max(deadline_s - loop.time(), _PAUSE_S), _PAUSE_S
             try:
                 try:
                     return (await answer(self._stores.of(shard), left_s)).SerializeToString()
                 except NotTheLeader:
-                    leader = None if _is_for_here(context) else self._stores.leader(shard)
+                    leader = None if _is_forwarded_to_leader(context) else self._stores.leader(shard)
                     others = [] if leader or is_forwarded(context) else self._stores.others(shard)
                     if not (leader or others):
                         raise
-                left_s = min(left_s, _TRY_S)
+                left_s = min(left_s, _ATTEMPT_TIMEOUT_S)
                 if leader:
-                    return await _passed_on(leader, rpc, data, left_s, _FOR_HERE)
-                pause_s = _ASKED_PAUSE_S
-                return await _passed_on(others[next(tries) % len(others)], rpc, data, left_s, _FOR_LEADER)
+                    return await _forward(leader, rpc, data, left_s, _FOR_HERE)
+                pause_s = _FORWARD_PAUSE_S
+                return await _forward(others[next(tries) % len(others)], rpc, data, left_s, _FOR_LEADER)
             except (NotTheLeader, Unavailable) as error:
-                problem = _refused(error)
+                problem = _convert_store_error(error)
             except OutcomeUnknown as error:
-                problem, may_be_done = _refused(error), True
+                problem, is_possibly_applied = _convert_store_error(error), True
             except RaftError as error:
-                raise _refused(error) from None
+                raise _convert_store_error(error) from None
             except CallError as error:
                 is_unknown = error.is_lost or error.reason == OUTCOME_UNKNOWN
                 if not is_unknown and error.code is not StatusCode.UNAVAILABLE:
                     raise
-                problem, may_be_done = error, may_be_done or is_unknown
+                problem, is_possibly_applied = error, is_possibly_applied or is_unknown
             if is_forwarded(context) or deadline_s - loop.time() <= _PAUSE_S:
-                raise undecided() if may_be_done else problem
+                raise outcome_unknown() if is_possibly_applied else problem
             await asyncio.sleep(pause_s)
 
 
-def _is_for_here(context: Context) -> bool:
+def _is_forwarded_to_leader(context: Context) -> bool:
     """Return True if another peer forwarded the call because it considers this peer the store's leader."""
     return (FORWARDED, _FOR_HERE) in (context.invocation_metadata() or ())
 
 
-async def _passed_on(other: grpc.aio.Channel, rpc: Rpc, data: bytes, timeout_s: float, whom: str) -> bytes:
-    """Forward a call to another peer. `whom` is `_FOR_HERE` or `_FOR_LEADER`.
+async def _forward(other: grpc.aio.Channel, rpc: Rpc, data: bytes, timeout_s: float, target: str) -> bytes:
+    """Forward a call to another peer. `target` is `_FOR_HERE` or `_FOR_LEADER`.
 
     Raises:
         CallError: The error that the other peer returned.
     """
     call = other.unary_unary(rpc)
     try:
-        answer: bytes = await call(data, timeout=timeout_s, metadata=((FORWARDED, whom),))
+        answer: bytes = await call(data, timeout=timeout_s, metadata=((FORWARDED, target),))
     except grpc.aio.AioRpcError as error:
         raise CallError.passed_on(error) from None
     return answer
 
 
-def _refused(error: RaftError) -> CallError:
+def _convert_store_error(error: RaftError) -> CallError:
     """Convert an error of a key-value store into the error for the client."""
     match error:
         case BadRequest():
@@ -327,7 +329,7 @@ def _refused(error: RaftError) -> CallError:
             return from_raft(error)
 
 
-def _check_done(command: kv.Command, result: kv.WriteResult) -> None:
+def _check_result(command: kv.Command, result: kv.WriteResult) -> None:
     """Raise an error if `result` shows that the write was rejected.
 
     Raises:
@@ -336,7 +338,7 @@ def _check_done(command: kv.Command, result: kv.WriteResult) -> None:
     if result.done:
         return
     if result.reused:
-        raise reused()
+        raise request_id_reused()
     if result.missing_lease:
         raise CallError(
             StatusCode.FAILED_PRECONDITION,
@@ -345,25 +347,25 @@ def _check_done(command: kv.Command, result: kv.WriteResult) -> None:
             reason="LEASE_NOT_FOUND",
             field="lease",
         )
-    wanted: kv.Set | kv.Delete | kv.Condition
+    expected: kv.Set | kv.Delete | kv.Condition
     if result.failed_condition:
         field = f"conditions[{result.failed_condition - 1}]"
-        wanted = command.batch.conditions[result.failed_condition - 1]
+        expected = command.batch.conditions[result.failed_condition - 1]
     else:
-        wanted = command.delete if command.HasField("delete") else command.set
-        field = "expected_value" if wanted.HasField("expected_value") else "expected_version"
-        if not wanted.HasField(field) or (result.version == wanted.expected_version == 0):
+        expected = command.delete if command.HasField("delete") else command.set
+        field = "expected_value" if expected.HasField("expected_value") else "expected_version"
+        if not expected.HasField(field) or (result.version == expected.expected_version == 0):
             return  # There was nothing to delete.
     now = f"is at version {result.version}" if result.version else "does not exist"
     raise CallError(
         StatusCode.FAILED_PRECONDITION,
-        f"{field}: condition failed because the key {wanted.key.decode()!r} {now}",
+        f"{field}: condition failed because the key {expected.key.decode()!r} {now}",
         reason=KEY_CHANGED,
         field=field,
     )
 
 
-def _identify(
+def _assign_request_id(
     request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.WriteKeysRequest | pb.EndLeaseRequest,
     command: kv.Command,
 ) -> None:
@@ -373,25 +375,25 @@ def _identify(
 
 
 def _set(request: pb.SetKeyRequest | pb.KeySet) -> kv.Set:
-    wanted = kv.Set(
+    expected = kv.Set(
         key=request.key.encode(),
         value=request.value,
         ttl_ms=request.ttl_ms,
         lease=request.lease.encode(),
     )
     if isinstance(request, pb.SetKeyRequest):
-        _expect(request, wanted)
-    return wanted
+        _expect(request, expected)
+    return expected
 
 
 def _expect(
     request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.KeyCondition,
-    wanted: kv.Set | kv.Delete | kv.Condition,
+    expected: kv.Set | kv.Delete | kv.Condition,
 ) -> None:
     if request.HasField("expected_version"):
-        wanted.expected_version = request.expected_version
+        expected.expected_version = request.expected_version
     if request.HasField("expected_value"):
-        wanted.expected_value = request.expected_value
+        expected.expected_value = request.expected_value
 
 
 def _key(item: kv.Item) -> pb.Key:

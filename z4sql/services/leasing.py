@@ -20,14 +20,14 @@ from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid
-from z4sql.rpc.forwarding import TIMEOUT_S, broken_stream, time_left
-from z4sql.rpc.messages import deliveries_bytes, parse
+from z4sql.rpc.forwarding import TIMEOUT_S, broken_stream, time_left_s
+from z4sql.rpc.messages import encode_deliveries, parse
 from z4sql.rpc.methods import Context, Methods
-from z4sql.services.consume import MESSAGE_BYTES, ConsumeStream, StreamEnd, check_session, registered
+from z4sql.services.consume import MESSAGE_BYTES, ConsumeStream, StreamEnd, check_session, register_consumer
 from z4sql.services.context import ServiceContext
-from z4sql.services.read_tasks import ANSWER_S, WAIT_MS_MAX
+from z4sql.services.read_tasks import MAX_WAIT_MS, RESPONSE_MARGIN_S
 
-TASKS_MAX: Final = 1_000
+MAX_TASKS: Final = 1_000
 _POLL_S: Final = 0.1
 """Minimum wait of a Lease call, in seconds. The dispatcher needs a moment to find due tasks."""
 
@@ -47,10 +47,10 @@ class Leasing:
     async def lease(self, data: bytes, context: Context) -> bytes:
         """Lease up to ``max_tasks`` due tasks, waiting up to ``wait_ms`` for the first one."""
         request = parse(pb.LeaseRequest, data)
-        if request.wait_ms > WAIT_MS_MAX:
-            raise invalid("wait_ms", f"must not exceed {WAIT_MS_MAX}. To wait longer, repeat the call")
-        if request.max_tasks > TASKS_MAX:
-            raise invalid("max_tasks", f"must not exceed {TASKS_MAX}")
+        if request.wait_ms > MAX_WAIT_MS:
+            raise invalid("wait_ms", f"must not exceed {MAX_WAIT_MS}. To wait longer, repeat the call")
+        if request.max_tasks > MAX_TASKS:
+            raise invalid("max_tasks", f"must not exceed {MAX_TASKS}")
         check_session(request.session, "session")
         if request.session and not request.session_call:
             raise invalid(
@@ -60,13 +60,13 @@ class Leasing:
         wait_s = request.wait_ms / 1000
         left_s = context.time_remaining()
         if left_s is not None:
-            wait_s = min(wait_s, left_s - ANSWER_S)
+            wait_s = min(wait_s, left_s - RESPONSE_MARGIN_S)
         try:
-            passed = await self._forwarding.unary(Rpc.LEASE, data, context, wait_s + TIMEOUT_S)
+            forwarded_response = await self._forwarding.unary(Rpc.LEASE, data, context, wait_s + TIMEOUT_S)
         except CallError as problem:
             raise broken_stream() if problem.reason == OUTCOME_UNKNOWN else problem from None
-        if passed is not None:
-            return passed.data
+        if forwarded_response is not None:
+            return forwarded_response.data
         if request.session:
             await self._dispatcher.sessions_found()
         start = pb.ConsumeStart(
@@ -74,17 +74,19 @@ class Leasing:
         )
         claim = Claim(request.session, request.session_call, frozenset(request.held), by_calls=True)
         end = StreamEnd()
-        consumer = registered(self._dispatcher, start, claim, end, "")
+        consumer = register_consumer(self._dispatcher, start, claim, end, "")
         try:
             consumer.add_credit(count)
-            deliveries = await self._first(consumer, end, max(wait_s, _POLL_S)) if count else ()
+            deliveries = await self._wait_for_deliveries(consumer, end, max(wait_s, _POLL_S)) if count else ()
         finally:
             consumer.leave()
-        for namespace, count in Counter([one.namespace for one in deliveries]).items():
+        for namespace, count in Counter([item.namespace for item in deliveries]).items():
             self._metrics.streamed("Lease", namespace, count)
-        return b"".join(deliveries_bytes(deliveries))
+        return b"".join(encode_deliveries(deliveries))
 
-    async def _first(self, consumer: Consumer, end: StreamEnd, wait_s: float) -> Sequence[Delivery]:
+    async def _wait_for_deliveries(
+        self, consumer: Consumer, end: StreamEnd, wait_s: float
+    ) -> Sequence[Delivery]:
         """Wait up to `wait_s` for tasks to be leased to `consumer`, and return them.
 
         A lease that is being committed when the time runs out is still awaited.
@@ -96,10 +98,10 @@ class Leasing:
         until_s = loop.time() + wait_s
         while True:
             end.wake.clear()
-            end.has_come()
+            end.is_input_closed()
             if consumer.has_ready:
                 async with self._dispatcher.time_slice:
-                    deliveries = consumer.take(TASKS_MAX, MESSAGE_BYTES)
+                    deliveries = consumer.take(MAX_TASKS, MESSAGE_BYTES)
                 if deliveries:
                     return deliveries
             left_s = until_s - loop.time()
@@ -113,10 +115,10 @@ class Leasing:
         """Apply acks, nacks and extensions by running them as a Consume stream with a single message."""
         request = parse(pb.SettleRequest, data)
         try:
-            passed = await self._forwarding.unary(Rpc.SETTLE, data, context)
-            if passed is not None:
-                return passed.data
-            said = _OneMessage(
+            forwarded_response = await self._forwarding.unary(Rpc.SETTLE, data, context)
+            if forwarded_response is not None:
+                return forwarded_response.data
+            settlement = _OneMessage(
                 pb.ConsumeRequest(
                     start=pb.ConsumeStart(namespaces=request.namespaces),
                     acks=request.acks,
@@ -125,13 +127,13 @@ class Leasing:
                 ),
                 context,
             )
-            async with asyncio.timeout(time_left(context)):
-                await ConsumeStream(self._dispatcher, "", said, lambda *_: None, start_field="").run()
+            async with asyncio.timeout(time_left_s(context)):
+                await ConsumeStream(self._dispatcher, "", settlement, lambda *_: None, start_field="").run()
         except TimeoutError:
-            raise _undecided() from None
+            raise _settlement_outcome_unknown() from None
         except CallError as problem:
-            raise _undecided() if problem.reason in _MAY_BE_DONE else problem from None
-        return said.answer.SerializeToString()
+            raise _settlement_outcome_unknown() if problem.reason in _POSSIBLY_APPLIED else problem from None
+        return settlement.answer.SerializeToString()
 
 
 class _OneMessage:
@@ -153,10 +155,10 @@ class _OneMessage:
         self.answer.settled.extend(pb.ConsumeResponse.FromString(message).settled)
 
 
-_MAY_BE_DONE: Final = frozenset({OUTCOME_UNKNOWN, "LEADERSHIP_MOVED", "STOPPING"})
+_POSSIBLY_APPLIED: Final = frozenset({OUTCOME_UNKNOWN, "LEADERSHIP_MOVED", "STOPPING"})
 
 
-def _undecided() -> CallError:
+def _settlement_outcome_unknown() -> CallError:
     return CallError(
         StatusCode.DEADLINE_EXCEEDED,
         "the outcome of the settlement is unknown. It is safe to retry: an ack that was already applied "

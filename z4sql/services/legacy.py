@@ -27,11 +27,11 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import NAMESPACE_KEYS
 from z4sql.rpc.errors import CallError, invalid
-from z4sql.rpc.forwarding import is_plain, moved
-from z4sql.rpc.messages import parse, subscription_of, task_bytes
-from z4sql.rpc.methods import Answer, CallHeaders, Context, Methods
+from z4sql.rpc.forwarding import is_printable_ascii, leadership_moved
+from z4sql.rpc.messages import encode_task, parse, parse_subscription
+from z4sql.rpc.methods import CallHeaders, Context, Methods, ResponseCallback
 from z4sql.services.change_tasks import TaskChanges
-from z4sql.services.consume import DELIVERIES_PER_MESSAGE_MAX, MESSAGE_BYTES, StreamEnd
+from z4sql.services.consume import MAX_DELIVERIES_PER_MESSAGE, MESSAGE_BYTES, StreamEnd
 from z4sql.services.context import ServiceContext
 from z4sql.services.create_tasks import StreamItems, TaskCreates
 from z4sql.services.read_tasks import TaskReads
@@ -39,7 +39,7 @@ from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.lifecycle import SettleKind
 from z4sql.tasks.model import checked_namespace, id_place
 
-OPEN_TASKS_MAX: Final = 256
+MAX_OPEN_TASKS: Final = 256
 """The maximum number of unacknowledged tasks on one stream."""
 _PUSH_FIELDS: Final = {"namespace": "queue", "deliver_at": "schedule_time"}
 NextAck = Callable[[], Awaitable[tuple[str, str] | None]]
@@ -81,7 +81,7 @@ class LegacyQueue:
         data = await context.read()
         if not isinstance(data, bytes):
             return
-        namespace, acknowledging = subscription_of(data)
+        namespace, acknowledging = parse_subscription(data)
 
         async def next_ack() -> tuple[str, str] | None:
             while isinstance(message := await context.read(), bytes):
@@ -99,7 +99,7 @@ class LegacyQueue:
         ).run()
 
     async def pull(self, context: Context) -> None:
-        namespace = queue_of(context)
+        namespace = get_queue(context)
         if namespace is None:
             raise CallError(StatusCode.INVALID_ARGUMENT, "missing metadata", field="queue")
         if await self._forwarding.stream(Rpc.PULL, context):
@@ -120,8 +120,8 @@ class LegacyQueue:
             on_sent=lambda count: self._metrics.streamed("Pull", namespace, count),
         ).run()
 
-    def push(self, data: bytes, headers: CallHeaders, answer: Answer) -> None:
-        request = created_request(parse(pb.PushTaskRequest, data), queue_of(headers))
+    def push(self, data: bytes, headers: CallHeaders, answer: ResponseCallback) -> None:
+        request = to_create_request(parse(pb.PushTaskRequest, data), get_queue(headers))
 
         def pushed(result: bytes | CallError) -> None:
             answer(_push_error(result) if isinstance(result, CallError) else result)
@@ -133,10 +133,10 @@ class LegacyQueue:
             raise _push_error(error) from None
 
     async def push_stream(self, context: Context) -> None:
-        namespace = queue_of(context)
+        namespace = get_queue(context)
 
         def converted(data: bytes) -> bytes:
-            return created_request(parse(pb.PushTaskRequest, data), namespace).SerializeToString()
+            return to_create_request(parse(pb.PushTaskRequest, data), namespace).SerializeToString()
 
         await self._creates.create_stream(context, StreamItems("PushStream", converted, _push_error))
 
@@ -147,10 +147,10 @@ class LegacyQueue:
 
     async def delete(self, data: bytes, context: Context) -> bytes:
         """Delete a task. The call also succeeds if the task does not exist."""
-        asked = parse(pb.TaskDeletion, data)
-        reference = self._reference(asked.reference, context)
+        request_fields = parse(pb.TaskDeletion, data)
+        reference = self._reference(request_fields.reference, context)
         change = pb.ChangeTaskRequest(
-            request_id=asked.request_id,
+            request_id=request_fields.request_id,
             namespace=reference.queue,
             task_id=reference.task_id,
             remove=Empty(),
@@ -166,7 +166,7 @@ class LegacyQueue:
         ).SerializeToString()
 
     def _reference(self, reference: pb.TaskReference, context: Context) -> pb.TaskReference:
-        namespace = reference.queue or queue_of(context) or ""
+        namespace = reference.queue or get_queue(context) or ""
         try:
             id_place(namespace, reference.task_id)
         except InvalidTask as problem:
@@ -181,7 +181,7 @@ class LegacyQueue:
         return pb.TaskReference(queue=namespace, task_id=reference.task_id)
 
 
-def queue_of(context: CallHeaders) -> str | None:
+def get_queue(context: CallHeaders) -> str | None:
     """Return the namespace in the metadata of a call, or None if there is none.
 
     Raises:
@@ -194,7 +194,7 @@ def queue_of(context: CallHeaders) -> str | None:
     if len(found) > 1:
         raise CallError(StatusCode.INVALID_ARGUMENT, "expected one queue in metadata", field="queue")
     value = found[0].decode(errors="replace") if isinstance(found[0], bytes) else found[0]
-    if not is_plain(value):
+    if not is_printable_ascii(value):
         raise invalid(
             "queue",
             "gRPC metadata allows only printable ASCII characters. Specify this queue in the request instead",
@@ -202,7 +202,7 @@ def queue_of(context: CallHeaders) -> str | None:
     return value
 
 
-def created_request(request: pb.PushTaskRequest, namespace: str | None) -> pb.CreateTaskRequest:
+def to_create_request(request: pb.PushTaskRequest, namespace: str | None) -> pb.CreateTaskRequest:
     """Convert a push to a create. `namespace` comes from the metadata and applies if ``queue`` is empty."""
     created = pb.CreateTaskRequest(
         request_id=request.request_id,
@@ -264,14 +264,14 @@ class TaskStream:
             raise invalid(problem.field, problem.problem) from None
         try:
             consumer = self._dispatcher.register(
-                (self._namespace,), f"stream-{uuid.uuid4().hex[:12]}", self, credit=OPEN_TASKS_MAX
+                (self._namespace,), f"stream-{uuid.uuid4().hex[:12]}", self, credit=MAX_OPEN_TASKS
             )
         except NotLeading:
-            raise moved() from None
+            raise leadership_moved() from None
         self._consumer = consumer
         try:
             if self._next_ack is not None:
-                self._end.ends_with(call_task(self._read(consumer, self._next_ack)))
+                self._end.track_reader(call_task(self._read(consumer, self._next_ack)))
             await self._write(consumer)
         finally:
             self._end.cancel()
@@ -282,18 +282,18 @@ class TaskStream:
             self._end.wake.clear()
             while consumer.has_ready:
                 async with self._dispatcher.time_slice:
-                    deliveries = consumer.take(DELIVERIES_PER_MESSAGE_MAX, MESSAGE_BYTES)
+                    deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, MESSAGE_BYTES)
                 for delivery in deliveries:
                     await self._send(consumer, delivery)
                 self._on_sent(len(deliveries))
-            if self._end.has_come():
+            if self._end.is_input_closed():
                 return
             await self._end.wake.wait()
 
     async def _send(self, consumer: Consumer, delivery: Delivery) -> None:
         if self._next_ack is not None:
             self._open[delivery.task_id] = delivery.token
-        await self._context.write(task_bytes(delivery))
+        await self._context.write(encode_task(delivery))
         if self._next_ack is None and not consumer.closed:
             consumer.settle(delivery.token, SettleKind.ACK, self._on_settled)
 
@@ -312,8 +312,8 @@ class TaskStream:
     def on_ready(self) -> None:
         self._end.on_ready()
 
-    def on_closed(self, why: Closing) -> None:
-        self._end.on_closed(why)
+    def on_closed(self, reason: Closing) -> None:
+        self._end.on_closed(reason)
 
     def on_lost(self, lease: TaskLease) -> None:
         """Restore the credit of an expired lease. The task is redelivered to this or another consumer."""

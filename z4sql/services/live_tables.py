@@ -36,8 +36,8 @@ table.
 """
 _TABLES: Final = ("members", "consumers", "leases")
 _MAX_CONSUMER_ROWS: Final = 20_000
-_LEASES_MAX: Final = 5_000
-_LEASES_IN_ONE_GO: Final = 250
+_MAX_LEASES: Final = 5_000
+_LEASES_PER_STEP: Final = 250
 """Number of leases read before yielding to the event loop, so that the leader keeps delivering tasks."""
 
 
@@ -122,13 +122,13 @@ class LiveTables:
         if status is None or reader is None:
             return []
         rows: list[Row] = []
-        leads, readers = status.role is Role.LEADER, self._registry.readers()
-        for member in sorted(status.membership.members, key=lambda one: one.name):
+        is_leader, readers = status.role is Role.LEADER, self._registry.readers()
+        for member in sorted(status.membership.members, key=lambda item: item.name):
             role = "reader" if member.name in readers else "learner"
             if member.id in status.membership.voters:
                 role = "leader" if member.id == status.leader else "follower"
             report = self._reports.of(member.name)
-            matched = status.match.get(member.id) if leads else None
+            matched = status.match.get(member.id) if is_leader else None
             own = member.name == self._name
             if own:
                 matched = status.last_index
@@ -162,15 +162,15 @@ class LiveTables:
                 "leases": len(consumer.held),
                 "draining": consumer.draining,
             }
-            for consumer in sorted(self._dispatcher.consumers, key=lambda one: len(one.served))
+            for consumer in sorted(self._dispatcher.consumers, key=lambda item: len(item.served))
             for namespace in consumer.namespaces.select(wanted)
         )
 
     async def _lease_rows(self) -> list[Row]:
         rows: list[Row] = []
-        leases = self._dispatcher.oldest_leases(_LEASES_MAX)
-        for some in (leases[at : at + _LEASES_IN_ONE_GO] for at in range(0, len(leases), _LEASES_IN_ONE_GO)):
-            rows += self._rows_of(some)
+        leases = self._dispatcher.oldest_leases(_MAX_LEASES)
+        for batch in (leases[at : at + _LEASES_PER_STEP] for at in range(0, len(leases), _LEASES_PER_STEP)):
+            rows += self._rows_of(batch)
             await asyncio.sleep(0)
         return rows
 

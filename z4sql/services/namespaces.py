@@ -14,10 +14,17 @@ from grpc import StatusCode
 
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid, no_namespace, old_members, reused
-from z4sql.rpc.forwarding import TIMEOUT_S, time_left
-from z4sql.rpc.messages import instant_us, namespace_message, parse, set_instant
-from z4sql.rpc.methods import Context, Methods, may_tell, opened, refuse_pattern
+from z4sql.rpc.errors import (
+    OUTCOME_UNKNOWN,
+    CallError,
+    invalid,
+    namespace_not_found,
+    request_id_reused,
+    upgrade_incomplete,
+)
+from z4sql.rpc.forwarding import TIMEOUT_S, time_left_s
+from z4sql.rpc.messages import instant_us, namespace_message, parse, set_timestamp
+from z4sql.rpc.methods import Context, Methods, can_access, reject_pattern, require_open
 from z4sql.services.change_tasks import RANGE_TIMEOUT_S
 from z4sql.services.context import ServiceContext
 from z4sql.tasks.archives import position_us
@@ -29,7 +36,7 @@ from z4sql.tasks.namespaces import ANY, NamespaceSettings, SettingsChange
 from z4sql.tasks.quotas import NO_LIMIT, Quota
 
 PAGE_SIZE: Final = 100
-PAGE_SIZE_MAX: Final = 1_000
+MAX_PAGE_SIZE: Final = 1_000
 _MEASURING_S: Final = 1.0
 """How long SetQuota measures existing tasks before it leaves the rest to the leader's background job."""
 MAX_ATOMIC_MATCHES: Final = 1_000
@@ -70,11 +77,11 @@ class Namespaces:
             CallError: NOT_FOUND if it does not exist, or INVALID_ARGUMENT if the name is invalid.
         """
         try:
-            settings = opened(self._state.reader()).settings(name)
+            settings = require_open(self._state.reader()).settings(name)
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
         if settings is None:
-            raise no_namespace(name)
+            raise namespace_not_found(name)
         return settings
 
     async def update(self, data: bytes, context: Context) -> bytes:
@@ -83,9 +90,9 @@ class Namespaces:
         name, change = request.namespace, _change(request)
         is_pattern = name.endswith(ANY)
         timeout_s = RANGE_TIMEOUT_S if is_pattern else TIMEOUT_S
-        passed = await self._forwarding.unary(Rpc.UPDATE_NAMESPACE, data, context, timeout_s)
-        if passed is not None:
-            return passed.data
+        forwarded_response = await self._forwarding.unary(Rpc.UPDATE_NAMESPACE, data, context, timeout_s)
+        if forwarded_response is not None:
+            return forwarded_response.data
         needs_steps = (
             is_pattern
             and self._builder.cluster_version() >= 4
@@ -102,11 +109,11 @@ class Namespaces:
     ) -> NamespaceSettings:
         try:
             command = partial(self._builder.set_namespace, name, change, request_id, targets)
-            return settings_outcome(await self._forwarding.carry_out(command, time_left(context)))
+            return settings_outcome(await self._forwarding.carry_out(command, time_left_s(context)))
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
         except RequestIdReused:
-            raise reused() from None
+            raise request_id_reused() from None
 
     async def _set_in_steps(self, pattern: str, change: SettingsChange, context: Context) -> None:
         names = await self._find_matches(pattern)
@@ -130,7 +137,7 @@ class Namespaces:
     async def _scan_names(self) -> AsyncIterator[list[str]]:
         """Yield the names of all namespaces, one batch per loop iteration."""
         after = ""
-        while names := opened(self._state.reader()).namespace_names(after, _NAMES_PER_STEP):
+        while names := require_open(self._state.reader()).namespace_names(after, _NAMES_PER_STEP):
             yield names
             after = names[-1]
             await asyncio.sleep(0)
@@ -149,23 +156,23 @@ class Namespaces:
             except InvalidTask as problem:
                 raise invalid(problem.field, problem.problem) from None
 
-        passed = await self._forwarding.unary(Rpc.SET_LIMIT, data, context)
-        if passed is not None:
-            return passed.data
-        await self._forwarding.carry_out(make, time_left(context))
+        forwarded_response = await self._forwarding.unary(Rpc.SET_LIMIT, data, context)
+        if forwarded_response is not None:
+            return forwarded_response.data
+        await self._forwarding.carry_out(make, time_left_s(context))
         return self._limit(request.namespace, request.limit_key).SerializeToString()
 
     async def list_limits(self, data: bytes, _context: Context) -> bytes:
         request = parse(pb.ListLimitsRequest, data)
-        if request.page_size > PAGE_SIZE_MAX:
-            raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
+        if request.page_size > MAX_PAGE_SIZE:
+            raise invalid("page_size", f"must not exceed {MAX_PAGE_SIZE}")
         limit = request.page_size or PAGE_SIZE
-        refuse_pattern(opened(self._state.reader()), request.namespace)
+        reject_pattern(require_open(self._state.reader()), request.namespace)
         try:
             if request.limit_key:
                 found = [checked_name("limit_key", request.limit_key).decode()]
             else:
-                lanes = opened(self._state.reader()).limit_keys(
+                lanes = require_open(self._state.reader()).limit_keys(
                     request.namespace, request.page_token, limit + 1
                 )
                 found = [lane.text for lane in lanes]
@@ -180,22 +187,24 @@ class Namespaces:
         """Create, change or delete a quota. The call is idempotent, so it needs no request ID."""
         request = parse(pb.SetQuotaRequest, data)
         name = request.namespace
-        limits = {one: getattr(request, one) for one in ("max_tasks", "max_bytes") if request.HasField(one)}
+        limits = {
+            item: getattr(request, item) for item in ("max_tasks", "max_bytes") if request.HasField(item)
+        }
         if not limits:
             raise invalid("max_tasks", "is required unless max_bytes is set")
         if self._builder.cluster_version() < 4:
-            raise old_members("quotas cannot be set")
-        passed = await self._forwarding.unary(Rpc.SET_QUOTA, data, context)
-        if passed is not None:
-            return passed.data
-        deadline_s = time.monotonic() + min(_MEASURING_S, time_left(context) / 2)
+            raise upgrade_incomplete("quotas cannot be set")
+        forwarded_response = await self._forwarding.unary(Rpc.SET_QUOTA, data, context)
+        if forwarded_response is not None:
+            return forwarded_response.data
+        deadline_s = time.monotonic() + min(_MEASURING_S, time_left_s(context) / 2)
         carry_out = self._forwarding.carry_out
-        result = await carry_out(lambda: self._builder.set_quota(name, **limits), time_left(context))
+        result = await carry_out(lambda: self._builder.set_quota(name, **limits), time_left_s(context))
         # The limits are in force now, so a failure to measure must not be reported as "nothing was done".
         with suppress(CallError):
             while result == b"\1" and time.monotonic() < deadline_s:
-                result = await carry_out(lambda: self._builder.set_quota(name), time_left(context))
-        for quota in opened(self._state.reader()).quotas_covering(name):
+                result = await carry_out(lambda: self._builder.set_quota(name), time_left_s(context))
+        for quota in require_open(self._state.reader()).quotas_covering(name):
             if quota.name == name.encode():
                 return _quota_message(quota).SerializeToString()
         return pb.Quota(namespace=name).SerializeToString()
@@ -203,13 +212,15 @@ class Namespaces:
     async def list_quotas(self, data: bytes, context: Context) -> bytes:
         """Return the quotas that apply to one namespace, or a page of all that the caller may read."""
         request = parse(pb.ListQuotasRequest, data)
-        if request.page_size > PAGE_SIZE_MAX:
-            raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
-        reader, limit = opened(self._state.reader()), request.page_size or PAGE_SIZE
+        if request.page_size > MAX_PAGE_SIZE:
+            raise invalid("page_size", f"must not exceed {MAX_PAGE_SIZE}")
+        reader, limit = require_open(self._state.reader()), request.page_size or PAGE_SIZE
         if request.namespace:
             covering = reader.quotas_covering(request.namespace)
             return pb.ListQuotasResponse(quotas=map(_quota_message, covering)).SerializeToString()
-        visible = (one for one in reader.quotas(request.page_token) if may_tell(context, one.name.decode()))
+        visible = (
+            item for item in reader.quotas(request.page_token) if can_access(context, item.name.decode())
+        )
         page = list(islice(visible, limit + 1))
         return pb.ListQuotasResponse(
             quotas=map(_quota_message, page[:limit]),
@@ -218,7 +229,7 @@ class Namespaces:
 
     def _limit(self, namespace: str, limit_key: str) -> pb.Limit:
         """Return the effective limits and current task counts of a limit key, from the local replica."""
-        reader = opened(self._state.reader())
+        reader = require_open(self._state.reader())
         lane, group = (reader.lane(namespace, name(limit_key)) for name in (limit_key_lane, group_lane))
         settings = reader.settings(namespace) or NamespaceSettings()
         return pb.Limit(
@@ -237,16 +248,16 @@ class Namespaces:
     async def list(self, data: bytes, context: Context) -> bytes:
         """Return a page of the namespaces that the caller has access to, sorted by name."""
         request = parse(pb.ListNamespacesRequest, data)
-        if request.page_size > PAGE_SIZE_MAX:
-            raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
+        if request.page_size > MAX_PAGE_SIZE:
+            raise invalid("page_size", f"must not exceed {MAX_PAGE_SIZE}")
         limit = request.page_size or PAGE_SIZE
         names: Sequence[str] = ()
-        async for some in self._scan_names():
-            visible = [name for name in some if name > request.page_token and may_tell(context, name)]
+        async for batch in self._scan_names():
+            visible = [name for name in batch if name > request.page_token and can_access(context, name)]
             names = sorted([*names, *visible])[: limit + 1]
         response = pb.ListNamespacesResponse()
         for count, name in enumerate(names[:limit], 1):
-            if (settings := opened(self._state.reader()).settings(name)) is not None:
+            if (settings := require_open(self._state.reader()).settings(name)) is not None:
                 response.namespaces.append(self._message(name, settings))
             if count % _MESSAGES_PER_STEP == 0:
                 await asyncio.sleep(0)
@@ -256,17 +267,17 @@ class Namespaces:
 
     def _message(self, name: str, settings: NamespaceSettings) -> pb.Namespace:
         """Build the Namespace message from `settings` and the local task counts and archive status."""
-        reader = opened(self._state.reader())
+        reader = require_open(self._state.reader())
         message = namespace_message(name, settings, reader.clock())
         for state, count in reader.counts(name).items():
             message.tasks[state.name.lower()] = count
         due_since_us = reader.due_since_us(name, self._clock.now_us())
         if due_since_us is not None:
-            set_instant(message.due_since, due_since_us)
+            set_timestamp(message.due_since, due_since_us)
         if (archive := reader.archive(name)) is not None:
             message.archive = archive.location
             if archive.after:
-                set_instant(message.archived_until, reader.clock().shown(position_us(archive.after)))
+                set_timestamp(message.archived_until, reader.clock().shown(position_us(archive.after)))
         return message
 
 
@@ -286,7 +297,7 @@ def _change(request: pb.UpdateNamespaceRequest) -> SettingsChange:
 
     A ``paused_until`` at or before the epoch means that a pause lasts until it is lifted explicitly.
     """
-    given = {name: getattr(request, name) for name in _SETTINGS if request.HasField(name)}
+    specified = {name: getattr(request, name) for name in _SETTINGS if request.HasField(name)}
     if request.HasField("paused_until"):
-        given["paused_until_us"] = instant_us(request.paused_until)
-    return SettingsChange(**given)
+        specified["paused_until_us"] = instant_us(request.paused_until)
+    return SettingsChange(**specified)

@@ -26,15 +26,15 @@ from raftcore.cluster.reconciler import Reconciler
 from z4sql.cluster.shards import REGISTRY, TASKS, names_of_shards
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.errors import CallError, from_raft, invalid, old_members
-from z4sql.rpc.forwarding import time_left
+from z4sql.rpc.errors import CallError, from_raft, invalid, upgrade_incomplete
+from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, Methods
 from z4sql.services.context import ServiceContext
 from z4sql.times import format_duration
 
 _SECOND_US: Final = 1_000_000
-_VOTERS_MAX: Final = 1_000
+_MAX_VOTERS: Final = 1_000
 _CURRENT_S: Final = 1.0
 
 
@@ -74,7 +74,9 @@ class PlacementCalls:
         ]
         desired, names = self._registry.desired_state(), names_of_shards(self._registry)
         return pb.Plan(
-            steps=[_told(step, names.get(step.shard, f"shard {step.shard}")) for step in planned.steps],
+            steps=[
+                _describe_step(step, names.get(step.shard, f"shard {step.shard}")) for step in planned.steps
+            ],
             obstacles=planned.obstacles,
             deferred_steps=later,
             placement=pb.Placement(
@@ -101,7 +103,7 @@ class PlacementCalls:
             if not request.undo:
                 self._reconciler.check_drain(request.member_id)
             await self._registry.drain(
-                request.member_id, is_draining=not request.undo, timeout_s=time_left(context)
+                request.member_id, is_draining=not request.undo, timeout_s=time_left_s(context)
             )
         except MembershipError as error:
             raise CallError(
@@ -114,8 +116,8 @@ class PlacementCalls:
     async def set_placement(self, data: bytes, context: Context) -> bytes:
         """Set the number of voters, and the time after which an unreachable voter is replaced."""
         request = parse(pb.Placement, data)
-        if request.voters > _VOTERS_MAX:
-            raise invalid("voters", f"must not exceed {_VOTERS_MAX}")
+        if request.voters > _MAX_VOTERS:
+            raise invalid("voters", f"must not exceed {_MAX_VOTERS}")
         answer = await self._forwarding.unary(Rpc.SET_PLACEMENT, data, context)
         if answer is not None:
             return answer.data
@@ -124,7 +126,7 @@ class PlacementCalls:
             await self._registry.place(
                 voters=request.voters,
                 replace_after_us=request.replace_after_seconds * _SECOND_US or REPLACE_AFTER_US,
-                timeout_s=time_left(context),
+                timeout_s=time_left_s(context),
             )
         except RaftError as error:
             raise from_raft(error) from None
@@ -133,15 +135,15 @@ class PlacementCalls:
     def _check_registry(self) -> None:
         """Raise `CallError` if the cluster has not created its registry shard yet."""
         if self._host.status(REGISTRY) is None:
-            raise old_members("cannot manage placement")
+            raise upgrade_incomplete("cannot manage placement")
 
 
-def _told(step: Step, shard: str) -> str:
+def _describe_step(step: Step, shard: str) -> str:
     match step:
-        case MoveLeader(name, place):
+        case MoveLeader(name, shard_id):
             return (
                 f"transfer leadership to {name}"
-                if place == TASKS
+                if shard_id == TASKS
                 else f"transfer leadership of {shard} to {name}"
             )
         case CreateShard(_, names):

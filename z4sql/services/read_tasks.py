@@ -16,7 +16,7 @@ from z4sql.rpc.errors import (
     invalid,
 )
 from z4sql.rpc.messages import instant_us, parse, task_message
-from z4sql.rpc.methods import CallHeaders, Context, Methods, opened, refuse_pattern
+from z4sql.rpc.methods import CallHeaders, Context, Methods, reject_pattern, require_open
 from z4sql.services.context import ServiceContext
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.keys import SUFFIX_BYTES
@@ -32,17 +32,17 @@ from z4sql.tasks.record import FINISHED, STATE_NAMES, State
 from z4sql.times import format_instant
 
 PAGE_SIZE: Final = 100
-PAGE_SIZE_MAX: Final = 1_000
-PAYLOADS_PER_PAGE_MAX: Final = 64
-WAIT_MS_MAX: Final = 60_000
+MAX_PAGE_SIZE: Final = 1_000
+MAX_PAYLOADS_PER_PAGE: Final = 64
+MAX_WAIT_MS: Final = 60_000
 """The maximum duration of a long poll. Proxies tend to close calls that take longer."""
-ANSWER_S: Final = 0.25
+RESPONSE_MARGIN_S: Final = 0.25
 """How long before the caller's deadline a long poll responds."""
-_WAIT_S_MIN: Final = 0.01
-_WAIT_S_MAX: Final = 1.0
+_MIN_POLL_S: Final = 0.01
+_MAX_POLL_S: Final = 1.0
 _WAIT_SHARE: Final = 0.1
 """The polling interval of WaitTask, as a fraction of the time that the call has waited so far."""
-_LOOKS_A_SECOND: Final = 2_000
+_POLLS_PER_SECOND: Final = 2_000
 """The maximum polling rate of all WaitTask calls together. One poll takes about 50 microseconds."""
 _STATES: Final = {name: State(number) for number, name in enumerate(STATE_NAMES)}
 
@@ -73,7 +73,7 @@ class TaskReads:
         """
 
         def read() -> Task:
-            return read_task(opened(self._state.reader()), request, self._clock.now_us())
+            return read_task(require_open(self._state.reader()), request, self._clock.now_us())
 
         if not request.linearizable:
             return await self._forwarding.find(read, context)
@@ -83,23 +83,23 @@ class TaskReads:
     async def wait_task(self, data: bytes, context: Context) -> bytes:
         """Poll the local replica at growing intervals until the task finishes or the wait time elapses."""
         request = parse(pb.WaitTaskRequest, data)
-        if request.wait_ms > WAIT_MS_MAX:
-            raise invalid("wait_ms", f"must not exceed {WAIT_MS_MAX}. To wait longer, repeat the call")
+        if request.wait_ms > MAX_WAIT_MS:
+            raise invalid("wait_ms", f"must not exceed {MAX_WAIT_MS}. To wait longer, repeat the call")
         left_s = context.time_remaining()
-        wait_s = (request.wait_ms or WAIT_MS_MAX) / 1000
+        wait_s = (request.wait_ms or MAX_WAIT_MS) / 1000
         if left_s is not None:
-            wait_s = min(wait_s, left_s - ANSWER_S)
+            wait_s = min(wait_s, left_s - RESPONSE_MARGIN_S)
         loop = asyncio.get_running_loop()
-        begun_s = loop.time()
+        started_s = loop.time()
         wanted = pb.GetTaskRequest(namespace=request.namespace, task_id=request.task_id).SerializeToString()
         answer = await self.get_task(wanted, context)
         if pb.Task.FromString(answer).HasField("finished_at"):
             return answer
         self._waiting += 1
         try:
-            while (waited_s := loop.time() - begun_s) < wait_s:
-                await asyncio.sleep(min(pause_s(waited_s, self._waiting), wait_s - waited_s))
-                task = opened(self._state.reader()).get(
+            while (waited_s := loop.time() - started_s) < wait_s:
+                await asyncio.sleep(min(poll_interval_s(waited_s, self._waiting), wait_s - waited_s))
+                task = require_open(self._state.reader()).get(
                     request.namespace, request.task_id, with_payload=False
                 )
                 if task is None or task.state in FINISHED:
@@ -111,18 +111,18 @@ class TaskReads:
     async def list_tasks(self, data: bytes, _context: Context) -> bytes:
         request = parse(pb.ListTasksRequest, data)
         from_us, to_us = time_range(request)
-        if request.page_size > PAGE_SIZE_MAX:
-            raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
+        if request.page_size > MAX_PAGE_SIZE:
+            raise invalid("page_size", f"must not exceed {MAX_PAGE_SIZE}")
         limit = request.page_size or PAGE_SIZE
-        refuse_pattern(opened(self._state.reader()), request.namespace)
+        reject_pattern(require_open(self._state.reader()), request.namespace)
         try:
-            page = opened(self._state.reader()).page(
+            page = require_open(self._state.reader()).page(
                 request.namespace,
                 from_us,
                 to_us,
-                limit=min(limit, PAYLOADS_PER_PAGE_MAX) if request.with_payload else limit,
+                limit=min(limit, MAX_PAYLOADS_PER_PAGE) if request.with_payload else limit,
                 after=request.page_token or None,
-                states=states_of(request.states) or frozenset(State),
+                states=parse_states(request.states) or frozenset(State),
                 with_payload=request.with_payload,
             )
         except InvalidTask as problem:
@@ -132,9 +132,9 @@ class TaskReads:
         return response.SerializeToString()
 
 
-def pause_s(waited_s: float, waiting: int) -> float:
+def poll_interval_s(waited_s: float, waiting: int) -> float:
     """Return the next polling interval of a WaitTask call, given that `waiting` such calls are open."""
-    return max(min(max(waited_s * _WAIT_SHARE, _WAIT_S_MIN), _WAIT_S_MAX), waiting / _LOOKS_A_SECOND)
+    return max(min(max(waited_s * _WAIT_SHARE, _MIN_POLL_S), _MAX_POLL_S), waiting / _POLLS_PER_SECOND)
 
 
 def read_task(reader: TaskReader, request: pb.GetTaskRequest, clock_us: int) -> Task:
@@ -163,34 +163,34 @@ def read_task(reader: TaskReader, request: pb.GetTaskRequest, clock_us: int) -> 
         )
     if task.state is not State.SCHEDULED:
         return task
-    return replace(task, blocked_by=_blocked_by(reader, task, clock_us - reader.clock().offset_us))
+    return replace(task, blocked_by=_describe_blocker(reader, task, clock_us - reader.clock().offset_us))
 
 
-def _blocked_by(reader: TaskReader, task: Task, now_us: int) -> str:
+def _describe_blocker(reader: TaskReader, task: Task, now_us: int) -> str:
     """Describe the limit that prevents a due task from starting, or return an empty string.
 
     `now_us` is monotonic cluster time. A rate limit blocks the task only until the next permitted start.
     """
     settings = reader.settings(task.namespace) or NamespaceSettings()
     if (lane := reader.lane_of(task)) is not None:
-        named = f"{'group' if lane.is_group else 'limit key'} {lane.text!r}"
+        label = f"{'group' if lane.is_group else 'limit key'} {lane.text!r}"
         if lane.is_group and lane.running:
-            return f"another task in {named} is running, and a group runs one task at a time"
+            return f"another task in {label} is running, and a group runs one task at a time"
         if lane.is_group and not lane.begins_with(task.place):
             first = reader.task_at(task.place[:-SUFFIX_BYTES] + lane.heads[0].suffix, with_payload=False)
             if first is not None and first.next_attempt_at_us is not None:
                 at = format_instant(datetime.fromtimestamp(first.next_attempt_at_us / 1e6, UTC))
-                return f"task {first.id}, which is due at {at}, comes first in {named}"
+                return f"task {first.id}, which is due at {at}, comes first in {label}"
         limits = lane.limits(settings)
         if not limits.max_concurrency:
-            return f"{named} is paused because its concurrency limit is 0"
+            return f"{label} is paused because its concurrency limit is 0"
         if limits.max_concurrency <= lane.running:
             return (
-                f"{named} has reached its concurrency limit of {limits.max_concurrency} ({lane.running} "
+                f"{label} has reached its concurrency limit of {limits.max_concurrency} ({lane.running} "
                 "running)"
             )
         if limits.next_start_us(lane.next_start_us, now_us) > now_us:
-            return f"{named} has reached its rate limit of {limits.rate_limit:g} tasks per second"
+            return f"{label} has reached its rate limit of {limits.rate_limit:g} tasks per second"
     running = reader.counts(task.namespace)[State.LEASED]
     if settings.max_concurrency == 0:
         return "the namespace is paused because its concurrency limit is 0"
@@ -199,14 +199,14 @@ def _blocked_by(reader: TaskReader, task: Task, now_us: int) -> str:
             f"the namespace has reached its concurrency limit of {settings.max_concurrency} ({running} "
             "running)"
         )
-    whole = reader.lane(task.namespace)
-    limits = whole.limits(settings)
-    if limits.next_start_us(whole.next_start_us, now_us) > now_us:
+    namespace_lane = reader.lane(task.namespace)
+    limits = namespace_lane.limits(settings)
+    if limits.next_start_us(namespace_lane.next_start_us, now_us) > now_us:
         return f"the namespace has reached its rate limit of {limits.rate_limit:g} tasks per second"
     return ""
 
 
-def states_of(names: object) -> frozenset[State]:
+def parse_states(names: object) -> frozenset[State]:
     """Convert state names to states.
 
     Raises:
@@ -231,9 +231,9 @@ def time_range(request: pb.ListTasksRequest | pb.ChangeTasksRequest) -> tuple[in
         from_us = instant_us(getattr(request, "from"))
     if request.HasField("to"):
         to_us = instant_us(request.to)
-    for field, given in (("from", from_us), ("to", to_us)):
-        if not DELIVER_AT_MIN_US <= given <= DELIVER_AT_MAX_US + 1:
-            raise invalid(field, out_of_range(field, given).problem)
+    for field, timestamp in (("from", from_us), ("to", to_us)):
+        if not DELIVER_AT_MIN_US <= timestamp <= DELIVER_AT_MAX_US + 1:
+            raise invalid(field, out_of_range(field, timestamp).problem)
     if from_us > to_us:
         raise invalid("to", "must not be earlier than the start of the range (from)")
     return from_us, to_us

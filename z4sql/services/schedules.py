@@ -17,11 +17,11 @@ from grpc import StatusCode
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid
-from z4sql.rpc.forwarding import time_left
-from z4sql.rpc.messages import parse, set_instant
-from z4sql.rpc.methods import Context, Methods, may_tell, opened
+from z4sql.rpc.forwarding import time_left_s
+from z4sql.rpc.messages import parse, set_timestamp
+from z4sql.rpc.methods import Context, Methods, can_access, require_open
 from z4sql.services.context import ServiceContext
-from z4sql.services.creation.responses import refusal_error
+from z4sql.services.creation.responses import rejection_error
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.commands import KeyHeld
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
@@ -37,7 +37,7 @@ from z4sql.tasks.schedules import (
 )
 
 PAGE_SIZE: Final = 100
-PAGE_SIZE_MAX: Final = 1_000
+MAX_PAGE_SIZE: Final = 1_000
 _PAGE_BYTES: Final = 2 << 20
 """A page ends with the schedule that reaches this size."""
 _SLICE_S: Final = 0.004
@@ -61,7 +61,7 @@ class Schedules:
         self._forwarding = context.forwarding
         self._reports = context.reports
         self._commands = ScheduleCommands(context.builder)
-        self._turns: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
+        self._locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
         """One lock per schedule, because each change starts from the result of the previous one."""
 
     def register(self, methods: Methods) -> None:
@@ -72,14 +72,16 @@ class Schedules:
 
     async def get(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.GetScheduleRequest, data)
-        found = await self._forwarding.find(lambda: self._found(request.namespace, request.name), context)
+        found = await self._forwarding.find(
+            lambda: self._require_schedule(request.namespace, request.name), context
+        )
         return self._message(found).SerializeToString()
 
     async def list(self, data: bytes, context: Context) -> bytes:
         """Return a page of the schedules in the namespaces that the caller has access to."""
         request = parse(pb.ListSchedulesRequest, data)
-        if request.page_size > PAGE_SIZE_MAX:
-            raise invalid("page_size", f"must not exceed {PAGE_SIZE_MAX}")
+        if request.page_size > MAX_PAGE_SIZE:
+            raise invalid("page_size", f"must not exceed {MAX_PAGE_SIZE}")
         limit = request.page_size or PAGE_SIZE
         try:
             after = bytes.fromhex(request.page_token)
@@ -88,13 +90,13 @@ class Schedules:
                 "page_token", "invalid page token. Pass the next_page_token of the previous page"
             ) from None
         try:
-            found = opened(self._state.reader()).schedules(request.namespace, after)
+            found = require_open(self._state.reader()).schedules(request.namespace, after)
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
         response, size_bytes, last_key = pb.ListSchedulesResponse(), 0, b""
         yield_at_s = time.perf_counter() + _SLICE_S
         for schedule in found:
-            if may_tell(context, schedule.namespace):
+            if can_access(context, schedule.namespace):
                 if len(response.schedules) == limit or size_bytes >= _PAGE_BYTES:
                     response.next_page_token = last_key.hex()
                     break
@@ -109,22 +111,22 @@ class Schedules:
     async def set(self, data: bytes, context: Context) -> bytes:
         """Create or update a schedule. Its name defaults to the name of its namespace."""
         request = parse(pb.SetScheduleRequest, data)
-        given = request.schedule
-        passed = await self._forwarding.unary(Rpc.SET_SCHEDULE, data, context)
-        if passed is not None:
-            return passed.data
+        specified = request.schedule
+        forwarded_response = await self._forwarding.unary(Rpc.SET_SCHEDULE, data, context)
+        if forwarded_response is not None:
+            return forwarded_response.data
         self._reports.check_room()
-        plan = command_pb2.Schedule(**{name: getattr(given, name) for name in _PLANNED})
-        name = given.name or given.namespace
-        async with self._turn(given.namespace, name):
-            now_us = await self._make_owed(given.namespace, name, context)
-            former = self._read(given.namespace, name)
+        plan = command_pb2.Schedule(**{name: getattr(specified, name) for name in _PLANNED})
+        name = specified.name or specified.namespace
+        async with self._lock_for(specified.namespace, name):
+            now_us = await self._create_overdue_tasks(specified.namespace, name, context)
+            previous = self._read(specified.namespace, name)
             try:
-                checked = checked_plan(plan, None if former is None else former.plan, now_us)
+                checked = checked_plan(plan, None if previous is None else previous.plan, now_us)
             except InvalidTask as problem:
                 raise invalid(problem.field, problem.problem) from None
-            await self._store(given.namespace, name, checked, now_us, context)
-            return self._message(self._found(given.namespace, name)).SerializeToString()
+            await self._store(specified.namespace, name, checked, now_us, context)
+            return self._message(self._require_schedule(specified.namespace, name)).SerializeToString()
 
     async def change(self, data: bytes, context: Context) -> bytes:
         """Pause, resume or delete a schedule, or run it immediately."""
@@ -132,46 +134,46 @@ class Schedules:
         kind = request.WhichOneof("change")
         if kind is None:
             raise invalid("change", "is required and must be one of pause, resume, run_now, delete")
-        passed = await self._forwarding.unary(Rpc.CHANGE_SCHEDULE, data, context)
-        if passed is not None:
-            return passed.data
+        forwarded_response = await self._forwarding.unary(Rpc.CHANGE_SCHEDULE, data, context)
+        if forwarded_response is not None:
+            return forwarded_response.data
         namespace, name = request.namespace, request.name or request.namespace
-        async with self._turn(namespace, name):
+        async with self._lock_for(namespace, name):
             if kind == "delete":
-                schedule = self._found(namespace, name)
-                await self._carry_out(lambda: self._commands.set(namespace, name, None), context)
+                schedule = self._require_schedule(namespace, name)
+                await self._execute(lambda: self._commands.set(namespace, name, None), context)
                 return pb.ChangeScheduleResponse(schedule=self._message(schedule)).SerializeToString()
-            now_us = await self._make_owed(namespace, name, context)
-            schedule = self._found(namespace, name)
+            now_us = await self._create_overdue_tasks(namespace, name, context)
+            schedule = self._require_schedule(namespace, name)
             if kind == "run_now":
                 task_id = await self._run_now(schedule, request.request_id, context)
                 response = pb.ChangeScheduleResponse(schedule=self._message(schedule), task_id=task_id)
                 return response.SerializeToString()
             if kind == "pause":
-                await self._carry_out(lambda: self._commands.pause(schedule), context)
+                await self._execute(lambda: self._commands.pause(schedule), context)
             else:
                 schedule.plan.paused = False
                 await self._store(namespace, name, schedule.plan, now_us, context)
-            changed = self._message(self._found(namespace, name))
+            changed = self._message(self._require_schedule(namespace, name))
             return pb.ChangeScheduleResponse(schedule=changed).SerializeToString()
 
     async def _store(
         self, namespace: str, name: str, plan: command_pb2.Schedule, now_us: int, context: Context
     ) -> None:
         """Store a plan. A backlog is kept if the times stay the same, and dropped otherwise."""
-        former = self._read(namespace, name)
-        keep_next = former is not None and former.is_due(now_us) and has_same_times(plan, former.plan)
-        if former is not None and keep_next and self._builder.cluster_version() < 4:
+        previous = self._read(namespace, name)
+        keep_next = previous is not None and previous.is_due(now_us) and has_same_times(plan, previous.plan)
+        if previous is not None and keep_next and self._builder.cluster_version() < 4:
             # No command of version 3 keeps a backlog, but applications repeat their plans at every start.
-            if plan == former.plan:
+            if plan == previous.plan:
                 return
             keep_next = False
-        await self._carry_out(
+        await self._execute(
             lambda: self._commands.set(namespace, name, plan, now_us, keep_next=keep_next), context
         )
 
-    def _turn(self, namespace: str, name: str) -> asyncio.Lock:
-        return self._turns.setdefault((namespace, name), asyncio.Lock())
+    def _lock_for(self, namespace: str, name: str) -> asyncio.Lock:
+        return self._locks.setdefault((namespace, name), asyncio.Lock())
 
     async def _run_now(self, schedule: Schedule, request_id: str, context: Context) -> str:
         """Create one extra task from `schedule`, outside its regular times, and return the task's ID."""
@@ -179,7 +181,7 @@ class Schedules:
         command = self._builder.create_tasks([task_of(schedule)], request_id)
         result = None
         if (data := command.data) is not None:
-            result = await self._forwarding.carry_out(lambda: data, time_left(context))
+            result = await self._forwarding.carry_out(lambda: data, time_left_s(context))
         created = command.outcome(result)
         for problem in created.problems.values():
             if isinstance(problem, KeyHeld):
@@ -190,10 +192,10 @@ class Schedules:
                     reason="SCHEDULE_RUNNING",
                     field="overlap",
                 )
-            raise refusal_error(problem)
+            raise rejection_error(problem)
         return created.ids[0]
 
-    async def _make_owed(self, namespace: str, name: str, context: Context) -> int:
+    async def _create_overdue_tasks(self, namespace: str, name: str, context: Context) -> int:
         """Create the due tasks of a schedule before it changes, unless it is failing or has a large backlog.
 
         Returns:
@@ -205,30 +207,32 @@ class Schedules:
             if schedule is None or not schedule.is_due(now_us):
                 return now_us
             make = partial(
-                self._commands.make_owed, schedule, opened(self._state.reader()).quotas_covering(namespace)
+                self._commands.make_owed,
+                schedule,
+                require_open(self._state.reader()).quotas_covering(namespace),
             )
             try:
-                await self._forwarding.carry_out(make, time_left(context))
+                await self._forwarding.carry_out(make, time_left_s(context))
             except (InvalidTask, QuotaExceeded):
                 break
         return self._commands.clock_us()
 
-    async def _carry_out(self, make: Callable[[], bytes], context: Context) -> None:
-        def made() -> bytes:
+    async def _execute(self, make: Callable[[], bytes], context: Context) -> None:
+        def result() -> bytes:
             try:
                 return make()
             except InvalidTask as problem:
                 raise invalid(problem.field, problem.problem) from None
 
-        await self._forwarding.carry_out(made, time_left(context))
+        await self._forwarding.carry_out(result, time_left_s(context))
 
     def _read(self, namespace: str, name: str) -> Schedule | None:
         try:
-            return opened(self._state.reader()).schedule(namespace, name)
+            return require_open(self._state.reader()).schedule(namespace, name)
         except InvalidTask as problem:
             raise invalid(problem.field, problem.problem) from None
 
-    def _found(self, namespace: str, name: str) -> Schedule:
+    def _require_schedule(self, namespace: str, name: str) -> Schedule:
         schedule = self._read(namespace, name or namespace)
         if schedule is None:
             raise CallError(
@@ -240,7 +244,9 @@ class Schedules:
 
     def _message(self, schedule: Schedule) -> pb.Schedule:
         plan, now_us = schedule.plan, self._commands.clock_us()
-        error = find_error(schedule, opened(self._state.reader()).quotas_covering(schedule.namespace), now_us)
+        error = find_error(
+            schedule, require_open(self._state.reader()).quotas_covering(schedule.namespace), now_us
+        )
         message = pb.Schedule(
             namespace=schedule.namespace,
             name=schedule.name,
@@ -252,9 +258,9 @@ class Schedules:
         )
         # Release 0.2.0 stored expressions that are too large for a response.
         message.cron = plan.cron[:MAX_CRON_LENGTH]
-        set_instant(message.created_at, plan.created_at_us)
+        set_timestamp(message.created_at, plan.created_at_us)
         if schedule.last_us is not None:
-            set_instant(message.last_at, schedule.last_us)
+            set_timestamp(message.last_at, schedule.last_us)
         for at_us in next_times(schedule, _NEXT_TIMES):
-            set_instant(message.next_times.add(), at_us)
+            set_timestamp(message.next_times.add(), at_us)
         return message

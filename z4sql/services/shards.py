@@ -20,16 +20,16 @@ from z4sql.cluster.kv_stores import KeyStores
 from z4sql.cluster.shards import NAMES, REGISTRY
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.errors import CallError, from_raft, invalid, old_members, shortened
-from z4sql.rpc.forwarding import time_left
+from z4sql.rpc.errors import CallError, from_raft, invalid, truncate, upgrade_incomplete
+from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import parse
 from z4sql.rpc.methods import Context, Methods
 from z4sql.services.context import ServiceContext
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
-_LOOK_S: Final = 0.1
-_LOOKS_MAX: Final = 40
-_VOTERS_MAX: Final = 7
+_POLL_S: Final = 0.1
+_MAX_POLLS: Final = 40
+_MAX_VOTERS: Final = 7
 """Maximum number of voters in a shard. It is limited because every voter takes part in every write."""
 
 
@@ -69,8 +69,8 @@ class ShardCalls:
             )
         if request.name in NAMES.values():
             raise invalid("name", f"{request.name!r} is reserved for a built-in shard")
-        if not 1 <= request.replicas <= _VOTERS_MAX:
-            raise invalid("replicas", f"must be between 1 and {_VOTERS_MAX}, got {request.replicas}")
+        if not 1 <= request.replicas <= _MAX_VOTERS:
+            raise invalid("replicas", f"must be between 1 and {_MAX_VOTERS}, got {request.replicas}")
         if request.tags and request.any_tags:
             raise invalid("any_tags", f"cannot be combined with tags ({', '.join(request.tags)})")
         answer = await self._forwarding.unary(Rpc.CREATE_SHARD, data, context)
@@ -78,12 +78,14 @@ class ShardCalls:
             return answer.data
         if request.change:
             return await self._change_shard(request, context)
-        wanted = DesiredShard(request.name, request.replicas, request.spread or ZONE, frozenset(request.tags))
-        await self._see_all(context)
+        desired = DesiredShard(
+            request.name, request.replicas, request.spread or ZONE, frozenset(request.tags)
+        )
+        await self._catch_up(context)
         shard = self._registry.shard(request.name)
         if shard is not None:
-            there = self._registry.shards()[shard]
-            if replace(there, voters=frozenset(), readers=frozenset(), avoided=frozenset()) == wanted:
+            existing = self._registry.shards()[shard]
+            if replace(existing, voters=frozenset(), readers=frozenset(), avoided=frozenset()) == desired:
                 return Empty().SerializeToString()
             raise CallError(
                 StatusCode.ALREADY_EXISTS,
@@ -93,41 +95,41 @@ class ShardCalls:
                 field="name",
             )
         try:
-            await self._find_hosts(wanted)
-            await self._registry.create_shard(wanted, time_left(context))
+            await self._find_hosts(desired)
+            await self._registry.create_shard(desired, time_left_s(context))
         except RaftError as error:
             raise from_raft(error) from None
         self._reconciler.hurry()
         return Empty().SerializeToString()
 
-    async def _find_hosts(self, wanted: DesiredShard) -> None:
+    async def _find_hosts(self, desired: DesiredShard) -> None:
         """Wait until some peer can host a replica. A new leader may not have contacted its peers yet.
 
         Raises:
             CallError: FAILED_PRECONDITION if no peer is suitable.
         """
-        for _ in range(_LOOKS_MAX):
-            if self._reconciler.hosts_for(wanted):
+        for _ in range(_MAX_POLLS):
+            if self._reconciler.hosts_for(desired):
                 return
-            await asyncio.sleep(_LOOK_S)
-        raise _no_host(wanted)
+            await asyncio.sleep(_POLL_S)
+        raise _no_eligible_peer(desired)
 
     async def _change_shard(self, request: pb.CreateShardRequest, context: Context) -> bytes:
-        shard, former = await self._find(request.name, "name", context)
-        if request.replicas < len(former.voters):
+        shard, previous = await self._find(request.name, "name", context)
+        if request.replicas < len(previous.voters):
             raise invalid(
                 "replicas",
-                f"must be at least {len(former.voters)}, because replicas were added explicitly on "
-                f"{' and '.join(sorted(former.voters))}. Run `z4t replica delete` first",
+                f"must be at least {len(previous.voters)}, because replicas were added explicitly on "
+                f"{' and '.join(sorted(previous.voters))}. Run `z4t replica delete` first",
             )
-        wanted = replace(
-            former,
+        desired = replace(
+            previous,
             copies=request.replicas,
-            spread=request.spread or former.spread,
-            tags=frozenset() if request.any_tags else frozenset(request.tags) or former.tags,
+            spread=request.spread or previous.spread,
+            tags=frozenset() if request.any_tags else frozenset(request.tags) or previous.tags,
         )
         try:
-            await self._registry.place_shard(shard, former, wanted, time_left(context))
+            await self._registry.place_shard(shard, previous, desired, time_left_s(context))
         except RaftError as error:
             raise from_raft(error) from None
         self._reconciler.hurry()
@@ -138,13 +140,13 @@ class ShardCalls:
         answer = await self._forwarding.unary(Rpc.DELETE_SHARD, data, context)
         if answer is not None:
             return answer.data
-        await self._see_all(context)
+        await self._catch_up(context)
         if self._registry.is_deleted(request.name):
             # Succeed, because a client retries if it lost the response in a leader change.
             return Empty().SerializeToString()
-        shard, wanted = await self._find(request.name, "name", context)
+        shard, desired = await self._find(request.name, "name", context)
         try:
-            await self._registry.delete_shard(shard, wanted.name, time_left(context))
+            await self._registry.delete_shard(shard, desired.name, time_left_s(context))
         except RaftError as error:
             raise from_raft(error) from None
         self._reconciler.hurry()
@@ -156,22 +158,24 @@ class ShardCalls:
         answer = await self._forwarding.unary(Rpc.PLACE_REPLICA, data, context)
         if answer is not None:
             return answer.data
-        shard, wanted = await self._find(request.shard, "shard", context)
+        shard, desired = await self._find(request.shard, "shard", context)
         status = self._host.status()
         name = request.member_id
-        is_wanted = request.undo and name in wanted.voters | wanted.readers
-        if status is None or not (is_wanted or any(each.name == name for each in status.membership.members)):
+        is_unchanged = request.undo and name in desired.voters | desired.readers
+        if status is None or not (
+            is_unchanged or any(each.name == name for each in status.membership.members)
+        ):
             raise CallError(
                 StatusCode.NOT_FOUND, f"member_id: unknown peer {name!r}", reason="UNKNOWN_MEMBER"
             )
-        former, place = wanted, self._reconciler.places().get(shard, ShardPlace())
+        previous, placement = desired, self._reconciler.places().get(shard, ShardPlace())
         if request.undo:
-            wanted = _without(former, name, place)
+            desired = _remove_replica(previous, name, placement)
         else:
             host = self._registry.desired_state().hosts.get(name, DesiredHost())
-            wanted = _with(former, name, host, place, is_reader=request.reader)
+            desired = _add_replica(previous, name, host, placement, is_reader=request.reader)
         try:
-            await self._registry.place_shard(shard, former, wanted, time_left(context))
+            await self._registry.place_shard(shard, previous, desired, time_left_s(context))
         except RaftError as error:
             raise from_raft(error) from None
         self._reconciler.hurry()
@@ -180,14 +184,14 @@ class ShardCalls:
     async def propose(self, data: bytes, context: Context) -> bytes:
         """Propose a raw command to a key-value shard. This works on any peer, even one without a replica."""
         request = parse(pb.ShardRequest, data)
-        sets = _checked_sets(request.data)
+        sets = _validate_sets(request.data)
         shard = await self._stores.find(request.shard)
         if sets:
             self._reports.check_room(shard)
         try:
-            answer = await self._bus.propose(shard, request.data, time_left(context))
+            answer = await self._bus.propose(shard, request.data, time_left_s(context))
         except RaftError as error:
-            raise _told(error) from None
+            raise _convert_bus_error(error) from None
         return pb.ShardResponse(data=answer).SerializeToString()
 
     async def query(self, data: bytes, context: Context) -> bytes:
@@ -196,10 +200,10 @@ class ShardCalls:
         shard = await self._stores.find(request.shard)
         try:
             answer = await self._bus.query(
-                shard, request.data, time_left(context), linearizable=not request.stale
+                shard, request.data, time_left_s(context), linearizable=not request.stale
             )
         except RaftError as error:
-            raise _told(error) from None
+            raise _convert_bus_error(error) from None
         return pb.ShardResponse(data=answer).SerializeToString()
 
     async def _find(self, name: str, field: str, context: Context) -> tuple[ShardId, DesiredShard]:
@@ -208,104 +212,104 @@ class ShardCalls:
         Raises:
             CallError: NOT_FOUND for the request field `field` if there is no such shard.
         """
-        await self._see_all(context)
+        await self._catch_up(context)
         shard = self._registry.shard(name)
         if shard is None:
-            everywhere = " (a built-in shard cannot be used here)" if name in NAMES.values() else ""
+            hint = " (a built-in shard cannot be used here)" if name in NAMES.values() else ""
             raise CallError(
                 StatusCode.NOT_FOUND,
-                f"{field}: unknown shard {name!r}{everywhere}. Run `z4t shard list` to list the shards",
+                f"{field}: unknown shard {name!r}{hint}. Run `z4t shard list` to list the shards",
                 reason="UNKNOWN_SHARD",
                 field=field,
             )
         return shard, self._registry.shards()[shard]
 
-    async def _see_all(self, context: Context) -> None:
+    async def _catch_up(self, context: Context) -> None:
         """Wait until the local replica of the registry has applied all acknowledged writes.
 
         Raises:
             CallError: If the registry does not exist yet or has no leader.
         """
         if self._host.status(REGISTRY) is None:
-            raise old_members("cannot manage shards")
+            raise upgrade_incomplete("cannot manage shards")
         try:
-            await self._host.barrier(time_left(context), REGISTRY)
+            await self._host.barrier(time_left_s(context), REGISTRY)
         except RaftError as error:
             raise from_raft(error) from None
 
 
-def _no_host(wanted: DesiredShard) -> CallError:
-    field, which = (
-        ("tags", f" with the tags {', '.join(sorted(wanted.tags))}") if wanted.tags else ("name", "")
+def _no_eligible_peer(desired: DesiredShard) -> CallError:
+    field, tag_filter = (
+        ("tags", f" with the tags {', '.join(sorted(desired.tags))}") if desired.tags else ("name", "")
     )
     return CallError(
         StatusCode.FAILED_PRECONDITION,
-        f"{field}: no peer{which} is available for a replica. A peer can host at most {COPIES_MAX} "
+        f"{field}: no peer{tag_filter} is available for a replica. A peer can host at most {COPIES_MAX} "
         "user-created shards",
         reason="NO_ELIGIBLE_PEER",
         field=field,
     )
 
 
-def _with(
-    wanted: DesiredShard, name: str, host: DesiredHost, place: ShardPlace, *, is_reader: bool
+def _add_replica(
+    desired: DesiredShard, name: str, host: DesiredHost, placement: ShardPlace, *, is_reader: bool
 ) -> DesiredShard:
-    """Return `wanted` with an additional replica on the peer `name`.
+    """Return `desired` with an additional replica on the peer `name`.
 
     Raises:
         CallError: If the peer already has a conflicting replica or is not allowed to have this one.
     """
-    if name in wanted.readers | wanted.voters:
-        if (name in wanted.readers) == is_reader:
-            return wanted
+    if name in desired.readers | desired.voters:
+        if (name in desired.readers) == is_reader:
+            return desired
         raise invalid(
             "member_id", f"{name} already has a replica with a different role. Run `z4t replica delete` first"
         )
-    if name in place.voters:
-        raise invalid("member_id", f"{name} already has a voting replica of {wanted.name}")
+    if name in placement.voters:
+        raise invalid("member_id", f"{name} already has a voting replica of {desired.name}")
     if host.is_draining:
         raise invalid(
             "member_id",
             f"cannot add a replica on {name} because it is draining. Run `z4t drain {name} --undo` first",
         )
     if is_reader:
-        return replace(wanted, readers=wanted.readers | {name})
+        return replace(desired, readers=desired.readers | {name})
     if READER in host.tags:
         raise invalid("member_id", f"{name} is a reader and cannot host a voting replica. Pass --learner")
-    if wanted.copies == _VOTERS_MAX:
-        raise invalid("shard", f"{wanted.name} already has the maximum of {_VOTERS_MAX} voting replicas")
+    if desired.copies == _MAX_VOTERS:
+        raise invalid("shard", f"{desired.name} already has the maximum of {_MAX_VOTERS} voting replicas")
     return replace(
-        wanted, copies=wanted.copies + 1, voters=wanted.voters | {name}, avoided=wanted.avoided - {name}
+        desired, copies=desired.copies + 1, voters=desired.voters | {name}, avoided=desired.avoided - {name}
     )
 
 
-def _without(wanted: DesiredShard, name: str, place: ShardPlace) -> DesiredShard:
-    """Return `wanted` without the replica that `_with` added on the peer `name`.
+def _remove_replica(desired: DesiredShard, name: str, placement: ShardPlace) -> DesiredShard:
+    """Return `desired` without the replica that `_add_replica` added on the peer `name`.
 
     Raises:
         CallError: If the replica was placed automatically rather than by name.
     """
-    if name in wanted.readers:
-        return replace(wanted, readers=wanted.readers - {name})
-    if name in wanted.voters:
+    if name in desired.readers:
+        return replace(desired, readers=desired.readers - {name})
+    if name in desired.voters:
         # The replica count may have been lowered since. Keep at least 1, because 0 means a replica on every
         # peer.
         return replace(
-            wanted,
-            copies=max(1, wanted.copies - 1),
-            voters=wanted.voters - {name},
-            avoided=wanted.avoided | {name},
+            desired,
+            copies=max(1, desired.copies - 1),
+            voters=desired.voters - {name},
+            avoided=desired.avoided | {name},
         )
-    if name in wanted.avoided or name not in place.voters:
-        return wanted
+    if name in desired.avoided or name not in placement.voters:
+        return desired
     raise invalid(
         "member_id",
-        f"the replica of {wanted.name} on {name} was placed automatically. Run `z4t drain {name}` to "
+        f"the replica of {desired.name} on {name} was placed automatically. Run `z4t drain {name}` to "
         "move all replicas off the peer",
     )
 
 
-def _checked_sets(data: bytes) -> list[kv.Set]:
+def _validate_sets(data: bytes) -> list[kv.Set]:
     """Return the set operations in an encoded command, after checking its key and lease names.
 
     The names must be UTF-8, because the other APIs return them as strings.
@@ -315,16 +319,16 @@ def _checked_sets(data: bytes) -> list[kv.Set]:
     """
     command = parse(kv.Command, data)
     operations = command.batch.operations
-    sets = [command.set] * command.HasField("set") + [one.set for one in operations if one.HasField("set")]
+    sets = [command.set] * command.HasField("set") + [item.set for item in operations if item.HasField("set")]
     for name in (command.lease.name, *(key.key for key in sets), *(key.lease for key in sets)):
         try:
             name.decode()
         except UnicodeDecodeError:
-            raise invalid("data", f"the name {shortened(repr(name))} is not valid UTF-8") from None
+            raise invalid("data", f"the name {truncate(repr(name))} is not valid UTF-8") from None
     return sets
 
 
-def _told(error: RaftError) -> CallError:
+def _convert_bus_error(error: RaftError) -> CallError:
     """Convert an error from the shard bus into the error for the client."""
     if isinstance(error, CommandRefused) and not isinstance(error, NotLeader):
         return invalid("data", str(error))

@@ -37,7 +37,7 @@ class StateCheck:
         self._state = context.state
         self._registry = context.registry
         self._directory = directory
-        self._hashing = asyncio.Lock()
+        self._hash_lock = asyncio.Lock()
 
     def register(self, methods: Methods) -> None:
         methods.unary(Rpc.CHECK_STATE, self.check_state)
@@ -51,7 +51,7 @@ class StateCheck:
         """
         request = parse(pb.CheckStateRequest, data)
         await self._wait_applied(request.applied_index, context.time_remaining())
-        async with self._hashing:
+        async with self._hash_lock:
             reader = self._state.reader()
             if reader is None:
                 raise _unavailable(f"{self._name} is not a member of a cluster")
@@ -68,17 +68,17 @@ class StateCheck:
             )
             try:
                 for shard in used_shards(self._host):
-                    response.shards.append(await self._hashed(shard))
+                    response.shards.append(await self._hash_shard(shard))
             except RaftError as error:
                 raise _unavailable(f"cannot read all shards on {self._name}: {error}") from None
         return response.SerializeToString()
 
-    async def _hashed(self, shard: ShardId) -> pb.ShardState:
+    async def _hash_shard(self, shard: ShardId) -> pb.ShardState:
         """Hash a key-value shard, using a temporary checkpoint so that concurrent writes do not interfere."""
         copy = self._directory / f"check-{shard}"
         try:
             applied = await self._host.checkpoint(copy, shard)
-            state_hash = await asyncio.to_thread(_hash_of, copy)
+            state_hash = await asyncio.to_thread(_hash_store, copy)
         finally:
             await asyncio.to_thread(shutil.rmtree, copy, ignore_errors=True)
         name = names_of_shards(self._registry).get(shard, f"shard {shard}")
@@ -97,7 +97,7 @@ class StateCheck:
             ) from None
 
 
-def _hash_of(directory: Path) -> str:
+def _hash_store(directory: Path) -> str:
     """Hash every key and value of the store in `directory`. This blocks, so run it in a thread.
 
     Raises:

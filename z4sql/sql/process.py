@@ -28,7 +28,7 @@ import structlog
 import uvloop
 
 from z4sql.access.tls import TlsFiles, server_context
-from z4sql.access.users import AccessBook
+from z4sql.access.users import UserStore
 from z4sql.runtime.logging import configure_logging
 from z4sql.runtime.tuning import tune_memory
 from z4sql.sql.catalog.catalog import Z4Catalog
@@ -115,7 +115,7 @@ async def _serve(options: ProcessOptions) -> int:
     catalog = Z4Catalog()
     queries = QueryService(copy, engine, catalog, QuerySettings(max_concurrency=options.queries_max))
     connections = ConnectionRegistry()
-    book = AccessBook(options.access_file) if options.access_file else None
+    book = UserStore(options.access_file) if options.access_file else None
     facts: dict[str, str | int | float | None] = {"hostname": socket.gethostname()}
     front = Front(
         queries,

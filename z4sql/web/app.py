@@ -26,7 +26,7 @@ from h2rpc.sockets import address_text
 from raftcore import RaftError
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import METRICS, SQL, Guard, decode_authorization
-from z4sql.rpc.errors import CallError, shortened
+from z4sql.rpc.errors import CallError, truncate
 from z4sql.rpc.health import Health
 from z4sql.rpc.methods import Methods, as_call_error
 from z4sql.web.bodies import Bodies
@@ -141,7 +141,7 @@ async def _other_method(request: Request, _error: Exception) -> Response:
     """Respond with 405 and list the allowed methods of all routes that match the path."""
     found = (one for one in request.app.routes if one.matches(request.scope)[0] is not Match.NONE)
     allowed = ", ".join(sorted({method for route in found for method in route.methods or ()}))
-    problem = f"{shortened(request.url.path)} takes {allowed}, and not {shortened(request.method)}"
+    problem = f"{truncate(request.url.path)} takes {allowed}, and not {truncate(request.method)}"
     error = CallError(StatusCode.UNIMPLEMENTED, problem)
     return error_response(error, HTTPStatus.METHOD_NOT_ALLOWED, {"allow": allowed})
 

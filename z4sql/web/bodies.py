@@ -9,8 +9,8 @@ from typing import Final
 from grpc import StatusCode
 from starlette.requests import ClientDisconnect, Request
 
-from z4sql.rpc.errors import TOO_LARGE, CallError, busy, malformed
-from z4sql.rpc.request_memory import Holder, RequestMemory
+from z4sql.rpc.errors import TOO_LARGE, CallError, buffer_full, malformed
+from z4sql.rpc.request_memory import RequestMemory, Reservation
 
 HELD_BYTES_MAX: Final = 64 << 20
 _PATIENCE_S: Final = 60.0
@@ -41,10 +41,10 @@ class Bodies:
             yield await _arrived(request, holder, bytes_max)
 
 
-async def _arrived(request: Request, holder: Holder, bytes_max: int) -> bytes:
+async def _arrived(request: Request, holder: Reservation, bytes_max: int) -> bytes:
     data = bytearray()
     try:
-        async with holder.yielding(busy(), _PATIENCE_S):
+        async with holder.yielding(buffer_full(), _PATIENCE_S):
             async for part in request.stream():
                 before = len(data)
                 data += part

@@ -14,7 +14,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import EXPLAIN, Guard
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.messages import namespace_message, task_message
-from z4sql.rpc.methods import LocalCall, opened
+from z4sql.rpc.methods import LocalCall, require_open
 from z4sql.services.context import ServiceContext
 from z4sql.services.live_tables import LiveTables
 from z4sql.services.read_tasks import TaskReads
@@ -46,7 +46,7 @@ class Explanations:
             if admitted:
                 admitted.check(asked.SerializeToString())
             task = await self._reads.find(asked, LocalCall((), None))
-            reader, now_us = opened(self._state.reader()), self._clock.now_us()
+            reader, now_us = require_open(self._state.reader()), self._clock.now_us()
             settings = reader.settings(namespace)
         except CallError as error:
             return error_response(error)

@@ -39,8 +39,8 @@ from z4sql.rpc.errors import (
     CallError,
     invalid,
     malformed,
-    shortened,
-    stopped,
+    shutting_down,
+    truncate,
 )
 from z4sql.rpc.methods import LocalCall, Methods
 from z4sql.web.bodies import Bodies, client_left, too_large
@@ -154,7 +154,7 @@ class JsonCalls:
             # Unauthenticated clients can trigger this search. Comparing only method names is much cheaper.
             near = nearest(path.rpartition("/")[2], self._path_of)
             hint = f"; did you mean {self._path_of[near]}?" if near else ""
-            problem = f"there is no {shortened(path)}{hint}"
+            problem = f"there is no {truncate(path)}{hint}"
             return error_response(CallError(StatusCode.UNIMPLEMENTED, problem), HTTPStatus.NOT_FOUND)
         try:
             if request.method != "POST":
@@ -344,7 +344,7 @@ async def while_connected(request: Request, work: Awaitable[T], limit_s: float |
             raise client_left()
         raise TimeoutError
     except asyncio.CancelledError:
-        raise stopped() from None
+        raise shutting_down() from None
     finally:
         watching.cancel()
         working.cancel()

@@ -23,7 +23,7 @@ from google.protobuf import json_format
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from z4sql.rpc.errors import invalid, malformed, shortened
+from z4sql.rpc.errors import invalid, malformed, truncate
 
 TEXT: Final = "_text"
 MEMBERS_MAX: Final = 10_000
@@ -176,7 +176,7 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     "".join(members).encode()  # Raises ValueError if a key contains a lone surrogate.
     if len(members) != len(pairs):
         ((twice, _),) = Counter(name for name, _ in pairs).most_common(1)
-        raise ValueError(f"{shortened(twice)!r} is given twice")
+        raise ValueError(f"{truncate(twice)!r} is given twice")
     return members
 
 
@@ -192,7 +192,7 @@ def _fill(message: Message, given: object, within: str) -> None:
         if place is None:
             known = ", ".join(field.name for field in message.DESCRIPTOR.fields) or "none"
             hint = did_you_mean(name, places.keys() - chain(*_FORMER_KEYS.values())) or f"known: {known}"
-            raise invalid(within + shortened(name), f"there is no such field; {hint}")
+            raise invalid(within + truncate(name), f"there is no such field; {hint}")
         field = place.field
         # An omitted filter selects all tasks, which an explicitly empty one must never do.
         if field.name in _FILTERS and (value is None or value == []):
@@ -257,7 +257,7 @@ def _set_value(message: Message, place: _Place, value: object, path: str) -> Non
 
 def _shown(value: object) -> str:
     """Return the start of `value` as JSON for an error message, without encoding the rest."""
-    return shortened("".join(islice(json.JSONEncoder().iterencode(value), _SHOWN_MAX + 1)))
+    return truncate("".join(islice(json.JSONEncoder().iterencode(value), _SHOWN_MAX + 1)))
 
 
 def _check_form(field: FieldDescriptor, value: object) -> None:

@@ -23,7 +23,7 @@ from starlette.types import Receive, Scope, Send
 from h2rpc.sockets import address_text
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc.errors import CallError, invalid, malformed, shortened
+from z4sql.rpc.errors import CallError, invalid, malformed, truncate
 from z4sql.rpc.methods import LocalCall, Methods
 from z4sql.services.kv import KEY_CHANGED
 from z4sql.web.bodies import Bodies
@@ -100,7 +100,7 @@ class KeyPages:
             self._admit(Rpc.SET_KEY, request)
             _check_query(request, "shard", *(("ttl_ms", "lease") if kind == RAW else ()))
             if (packing := request.headers.get("content-encoding", "identity")) != "identity":
-                raise invalid("content-encoding", f"must be identity here, is {shortened(packing)!r}")
+                raise invalid("content-encoding", f"must be identity here, is {truncate(packing)!r}")
             asked = pb.SetKeyRequest(
                 key=_key_of(request), expected_version=_expected(request), shard=_shard_of(request)
             )
@@ -179,7 +179,7 @@ def _watched(request: Request) -> tuple[pb.WatchKeysRequest, int]:
     last = request.headers.get("last-event-id", "")
     index, version, store = parts if len(parts := last.split("-")) == _PARTS else ("0", "0", "0")
     if last and len(parts) != _PARTS:
-        raise invalid("last-event-id", f"must be the id of an event, is {shortened(last)!r}")
+        raise invalid("last-event-id", f"must be the id of an event, is {truncate(last)!r}")
     asked = pb.WatchKeysRequest(
         prefix=request.query_params.get("prefix", ""),
         from_index=_whole(index, "last-event-id") if last else _number(request, "from"),
@@ -266,7 +266,7 @@ def _shard_of(request: Request) -> str:
 def _whole(text: str, field: str) -> int:
     if text.isascii() and text.isdecimal() and len(text) <= _DIGITS_MAX and int(text) <= _UINT64_MAX:
         return int(text)
-    raise invalid(field, f"must be a whole number of up to 64 bits, is {shortened(text)!r}")
+    raise invalid(field, f"must be a whole number of up to 64 bits, is {truncate(text)!r}")
 
 
 def _number(request: Request, name: str) -> int:
@@ -282,7 +282,7 @@ def _check_query(request: Request, *known: str) -> None:
     for name in request.query_params:
         if name not in known:
             takes = f"known: {', '.join(known)}" if known else "give it in the body"
-            raise invalid(shortened(name), f"there is no such parameter here; {takes}")
+            raise invalid(truncate(name), f"there is no such parameter here; {takes}")
 
 
 def _is_stale(request: Request) -> bool:
@@ -297,7 +297,7 @@ def _expected(request: Request) -> int | None:
     """
     if (absent := request.headers.get("if-none-match")) is not None:
         if absent.strip() != "*":
-            raise invalid("if-none-match", f"must be *, is {shortened(absent)!r}; if-match takes a version")
+            raise invalid("if-none-match", f"must be *, is {truncate(absent)!r}; if-match takes a version")
         return 0
     given = request.headers.get("if-match")
     return None if given is None else _whole(given.strip().removeprefix('"').removesuffix('"'), "if-match")
@@ -322,7 +322,7 @@ def _fill(asked: pb.SetKeyRequest, body: bytes) -> None:
     for name in given:
         if name not in _FIELDS:
             hint = did_you_mean(name, _FIELDS)
-            raise invalid(shortened(name), f"there is no such field{hint and f'; {hint}'}")
+            raise invalid(truncate(name), f"there is no such field{hint and f'; {hint}'}")
     if ("value" in given) == ("value_base64" in given):
         raise invalid("value", "is required: text; or value_base64 for other bytes")
     for name in ("value", "value_base64", "lease"):
@@ -344,7 +344,7 @@ def _fill(asked: pb.SetKeyRequest, body: bytes) -> None:
 
 def _check_text(name: str, value: object) -> None:
     if not isinstance(value, str):
-        raise invalid(name, f"must be a text, is {shortened(json.dumps(value))}")
+        raise invalid(name, f"must be a text, is {truncate(json.dumps(value))}")
     try:
         value.encode()
     except UnicodeEncodeError:

@@ -38,7 +38,7 @@ from z4sql.diagnostics.alerts import (
 )
 from z4sql.rpc.auth import OVERVIEW, Guard
 from z4sql.rpc.errors import CallError
-from z4sql.rpc.methods import opened
+from z4sql.rpc.methods import require_open
 from z4sql.services.context import ServiceContext
 from z4sql.services.live_tables import LiveTables
 from z4sql.tasks.reader import TaskReader
@@ -228,7 +228,7 @@ class Overview:
 
     async def _work_out(self, view: _View, user: str, grant: Grant) -> bytes:
         now = datetime.fromtimestamp(self._clock.now_us() / 1e6, UTC)
-        reader = opened(self._state.reader())
+        reader = require_open(self._state.reader())
         try:
             spaces = await asyncio.to_thread(_namespaces, reader, grant, now, self._dues)
         except StorageError:
@@ -354,7 +354,7 @@ class Overview:
         if not asked.charted:
             return _Charts(now)
         lately = _for_sql(now - _LATELY)
-        laned = await asyncio.to_thread(_with_lanes, opened(self._state.reader()), asked.charted)
+        laned = await asyncio.to_thread(_with_lanes, require_open(self._state.reader()), asked.charted)
         chart, sizes, errors, hour, held = await asyncio.gather(
             self._select(user, _CHART, asked.charted, begin, end),
             self._select(user, _LATENESS, asked.charted, begin, now),

@@ -17,13 +17,13 @@ from raftcore.transport.base import PeerRefused, Unreachable
 from raftcore.transport.frames import encode_frame
 from raftcore.transport.grpc_transport import SERVICE, GrpcTransport
 from tests.raftcore.transport.test_grpc import heartbeat, station, until
-from z4sql.access.certificates import make_set
+from z4sql.access.certificates import create_certificates
 from z4sql.access.tls import TlsFiles, client_contexts, server_context
 
 
 @pytest.fixture
 def tls(tmp_path: Path) -> dict[str, Any]:
-    make_set(tmp_path, ["any"], ["127.0.0.1"])
+    create_certificates(tmp_path, ["any"], ["127.0.0.1"])
     files = TlsFiles(tmp_path / "any.crt", tmp_path / "any.key", tmp_path / "ca.crt")
     return {
         "server_tls": server_context(files, clients="required", alpn=["h2"]),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from z4sql.proto import z4_pb2 as pb
-from z4sql.services.creation.responses import created_task, task_field
+from z4sql.services.creation.responses import encode_created_task, task_field
 from z4sql.tasks.keys import format_id
 
 pytestmark = pytest.mark.fast
@@ -27,7 +27,7 @@ def _request(**fields: object) -> pb.CreateTaskRequest:
 )
 def test_response_task_matches_request(request_: pb.CreateTaskRequest) -> None:
     data = request_.SerializeToString()
-    answer = pb.CreateTaskResponse.FromString(task_field(created_task(data, request_, _ID)))
+    answer = pb.CreateTaskResponse.FromString(task_field(encode_created_task(data, request_, _ID)))
     task = answer.task
     assert (task.id, task.namespace, task.payload, task.state) == (_ID, "n", b"\0p", "scheduled")
     assert dict(task.metadata) == {"b": "2", "a": "ü"}
@@ -40,7 +40,7 @@ def test_unknown_request_fields_are_not_echoed() -> None:
     """Field 15 is a string in `Task`, so echoing invalid UTF-8 would make the response undecodable."""
     data = _request().SerializeToString() + bytes([15 << 3 | 2, 1, 0xFF])
     request = pb.CreateTaskRequest.FromString(data)
-    task = pb.Task.FromString(created_task(data, request, _ID))
+    task = pb.Task.FromString(encode_created_task(data, request, _ID))
     assert task.last_error == ""
 
 
@@ -48,5 +48,5 @@ def test_unknown_request_fields_are_not_echoed() -> None:
 def test_response_state_is_expired_when_expiry_is_in_the_past(expires_s: int, state: str) -> None:
     request = pb.CreateTaskRequest(namespace="n")
     request.expire_at.seconds = expires_s
-    task = pb.Task.FromString(created_task(b"", request, _ID, clock_us=lambda: _DUE_S * 1_000_000))
+    task = pb.Task.FromString(encode_created_task(b"", request, _ID, clock_us=lambda: _DUE_S * 1_000_000))
     assert task.state == state

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pymysql
 
-from z4sql.access.certificates import make_set
-from z4sql.access.users import new_token, password_hashes, password_text, token_hash
+from z4sql.access.certificates import create_certificates
+from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask, Tls
 
@@ -52,7 +52,7 @@ def _tasks() -> Iterator[NewTask]:
 def matrix_peer(directory: Path) -> Iterator[MatrixPeer]:
     """Run a peer with the sample tasks. It accepts both TLS and plaintext, so both can be tested."""
     certificates, access, token = directory / "certificates", directory / "access.toml", new_token()
-    make_set(certificates, ["peer1"], ["localhost", "127.0.0.1"])
+    create_certificates(certificates, ["peer1"], ["localhost", "127.0.0.1"])
     access.write_text(f"""
 peer_token = "{"p" * 40}"
 [users.admin]
@@ -61,7 +61,7 @@ tokens = ["{token_hash(token).hex()}"]
 [users.{USER}]
 roles = ["read"]
 namespaces = ["*"]
-passwords = ["{password_text(password_hashes(PASSWORD))}"]
+passwords = ["{format_password_hashes(password_hashes(PASSWORD))}"]
 """)
     with LocalCluster(directory, free_ports(1)) as cluster:
         (peer,) = cluster.peers

@@ -39,7 +39,7 @@ from playwright.sync_api import (
 
 from tests.delivery.streams import wait_for
 from tests.web.test_app_endpoints import Answer, ask
-from z4sql.access.users import new_token, password_hashes, password_text, token_hash
+from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, Dead, NewTask, Task, Worker
 
@@ -125,7 +125,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         'peer_token = "between"\n'
         + "".join(
             f'[users.{name}]\nroles = {roles}\nnamespaces = {names}\ntokens = ["{token_hash(token).hex()}"]\n'
-            f'passwords = ["{password_text(password_hashes(PASSWORD))}"]\n'
+            f'passwords = ["{format_password_hashes(password_hashes(PASSWORD))}"]\n'
             for name, (roles, names, token) in USERS.items()
         )
     )

@@ -320,7 +320,7 @@ def _is_removed(call: Any) -> bool:
     """Return True if `call` failed because the peer has been removed from its cluster."""
     from z4sql.rpc.errors import REMOVED, CallError
 
-    return CallError.as_said(call).reason == REMOVED
+    return CallError.from_rpc_error(call).reason == REMOVED
 
 
 def _describe_missing_leader(options: argparse.Namespace, info: pb.ClusterInfo, shard: str = TASKS) -> str:

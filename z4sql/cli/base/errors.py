@@ -114,7 +114,7 @@ def _report_rpc_error(error: Any) -> int:
         details = f"the peer cannot be reached: is it up, and is this its service port? ({details})"
     elif "failed to connect" in details:
         details = f"no z4 service there: {NO_SERVICE_HINT} ({details})"
-    elif code is grpc.StatusCode.UNAVAILABLE and CallError.as_said(error).is_lost:
+    elif code is grpc.StatusCode.UNAVAILABLE and CallError.from_rpc_error(error).is_lost:
         details = f"the peer, or the network, broke off amid the call: retry ({details})"
     report(details)
     match code:

@@ -80,7 +80,7 @@ def _save(options: argparse.Namespace, file: str) -> None:
                 info, size_bytes = _received(options, written)
             break
         except grpc.RpcError as error:
-            said = CallError.as_said(error)
+            said = CallError.from_rpc_error(error)
             if not tries or said.code is not grpc.StatusCode.UNAVAILABLE or said.reason == SHARD_MISSING:
                 raise
         # The next attempt may reach a different peer.

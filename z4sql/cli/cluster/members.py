@@ -242,7 +242,7 @@ def call_admin(
             answer.ParseFromString(data)
             return
         except grpc.RpcError as error:
-            said, code = CallError.as_said(error), error.code()
+            said, code = CallError.from_rpc_error(error), error.code()
             if said.reason == OUTCOME_UNKNOWN or (said.is_lost and code is grpc.StatusCode.UNAVAILABLE):
                 unknown = (
                     f"{chosen}, or the leader behind it, ended while it had the call: "

@@ -20,36 +20,47 @@ from z4sql.rpc.errors import (
     from_raft,
     invalid,
     no_leader,
-    undecided,
+    outcome_unknown,
 )
 from z4sql.rpc.limits import MAX_BATCH_METADATA_BYTES
 from z4sql.rpc.messages import instant_us, parse
 from z4sql.services.context import ServiceContext
-from z4sql.services.creation.forwarder import GROUP_BYTES, Done, ForLeader, Forwarder, Made
-from z4sql.services.creation.responses import BatchAnswer, count_created, encode_batch_response, refusal_error
+from z4sql.services.creation.forwarder import (
+    GROUP_BYTES,
+    CreateCallback,
+    CreateResult,
+    Forwarder,
+    QueuedCreate,
+)
+from z4sql.services.creation.responses import (
+    BatchResponse,
+    count_created,
+    encode_batch_response,
+    rejection_error,
+)
 from z4sql.tasks.commands import CreateCommand
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.model import METADATA_BYTES_MAX, METADATA_PAIRS_MAX, PAYLOAD_BYTES_MAX, NewTask, check_sizes
 
-COMMAND_TASKS_MAX: Final = 1_000
-GATHERED_TASKS_MAX: Final = 256
+MAX_TASKS_PER_COMMAND: Final = 1_000
+MAX_GATHERED_TASKS: Final = 256
 """The number of buffered creates at which a command is proposed immediately.
 
 It is a third of the window of the create streams, so that one group can be replicating, one can be queued and
 one can be filling.
 """
-_TASK_BYTES_MAX = PAYLOAD_BYTES_MAX + (64 << 10)
+_MAX_TASK_BYTES = PAYLOAD_BYTES_MAX + (64 << 10)
 """An upper bound on the size of a valid request. Forwarding a larger one could fail its whole batch."""
 _NOTHING_DONE = frozenset({StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED})
 
 
 @dataclass(slots=True)
-class _Single:
+class _PendingCreate:
     """One create that is waiting to be added to a command."""
 
     data: bytes
     request: pb.CreateTaskRequest
-    done: Done
+    done: CreateCallback
 
 
 class Creator:
@@ -61,16 +72,16 @@ class Creator:
         self._forwarding = context.forwarding
         self._reports = context.reports
         self._forwarder = Forwarder(context.forwarding, self.lead_batch)
-        self._arrived: list[_Single] = []
-        self._arrived_bytes = 0
-        self._batch = OpenBatch(self._propose_arrived)
+        self._pending: list[_PendingCreate] = []
+        self._pending_bytes = 0
+        self._batch = OpenBatch(self._propose_pending)
 
     async def close(self) -> None:
         await self._forwarder.close()
 
     def create(
-        self, data: bytes, request: pb.CreateTaskRequest, done: Done, *, pipelined: bool = False
-    ) -> ForLeader | None:
+        self, data: bytes, request: pb.CreateTaskRequest, done: CreateCallback, *, pipelined: bool = False
+    ) -> QueuedCreate | None:
         """Create one task, locally on the leader or through the forwarder on a follower.
 
         A command costs far more than a task, so all creates that arrive in one loop iteration share a
@@ -88,81 +99,83 @@ class Creator:
         Raises:
             CallError: If the request is rejected immediately. In that case, `done` is not called.
         """
-        if len(data) > _TASK_BYTES_MAX:
+        if len(data) > _MAX_TASK_BYTES:
             raise _too_large(request)
         if not self._forwarding.leads:
             return self._forwarder.add(data, done)
         self._reports.check_room()
         self._batch.add(pipelined=pipelined)
-        self._arrived.append(_Single(data, request, done))
-        self._arrived_bytes += len(data)
-        if len(self._arrived) >= GATHERED_TASKS_MAX:
+        self._pending.append(_PendingCreate(data, request, done))
+        self._pending_bytes += len(data)
+        if len(self._pending) >= MAX_GATHERED_TASKS:
             self._batch.end()
         return None
 
-    def _propose_arrived(self) -> None:
-        arrived, self._arrived = self._arrived, []
-        size, self._arrived_bytes = self._arrived_bytes, 0
-        if len(arrived) <= COMMAND_TASKS_MAX and size <= GROUP_BYTES:
+    def _propose_pending(self) -> None:
+        arrived, self._pending = self._pending, []
+        size, self._pending_bytes = self._pending_bytes, 0
+        if len(arrived) <= MAX_TASKS_PER_COMMAND and size <= GROUP_BYTES:
             self._propose(arrived)
             return
-        for lo, hi in cut([len(single.data) for single in arrived], COMMAND_TASKS_MAX):
+        for lo, hi in split_into_commands([len(create.data) for create in arrived], MAX_TASKS_PER_COMMAND):
             self._propose(arrived[lo:hi])
 
-    def _propose(self, singles: list[_Single]) -> None:
+    def _propose(self, creates: list[_PendingCreate]) -> None:
         command = self._builder.create_tasks(
-            [new_task(single.request) for single in singles], with_etags=True
+            [new_task(create.request) for create in creates], with_etags=True
         )
 
         def ended(result: bytes | RaftError) -> None:
             if isinstance(result, bytes):
-                self._batch.answered(len(singles))
-                _tell(singles, command, result)
+                self._batch.answered(len(creates))
+                _report_results(creates, command, result)
                 return
-            if isinstance(result, PayloadTooLarge) and len(singles) > 1:
+            if isinstance(result, PayloadTooLarge) and len(creates) > 1:
                 # Metadata can take more space in the log than in the request.
-                middle = len(singles) // 2
-                self._propose(singles[:middle])
-                self._propose(singles[middle:])
+                middle = len(creates) // 2
+                self._propose(creates[:middle])
+                self._propose(creates[middle:])
                 return
-            self._batch.answered(len(singles))
-            for single in singles:
-                self._retry_or_fail(single, result)
+            self._batch.answered(len(creates))
+            for create in creates:
+                self._retry_or_fail(create, result)
 
         if command.data is None:
-            self._batch.answered(len(singles))
-            _tell(singles, command, None)
+            self._batch.answered(len(creates))
+            _report_results(creates, command, None)
             return
         try:
             self._host.propose(command.data, ended)
         except NotAccepted as error:
             ended(error)
 
-    def _retry_or_fail(self, single: _Single, error: RaftError) -> None:
+    def _retry_or_fail(self, create: _PendingCreate, error: RaftError) -> None:
         """Send a failed create to the current leader if it was never appended or has a request ID."""
-        tried = isinstance(error, OutcomeUnknown)
+        was_attempted = isinstance(error, OutcomeUnknown)
         try:
-            if isinstance(error, NotLeader) or (tried and single.request.request_id != ""):
-                self._forwarder.add(single.data, _after_a_try(single.done) if tried else single.done)
+            if isinstance(error, NotLeader) or (was_attempted and create.request.request_id != ""):
+                self._forwarder.add(
+                    create.data, _wrap_for_retry(create.done) if was_attempted else create.done
+                )
             else:
-                single.done(from_raft(error))
+                create.done(from_raft(error))
         except CallError as problem:
-            single.done(undecided() if tried else problem)
+            create.done(outcome_unknown() if was_attempted else problem)
 
-    async def create_batch(self, data: bytes, timeout_s: float) -> BatchAnswer:
+    async def create_batch(self, data: bytes, timeout_s: float) -> BatchResponse:
         """Execute an encoded CreateTasksRequest, forwarding it to the leader if necessary.
 
         Raises:
             CallError: If the whole batch is rejected or its outcome is unknown.
         """
-        tried = False
+        was_attempted = False
         if self._forwarding.leads:
             try:
                 return await self._lead(data)
             except CallError as error:
-                tried = error.reason == OUTCOME_UNKNOWN
+                was_attempted = error.reason == OUTCOME_UNKNOWN
                 if error.code is not StatusCode.UNAVAILABLE and not (
-                    tried and parse(pb.CreateTasksRequest, data).request_id
+                    was_attempted and parse(pb.CreateTasksRequest, data).request_id
                 ):
                     raise
         request = parse(pb.CreateTasksRequest, data)
@@ -171,8 +184,8 @@ class Creator:
             # The ID makes resending safe. It is random because identical batches are distinct requests.
             request.request_id = uuid.uuid4().hex
             data = request.SerializeToString()
-        response, address = await self._forwarder.send(data, timeout_s, tried=tried)
-        return BatchAnswer(
+        response, address = await self._forwarder.send(data, timeout_s, tried=was_attempted)
+        return BatchResponse(
             response + pb.CreateTasksResponse(forwarded_to=address).SerializeToString(),
             count_created(request, response),
         )
@@ -183,12 +196,12 @@ class Creator:
             raise no_leader()
         return (await self._lead(data)).data
 
-    def _lead(self, data: bytes) -> asyncio.Future[BatchAnswer]:
+    def _lead(self, data: bytes) -> asyncio.Future[BatchResponse]:
         """Propose an encoded CreateTasksRequest on this peer."""
         request = parse(pb.CreateTasksRequest, data)
         _check_batch(request, len(data))
         self._reports.check_room()
-        future: asyncio.Future[BatchAnswer] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[BatchResponse] = asyncio.get_running_loop().create_future()
         command = self._builder.create_tasks(
             [new_task(task) for task in request.tasks], request.request_id, with_etags=request.with_etags
         )
@@ -221,7 +234,7 @@ def _too_large(request: pb.CreateTaskRequest) -> CallError:
     try:
         check_sizes(new_task(request))
     except InvalidTask as problem:
-        return refusal_error(problem)
+        return rejection_error(problem)
     return CallError(StatusCode.INVALID_ARGUMENT, "the request is too large", reason=TOO_LARGE)
 
 
@@ -248,24 +261,30 @@ def _check_batch(request: pb.CreateTasksRequest, size_bytes: int) -> None:
         )
 
 
-def _after_a_try(done: Done) -> Done:
+def _wrap_for_retry(done: CreateCallback) -> CreateCallback:
     """Wrap `done` for a retry, so that it never reports "nothing was done" after an unknown outcome."""
 
-    def ended(made: Made | CallError) -> None:
+    def ended(outcome: CreateResult | CallError) -> None:
         # A quota error is final: the request ID was looked up first, so the earlier try was not applied.
-        nothing = isinstance(made, CallError) and made.code in _NOTHING_DONE and made.reason != QUOTA_EXCEEDED
-        done(undecided() if nothing else made)
+        is_not_applied = (
+            isinstance(outcome, CallError)
+            and outcome.code in _NOTHING_DONE
+            and outcome.reason != QUOTA_EXCEEDED
+        )
+        done(outcome_unknown() if is_not_applied else outcome)
 
     return ended
 
 
-def _tell(singles: list[_Single], command: CreateCommand, result: bytes | None) -> None:
+def _report_results(creates: list[_PendingCreate], command: CreateCommand, result: bytes | None) -> None:
     """Report the result of a command to each create in it."""
     created = command.outcome(result)
-    for position, single in enumerate(singles):
+    for position, create in enumerate(creates):
         problem = created.problems.get(position)
-        single.done(
-            refusal_error(problem) if problem else Made(created.ids[position], "", created.etags[position])
+        create.done(
+            rejection_error(problem)
+            if problem
+            else CreateResult(created.ids[position], "", created.etags[position])
         )
 
 
@@ -289,16 +308,16 @@ def new_task(request: pb.CreateTaskRequest) -> NewTask:
     )
 
 
-def cut(sizes: Sequence[int], max_tasks: int) -> Iterator[tuple[int, int]]:
+def split_into_commands(sizes: Sequence[int], max_tasks: int) -> Iterator[tuple[int, int]]:
     """Split tasks with the given encoded sizes into half-open index ranges, one for each command.
 
     A range ends when it has `max_tasks` tasks or has reached `GROUP_BYTES`.
     """
     lo = size = 0
-    for at, of_task in enumerate(sizes):
+    for at, task_error in enumerate(sizes):
         if at - lo >= max_tasks or size >= GROUP_BYTES:
             yield lo, at
             lo, size = at, 0
-        size += of_task
+        size += task_error
     if lo < len(sizes):
         yield lo, len(sizes)

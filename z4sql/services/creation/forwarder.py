@@ -18,12 +18,12 @@ from z4sql.rpc.errors import (
     TOO_LARGE,
     CallError,
     no_leader,
-    undecided,
+    outcome_unknown,
 )
-from z4sql.rpc.forwarding import Forwarding, LeaderAnswer
+from z4sql.rpc.forwarding import Forwarding, LeaderResponse
 from z4sql.rpc.messages import varint
 
-FORWARDED_TASKS_MAX: Final = 500
+MAX_FORWARDED_TASKS: Final = 500
 """The maximum number of individual creates that are forwarded in one batch."""
 
 
@@ -32,12 +32,12 @@ GROUP_BYTES: Final = 4 << 20
 
 The log accepts commands of up to 8 MiB, and a peer accepts requests of up to 16 MiB.
 """
-_BATCHES_IN_FLIGHT_MAX: Final = 2
-_QUEUED_TASKS_MAX: Final = 100_000
-_QUEUED_BYTES_MAX: Final = 64 << 20
+_MAX_BATCHES_IN_FLIGHT: Final = 2
+_MAX_QUEUED_TASKS: Final = 100_000
+_MAX_QUEUED_BYTES: Final = 64 << 20
 _FORWARD_S: Final = 5.0
 _PAUSE_S: Final = 0.02
-_TRY_AGAIN: Final = frozenset({StatusCode.UNAVAILABLE, StatusCode.CANCELLED})
+_RETRYABLE: Final = frozenset({StatusCode.UNAVAILABLE, StatusCode.CANCELLED})
 
 
 _CODES = {code.value[0]: code for code in StatusCode}
@@ -47,7 +47,7 @@ _TASKS_TAG = bytes([pb.CreateTasksRequest.DESCRIPTOR.fields_by_name["tasks"].num
 
 
 @dataclass(slots=True)
-class Made:
+class CreateResult:
     """A successful create. `forwarded_to` is the address of the leader if the create was forwarded."""
 
     task_id: str
@@ -56,16 +56,16 @@ class Made:
     """The etag of the new task, or an empty string if an earlier call created the task."""
 
 
-Done = Callable[[Made | CallError], None]
+CreateCallback = Callable[[CreateResult | CallError], None]
 
 
 @dataclass(slots=True)
-class ForLeader:
+class QueuedCreate:
     """A create that a follower has queued for the leader."""
 
     data: bytes
     """The encoded CreateTaskRequest."""
-    done: Done
+    done: CreateCallback
     is_sent: bool = False
     is_withdrawn: bool = False
 
@@ -86,24 +86,24 @@ class Forwarder:
         """Initialize the forwarder. `lead` executes an encoded batch locally if this peer becomes leader."""
         self._forwarding = forwarding
         self._lead = lead
-        self._queue: deque[ForLeader] = deque()
+        self._queue: deque[QueuedCreate] = deque()
         self._queued_bytes = 0
         self._in_flight: set[asyncio.Task[None]] = set()
 
-    def add(self, request: bytes, done: Done) -> ForLeader:
+    def add(self, request: bytes, done: CreateCallback) -> QueuedCreate:
         """Queue one encoded CreateTaskRequest. `done` is called once with its result.
 
         Raises:
             CallError: RESOURCE_EXHAUSTED if the queue is full.
         """
-        if len(self._queue) >= _QUEUED_TASKS_MAX or self._queued_bytes >= _QUEUED_BYTES_MAX:
+        if len(self._queue) >= _MAX_QUEUED_TASKS or self._queued_bytes >= _MAX_QUEUED_BYTES:
             raise CallError(
                 StatusCode.RESOURCE_EXHAUSTED,
                 "too many writes are waiting to be forwarded to the leader. Nothing was done; retry later",
                 reason="BUSY",
                 retry_ms=50,
             )
-        waiting = ForLeader(request, done)
+        waiting = QueuedCreate(request, done)
         self._queue.append(waiting)
         self._queued_bytes += len(request)
         self._pump()
@@ -114,16 +114,16 @@ class Forwarder:
         request: bytes,
         timeout_s: float = _FORWARD_S,
         *,
-        tried: bool = False,
-        on_led: Callable[[], None] = lambda: None,
-    ) -> LeaderAnswer:
+        was_attempted: bool = False,
+        on_leader: Callable[[], None] = lambda: None,
+    ) -> LeaderResponse:
         """Execute a batch on the leader, and retry it if the leader changes.
 
         Args:
             request: An encoded CreateTasksRequest. It must have a request ID.
             timeout_s: The time limit for all attempts together.
-            tried: True if an earlier attempt may have been applied.
-            on_led: Called before each attempt, once a leader is known.
+            was_attempted: True if an earlier attempt may have been applied.
+            on_leader: Called before each attempt, once a leader is known.
 
         Returns:
             The response and the address of the leader. The address is empty if this peer executed the batch.
@@ -138,25 +138,26 @@ class Forwarder:
         while (left_s := deadline - loop.time()) > 0:
             try:
                 answer = await self._forwarding.ask(
-                    Rpc.CREATE_TASKS, request, left_s, wait_s=left_s, on_led=on_led
+                    Rpc.CREATE_TASKS, request, left_s, wait_s=left_s, on_leader=on_leader
                 )
                 if answer is not None:
                     return answer
                 async with asyncio.timeout_at(deadline):
-                    return LeaderAnswer(await self._lead(request), "")
+                    return LeaderResponse(await self._lead(request), "")
             except CallError as error:
                 problem = error
             except TimeoutError:
-                tried = True
+                was_attempted = True
                 break
             if problem.is_lost or problem.reason == OUTCOME_UNKNOWN:
-                tried = True
+                was_attempted = True
             elif not (
-                problem.code in _TRY_AGAIN or (tried and problem.code is StatusCode.RESOURCE_EXHAUSTED)
+                problem.code in _RETRYABLE
+                or (was_attempted and problem.code is StatusCode.RESOURCE_EXHAUSTED)
             ):
                 raise problem
             await asyncio.sleep(_PAUSE_S)
-        raise undecided() if tried else problem
+        raise outcome_unknown() if was_attempted else problem
 
     async def close(self) -> None:
         for sending in list(self._in_flight):
@@ -164,19 +165,19 @@ class Forwarder:
         await asyncio.gather(*self._in_flight, return_exceptions=True)
 
     def _pump(self) -> None:
-        while self._queue and len(self._in_flight) < _BATCHES_IN_FLIGHT_MAX:
+        while self._queue and len(self._in_flight) < _MAX_BATCHES_IN_FLIGHT:
             sending = asyncio.create_task(self._run(self._take()))
             self._in_flight.add(sending)
             sending.add_done_callback(self._sent)
 
-    def _take(self) -> list[ForLeader]:
+    def _take(self) -> list[QueuedCreate]:
         """Remove the next batch from the queue."""
-        batch: list[ForLeader] = []
+        batch: list[QueuedCreate] = []
         size = 0
-        while self._queue and len(batch) < FORWARDED_TASKS_MAX and size < GROUP_BYTES:
-            one = self._queue.popleft()
-            batch.append(one)
-            size += len(one.data)
+        while self._queue and len(batch) < MAX_FORWARDED_TASKS and size < GROUP_BYTES:
+            item = self._queue.popleft()
+            batch.append(item)
+            size += len(item.data)
         self._queued_bytes -= size
         return batch
 
@@ -184,20 +185,20 @@ class Forwarder:
         self._in_flight.discard(sending)
         self._pump()
 
-    async def _run(self, batch: list[ForLeader]) -> None:
-        batch = [one for one in batch if not one.is_withdrawn]
+    async def _run(self, batch: list[QueuedCreate]) -> None:
+        batch = [item for item in batch if not item.is_withdrawn]
         if not batch:
             return
 
         def begin() -> None:
-            if any(one.is_withdrawn for one in batch):
+            if any(item.is_withdrawn for item in batch):
                 raise _Withdrawn
-            for one in batch:
-                one.is_sent = True
+            for item in batch:
+                item.is_sent = True
 
-        request = batch_request(uuid.uuid4().hex, [one.data for one in batch])
+        request = batch_request(uuid.uuid4().hex, [item.data for item in batch])
         try:
-            data, address = await self.send(request, on_led=begin)
+            data, address = await self.send(request, on_leader=begin)
             results = pb.CreateTasksResponse.FromString(data).results
         except _Withdrawn:
             await self._run(batch)
@@ -208,22 +209,22 @@ class Forwarder:
                 middle = len(batch) // 2
                 await asyncio.gather(self._run(batch[:middle]), self._run(batch[middle:]))
                 return
-            for one in batch:
-                one.done(error)
+            for item in batch:
+                item.done(error)
             return
         except asyncio.CancelledError:
             # This peer is stopping; the leader may have the batch.
-            for one in batch:
-                one.done(undecided())
+            for item in batch:
+                item.done(outcome_unknown())
             raise
-        for one, result in zip(batch, results, strict=True):
-            one.done(_outcome(result, address))
+        for item, result in zip(batch, results, strict=True):
+            item.done(_outcome(result, address))
 
 
-def _outcome(result: pb.CreateTaskResult, forwarded_to: str) -> Made | CallError:
+def _outcome(result: pb.CreateTaskResult, forwarded_to: str) -> CreateResult | CallError:
     """Convert the leader's result for one task."""
     if not result.status:
-        return Made(result.task_id, forwarded_to, result.etag)
+        return CreateResult(result.task_id, forwarded_to, result.etag)
     return CallError(_CODES[result.status], result.message, reason=result.reason, field=result.field)
 
 

@@ -15,7 +15,7 @@ from z4sql.rpc.errors import (
     quota_exceeded,
     unique_key_held,
 )
-from z4sql.rpc.messages import instant_us, set_instant, varint
+from z4sql.rpc.messages import instant_us, set_timestamp, varint
 from z4sql.tasks.commands import CreateCommand, KeyHeld, Refusal
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
 from z4sql.tasks.keys import parse_id
@@ -33,14 +33,14 @@ _TAGGED_HEAD = bytes([_RESULT_HEAD[0], 46]) + _ID_HEAD
 _ETAG_HEAD = pb.CreateTaskResult(etag="e" * 16).SerializeToString()[:-16]
 
 
-class BatchAnswer(NamedTuple):
+class BatchResponse(NamedTuple):
     """An encoded CreateTasksResponse, and the number of accepted tasks by namespace."""
 
     data: bytes
     counts: Mapping[str, int]
 
 
-def created_task(
+def encode_created_task(
     data: bytes,
     request: pb.CreateTaskRequest,
     task_id: str,
@@ -88,10 +88,10 @@ def created_task(
         etag=etag,
         request_id=request.request_id,
     )
-    set_instant(task.deliver_at, parse_id(task_id)[0])
+    set_timestamp(task.deliver_at, parse_id(task_id)[0])
     if request.HasField("expire_at"):
         expire_at_us = instant_us(request.expire_at)
-        set_instant(task.expire_at, expire_at_us)
+        set_timestamp(task.expire_at, expire_at_us)
         if expire_at_us <= clock_us():
             task.state = "expired"
     return task.SerializeToString()
@@ -102,7 +102,7 @@ def task_field(task: bytes) -> bytes:
     return b"".join((_TASK_FIELD, varint(len(task)), task))
 
 
-def refusal_error(problem: Refusal) -> CallError:
+def rejection_error(problem: Refusal) -> CallError:
     """Convert the reason why a task was not created to the error for its client."""
     if isinstance(problem, InvalidTask):
         return CallError(
@@ -112,20 +112,20 @@ def refusal_error(problem: Refusal) -> CallError:
         return unique_key_held(problem.task_id)
     if isinstance(problem, QuotaExceeded):
         return quota_exceeded(problem)
-    made = (
+    outcome = (
         f"a different request, which created task {problem.task_id}"
         if problem.task_id
         else "a different batch"
     )
     return CallError(
         StatusCode.ALREADY_EXISTS,
-        f"request_id: already used for {made}. Use a new ID for each request",
+        f"request_id: already used for {outcome}. Use a new ID for each request",
         reason="REQUEST_ID_REUSED",
         field="request_id",
     )
 
 
-def encode_batch_response(command: CreateCommand, result: bytes | None) -> BatchAnswer:
+def encode_batch_response(command: CreateCommand, result: bytes | None) -> BatchResponse:
     """Encode the CreateTasksResponse for an applied command.
 
     If all tasks succeeded, the results differ only in their fixed-length IDs and etags, so they are
@@ -135,24 +135,24 @@ def encode_batch_response(command: CreateCommand, result: bytes | None) -> Batch
     counts = command.counts(created)
     if not created.problems and all(created.etags) and created.etags:
         pairs = zip(created.ids, created.etags, strict=True)
-        parts = [b"".join((_TAGGED_HEAD, one.encode(), _ETAG_HEAD, etag.encode())) for one, etag in pairs]
-        return BatchAnswer(b"".join(parts), counts)
+        parts = [b"".join((_TAGGED_HEAD, item.encode(), _ETAG_HEAD, etag.encode())) for item, etag in pairs]
+        return BatchResponse(b"".join(parts), counts)
     if not created.problems and not created.etags:
         head = _RESULT_HEAD + _ID_HEAD
-        return BatchAnswer(b"".join([head + task_id.encode() for task_id in created.ids]), counts)
+        return BatchResponse(b"".join([head + task_id.encode() for task_id in created.ids]), counts)
     response = pb.CreateTasksResponse()
     for position, task_id in enumerate(created.ids):
         problem = created.problems.get(position)
         if problem is None:
             response.results.add(task_id=task_id, etag=created.etags[position] if created.etags else "")
         else:
-            refused = refused_result(refusal_error(problem))
-            refused.task_id = problem.task_id if isinstance(problem, KeyHeld) else ""
-            response.results.append(refused)
-    return BatchAnswer(response.SerializeToString(), counts)
+            rejected = rejected_result(rejection_error(problem))
+            rejected.task_id = problem.task_id if isinstance(problem, KeyHeld) else ""
+            response.results.append(rejected)
+    return BatchResponse(response.SerializeToString(), counts)
 
 
-def refused_result(error: CallError) -> pb.CreateTaskResult:
+def rejected_result(error: CallError) -> pb.CreateTaskResult:
     """Convert an error to the result of one task in a batch."""
     return pb.CreateTaskResult(
         status=error.code.value[0], message=error.message, reason=error.reason, field=error.field
@@ -164,5 +164,5 @@ def count_created(request: pb.CreateTasksRequest, response: bytes) -> Mapping[st
     namespaces = [task.namespace for task in request.tasks]
     if len(response) != _RESULT_BYTES * len(namespaces):
         results = pb.CreateTasksResponse.FromString(response).results
-        namespaces = [name for name, one in zip(namespaces, results, strict=True) if not one.status]
+        namespaces = [name for name, item in zip(namespaces, results, strict=True) if not item.status]
     return Counter(namespaces)

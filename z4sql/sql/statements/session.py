@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from z4sql.access.users import EVERYTHING, Grant, User, without_accounts
+from z4sql.access.users import EVERYTHING, Grant, User, anonymous_user
 from z4sql.sql.catalog.system_variables import (
     SELECT_LIMIT_NONE,
     VARIABLES,
@@ -26,13 +26,13 @@ from z4sql.sql.values.warnings import RaisedCondition, Warnings
 
 
 class UserDirectory(Protocol):
-    """The users and their current permissions. `z4sql.access.users.AccessBook` implements it."""
+    """The users and their current permissions. `z4sql.access.users.UserStore` implements it."""
 
     def by_name(self, name: str) -> User | None: ...
 
 
 class _NoAccounts:
-    by_name = staticmethod(without_accounts)
+    by_name = staticmethod(anonymous_user)
 
 
 NO_ACCOUNTS: Final[UserDirectory] = _NoAccounts()

@@ -25,7 +25,7 @@ import pyarrow as pa
 from h2rpc.sockets import socket_name
 from z4sql.access.access_log import AccessLog
 from z4sql.access.shares import is_within_share
-from z4sql.access.users import AccessBook
+from z4sql.access.users import UserStore
 from z4sql.sql.catalog.z4_tables import DATABASE
 from z4sql.sql.context import CopyPosition
 from z4sql.sql.errors import Interrupted, SqlError, Unbounded, mysql_error
@@ -151,7 +151,7 @@ class JsonQueries:
         front: FrontEnd,
         connections: ConnectionRegistry,
         position: CopyPosition,
-        book: AccessBook | None = None,
+        book: UserStore | None = None,
     ) -> None:
         """Create the server.
 

@@ -22,7 +22,7 @@ from z4sql.sql.wire.stream import WireSettings
 log = structlog.get_logger(__name__)
 
 _ACCEPT_PAUSE_S: Final = 0.1
-_LAST_WORDS_S: Final = 1.0
+_CLOSE_TIMEOUT_S: Final = 1.0
 _LOOPBACK: Final = ("127.0.0.1", "::1", "::ffff:127.0.0.1")
 
 
@@ -81,7 +81,7 @@ class WireServer:
         await self._wait(grace_s)
         for connection in self.connections:
             connection.end_command()
-        await self._wait(_LAST_WORDS_S)
+        await self._wait(_CLOSE_TIMEOUT_S)
         for connection in self.connections:
             connection.abort()
         for task in self._tasks:

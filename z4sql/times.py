@@ -39,11 +39,11 @@ def parse_duration(text: str) -> timedelta:
         total_ms += float(part[1]) * _UNITS_MS[part[2]]
         at = part.end()
     if not given or at < len(given):
-        raise ValueError(f"{text!r} is no duration: write 90s, 1h30m, 500ms or 2d")
+        raise ValueError(f"invalid duration {text!r} (examples: 500ms, 90s, 1h30m, 2d)")
     try:
         return timedelta(milliseconds=total_ms)
     except OverflowError:
-        raise ValueError(f"{text!r} is too long") from None
+        raise ValueError(f"invalid duration {text!r}: too long") from None
 
 
 def parse_instant(text: str, now: datetime) -> datetime:
@@ -69,9 +69,9 @@ def parse_instant(text: str, now: datetime) -> datetime:
             return now - parse_duration(lowered[:-4])
         at = datetime.fromisoformat(given)
     except OverflowError:
-        raise ValueError(f"{text!r} is beyond the years 1970 to 9999") from None
+        raise ValueError(f"invalid time {text!r}: the year must be from 1970 to 9999") from None
     except ValueError:
-        raise ValueError(f"{text!r} is no time: write {FORMS}") from None
+        raise ValueError(f"invalid time {text!r}: expected {FORMS}") from None
     return at.replace(tzinfo=UTC) if at.tzinfo is None else at.astimezone(UTC)
 
 

@@ -110,10 +110,10 @@ def test_first_log_event_reports_the_version_and_data_directory(tmp_path: Path) 
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["frobnicate"], "z4t: 'frobnicate' is no command; see z4t --help"),
-        (["add-peer"], "z4t add-peer: needs -p HOST:PORT; see z4t add-peer --help"),
-        (["-p", "x:1", "add-peer"], "z4t add-peer: needs -id NAME; see z4t add-peer --help"),
-        (["remove-peer"], "z4t remove-peer: needs -id NAME; see z4t remove-peer --help"),
+        (["frobnicate"], "z4t: unknown command 'frobnicate'; see z4t --help"),
+        (["add-peer"], "z4t add-peer: missing -p HOST:PORT; see z4t add-peer --help"),
+        (["-p", "x:1", "add-peer"], "z4t add-peer: missing -id NAME; see z4t add-peer --help"),
+        (["remove-peer"], "z4t remove-peer: missing -id NAME; see z4t remove-peer --help"),
     ],
 )
 def test_wrong_usage_of_z4t_exits_2_with_one_line(arguments: list[str], said: str) -> None:
@@ -129,7 +129,7 @@ def test_without_a_command_the_help_is_shown(program: str) -> None:
 
 def test_misspelled_server_flag_suggests_the_correct_one() -> None:
     done = called("z4", "server", "--peer-id", "peer1", "--sql-prot", "5")
-    assert done.returncode == 2 and "'--sql-prot' is no flag, did you mean '--sql-port'" in done.stderr
+    assert done.returncode == 2 and "unknown flag '--sql-prot', did you mean '--sql-port'" in done.stderr
     assert "choose from 'read', 'produce'" in called("z4", "user", "add", "ada", "--role", "odd").stderr
 
 
@@ -194,7 +194,7 @@ def test_produce_reports_lines_whose_tasks_would_expire_before_delivery(tmp_path
         '{"expire_at":"2020-01-02","deliver_at":"2020-01-01"}\n'
     )
     done = called("z4t", "produce", str(path), "-ns", "late", "--dry-run")
-    assert (done.returncode, done.stdout) == (0, "5 tasks would be created, 3 too late to be delivered\n")
+    assert (done.returncode, done.stdout) == (0, "5 tasks would be created, 3 will expire before delivery\n")
     named = [line.split(": ")[1] for line in done.stderr.splitlines()]
     assert named == ["line 1", "line 3", "line 5"]
     assert "expire_at" in done.stderr

@@ -73,7 +73,7 @@ def states(client: Client, namespace: str) -> list[str]:
 
 def test_priorities_groups_and_limits_are_set_shown_and_enforced(run: Run, client: Client) -> None:
     code, out, err = run("limit", "set", "lanes", "acme", "--max-concurrency", "0", "-o", "json")
-    assert (code, err) == (0, "z4t: 'lanes' is a new namespace\n")
+    assert (code, err) == (0, "z4t: created namespace 'lanes'\n")
     held = {"namespace": "lanes", "limit_key": "acme", "max_concurrency": 0, "running": 0, "waiting": 0}
     assert json.loads(out) == held | {"overrides_defaults": True, "group_tasks": 0}
     code, out, _ = run("task", "create", "lanes", "--limit-key", "acme", "--priority", "9")
@@ -81,7 +81,7 @@ def test_priorities_groups_and_limits_are_set_shown_and_enforced(run: Run, clien
     code, out, _ = run("task", "get", "lanes", waits, "-o", "json")
     assert (json.loads(out)["priority"], json.loads(out)["limit_key"]) == (9, "acme")
     _, out, _ = run("task", "explain", "lanes", waits)
-    assert "and waits: limit key 'acme' is paused" in out
+    assert "is blocked: limit key 'acme' is paused" in out
     first, second = (client.create("lanes", group="account", payload=name) for name in (b"1", b"2"))
     low = client.create("lanes", payload=b"low")
     with client.consume("lanes", prefetch=9) as tasks:
@@ -97,12 +97,12 @@ def test_priorities_groups_and_limits_are_set_shown_and_enforced(run: Run, clien
         assert last.task.id == second
         last.ack()
         code, out, _ = run("limit", "set", "lanes", "acme", "--max-concurrency", "none", "--rate-limit", "10")
-        assert code == 0 and re.search(r"limits +10 a second", out)
+        assert code == 0 and re.search(r"limits +rate 10/s", out)
         released = next(coming)
         assert (released.task.id, released.task.priority, released.task.limit_key) == (waits, 9, "acme")
         released.ack()
     code, out, _ = run("namespace", "set", "lanes", "--max-concurrency", "5", "--rate-limit-per-key", "0.5")
-    assert re.search(r"limits +5 at once\n", out) and re.search(r"limits of a key +0.5 a second\n", out)
+    assert re.search(r"limits +concurrency 5\n", out) and re.search(r"limits per key +rate 0.5/s\n", out)
     code, out, _ = run("namespace", "set", "lanes", "--max-concurrency", "none", "-o", "json")
     assert "max_concurrency" not in json.loads(out) and json.loads(out)["rate_limit_per_key"] == 0.5
     for wrong in (
@@ -140,7 +140,7 @@ def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> No
         client.create("keyed", limit_key=key)
     client.create("keyed", group="account")
     code, out, err = run("limit", "set", "keyed", "account", "--max-concurrency", "0")
-    assert code == 0 and "'account' is a group with 1 task, which the limits of a key do not hold" in err
+    assert code == 0 and "'account' is a group with 1 task, and per-key limits do not apply" in err
     run("limit", "set", "keyed", "acme", "--rate-limit", "10")
     _, out, _ = run("limit", "list", "keyed")
     assert [line.split() for line in out.splitlines()[1:]] == [
@@ -199,7 +199,7 @@ def test_explain_cites_a_rate_limit_only_when_it_is_exhausted(run: Run, client: 
     with client.consume("rated", limit=1) as tasks:
         next(iter(tasks)).ack()
     _, out, _ = run("task", "explain", "rated", second)
-    assert "waits: the namespace has reached its rate limit of 0.01" in out
+    assert "is blocked: the namespace has reached its rate limit of 0.01" in out
 
 
 def test_schedule_is_created_shown_paused_and_deleted(run: Run, client: Client) -> None:
@@ -266,14 +266,14 @@ def test_namespaces_are_configured_by_pattern_and_deleted_permanently(run: Run, 
     code, _, err = run("namespace", "delete", "shop.eu")
     assert code == 2 and "delete 'shop.eu' with 1 task?" in err
     code, out, _ = run("namespace", "delete", "shop.eu", "--yes")
-    assert (code, out) == (0, "'shop.eu' is deleted, with 1 task\n")
+    assert (code, out) == (0, "deleted namespace 'shop.eu' and 1 task\n")
     assert run("namespace", "get", "shop.eu")[0] == run("namespace", "delete", "shop.eu", "--yes")[0] == 3
     assert list(client.schedules.list("shop.eu")) == []
     for command in ("namespace purge", "task list", "export", "task create", "limit list"):
         code, _, err = run(*command.split(), "shop.*")
         assert code == 2 and "'shop.*' is a pattern" in err, command
     code, out, _ = run("namespace", "delete", "shop.*", "--yes")
-    assert code == 0 and "namespaces that begin so stay" in out
+    assert code == 0 and "namespaces that match are unchanged" in out
     assert client.namespaces.get("shop.us").max_attempts == 3
 
 
@@ -303,7 +303,7 @@ def test_a_task_is_created_read_and_changed(run: Run, client: Client) -> None:
     code, out, err = run("task", "run-now", "made", task_id)
     assert (code, out) == (5, "") and "canceled" in err and err.count("\n") == 1
     assert run("dead", "redrive", "made", task_id)[0] == 0
-    assert run("task", "delete", "made", task_id)[:2] == (0, f"{task_id} removed\n")
+    assert run("task", "delete", "made", task_id)[:2] == (0, f"{task_id} deleted\n")
     code, out, err = run("task", "get", "made", task_id)
     assert (code, out) == (3, "") and err.startswith("z4t: task not found") and err.count("\n") == 1
 
@@ -342,7 +342,7 @@ def test_lists_are_bounded_filtered_and_stable(run: Run, client: Client) -> None
 def test_explain_describes_each_stage_of_the_task_lifecycle(run: Run, client: Client) -> None:
     task_id = client.create("why", delay=timedelta(hours=1))
     out = run("task", "explain", "why", task_id)[1]
-    assert "It is not due yet: it will be due at" in out and "No consumer of 'why' is connected now" in out
+    assert "The task is not due yet: it will be due at" in out and "No consumer of 'why' is connected" in out
     run("task", "run-now", "why", task_id)
     client.namespaces.pause("why")
     assert "'why' is paused" in run("task", "explain", "why", task_id)[1]
@@ -360,10 +360,12 @@ def test_explain_describes_each_stage_of_the_task_lifecycle(run: Run, client: Cl
         first.nack("no route")
         next(coming).nack("no route to host")
     out = run("task", "explain", "why", task_id)[1]
-    assert "its attempts are used up (2 of 2)" in out and "The last error: no route to host" in out
+    assert "(2 of 2 used)" in out and "Last error: no route to host" in out
     assert [line.split()[1:] for line in out.splitlines() if "dead" in line.split()]
     explained = json.loads(run("task", "explain", "why", task_id, "-o", "json")[1])
-    assert explained["task"]["state"] == "dead" and explained["explanation"][0].startswith("It is dead")
+    assert explained["task"]["state"] == "dead" and explained["explanation"][0].startswith(
+        "The task has been dead"
+    )
     assert task_id in run("dead", "list", "why")[1]
     assert run("dead", "redrive", "why", "--all", "--dry-run")[1] == "1 task would be redriven\n"
     code, _, err = run("dead", "redrive", "why", "--all")
@@ -458,7 +460,9 @@ def test_produce_creates_tasks_and_reports_invalid_lines(cluster: TestCluster, c
     assert (producing.returncode, out) == (1, "1503 tasks created, 4 failed\n")
     failed = {line.split(": ", 2)[1]: line.split(": ", 2)[2] for line in err.splitlines()}
     assert sorted(failed) == ["line 3", "line 6", "line 7", "line 8"]
-    assert failed["line 6"].startswith("payload") and "not both" in failed["line 7"] + failed["line 8"]
+    assert (
+        failed["line 6"].startswith("payload") and "cannot be combined" in failed["line 7"] + failed["line 8"]
+    )
     assert len(states(client, "produced")) == 1502
     assert [task.payload for task in client.list("produced-too", with_payload=True)] == [b"\x00\xff"]
 
@@ -530,7 +534,7 @@ def test_consume_exec_settles_tasks_by_exit_code(
         b"0": "done", b"3": "dead", b"65": "dead", b"9": "dead", b"75": "done",
     }  # fmt: skip
     assert tasks[b"3"].last_error == "exit code 3: it said 3"
-    assert tasks[b"9"].last_error == "ended by signal 9: it said 9"
+    assert tasks[b"9"].last_error == "killed by signal 9: it said 9"
     log = sorted((tmp_path / "log").read_text().splitlines())
     twice = [*ids.values(), ids[b"75"]]
     assert log == sorted(f'{task_id} programs 1 {{"k": "é"}}' for task_id in twice)
@@ -667,15 +671,18 @@ def test_produce_reports_created_tasks_when_interrupted(
     assert told == {task.id for task in client.list("half")}
     producing.send_signal(signal.SIGINT)
     assert producing.wait(60) == 130
-    assert producing.stderr.read() == "z4t: interrupted: 2 tasks created for certain\n"
+    assert (
+        producing.stderr.read()
+        == "z4t: interrupted: 2 tasks created; batches in flight may also have been created\n"
+    )
 
 
 def test_bench_delivers_every_task_once(run: Run, client: Client) -> None:
     code, out, _ = run("bench", "--count", "500", "--delay", "300ms", "--rate", "2000", "-o", "json")
     result = json.loads(out)
     assert code == 0
-    assert (result["delivered"], result["early"], result["missing"], result["again"]) == (500, 0, 0, 0)
-    assert result["lateness_ms"]["p50"] >= 0
+    assert (result["delivered"], result["early"], result["missing"], result["redelivered"]) == (500, 0, 0, 0)
+    assert result["delivery_latency_ms"]["p50"] >= 0
     assert "lateness" in run("bench", "--count", "50", "--delay", "50ms")[1]
     assert states(client, "z4t-bench") == []
 
@@ -683,7 +690,7 @@ def test_bench_delivers_every_task_once(run: Run, client: Client) -> None:
 def test_bench_rejects_a_namespace_that_contains_tasks(run: Run, client: Client) -> None:
     client.create("production")
     code, out, err = run("bench", "-ns", "production", "--count", "10")
-    assert (code, out) == (1, "") and "'production' holds tasks" in err
+    assert (code, out) == (1, "") and "'production' is not empty" in err
     assert states(client, "production") == ["scheduled"]
 
 
@@ -732,7 +739,7 @@ def test_wrong_port_and_malformed_endpoint_are_reported(run: Run, cluster: TestC
     wait_for(listens, 20, "the SQL port")
     for command in (["info"], ["check"], ["health"]):
         code, out, err = run("-t", f"127.0.0.1:{cluster.sql_port}", *command)
-        assert (code, out) == (4, "") and "is this its service port" in err and err.count("\n") == 1
+        assert (code, out) == (4, "") and "this is its service port" in err and err.count("\n") == 1
     for wrong in (
         "nowhere",
         ",",
@@ -749,18 +756,18 @@ def test_wrong_port_and_malformed_endpoint_are_reported(run: Run, cluster: TestC
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["task", "creat"], "z4t task: 'creat' is no command, did you mean 'create'; see z4t task --help"),
-        (["consume", "--cuont", "3"], "'--cuont' is no flag, did you mean '--count'"),
-        (["info", "extra"], "one word too many: 'extra'"),
-        (["task", "create", "x", "--at", "soon"], "z4t task create: --at: 'soon' is no time: write"),
-        (["task", "create", "x", "--in", "-5s"], "--in: '-5s' is no duration"),
+        (["task", "creat"], "z4t task: unknown command 'creat', did you mean 'create'; see z4t task --help"),
+        (["consume", "--cuont", "3"], "unknown flag '--cuont', did you mean '--count'"),
+        (["info", "extra"], "unexpected argument 'extra'"),
+        (["task", "create", "x", "--at", "soon"], "z4t task create: --at: invalid time 'soon'"),
+        (["task", "create", "x", "--in", "-5s"], "--in: invalid duration '-5s'"),
         (["task", "list", "x", "--limit"], "--limit: needs a value"),
         (["namespace", "pause", "x", "--for", "0s"], "--for: must end in the future"),
-        (["task", "create", "x", "--expire", "-1h"], "--expire: must lie in the future"),
-        (["task", "list", "x", "--limit", "9" * 20], "is no number from 1 to 1000000000000000"),
-        (["dead", "redrive", "x"], "say NAMESPACE --all"),
-        (["voters", "3", "--replace-after", "0s"], "--replace-after: must be a second at least"),
-        (["bench", "--payload-bytes", "-5"], "--payload-bytes: '-5' is no number from 1"),
+        (["task", "create", "x", "--expire", "-1h"], "--expire: must be in the future"),
+        (["task", "list", "x", "--limit", "9" * 20], "expected an integer from 1 to 1000000000000000"),
+        (["dead", "redrive", "x"], "or NAMESPACE --all"),
+        (["voters", "3", "--replace-after", "0s"], "--replace-after: must be at least 1s"),
+        (["bench", "--payload-bytes", "-5"], "--payload-bytes: invalid number '-5'"),
     ],
 )
 def test_invalid_argument_prints_one_line_with_a_remedy(run: Run, words: list[str], said: str) -> None:
@@ -796,7 +803,7 @@ def test_unknown_namespace_is_reported_as_not_found_instead_of_empty(run: Run, c
         code, out, err = run(*command)
         assert (code, out) == (3, "") and err.startswith("z4t: namespace not found: 'mispelt'"), command
     code, _, err = run("namespace", "pause", "mispelt", "--for", "1h")
-    assert (code, err) == (0, "z4t: 'mispelt' is a new namespace\n")
+    assert (code, err) == (0, "z4t: created namespace 'mispelt'\n")
     code, _, err = run("namespace", "set", "mispelt", "--max-attempts", "5")
     assert (code, err) == (0, "")
 
@@ -828,7 +835,10 @@ def test_help_imports_no_slow_libraries() -> None:
 def test_consume_reports_a_new_namespace_and_waits(cluster: TestCluster, client: Client) -> None:
     consuming = process(cluster, "consume", "later", "--count", "1")
     assert consuming.stderr is not None
-    assert consuming.stderr.readline() == "z4t: 'later' is a new namespace: waiting for its first task\n"
+    assert (
+        consuming.stderr.readline()
+        == "z4t: namespace 'later' does not exist yet; waiting for its first task\n"
+    )
     client.create("later")
     assert consuming.communicate(timeout=60)[1] == "" and consuming.returncode == 0
 

@@ -29,8 +29,8 @@ def test_tasks_overdue_for_a_minute_raise_alert_with_cause() -> None:
         return [one.text for one in late([Waiting("payouts", 37, NOW - age, consumers, credit)], NOW)]
 
     assert said(41 * MINUTE, 0) == ["has no consumer: 37 tasks are overdue, the oldest by 41 min"]
-    assert "has only consumers that are full" in said(41 * MINUTE, 2)[0]
-    assert "is behind" in said(41 * MINUTE, 2, credit=5)[0]
+    assert "has no consumer with free capacity" in said(41 * MINUTE, 2)[0]
+    assert "has a backlog" in said(41 * MINUTE, 2, credit=5)[0]
     assert "has overdue tasks" in said(41 * MINUTE, None)[0]
     assert said(MINUTE / 2, 0) == []
     (many,) = late([Waiting("payouts", 1_000, NOW - 41 * MINUTE, 0, 0, is_counted=False)], NOW)
@@ -40,7 +40,7 @@ def test_tasks_overdue_for_a_minute_raise_alert_with_cause() -> None:
 def test_error_alert_requires_ten_tasks_and_a_fifth_of_attempts() -> None:
     assert not failing([group(9)], {})
     (found,) = failing([group(1284)], {"mail": 6000})
-    assert found.text == "fails since 2026-03-12T14:08:00Z: 1,284 tasks wait for another attempt"
+    assert found.text == "has been failing since 2026-03-12T14:08:00Z: 1,284 tasks are waiting for a retry"
     assert found.search == {
         "ns": "mail",
         "from": "-6h",
@@ -69,14 +69,14 @@ def test_unreachable_or_at_risk_peers_raise_alerts() -> None:
     silent = PeerNow("c", NOW - MINUTE)
     assert said(*well) == []
     assert said(well[0], well[1], silent) == [
-        "is silent since 2026-03-12T14:31:00Z: if one more fails, nothing is written"
+        "has been unreachable since 2026-03-12T14:31:00Z: one more failure would lose quorum"
     ]
-    assert "nothing is written or delivered" in said(well[0], PeerNow("b", NOW), silent)[0]
+    assert "quorum is lost" in said(well[0], PeerNow("b", NOW), silent)[0]
     assert said(PeerNow("a", None, 9 * 10**7, disk_low=True)) == [
-        "has only 90 MB left on its disk: make room there, or purge what is kept"
+        "has only 90 MB of free disk space: free up space, or purge finished tasks"
     ]
     assert said(PeerNow("a", clock_ahead=timedelta(hours=-2))) == [
-        "has a clock 2 h behind the others': set it right"
+        "has a clock 2 h behind cluster time: check NTP"
     ]
     assert said(PeerNow("a", clock_ahead=timedelta(milliseconds=-57))) == []
-    assert "certificate that ends" in said(PeerNow("a", certificate_ends=NOW + timedelta(days=13)))[0]
+    assert "certificate that expires" in said(PeerNow("a", certificate_ends=NOW + timedelta(days=13)))[0]

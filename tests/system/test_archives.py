@@ -208,7 +208,7 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
         for _ in range(2):
             cluster.client.cancel("mail", cluster.client.create("mail", delay=timedelta(hours=1)))
             assert "1 task in namespace=mail/day=" in run("z4", *archive, "--once", "mail").stdout
-            assert "archived no more" in run("z4", *archive, "--disable", "mail").stdout
+            assert "stopped archiving" in run("z4", *archive, "--disable", "mail").stdout
         # This also holds if the files were merged: first all but the newest, then all of them.
         mails = tmp_path / "archive" / "namespace=mail"
         for kept in (1, 0):
@@ -222,7 +222,7 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
                 file.unlink()
             cluster.client.cancel("mail", cluster.client.create("mail", delay=timedelta(hours=1)))
             assert "1 task in namespace=mail/day=" in run("z4", *archive, "--once", "mail").stdout
-            assert "archived no more" in run("z4", *archive, "--disable", "mail").stdout
+            assert "stopped archiving" in run("z4", *archive, "--disable", "mail").stdout
         rows = duckdb.sql(f"SELECT id FROM '{tmp_path}/archive/**/*.parquet'").fetchall()
         assert len(rows) == len(set(rows)) == 7
         # Every valid namespace name works. The first fits in a folder name, and the rest are truncated.

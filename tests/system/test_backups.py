@@ -78,7 +78,7 @@ def create_store(cluster: LocalCluster) -> str:
     words = ("-t", cluster.peers[0].service_address, "--timeout", "60s")
     created = called("z4t", *words, "shard", "create", "sessions", "--replicas", "1")
     assert created.returncode == 0, created.stderr
-    return created.stdout.removeprefix("sessions is on ").strip()
+    return created.stdout.removeprefix("sessions has replicas on ").strip()
 
 
 @pytest.fixture(scope="module")
@@ -116,7 +116,7 @@ def test_restore_creates_a_new_cluster_with_identical_tasks(cluster: LocalCluste
             peer.name = f"new-{peer.name}"
         done = restored(file, first)
         assert done.returncode == 0, done.stderr
-        assert "1 task is due and will run at once" in done.stdout
+        assert "1 task is due and will be delivered immediately" in done.stdout
         copy.form()
         *everywhere, sessions = members_by_shard(first)
         assert everywhere == [{peer.name for peer in copy.peers}] * 3
@@ -153,7 +153,7 @@ def test_paused_restore_pauses_all_namespaces_and_releases_leases(
     with LocalCluster(tmp_path / "new", free_ports(1)) as copy:
         copy.peers[0].bootstrap = False
         done = restored(file, copy.peers[0], "--paused")
-        assert "will wait: every namespace is paused" in done.stdout
+        assert "but all namespaces are paused" in done.stdout
         copy.form()
         with Client(copy.peers[0].service_address) as client:
             pauses = {(namespace.paused, namespace.paused_until) for namespace in client.namespaces.list()}
@@ -321,13 +321,13 @@ def test_recovered_peer_runs_alone_and_rejects_its_former_members(tmp_path: Path
         survivor.kill()
         alive = called("z4", "recover", "--yes", *_directories(survivor))
         assert alive.returncode == 1
-        assert f"is not lost: {first} and {second} answered" in alive.stderr
+        assert f"still has a quorum: {first} and {second}" in alive.stderr
         for peer in lost:
             peer.kill()
         asked = called("z4", "recover", *_directories(survivor))
         assert asked.returncode != 0
-        assert f"What only {first}, {second} had is lost" in asked.stdout
-        assert "It has no copy of sessions, which will be empty." in asked.stdout
+        assert f"which only {first}, {second} had, will be lost" in asked.stdout
+        assert "It has no replica of sessions, which will be empty." in asked.stdout
         assert called("z4", "recover", "--yes", *_directories(survivor)).returncode == 0
         assert "nothing to recover" in called("z4", "recover", "--yes", *_directories(survivor)).stdout
         survivor.start()
@@ -392,7 +392,7 @@ def test_peer_removal_is_rejected_when_it_would_lose_quorum(tmp_path: Path) -> N
         told = called("z4t", "-t", leader.service_address, "status")
         lines = {line.split()[0]: line for line in told.stdout.splitlines() if line}
         assert told.returncode == 1
-        assert "silent for" in lines[dead.name] and "ready" in lines[alive.name]
+        assert "unreachable for" in lines[dead.name] and "ready" in lines[alive.name]
         assert RELEASE in lines[alive.name]
         assert "would lose quorum because peer2 is unreachable" in (refused() or "")
         assert called("z4t", "-t", leader.service_address, "-id", dead.name, "remove-peer").returncode == 0

@@ -103,7 +103,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
             # SIGTERM acts like Ctrl-C, whose SIGINT is ignored if the tests run as a background job.
             process.send_signal(signal.SIGTERM)
         assert process.wait(30) == 0
-        assert "ending the cluster" in process.stdout.read()
+        assert "stopping the cluster" in process.stdout.read()
         assert len(children) == 4 and not [pid for pid in children if Path(f"/proc/{pid}").exists()]
 
 
@@ -135,7 +135,7 @@ def test_reader_serves_queries_and_does_not_delay_writes(cluster: Running, tmp_p
 
     def listeners() -> list[list[str]]:
         return [
-            json.loads(line)["listeners"] for line in cluster.z4t("-o", "json", "shard", "list").splitlines()
+            json.loads(line)["learners"] for line in cluster.z4t("-o", "json", "shard", "list").splitlines()
         ]
 
     wait_for(lambda: listeners() == [[READER]] * 3, 10, "it listens in every shard")
@@ -166,17 +166,19 @@ def test_isolated_leader_is_replaced_and_recovers_when_the_fault_is_cleared(
     cluster: Running,
 ) -> None:
     leader = cluster.leader()
-    assert cluster.z4t("fault", "drop", leader) == f"{leader} is cut off from all others\n"
+    assert cluster.z4t("fault", "drop", leader) == f"{leader} is partitioned from all other peers\n"
     others = [peer.service_address for name, peer in cluster.peers.items() if name not in (leader, READER)]
     with Client(others) as client:
         client.create("sick")
         wait_for(lambda: client.cluster_info().leader_id not in ("", leader), 20, "another one leads")
     wait_for(lambda: readiness(cluster.peers[leader]).startswith("leaderless: "), 20, "it knows no leader")
     wait_for(
-        lambda: f"{leader} IS MADE SICK: disconnected from" in cluster.z4t("status"), 20, "status says so"
+        lambda: f"{leader} HAS INJECTED FAULTS: disconnected from" in cluster.z4t("status"),
+        20,
+        "status says so",
     )
     assert " 0 MB free" not in cluster.z4t("status"), "it is asked itself"
-    assert cluster.z4t("fault", "clear") == "every peer is well\n"
+    assert cluster.z4t("fault", "clear") == "cleared the faults of all peers\n"
     cluster.until_ready()
     wait_for(lambda: "SICK" not in cluster.z4t("status"), 10, "status says so")
 

@@ -528,7 +528,7 @@ def test_status_reports_disk_space_and_certificate_expiry_of_each_member(
     assert min(ends) > timedelta(days=800)
     assert z4t.main([*asked, "status"]) == 0
     table = capsys.readouterr().out
-    assert table.count(" free") == 3 and table.count("ends in 2 y") == 3, table
+    assert table.count(" free") == 3 and table.count("expires in 2 y") == 3, table
 
 
 def _shown_by_grpc(secured: Secured, peer: int) -> str:

@@ -81,7 +81,7 @@ def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: 
     told(cluster, "-id", "peer4", "remove-peer")
     wait_for(lambda: places(cluster, "sessions") == ["peer1", "peer2", "peer3"], 30, "another one takes over")
     gives_up = told(cluster, "replica", "delete", "second", "--on", "peer4")
-    assert gives_up == "peer4 gives its copy of second up\n"
+    assert gives_up == "deleting the replica of second on peer4\n"
     (second,) = (
         line for line in told(cluster, "-o", "json", "shard", "list").splitlines() if '"second"' in line
     )
@@ -102,7 +102,7 @@ def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: 
     for peer in cluster.peers[1:]:
         peer.stop()
     wait_for(
-        lambda: "hears no leader: this is what it knew last" in told(cluster, "shard", "list"),
+        lambda: "so this list may be stale" in told(cluster, "shard", "list"),
         20,
         "an old map",
     )

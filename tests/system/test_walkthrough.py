@@ -166,7 +166,7 @@ def test_every_peer_reports_the_leader_and_applied_indexes(cluster: LocalCluster
 def test_leadership_moves_on_request_without_losing_writes(cluster: LocalCluster) -> None:
     first, *others = cluster.peers
     moved = called("z4t", "-t", first.service_address, "leader", "move", others[0].name)
-    assert (moved.returncode, moved.stdout) == (0, f"{others[0].name} leads\n"), moved.stderr
+    assert (moved.returncode, moved.stdout) == (0, f"{others[0].name} is the leader\n"), moved.stderr
     assert leader_of(cluster, cluster.peers) is others[0]
     command = ["-t", first.service_address, "leader", "shuffle", "--every", "1s", "--count", "3"]
     created = 0
@@ -180,7 +180,7 @@ def test_leadership_moves_on_request_without_losing_writes(cluster: LocalCluster
             client.create("shuffled")
             created += 1
         assert shuffling.stdout is not None
-        assert shuffling.stdout.read().count(" leads") == 3
+        assert shuffling.stdout.read().count(" is the leader") == 3
     assert count(first, "shuffled") == created > 0
     nobody = called("z4t", "-t", first.service_address, "leader", "move", "nobody")
     assert (nobody.returncode, "nobody" in nobody.stderr) == (3, True)
@@ -201,15 +201,13 @@ def test_learner_replaces_a_drained_voter(cluster: LocalCluster) -> None:
         shards = [set(shard.member_ids) for shard in known.shards] if known else [set()]
         return shards[0] if all(voting == shards[0] for voting in shards) else set()
 
-    assert (
-        told("voters", "2") == "2 peers are to vote; one that is silent for 10 min is replaced by another\n"
-    )
+    assert told("voters", "2") == "voters set to 2; a voter that is unreachable for 10 min is replaced\n"
     wait_for(lambda: len(voters()) == 2, 20, "two peers that vote")
     emptied = leader_of(cluster, cluster.peers)
-    assert told("drain", emptied.name) == f"{emptied.name} is empty\n"
+    assert told("drain", emptied.name) == f"{emptied.name} is drained\n"
     wait_for(lambda: voters() == names - {emptied.name}, 20, "the vote of another peer")
     assert leader_of(cluster, cluster.peers) is not emptied
-    wait_for(lambda: told("plan") == "nothing is to be done\n", 10, "nothing left to be done")
+    wait_for(lambda: told("plan") == "no pending changes\n", 10, "nothing left to be done")
     refused_move = called("z4t", "-t", emptied.service_address, "leader", "move", emptied.name)
     assert (refused_move.returncode, "is draining" in refused_move.stderr) == (2, True)
     wait_for(
@@ -229,7 +227,7 @@ def test_learner_replaces_a_drained_voter(cluster: LocalCluster) -> None:
     lines = [line for peer in cluster.peers for line in peer.log.read_text().splitlines()]
     audited = {json.loads(line)["action"] for line in lines if '"audit"' in line}
     assert audited >= {"set_placement", "drain_member", "use_member"}
-    assert told("voters", "all") == "all peers are to vote\n"
+    assert told("voters", "all") == "all peers will be voters\n"
     wait_for(lambda: voters() == names, 20, "three peers that vote")
 
 
@@ -254,7 +252,7 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
 
     first = cluster.peers[0]
     created = told(first, "shard", "create", "sessions", "--replicas", "2")
-    having = set(created.removeprefix("sessions is on ").split())
+    having = set(created.removeprefix("sessions has replicas on ").split())
     assert len(having) == 2 and having < names
     assert told(first, "shard", "create", "sessions", "--replicas", "2") == created
     (without,) = (peer for peer in cluster.peers if peer.name not in having)
@@ -288,7 +286,7 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
     told(without, *adding)
     wait_for(lambda: place(without)[2] == {without.name}, 20, "a copy to read")
     assert told(without, "bus", "query", "sessions", '{"get": {"key": "ada"}}').count("7") == 1
-    assert "say --yes" in told(first, "shard", "delete", "sessions", code=2)
+    assert "Pass --yes" in told(first, "shard", "delete", "sessions", code=2)
     for _ in range(2):
         assert told(first, "shard", "delete", "sessions", "--yes") == "sessions is deleted\n"
     assert "unknown shard 'session'" in told(first, "shard", "delete", "session", "--yes", code=3)

@@ -161,5 +161,5 @@ def test_blocked_group_raises_alert() -> None:
             cluster.clock.advance(timedelta(minutes=15))
             wait_for(lambda: any("'order 7'" in text for text in troubles()), 90, "a word about the group")
             (told,) = troubles()
-            assert told.startswith("lets 12 tasks wait since ")
-            assert told.endswith(": nothing of its group 'order 7' begins")
+            assert told.startswith("has 12 tasks blocked since ")
+            assert told.endswith(": no task of group 'order 7' has started recently")

@@ -205,8 +205,10 @@ def test_explain_requires_read_access_to_namespace(port: int) -> None:
     made = ask(port, "/z4.Collection/CreateTask", task, as_user(PRODUCER)).content["task"]
     path = f"/v1/explain?namespace=other&task_id={made['id']}"  # type: ignore[index]
     told = ask(port, path, headers=as_user(READER)).content
-    assert told["lines"][0].startswith("It is not due yet: it will be due at 20") and told["error"] == ""  # type: ignore[index]
-    assert "No consumer of 'other' is connected now" in told["lines"][1]  # type: ignore[index]
+    assert (
+        told["lines"][0].startswith("The task is not due yet: it will be due at 20") and told["error"] == ""
+    )  # type: ignore[index]
+    assert "No consumer of 'other' is connected" in told["lines"][1]  # type: ignore[index]
     assert ask(port, path, headers=as_user(PARTIAL)).status == 403
     assert ask(port, path.replace("other", "mail_a"), headers=as_user(READER)).status == 404
 
@@ -241,7 +243,7 @@ def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
     told = wait_for(look, 60, "all that are done are told")
     assert [(one["example"], one["tasks"]) for one in told["errors"]] == [("no route", dead)]
     assert (told["dead"], told["done_last_hour"]) == (dead, number - dead)
-    assert [one["text"] for one in told["troubles"]] == [f"lost tasks: {dead} died within the hour"]
+    assert [one["text"] for one in told["troubles"]] == [f"has {dead} new dead tasks in the last hour"]
     query = f"SELECT lateness_ms FROM tasks WHERE namespace = 'mail_done' AND {TODAY} ORDER BY lateness_ms"
     rows = ask(port, "/v1/sql", {"query": query}, as_user(READER)).content["rows"]
     exact_ms = rows[number * 99 // 100 - 1][0]  # type: ignore[index]

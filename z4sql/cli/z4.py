@@ -15,6 +15,7 @@ import threading
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from z4sql.runtime.tuning import ImportBlocker, pause_garbage_collection
 
@@ -31,10 +32,17 @@ with ImportBlocker("rich"):
     )
 from z4sql.cli.base.connection import read_endpoints
 from z4sql.cli.base.errors import CommandError, redact_stderr
-from z4sql.cli.base.parser import Parser, PrintVersion, create_common_flags
+from z4sql.cli.base.parser import Commands, Parser, PrintVersion, create_common_flags, format_example
 from z4sql.cli.base.terminal import escaped_output
 from z4sql.cli.cluster import backup
 from z4sql.cli.tasks import archive, push
+
+_TOPICS: Final = {
+    "services": ("server", "push", "archive"),
+    "development": ("demo", "up"),
+    "security": ("user", "certs"),
+    "disaster recovery": ("restore", "recover"),
+}
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -43,56 +51,99 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return _run(arguments)
 
 
-def _run(arguments: Sequence[str] | None) -> int:
-    parser = Parser(prog="z4", description="A distributed database for tasks.", allow_abbrev=False)
+def make_parser() -> argparse.ArgumentParser:
+    """Build the parser for all commands."""
+    parser = Parser(
+        prog="z4",
+        description="A distributed database for tasks. Use z4t to manage a running cluster.",
+        epilog=format_example("z4 demo"),
+        allow_abbrev=False,
+    )
     parser.add_argument("--version", action=PrintVersion, nargs=0, help="print the version")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    _add_server(commands.add_parser("server", help="run one peer", allow_abbrev=False))
-    demo = commands.add_parser("demo", help="run three peers on loopback with real data", allow_abbrev=False)
-    demo.add_argument("--once", action="store_true", help="stop after the queries")
-    demo.add_argument("--data-dir", metavar="DIR", help="keep the peers' data and logs here")
+    _add_server(_add_command(commands, "server", "run a peer", "--peer-id peer1 --bootstrap-cluster"))
+    _add_demo(_add_command(commands, "demo", "run a local three-peer cluster with sample data", "--once"))
+    up = _add_command(commands, "up", "run a local cluster defined in a YAML file", "examples/cluster.yaml")
+    up.add_argument("file", type=Path, metavar="FILE", help="cluster definition; see examples/cluster.yaml")
+    backup.add_restore_flags(
+        _add_command(
+            commands, "restore", "restore a backup into empty data directories", "z4-monday.backup --paused"
+        )
+    )
+    backup.add_recover_flags(
+        _add_command(
+            commands,
+            "recover",
+            "turn a stopped peer into a one-peer cluster after permanent loss of quorum",
+            "--peer-id peer1",
+        )
+    )
+    push.add_flags(
+        _add_command(
+            commands,
+            "push",
+            "post each due task of a namespace to an HTTP endpoint",
+            "webhooks --to https://example.com/hooks --secret-file push.secret",
+            is_client=True,
+        )
+    )
+    archive.add_flags(
+        _add_command(
+            commands,
+            "archive",
+            "archive finished tasks as Parquet files",
+            "--to s3://bucket/tasks --every 10m",
+            is_client=True,
+        )
+    )
+    user = _add_command(commands, "user", "manage the users in the access file", "add grafana --password")
+    verbs = user.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
+    _add_access(
+        _add_command(
+            verbs,
+            "add",
+            "add a user, or add a credential to an existing user",
+            "mailer --role produce --namespace 'mail_*' --token --file access.toml",
+        )
+    )
+    _add_certs(_add_command(commands, "certs", "create TLS certificates for development", "certificates"))
+    parser.group_commands(commands, _TOPICS)
+    return parser
+
+
+def _add_command(
+    commands: Commands, name: str, summary: str, example_arguments: str, *, is_client: bool = False
+) -> argparse.ArgumentParser:
+    """Add a command and return its parser. If `is_client` is true, it accepts the connection flags."""
+    parser: argparse.ArgumentParser = commands.add_parser(
+        name,
+        help=summary,
+        description=f"{summary[:1].upper()}{summary[1:]}.",
+        parents=[create_common_flags(suppress=False)] if is_client else [],
+        allow_abbrev=False,
+    )
+    parser.epilog = format_example(f"{parser.prog} {example_arguments}")
+    parser.set_defaults(parser=parser)
+    return parser
+
+
+def _add_demo(demo: argparse.ArgumentParser) -> None:
+    demo.add_argument("--once", action="store_true", help="exit after the example queries")
+    demo.add_argument(
+        "--data-dir",
+        metavar="DIR",
+        help="directory for the peers' data and logs (default: a temporary directory)",
+    )
     demo.add_argument(
         *("-t", "--endpoint"),
         dest="endpoints",
         metavar="HOST:PORT[,...]",
-        help="start no peers: show what happens now on a cluster that runs without credentials",
+        help="existing cluster without authentication to send demo traffic to (default: start three peers)",
     )
-    up = commands.add_parser(
-        "up", help="run a whole cluster on this machine, as a file says", allow_abbrev=False
-    )
-    up.add_argument("file", type=Path, metavar="FILE", help="YAML; examples/cluster.yaml shows one")
-    restoring = commands.add_parser(
-        "restore", help="put a backup into the empty directories of a peer", allow_abbrev=False
-    )
-    backup.add_restore_flags(restoring)
-    recovering = commands.add_parser(
-        "recover", help="make a stopped peer go on when most others are lost for good", allow_abbrev=False
-    )
-    backup.add_recover_flags(recovering)
-    pushing = commands.add_parser(
-        "push",
-        help="post each due task of a namespace to an HTTP endpoint",
-        parents=[create_common_flags(suppress=False)],  # type: ignore[list-item]  # any parser will do
-        allow_abbrev=False,
-    )
-    push.add_flags(pushing)
-    archiving = commands.add_parser(
-        "archive",
-        help="keep writing finished tasks as Parquet files",
-        parents=[create_common_flags(suppress=False)],  # type: ignore[list-item]  # any parser will do
-        allow_abbrev=False,
-    )
-    archive.add_flags(archiving)
-    user = commands.add_parser("user", help="manage the users in the access file", allow_abbrev=False)
-    verbs = user.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
-    user_add = verbs.add_parser("add", help="add a user, or a credential to a user", allow_abbrev=False)
-    user_add.set_defaults(parser=user_add)
-    _add_access(user_add)
-    certificates = commands.add_parser("certs", help="make certificates for development", allow_abbrev=False)
-    _add_certs(certificates)
-    for command in commands.choices.values():
-        command.set_defaults(parser=command)
-    options, rest = parser.parse_known_args(arguments)
+
+
+def _run(arguments: Sequence[str] | None) -> int:
+    options, rest = make_parser().parse_known_args(arguments)
     if rest:
         options.parser.refuse_rest(rest)
     match options.command:
@@ -125,7 +176,7 @@ def _add_server(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--exit-on-stdin-close",
         action="store_true",
-        help="stop when standard input ends: for programs that run a peer and may die",
+        help="stop when stdin is closed, so that the peer exits with its parent process",
     )
 
 
@@ -169,7 +220,7 @@ def _demo(options: argparse.Namespace) -> int:
     if not options.endpoints:
         return run(once=options.once, data_dir=options.data_dir)
     if options.once or options.data_dir:
-        options.parser.error("--once and --data-dir are for peers of the demo's own: leave them out, or -t")
+        options.parser.error("--once and --data-dir cannot be combined with -t")
     try:
         found = read_endpoints(options)
     except CommandError as problem:
@@ -184,25 +235,33 @@ def _up(options: argparse.Namespace) -> int:
 
 
 def _add_access(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("user", help="the user's name")
+    parser.add_argument("user", help="name of the user")
     parser.add_argument(
         "--role",
         action="append",
         choices=[str(role) for role in UserRole],
         default=[],
-        help="may be repeated",
+        help="role to grant; repeatable (default: read for a new user)",
     )
     parser.add_argument(
-        "--namespace", action="append", default=[], metavar="NAME", help="NAME or PREFIX*; may be repeated"
+        "--namespace",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="namespace or PREFIX* pattern that the user may access; repeatable (default: all)",
     )
     parser.add_argument(
         "--password",
         action="store_true",
-        help="a password for MySQL clients, read from the terminal or stdin",
+        help="add a password for MySQL clients, read from the terminal or stdin",
     )
-    parser.add_argument("--token", action="store_true", help="make a token for gRPC clients; shown once")
     parser.add_argument(
-        "--file", type=Path, help="write into this access file; what the user has already stays valid"
+        "--token", action="store_true", help="generate a token for gRPC clients, which is shown only once"
+    )
+    parser.add_argument(
+        "--file",
+        type=Path,
+        help="access file to update; existing credentials stay valid (default: print the entry)",
     )
 
 
@@ -215,7 +274,9 @@ def _access(options: argparse.Namespace) -> int:
     taken = None if options.file else _appended_to(name)
     if taken:
         again = f"z4 user add {name} --file {taken} {'--password' if options.password else '--token'}"
-        print(f"z4 user add: {taken} has {name} already; to add to it: {again}", file=sys.stderr)
+        print(
+            f"z4 user add: user {name} already exists in {taken}; to update it, run: {again}", file=sys.stderr
+        )
         return 2
     entry: dict[str, str | list[str]] = {}
     if options.role or not options.file:
@@ -240,7 +301,7 @@ def _access(options: argparse.Namespace) -> int:
             return 1
         if is_new and not options.role:
             where = " and ".join(options.namespace) or "all namespaces"
-            print(f"{name} is a new user of {options.file}, who may read {where}", file=sys.stderr)
+            print(f"added user {name} to {options.file} with read permission on {where}", file=sys.stderr)
     else:
         print(
             "\n".join(
@@ -248,7 +309,7 @@ def _access(options: argparse.Namespace) -> int:
             )
         )
     if token:
-        print(f"token of {name}, shown only now: {token}", file=sys.stderr)
+        print(f"token for {name} (shown only once): {token}", file=sys.stderr)
     return 0
 
 
@@ -268,10 +329,10 @@ def _add_certs(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "directory",
         type=Path,
-        help="where the files go; an authority that is there signs the new certificates",
+        help="output directory; an existing CA in it signs the new certificates",
     )
     parser.add_argument(
-        "names", nargs="*", help="one certificate for each (default: peer1 peer2 peer3, or client)"
+        "names", nargs="*", help="names to create certificates for (default: peer1 peer2 peer3, or client)"
     )
     parser.add_argument(
         "--client",
@@ -283,7 +344,8 @@ def _add_certs(parser: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="NAME",
-        help="what the certificates are valid for (default: localhost, 127.0.0.1, ::1 and the names)",
+        help="host name or IP address in the certificates; repeatable (default: localhost, 127.0.0.1, ::1 "
+        "and the names)",
     )
 
 

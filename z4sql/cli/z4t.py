@@ -12,10 +12,21 @@ import io
 import os
 import sys
 from collections.abc import Sequence
+from typing import Final
 
 from z4sql.cli.base.errors import FAILED, INTERRUPTED, OK, redact_stderr, report_error
-from z4sql.cli.base.parser import Parser, PrintVersion, create_common_flags
+from z4sql.cli.base.parser import Parser, PrintVersion, create_common_flags, format_example
 from z4sql.cli.base.terminal import escaped_output
+
+_TOPICS: Final = {
+    "tasks": ("task", "dead", "schedule", "produce", "consume", "export"),
+    "namespaces and limits": ("namespace", "limit", "quota"),
+    "key-value store": ("kv", "bus"),
+    "monitoring": ("status", "top", "health", "info", "check"),
+    "membership": ("member", "add-peer", "remove-peer", "leader", "drain", "voters"),
+    "shards and backups": ("shard", "replica", "plan", "backup"),
+    "tools": ("bench", "fault", "completion"),
+}
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -51,9 +62,11 @@ def make_parser() -> argparse.ArgumentParser:
 
     parser = Parser(
         prog="z4t",
-        description="See and change a z4 cluster. Flags may stand before or behind the command.",
-        epilog="exit codes: 0 done, 1 refused or failed, 2 wrong usage, 3 not found, 4 unavailable, "
-        "5 the task's state does not allow it, 6 access denied, 130 interrupted",
+        description="Command-line client for z4. Flags can appear before or after the command.",
+        epilog="exit codes:\n"
+        "  0 success, 1 rejected or failed, 2 invalid usage, 3 not found, 4 unavailable,\n"
+        "  5 precondition failed, 6 access denied, 130 interrupted\n\n"
+        + format_example("z4t task create welcome_emails --in 3h --payload hello"),
         parents=[create_common_flags(suppress=False)],
         allow_abbrev=False,
     )
@@ -81,6 +94,7 @@ def make_parser() -> argparse.ArgumentParser:
         completion,
     ):
         module.add(commands)
+    parser.group_commands(commands, _TOPICS)
     parser.set_defaults(program=parser)
     return parser
 

@@ -144,7 +144,7 @@ def late(waiting: Iterable[Waiting], now: datetime) -> list[Trouble]:
         elif not one.consumers:
             why = "has no consumer"
         else:
-            why = "is behind" if one.credit else "has only consumers that are full"
+            why = "has a backlog" if one.credit else "has no consumer with free capacity"
         are = "1 task is" if one.tasks == 1 else f"{one.tasks:,} tasks are"
         are = are if one.is_counted else f"more than {are}"
         text = f"{why}: {are} overdue, the oldest by {format_duration(age)}"
@@ -161,8 +161,8 @@ def held_up(lanes: Iterable[HeldUp]) -> list[Trouble]:
     found = []
     for lane in lanes:
         text = (
-            f"lets {lane.tasks:,} tasks wait since {format_instant(lane.oldest)}:"
-            f" nothing of its {lane.kind} {lane.name!r} begins"
+            f"has {lane.tasks:,} tasks blocked since {format_instant(lane.oldest)}: no task of "
+            f"{lane.kind} {lane.name!r} has started recently"
         )
         search = {"ns": _named([lane.namespace]), "from": "-6h", "to": "+0s", "q": _quoted(lane.name)}
         search["state"] = "overdue"
@@ -172,7 +172,7 @@ def held_up(lanes: Iterable[HeldUp]) -> list[Trouble]:
 
 def late_schedule(namespace: str, name: str, lateness: timedelta, error: str) -> Trouble:
     """Return the alert for a late schedule. `error` is empty if the schedule only has a backlog."""
-    text = f"has a schedule, {name!r}, that is {format_duration(lateness)} late"
+    text = f"has a late schedule: {name!r} is {format_duration(lateness)} behind"
     search = {"ns": _named([namespace]), "from": "-6h", "to": "+0s"}
     return Trouble("late", namespace, text, 0, [namespace], error, search)
 
@@ -194,13 +194,14 @@ def failing(groups: Iterable[ErrorGroup], tried: Mapping[str, int]) -> list[Trou
                 "failing",
                 waiting,
                 max(TASKS_MIN, tried_there / _SHARE_OF_ATTEMPTS),
-                f"fails since {format_instant(group.since)}: {waiting:,} tasks wait for another attempt",
+                f"has been failing since {format_instant(group.since)}: {waiting:,} tasks are waiting for a "
+                "retry",
             ),
             (
                 "dead",
                 group.died_of_late,
                 TASKS_MIN,
-                f"lost tasks: {group.died_of_late:,} died within the hour",
+                f"has {group.died_of_late:,} new dead tasks in the last hour",
             ),
         )
         for state, tasks, least, text in kinds:
@@ -212,8 +213,8 @@ def failing(groups: Iterable[ErrorGroup], tried: Mapping[str, int]) -> list[Trou
 
 def leaderless(shards: Iterable[str]) -> list[Trouble]:
     """Return an alert for each of `shards`, which are the names of shards without a leader."""
-    text = "has no leader: nothing there is read or written until a majority of its members is back"
-    return [Trouble("peer", f"the shard {name}", text, 0) for name in shards]
+    text = "has no leader: reads and writes are unavailable until it regains a quorum"
+    return [Trouble("peer", f"shard {name}", text, 0) for name in shards]
 
 
 def of_peers(peers: Sequence[PeerNow], voters: Collection[str], now: datetime) -> list[Trouble]:
@@ -231,33 +232,37 @@ def of_peers(peers: Sequence[PeerNow], voters: Collection[str], now: datetime) -
     spare = there - (len(voters) // 2 + 1)
     for peer in peers:
         if peer.faults:
-            text = f"is made sick: {', '.join(peer.faults)}; `z4t fault clear` ends it"
+            text = f"has injected faults: {', '.join(peer.faults)}; run `z4t fault clear` to remove them"
             found.append(Trouble("peer", peer.name, text, 0))
         if peer.silent_since is not None:
             if peer.name not in voters:
-                means = "it does not vote, and nothing waits for it"
+                means = "it is a learner, so the quorum is not affected"
             elif spare < 0:
-                means = "nothing is written or delivered until it, or another, is back"
+                means = "quorum is lost, so writes and deliveries are unavailable"
             else:
-                means = "if one more fails, nothing is written" if not spare else f"{spare} more may fail"
-            text = f"is silent since {format_instant(peer.silent_since)}: {means}"
+                means = (
+                    "one more failure would lose quorum"
+                    if not spare
+                    else f"the quorum tolerates the failure of {spare} more"
+                )
+            text = f"has been unreachable since {format_instant(peer.silent_since)}: {means}"
             found.append(Trouble("peer", peer.name, text, 0))
             continue
         if peer.state_damage:
-            text = f"has a damaged state, and needs a peer with an intact copy: {peer.state_damage}"
+            text = f"has damaged state and needs a healthy replica to recover from: {peer.state_damage}"
             found.append(Trouble("peer", peer.name, text, 0))
         if peer.disk_low:
-            text = f"has only {peer.disk_free_bytes / 1e6:,.0f} MB left on its disk"
+            text = f"has only {peer.disk_free_bytes / 1e6:,.0f} MB of free disk space"
             if peer.disk_error:
-                text = f"has too little room on its disk, as {peer.disk_error}"
-            text += ": make room there, or purge what is kept"
+                text = f"is low on disk space ({peer.disk_error})"
+            text += ": free up space, or purge finished tasks"
             found.append(Trouble("peer", peer.name, text, 0))
         if abs(peer.clock_ahead) >= _CLOCK_AHEAD_MIN:
             side = "behind" if peer.clock_ahead < timedelta(0) else "ahead of"
-            text = f"has a clock {format_duration(abs(peer.clock_ahead))} {side} the others': set it right"
+            text = f"has a clock {format_duration(abs(peer.clock_ahead))} {side} cluster time: check NTP"
             found.append(Trouble("peer", peer.name, text, 0))
         ends = peer.certificate_ends
         if ends is not None and ends - now < _CERTIFICATE_LEFT_MIN:
-            text = f"has a certificate that ends at {format_instant(ends)}: put a new one into its place"
+            text = f"has a certificate that expires at {format_instant(ends)}: renew it"
             found.append(Trouble("peer", peer.name, text, 0))
     return found

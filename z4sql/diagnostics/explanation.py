@@ -19,7 +19,7 @@ class Explanation(NamedTuple):
 
     lines: list[str]
     remedy: str = ""
-    """A suggested command, such as ``To try again: z4t ...``, or "" if there is none."""
+    """A suggested command, such as ``To retry it: z4t ...``, or "" if there is none."""
 
 
 def explain(
@@ -40,22 +40,22 @@ def explain(
     match task.state:
         case "scheduled":
             paused = namespace is not None and namespace.is_paused(now) and namespace.paused_until is None
-            remedy = f"To resume it: z4t namespace resume {task.namespace}" if paused else ""
+            remedy = f"To resume the namespace: z4t namespace resume {task.namespace}" if paused else ""
             return Explanation(_scheduled(task, namespace, now, consumers), remedy)
         case "leased":
             return Explanation(_leased(task, namespace, now))
         case "done":
             return Explanation(_done(task))
         case "dead":
-            return Explanation(_dead(task, namespace, now), f"To try again: {redrive}")
+            return Explanation(_dead(task, namespace, now), f"To retry it: {redrive}")
         case "canceled":
-            line = f"It was canceled at {format_both(task.finished_at, now)}{_tried(task)}."
-            return Explanation([line], f"To deliver it after all: {redrive}")
+            line = f"The task was canceled at {format_both(task.finished_at, now)}{_tried(task)}."
+            return Explanation([line], f"To deliver it anyway: {redrive}")
         case "expired":
-            line = f"It expired: nobody had finished it by {format_both(task.expire_at, now)}{_tried(task)}."
-            return Explanation([line], f"To deliver it after all: {redrive}")
+            line = f"The task expired at {format_both(task.expire_at, now)}{_tried(task)}."
+            return Explanation([line], f"To deliver it anyway: {redrive}")
         case _:
-            return Explanation([f"Its state is {task.state}, which this version does not know."])
+            return Explanation([f"The task's state, {task.state}, is unknown to this release."])
 
 
 def _scheduled(
@@ -65,21 +65,21 @@ def _scheduled(
     waits = due_at > now
     lines = []
     if task.expire_at is not None and task.expire_at <= now:
-        lines.append(f"It was not delivered before it expired, at {format_both(task.expire_at, now)}.")
+        lines.append(f"The task expired at {format_both(task.expire_at, now)}, before it was delivered.")
     elif waits and task.attempts:
-        lines.append(f"It waits for its next attempt, at {format_both(due_at, now)}.")
+        lines.append(f"The task will be retried at {format_both(due_at, now)}.")
     elif waits:
-        lines.append(f"It is not due yet: it will be due at {format_both(due_at, now)}.")
+        lines.append(f"The task is not due yet: it will be due at {format_both(due_at, now)}.")
     elif namespace is None or not namespace.is_paused(now):
         lines.append(_due(task, due_at, now, consumers))
     if namespace is not None and namespace.is_paused(now):
         lines.append(_paused(namespace, now))
     elif waits and consumers is not None and not consumers:
-        lines.append(f"No consumer of {task.namespace!r} is connected now: somebody must be by then.")
+        lines.append(f"No consumer of {task.namespace!r} is connected. Start one before the task is due.")
     last = task.events[-1] if task.events else None
     if waits and last is not None and last.kind == "snoozed":
         why = f": {last.detail}" if last.detail else ""
-        lines.append(f"Its consumer put it off at {format_both(last.at, now)}{why}")
+        lines.append(f"Its consumer snoozed it at {format_both(last.at, now)}{why}")
     lines += _failures(task, namespace, now)
     if waits and task.expire_at is not None:
         if task.expire_at <= due_at:
@@ -91,31 +91,37 @@ def _scheduled(
 
 def _due(task: Task, due_at: datetime, now: datetime, consumers: Sequence[ConnectedConsumer] | None) -> str:
     if task.blocked_by:
-        return f"It is due since {format_both(due_at, now)}, and waits: {task.blocked_by}."
+        return f"The task has been due since {format_both(due_at, now)}, but is blocked: {task.blocked_by}."
     if now - due_at < _LATE and (consumers is None or any(consumer.is_accepting for consumer in consumers)):
-        return f"It is due since {format_instant(due_at)} and about to be delivered."
-    return f"It is due since {format_both(due_at, now)}, and nobody took it: {_why_nobody(task, consumers)}."
+        return f"The task has been due since {format_instant(due_at)} and is about to be delivered."
+    return (
+        f"The task has been due since {format_both(due_at, now)}, but has not been delivered: "
+        f"{_why_nobody(task, consumers)}."
+    )
 
 
 def _why_nobody(task: Task, consumers: Sequence[ConnectedConsumer] | None) -> str:
     if consumers is None:
-        return f"no consumer of {task.namespace!r} is connected, or all have as many tasks as they asked for"
+        return f"no consumer of {task.namespace!r} is connected, or all are at their prefetch limit"
     if not consumers:
         return f"no consumer of {task.namespace!r} is connected"
     one = len(consumers) == 1
-    are = f"{'one consumer' if one else f'{len(consumers)} consumers'} of {task.namespace!r} connected"
+    are = (
+        f"{'1 consumer' if one else f'{len(consumers)} consumers'} of {task.namespace!r} "
+        f"{'is' if one else 'are'} connected"
+    )
     taking = sum(consumer.is_accepting for consumer in consumers)
     if taking:
-        return f"{are}, {taking} of them ready to take more; what was due before it comes first"
+        return f"{are} ({taking} with free capacity), and earlier tasks are delivered first"
     if all(consumer.draining for consumer in consumers):
-        return f"{are}, about to leave and taking no more"
+        return f"{are} but draining"
     held = sum(consumer.leases for consumer in consumers)
-    return f"{are}, with as many tasks as {'it' if one else 'they'} asked for ({held} held)"
+    return f"{are} but at the prefetch limit ({held} leased)"
 
 
 def _paused(namespace: Namespace, now: datetime) -> str:
     until = "" if namespace.paused_until is None else f" until {format_both(namespace.paused_until, now)}"
-    return f"The namespace {namespace.name!r} is paused{until}: nothing of it is delivered."
+    return f"The namespace {namespace.name!r} is paused{until}, so no tasks are delivered."
 
 
 def _failures(task: Task, namespace: Namespace | None, now: datetime) -> list[str]:
@@ -129,7 +135,7 @@ def _failures(task: Task, namespace: Namespace | None, now: datetime) -> list[st
     if ended is not None and ended.kind == "lease_expired":
         owner = _newest(task, "leased")
         holder = f" ({owner.detail})" if owner is not None and owner.detail else ""
-        why = f"its consumer{holder} gave no answer before the lease ended"
+        why = f"the lease expired before its consumer{holder} acknowledged it"
     elif task.last_error:
         why = task.last_error
     else:
@@ -140,18 +146,19 @@ def _failures(task: Task, namespace: Namespace | None, now: datetime) -> list[st
 def _leased(task: Task, namespace: Namespace | None, now: datetime) -> list[str]:
     of = f" of at most {namespace.max_attempts}" if namespace is not None else ""
     until = task.lease_until
-    held = f"attempt {task.attempts}{of} began at {format_both(task.last_attempt_at, now)}"
+    held = f"attempt {task.attempts}{of} started at {format_both(task.last_attempt_at, now)}"
     if until is not None and until <= now:
         lines = [
-            f"Its lease by {task.lease_owner!r} ended at {format_both(until, now)}; it is delivered again."
+            f"The lease held by {task.lease_owner!r} expired at {format_both(until, now)}, so the task "
+            "will be redelivered."
         ]
     else:
         lines = [
-            f"It is leased by {task.lease_owner!r} until {format_both(until, now)}: {held}.",
-            "If that consumer says nothing by then, it is delivered again.",
+            f"The task is leased by {task.lease_owner!r} until {format_both(until, now)}: {held}.",
+            "If the consumer neither settles the task nor renews the lease by then, the task is redelivered.",
         ]
     if task.last_error:
-        lines.append(f"The attempt before failed: {task.last_error}")
+        lines.append(f"The previous attempt failed: {task.last_error}")
     return lines
 
 
@@ -159,7 +166,11 @@ def _done(task: Task) -> list[str]:
     leased = _newest(task, "leased")
     owner = f" to {leased.detail!r}" if leased is not None and leased.detail else ""
     begun = task.last_attempt_at
-    lines = [f"It is done since {format_instant(task.finished_at)}." if task.finished_at else "It is done."]
+    lines = [
+        f"The task completed at {format_instant(task.finished_at)}."
+        if task.finished_at
+        else "The task is done."
+    ]
     if begun is not None:
         lines.append(f"It was delivered{owner} at {format_instant(begun)}{_lateness(task, begun)}.")
         if task.finished_at is not None:
@@ -177,13 +188,13 @@ def _lateness(task: Task, begun: datetime) -> str:
 def _dead(task: Task, namespace: Namespace | None, now: datetime) -> list[str]:
     most = namespace.max_attempts if namespace is not None else None
     if most is not None and task.attempts >= most:
-        why = f"its attempts are used up ({task.attempts} of {most})"
+        why = f"it has no attempts left ({task.attempts} of {most} used)"
     else:
         of = "" if most is None else f" of {most}"
-        why = f"its consumer said in attempt {task.attempts}{of} that no further one can succeed"
+        why = f"its consumer reported a permanent failure in attempt {task.attempts}{of}"
     return [
-        f"It is dead since {format_both(task.finished_at, now)}: {why}.",
-        f"The last error: {task.last_error or 'none was given'}",
+        f"The task has been dead since {format_both(task.finished_at, now)}: {why}.",
+        f"Last error: {task.last_error or 'none reported'}",
     ]
 
 

@@ -459,7 +459,7 @@ An old name is an error. Ignoring it could silently turn off the verification of
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
     """Add a flag for each setting, and ``--config FILE``."""
-    parser.add_argument("--config", metavar="FILE", type=Path, help="TOML file with settings")
+    parser.add_argument("--config", metavar="FILE", type=Path, help="TOML file of settings (default: none)")
     for setting in _FIELDS.values():
         flag = "--" + setting.name.replace("_", "-")
         default = setting.metadata["default"] or "not set"

@@ -45,7 +45,7 @@ async def test_peers_and_z4t_report_an_expired_certificate(ended: TlsFiles) -> N
         assert told["address"] == address
         assert whose in told["reason"]
         refused = await asyncio.to_thread(called, "z4t", "--ca", ended.authority, "-t", address, "info")
-    assert f"the certificate of {address} is not accepted: {whose}" in refused.stderr
+    assert f"cannot verify the certificate of {address}: {whose}" in refused.stderr
     arguments = ("--ca", ended.authority, "--cert", ended.certificate, "--key", ended.key, "-t", address)
     refused = await asyncio.to_thread(called, "z4t", *arguments, "info")
     assert refused.stderr.startswith(f"z4t: --cert {ended.certificate}: {whose}")

@@ -66,18 +66,21 @@ def said(task: Task, namespace: Namespace | None = NAMESPACE) -> str:
 
 
 def test_explain_reports_the_due_time_of_a_future_task() -> None:
-    assert said(TASK) == "It is not due yet: it will be due at 2022-04-16T13:00:00Z (in 3 h)."
+    assert said(TASK) == "The task is not due yet: it will be due at 2022-04-16T13:00:00Z (in 3 h)."
 
 
 def test_explain_reports_a_due_task_without_consumers() -> None:
     due = replace(TASK, next_attempt_at=NOW - timedelta(minutes=5))
     text = said(due)
-    assert "due since 2022-04-16T09:55:00Z (5 min ago), and nobody took it: no consumer of 'emails'" in text
+    assert (
+        "due since 2022-04-16T09:55:00Z (5 min ago), but has not been delivered: no consumer of 'emails'"
+        in text
+    )
     just_due = replace(TASK, next_attempt_at=NOW)
     assert "about to be delivered" in said(just_due)
     ready = ConnectedConsumer("a", 0, 9, False)
     assert "about to be delivered" in explain(just_due, NAMESPACE, NOW, [ready]).lines[0]
-    assert "nobody took it: no consumer of 'emails'" in explain(just_due, NAMESPACE, NOW, []).lines[0]
+    assert "has not been delivered: no consumer of 'emails'" in explain(just_due, NAMESPACE, NOW, []).lines[0]
 
 
 def test_explain_describes_the_consumers_of_a_due_task() -> None:
@@ -85,19 +88,19 @@ def test_explain_describes_the_consumers_of_a_due_task() -> None:
 
     def why(*consumers: ConnectedConsumer) -> str:
         (line,) = explain(due, NAMESPACE, NOW, consumers).lines
-        return line.partition("and nobody took it: ")[2]
+        return line.partition("but has not been delivered: ")[2]
 
     full = ConnectedConsumer("a", 8, 0, False)
     leaving = ConnectedConsumer("b", 1, 5, True)
     ready = ConnectedConsumer("c", 0, 9, False)
     assert why() == "no consumer of 'emails' is connected."
-    assert why(full) == "one consumer of 'emails' connected, with as many tasks as it asked for (8 held)."
+    assert why(full) == "1 consumer of 'emails' is connected but at the prefetch limit (8 leased)."
     assert why(full, leaving) == (
-        "2 consumers of 'emails' connected, with as many tasks as they asked for (9 held)."
+        "2 consumers of 'emails' are connected but at the prefetch limit (9 leased)."
     )
-    assert why(leaving) == "one consumer of 'emails' connected, about to leave and taking no more."
+    assert why(leaving) == "1 consumer of 'emails' is connected but draining."
     assert why(full, ready) == (
-        "2 consumers of 'emails' connected, 1 of them ready to take more; what was due before it comes first."
+        "2 consumers of 'emails' are connected (1 with free capacity), and earlier tasks are delivered first."
     )
 
 
@@ -120,7 +123,7 @@ def test_explain_reports_the_error_of_the_previous_attempt() -> None:
         events=(event("nacked", NOW - timedelta(seconds=10), 2, "OSError: no route"),),
     )
     text = said(failed)
-    assert "next attempt, at 2022-04-16T10:00:20Z (in 20 s)" in text
+    assert "retried at 2022-04-16T10:00:20Z (in 20 s)" in text
     assert "Attempt 2 of at most 5 failed, at 2022-04-16T09:59:50Z (10 s ago): OSError: no route" in text
 
 
@@ -133,7 +136,7 @@ def test_explain_names_the_consumer_whose_lease_expired() -> None:
             event("lease_expired", NOW - timedelta(minutes=1), 1),
         ),
     )
-    assert "its consumer (worker-7) gave no answer before the lease ended" in said(failed)
+    assert "the lease expired before its consumer (worker-7)" in said(failed)
 
 
 def test_explain_reports_the_lease_owner_and_expiry() -> None:
@@ -147,7 +150,7 @@ def test_explain_reports_the_lease_owner_and_expiry() -> None:
     )
     text = said(leased)
     assert "leased by 'worker-7' until 2022-04-16T10:04:00Z (in 4 min): attempt 1 of at most 5" in text
-    assert "it is delivered again" in said(replace(leased, lease_until=NOW - timedelta(seconds=1)))
+    assert "will be redelivered" in said(replace(leased, lease_until=NOW - timedelta(seconds=1)))
 
 
 def test_explain_describes_each_final_state() -> None:
@@ -162,11 +165,11 @@ def test_explain_describes_each_final_state() -> None:
     )
     assert "delivered to 'worker-7' at 2022-04-16T09:00:00.002Z, 2 ms after it was due" in said(done)
     dead = replace(TASK, state="dead", attempts=5, finished_at=NOW - HOUR, last_error="boom")
-    assert "its attempts are used up (5 of 5)" in said(dead) and "The last error: boom" in said(dead)
-    assert "said in attempt 2 of 5 that no further one can succeed" in said(replace(dead, attempts=2))
-    assert "It was canceled at" in said(replace(TASK, state="canceled", finished_at=NOW))
+    assert "(5 of 5 used)" in said(dead) and "Last error: boom" in said(dead)
+    assert "permanent failure in attempt 2 of 5" in said(replace(dead, attempts=2))
+    assert "The task was canceled at" in said(replace(TASK, state="canceled", finished_at=NOW))
     expired = replace(TASK, state="expired", expire_at=NOW - HOUR, finished_at=NOW - HOUR)
-    assert "It expired" in said(expired)
+    assert "The task expired" in said(expired)
 
 
 def test_explain_warns_when_a_task_expires_before_it_is_due() -> None:
@@ -202,7 +205,7 @@ def test_long_table_is_printed_with_one_header() -> None:
 def test_status_reports_a_pending_cluster_version_upgrade(capsys: pytest.CaptureFixture[str]) -> None:
     info = pb.ClusterInfo(version="9.8", cluster_version=7, max_cluster_version=8)
     print_status(info, [])
-    assert "cluster version 7: it rises when every member runs z4 9.8" in capsys.readouterr().out
+    assert "cluster version 7: it is upgraded when every member runs z4 9.8" in capsys.readouterr().out
     info.cluster_version = 8
     print_status(info, [])
     assert "cluster version" not in capsys.readouterr().out
@@ -213,10 +216,10 @@ def test_status_reports_a_shard_without_a_leader(capsys: pytest.CaptureFixture[s
         leader_id="peer1", shards=[{"name": "tasks", "leader_id": "peer1"}, {"name": "keys"}]
     )
     print_status(info, [])
-    assert "nobody leads keys: nothing there is read or written" in capsys.readouterr().out
+    assert "no leader for keys" in capsys.readouterr().out
     info.shards[1].leader_id = "peer2"
     print_status(info, [])
-    assert "nobody leads" not in capsys.readouterr().out
+    assert "no leader for" not in capsys.readouterr().out
 
 
 def test_status_does_not_report_an_unconfirmed_member_as_alive(capsys: pytest.CaptureFixture[str]) -> None:
@@ -231,7 +234,7 @@ def test_status_does_not_report_an_unconfirmed_member_as_alive(capsys: pytest.Ca
         line.split()[0]: " ".join(line.split()[2:6]) for line in capsys.readouterr().out.splitlines() if line
     }
     assert shown["asked"] == "alive ? ?" and shown["new"] == "unknown ? ?"
-    assert shown["dead"] == "does not answer ?" and shown["well"].startswith("leaderless ? ?")
+    assert shown["dead"] == "unreachable ? ?" and shown["well"].startswith("leaderless ? ?")
 
 
 @pytest.mark.parametrize("result", [b"text", b"\xff"])
@@ -264,20 +267,20 @@ def test_any_payload_round_trips_through_json(payload: bytes) -> None:
 @pytest.mark.parametrize(
     ("line", "problem"),
     [
-        (b"oops", "is no JSON"),
-        (b"[1]", "is no JSON object"),
-        (b"{}", "namespace: is required"),
+        (b"oops", "invalid JSON"),
+        (b"[1]", "expected a JSON object"),
+        (b"{}", "namespace: missing"),
         (b'{"namespace":"x","payloda":""}', "did you mean 'payload'"),
         (b'{"namespace":"x","colour":""}', "unknown field 'colour'; known: namespace"),
-        (b'{"namespace":"x","payload":"a","payload_base64":"YQ=="}', "payload_base64: give it or payload"),
+        (b'{"namespace":"x","payload":"a","payload_base64":"YQ=="}', "payload_base64: cannot be combined"),
         (b'{"namespace":"x","payload_base64":"?"}', "payload_base64: "),
         (b'{"namespace":"x","metadata":{"a":1}}', "metadata: must be an object of strings"),
-        (b'{"namespace":"x","deliver_at":"soon"}', "deliver_at: 'soon' is no time"),
+        (b'{"namespace":"x","deliver_at":"soon"}', "deliver_at: invalid time"),
         (b'{"namespace":5}', "namespace: must be a string"),
         (b'{"namespace":"x","deliver_at":5}', 'deliver_at: must be a string, for example "2022'),
         (b'{"namespace":"x","delay":5}', 'delay: must be a string, for example "90s"'),
-        (b'{"namespace":"x","delay":"soon"}', "delay: 'soon' is no duration"),
-        (b'{"namespace":"x","tts_seconds":1.5}', "tts_seconds: must be a number of whole seconds"),
+        (b'{"namespace":"x","delay":"soon"}', "delay: invalid duration"),
+        (b'{"namespace":"x","tts_seconds":1.5}', "tts_seconds: must be a non-negative integer"),
         (b'{"namespace":"x","payload":"\\ud800"}', "payload: is not valid Unicode"),
     ],
 )
@@ -324,7 +327,7 @@ def test_confirmation_prompt_reads_the_answer_from_a_terminal(
     if agreed:
         confirm("purge 3 tasks?", yes=False)
     else:
-        with pytest.raises(CommandError, match="nothing was done"):
+        with pytest.raises(CommandError, match="aborted"):
             confirm("purge 3 tasks?", yes=False)
     said = capsys.readouterr()
     assert (said.out, said.err) == ("", "purge 3 tasks? [y/N] ")

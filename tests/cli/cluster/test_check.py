@@ -52,12 +52,10 @@ def test_check_distinguishes_a_missing_shard_from_concurrent_writes(
 ) -> None:
     monkeypatch.setattr(members, "_ask_all", lambda *_: [A9, B9, KEYS_A])
     assert check("127.0.0.1:1", 0) == NOT_COMPARED
-    assert (
-        "not compared: what others have of keys is not on b: see `z4t shard list`" in capsys.readouterr().err
-    )
+    assert "shard keys has no replica on b" in capsys.readouterr().err
     monkeypatch.setattr(members, "_ask_all", lambda *_: [A8, B9])
     assert check("127.0.0.1:1", 0) == NOT_COMPARED
-    assert "stop the writers" in capsys.readouterr().err
+    assert "stop all writes" in capsys.readouterr().err
 
 
 class Defect(grpc.RpcError):
@@ -92,4 +90,4 @@ def test_check_does_not_wait_for_a_peer_that_lost_its_membership(capsys: pytest.
         there.members.add(id="peer2", service_address=emptied)
         with answering({"GetClusterInfo": there.SerializeToString()}) as target, within(_TIMEOUT_S):
             assert check(target, 60) == NOT_COMPARED
-    assert "not compared: peer2 is a member of no cluster now" in capsys.readouterr().err
+    assert "peer2 is not a cluster member" in capsys.readouterr().err

@@ -72,7 +72,7 @@ def test_error_reports_the_problem_of_each_endpoint(silent: str, capsys: pytest.
     with within(_TIMEOUT_S):
         assert z4t.main(["-t", f"127.0.0.1:1,{silent}", "health"]) == 4
     said = capsys.readouterr().err
-    assert "cannot reach 127.0.0.1:1" in said and f"no answer from {silent}" in said
+    assert "cannot reach 127.0.0.1:1" in said and f"request to {silent} timed out" in said
 
 
 @contextmanager
@@ -111,10 +111,10 @@ def test_drain_retries_on_another_peer_but_remove_reports_an_unknown_outcome(
         chosen = iter([ending, other, other])
         monkeypatch.setattr(members, "wait_for_leader", lambda _options: next(chosen))
         assert z4t.main(["-t", f"{ending},{other}", "drain", "peer2"]) == 0
-        assert capsys.readouterr().out == "peer2 is empty\n"
+        assert capsys.readouterr().out == "peer2 is drained\n"
         chosen = iter([ending])
         assert z4t.main(["-t", f"{ending},{other}", "-id", "peer2", "remove-peer"]) == 4
-        assert "whether it was done is not known" in capsys.readouterr().err
+        assert "outcome unknown" in capsys.readouterr().err
         chosen = iter(["127.0.0.1:1", other, other])
         assert z4t.main(["-t", other, "drain", "peer2"]) == 0
 
@@ -163,8 +163,8 @@ def test_commands_fail_fast_and_name_the_unreachable_member_when_there_is_no_lea
             with within(_TIMEOUT_S, words):
                 assert z4t.main(["-t", endpoints, *words.split()]) == 4
             said = capsys.readouterr().err
-            assert f"{second.name} ({second.service_address}) does not answer" in said, said
-            assert first.name not in said and "nothing was done" in said
+            assert f"{second.name} ({second.service_address}) is unreachable" in said, said
+            assert first.name not in said and "nothing was changed" in said
     finally:
         second.send_signal(signal.SIGCONT)
 
@@ -187,8 +187,8 @@ def test_error_names_the_shard_without_a_leader(silent: str, capsys: pytest.Capt
             assert z4t.main(["-t", address, "kv", "get", "a"]) == 4
         server.stop(0)
     said = capsys.readouterr().err
-    assert "the shard 'keys' has no leader, and nothing was done: two" in said
-    assert "does not answer, and it takes 2 of 2" in said
+    assert "the shard 'keys' has no leader, so nothing was changed: two" in said
+    assert "is unreachable, and a quorum needs 2 of 2" in said
 
 
 def test_quorum_error_names_the_member_that_lost_its_data(
@@ -218,7 +218,7 @@ def test_quorum_error_names_the_member_that_lost_its_data(
         for server in servers:
             server.stop(0)
     said = capsys.readouterr()
-    assert f"two ({address}) came up without data, and it takes 2 of 2" in said.err
+    assert f"two ({address}) restarted without data, and a quorum needs 2 of 2" in said.err
     assert "without data" in said.out
 
 
@@ -229,7 +229,7 @@ def test_status_marks_an_sql_port_that_is_not_served(capsys: pytest.CaptureFixtu
         member.report.sql_down = is_away
     status.print_status(info, [])
     said = capsys.readouterr().out
-    assert "one:3306, not served" in said and "two:3306" in said and said.count("not served") == 1
+    assert "one:3306 (down)" in said and "two:3306" in said and said.count("(down)") == 1
 
 
 def test_peer_without_a_cluster_reports_that_it_is_waiting_to_be_added(
@@ -240,7 +240,7 @@ def test_peer_without_a_cluster_reports_that_it_is_waiting_to_be_added(
         with within(_TIMEOUT_S, words[0]):
             assert z4t.main(["-t", alone.service_address, *words]) == 4, words
         said = capsys.readouterr().err
-        assert f"{alone.name} is a member of no cluster now: waiting to be added" in said, words
+        assert f"{alone.name} is not a cluster member: waiting to be added" in said, words
         assert "has no join list" in said
 
 
@@ -249,7 +249,7 @@ def test_members_fails_when_a_new_peer_knows_no_members_yet(capsys: pytest.Captu
     with answering({"GetClusterInfo": pb.ClusterInfo(server_id="peer4").SerializeToString()}) as address:
         assert z4t.main(["-t", address, "member", "list"]) == 4
     said = capsys.readouterr()
-    assert "peer4 has only just joined, and does not know the other members yet" in said.err
+    assert "peer4 has only just joined and does not know the other members yet" in said.err
     assert not said.out
 
 

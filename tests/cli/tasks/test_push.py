@@ -99,7 +99,7 @@ def test_push_signs_each_task_and_settles_it_by_the_http_response(
     )
     assert pushing.stderr is not None
     try:
-        assert "a new secret is in" in pushing.stderr.readline()
+        assert "wrote a new secret" in pushing.stderr.readline()
         assert file.stat().st_mode & 0o777 == 0o600
         assert re.search(r"tasks of 'hooks' go to http://[^/]+$", pushing.stderr.readline())
 
@@ -121,7 +121,7 @@ def test_push_signs_each_task_and_settles_it_by_the_http_response(
                     "ok": "thanks",
                     "later": "thanks",
                     "gone": "dead: HTTP 410: no such customer",
-                    "moved": "dead: HTTP 301: redirects are not followed, to http://elsewhere.example/",
+                    "moved": "dead: HTTP 301: redirect to http://elsewhere.example/ not followed",
                     "broken": "dead: HTTP 500: no disk",
                     "much": "",
                 }

@@ -271,21 +271,19 @@ def test_01_search_by_email_finds_task_and_explains_its_next_step(shop: Shop, de
     find(page, "newuser@example.com")
     expect(rows(page)).to_have_count(1)
     rows(page).get_by_role("link").first.click()
-    expect(title(page)).to_contain_text("It waits for its next attempt, at")
+    expect(title(page)).to_contain_text("The task will be retried at")
     expect(page.locator(".explanation code")).to_contain_text(ERROR)
     press(page, "Copy explanation")
     expect(page.get_by_role("status")).to_contain_text("Copied")
     text = copied(page)
     assert (
-        text.startswith("It waits for its next attempt, at")
-        and ERROR in text
-        and "#/tasks/welcome_emails/" in text
+        text.startswith("The task will be retried at") and ERROR in text and "#/tasks/welcome_emails/" in text
     )
     press(page, "Run now")
-    expect(title(page)).to_contain_text("It is due since")
+    expect(title(page)).to_contain_text("The task has been due since")
     press(page, "Cancel")
     press(page, "Cancel the task")
-    expect(title(page)).to_contain_text("It was canceled at")
+    expect(title(page)).to_contain_text("The task was canceled at")
 
 
 @pytest.mark.long

@@ -13,10 +13,13 @@ SHELLS = ("bash", "zsh", "fish")
 def add(commands: Commands) -> None:
     """Register ``completion``."""
     parser = add_command(
-        commands, "completion", _print, "print a completion script",
-        example="source <(z4t completion bash)",
-    )  # fmt: skip
-    parser.add_argument("shell", choices=SHELLS)
+        commands,
+        "completion",
+        _print,
+        "print a shell completion script",
+        example="z4t completion bash > ~/.z4t-completion.bash",
+    )
+    parser.add_argument("shell", choices=SHELLS, help="shell to generate the script for")
 
 
 @dataclass(slots=True, frozen=True)

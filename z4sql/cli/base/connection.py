@@ -82,7 +82,9 @@ def read_endpoints(options: argparse.Namespace) -> list[str]:
         # Reject URLs and IPv6 addresses without brackets here, because gRPC only reports them as unreachable.
         is_one = host.startswith("[") or ":" not in host
         if not host or not is_one or not port.isdecimal() or not 0 < int(port) <= _MAX_PORT:
-            raise CommandError(f"-t: {one!r} is not HOST:PORT, for example {DEFAULT_ENDPOINT}", USAGE)
+            raise CommandError(
+                f"-t: invalid endpoint {one!r}: expected HOST:PORT, such as {DEFAULT_ENDPOINT}", USAGE
+            )
     return found
 
 
@@ -247,7 +249,7 @@ def identify_each(
 
     anonymous = replace(shown, token="")
     cluster_ids: dict[str, str] = {}
-    problems = {one: f"no answer from {one} in time: is the peer well?" for one in addresses}
+    problems = {one: f"request to {one} timed out: check that the peer is healthy" for one in addresses}
     # Release 0.2.0 reports its cluster ID only in the second call.
     for rpc, response in ((Rpc.GET_CLUSTER_ID, pb.ClusterId), (Rpc.GET_CLUSTER_INFO, pb.ClusterInfo)):
         calls, addresses = list(call_each(addresses, anonymous, timeout_s, rpc)), []
@@ -313,7 +315,7 @@ def describe_clock_skew(asked_at: datetime, told: datetime) -> str:
     if max(behind, ahead) < _MAX_CLOCK_SKEW:
         return ""
     differs = f"{format_duration(behind)} behind" if behind > ahead else f"{format_duration(ahead)} ahead of"
-    return f"this machine's clock is {differs} the cluster's: so are times that are relative to now"
+    return f"the local clock is {differs} the cluster's, which shifts relative times such as +1h"
 
 
 def _is_removed(call: Any) -> bool:
@@ -326,7 +328,7 @@ def _is_removed(call: Any) -> bool:
 def _describe_missing_leader(options: argparse.Namespace, info: pb.ClusterInfo, shard: str = TASKS) -> str:
     """Probe the voters that `info` lists, and return a message that explains why there is no leader."""
     if info.not_member_reason:
-        return f"{info.server_id} is a member of no cluster now: {info.not_member_reason}"
+        return f"{info.server_id} is not a cluster member: {info.not_member_reason}"
     voters = {one.id for one in info.members if one.voter}
     what = "there is no leader"
     if info.leader_address:
@@ -344,17 +346,17 @@ def _describe_missing_leader(options: argparse.Namespace, info: pb.ClusterInfo, 
     if info.log_damage:
         repairing += [f"{one.id} ({one.service_address})" for one in info.members if one.id == info.server_id]
     if not silent and not emptied and not repairing:
-        return f"{what}, and nothing was done: all members answer; retry, or look at their logs"
+        return f"{what}, so nothing was changed. All members are reachable: retry, or check their logs"
     lacking = []
     if silent:
-        lacking.append(f"{' and '.join(silent)} {'does' if len(silent) == 1 else 'do'} not answer")
+        lacking.append(f"{' and '.join(silent)} {'is' if len(silent) == 1 else 'are'} unreachable")
     if emptied:
-        lacking.append(f"{' and '.join(emptied)} came up without data")
+        lacking.append(f"{' and '.join(emptied)} restarted without data")
     if repairing:
         lacking.append(f"{' and '.join(repairing)} cannot vote with a damaged log")
     return (
-        f"{what}, and nothing was done: {', '.join(lacking)}, "
-        f"and it takes {len(voters) // 2 + 1} of {len(voters)}"
+        f"{what}, so nothing was changed: {', '.join(lacking)}, and a quorum needs "
+        f"{len(voters) // 2 + 1} of {len(voters)} voters"
     )
 
 
@@ -374,23 +376,21 @@ def describe_unreachable(address: str, call: Any) -> str:
     details = call.details() or ""
     match call.code():
         case grpc.StatusCode.DEADLINE_EXCEEDED:
-            return f"no answer from {address} in time: is the peer well?"
+            return f"request to {address} timed out: check that the peer is healthy"
         case grpc.StatusCode.UNIMPLEMENTED:
-            return f"no z4 service at {address}: is this its service port?"
+            return f"no z4 service at {address}: check that this is the peer's service port"
         case grpc.StatusCode.UNAVAILABLE if "connect to remote host" in details or "resol" in details:
-            return f"cannot reach {address}: is the peer up, and is this its service port?"
+            return f"cannot reach {address}: check that the peer is running and that this is its service port"
         case grpc.StatusCode.UNAVAILABLE if _REFUSED_CERTIFICATE in details:
             from h2rpc.certificates import problem_at
 
             reason = details.partition(_REFUSED_CERTIFICATE)[2].partition(":")[0]
-            reason = problem_at(address) or f"{reason}; --ca names its authority"
-            return f"the certificate of {address} is not accepted: {reason}"
+            reason = problem_at(address) or f"{reason}; pass its CA certificate with --ca"
+            return f"cannot verify the certificate of {address}: {reason}"
         case grpc.StatusCode.UNAVAILABLE if _NAME_MISMATCH in details:
             from h2rpc.certificates import names_at
 
-            return (
-                f"the certificate of {address} is for other names: {', '.join(names_at(address)) or 'none'}"
-            )
+            return f"the certificate of {address} is valid only for: {', '.join(names_at(address)) or 'none'}"
         case grpc.StatusCode.UNAVAILABLE if "connect" in details:
             return f"no z4 service at {address}: {NO_SERVICE_HINT}"
         case _:

@@ -22,7 +22,7 @@ PRECONDITION: Final = 5
 DENIED: Final = 6
 INTERRUPTED: Final = 130
 NO_SERVICE_HINT: Final = (
-    "is this its service port, does it use TLS (--ca), or ask for a certificate (--cert)?"
+    "check the port, and whether the peer requires TLS (--ca) or a client certificate (--cert)"
 )
 _NO_LEADER: Final = ("peer has no leader", "leader not found")
 """Messages that the original Go server sends with status INTERNAL when there is no leader."""
@@ -107,15 +107,19 @@ def _report_rpc_error(error: Any) -> int:
     code: grpc.StatusCode = error.code()  # The error of a failed call is also a `grpc.Call`.
     details: str = error.details() or code.name
     if "Deadline Exceeded" in details:  # gRPC uses this text for both unary calls and streams.
-        details = "no answer in time: is the peer well? -timeout waits longer"
+        details = "request timed out: check that the peer is healthy, or increase -timeout"
     if code is grpc.StatusCode.UNIMPLEMENTED:
-        details = "this peer does not know the call: `z4t status` shows whether an earlier release leads"
+        details = (
+            "the peer does not support this call: run `z4t status` to check for peers on an older release"
+        )
     elif "connect to remote host" in details:
-        details = f"the peer cannot be reached: is it up, and is this its service port? ({details})"
+        details = (
+            f"cannot reach the peer: check that it is running and that this is its service port ({details})"
+        )
     elif "failed to connect" in details:
-        details = f"no z4 service there: {NO_SERVICE_HINT} ({details})"
+        details = f"no z4 service at the endpoint: {NO_SERVICE_HINT} ({details})"
     elif code is grpc.StatusCode.UNAVAILABLE and CallError.from_rpc_error(error).is_lost:
-        details = f"the peer, or the network, broke off amid the call: retry ({details})"
+        details = f"connection lost during the call: retry the command ({details})"
     report(details)
     match code:
         case grpc.StatusCode.INVALID_ARGUMENT:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 LIST_TITLES: Final = ("ID", "STATE", "DELIVER AT", "", "ATTEMPTS", "LAST ERROR")
 NAMESPACE_TITLES: Final = (
     *("NAME", "PAUSED", "WAITING", "RUNNING", "DEAD"),
-    *("ATTEMPTS", "ACK DEADLINE", "BACKOFF", "RETENTION", "CREATED"),
+    *("MAX ATTEMPTS", "ACK DEADLINE", "BACKOFF", "RETENTION", "CREATED"),
 )
 LIMIT_TITLES: Final = ("LIMIT KEY", "LIMITS", "SET FOR", "RUNNING", "WAITING")
 EVENT_TITLES: Final = ("AT", "", "EVENT", "ATTEMPT", "DETAIL")
@@ -200,14 +200,14 @@ def namespace_pairs(namespace: Namespace, now: datetime) -> list[tuple[str, str]
         ("name", namespace.name),
         ("paused", pause_text(namespace, now)),
         ("tasks", ", ".join(f"{count} {state}" for state, count in namespace.tasks.items()) or "none"),
-        ("due since", "nothing is due" if since is None else format_both(since, now)),
-        ("attempts", f"{namespace.max_attempts} at most"),
+        ("due since", "no tasks are due" if since is None else format_both(since, now)),
+        ("max attempts", str(namespace.max_attempts)),
         ("ack deadline", _seconds(namespace.ack_deadline)),
         ("backoff", _backoff(namespace)),
         ("retention", _seconds(namespace.retention)),
         ("archived until", _archived_text(namespace, now)),
         ("limits", limits_text(namespace.max_concurrency, namespace.rate_limit)),
-        ("limits of a key", limits_text(namespace.max_concurrency_per_key, namespace.rate_limit_per_key)),
+        ("limits per key", limits_text(namespace.max_concurrency_per_key, namespace.rate_limit_per_key)),
         ("created at", format_both(namespace.created_at, now)),
     ]
 
@@ -222,8 +222,8 @@ def _archived_text(namespace: Namespace, now: datetime) -> str:
 
 def limits_text(max_concurrency: int | None, rate_limit: float | None) -> str:
     """Describe a concurrency limit and a rate limit, or return "" if both are None."""
-    running = "" if max_concurrency is None else f"{max_concurrency} at once"
-    starts = "" if rate_limit is None else f"{rate_limit:g} a second"
+    running = "" if max_concurrency is None else f"concurrency {max_concurrency}"
+    starts = "" if rate_limit is None else f"rate {rate_limit:g}/s"
     return ", ".join(filter(None, (running, starts)))
 
 
@@ -352,10 +352,14 @@ def confirm(question: str, *, yes: bool) -> None:
     if yes:
         return
     if not sys.stdin.isatty():
-        raise CommandError(f"{question} Nobody can be asked here: say --yes", USAGE)
+        raise CommandError(
+            f"{question} Cannot ask for confirmation because stdin is not a terminal. Pass --yes to "
+            "continue.",
+            USAGE,
+        )
     print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise CommandError("nothing was done")
+        raise CommandError("aborted: nothing was changed")
 
 
 @contextmanager
@@ -371,7 +375,7 @@ def open_output(name: str, not_text: str = "") -> Iterator[BinaryIO]:
     """
     if name == "-":
         if not_text and sys.stdout.isatty():
-            raise CommandError(f"{not_text} is no text for a terminal: name a file, or use a pipe", USAGE)
+            raise CommandError(f"cannot write {not_text} to a terminal: specify a file, or use a pipe", USAGE)
         yield data_stdout()
         sys.stdout.buffer.flush()
         return

@@ -29,6 +29,7 @@ class Parser(argparse.ArgumentParser):
     """An argument parser with one-line errors that accepts values such as ``-2h`` after a flag."""
 
     def __init__(self, *arguments: object, **named: object) -> None:
+        named.setdefault("formatter_class", argparse.RawDescriptionHelpFormatter)
         super().__init__(*arguments, **named)  # type: ignore[arg-type]  # forwarded unchanged
         self._negative_number_matcher = re.compile(r"-\d")
 
@@ -37,7 +38,7 @@ class Parser(argparse.ArgumentParser):
         bad_command = _BAD_COMMAND.match(message)
         if message.endswith("are required: COMMAND"):
             self.print_help(sys.stderr)
-            message = "name a command"
+            message = "missing command"
         elif bad_command is not None:
             message = _describe_unknown(
                 "command", bad_command[1], bad_command[2].replace("'", "").split(", ")
@@ -45,14 +46,27 @@ class Parser(argparse.ArgumentParser):
         message = message.removeprefix("argument ").replace("expected one argument", "needs a value")
         self.exit(2, f"{self.prog}: {' '.join(message.split())}; see {self.prog} --help\n")
 
+    def group_commands(self, commands: Commands, topics: Mapping[str, Sequence[str]]) -> None:
+        """List the subcommands by topic at the top of the help.
+
+        Args:
+            commands: The subcommands of this parser.
+            topics: The names of the commands under each heading. A command that is omitted is not listed.
+        """
+        entries = {entry.dest: entry for entry in commands._choices_actions}
+        self._positionals._group_actions.remove(commands)
+        for position, (title, names) in enumerate(topics.items()):
+            self.add_argument_group(title)._group_actions.extend(entries[name] for name in names)
+            self._action_groups.insert(position, self._action_groups.pop())
+
     def refuse_rest(self, words: Sequence[str]) -> NoReturn:
         """Exit with an error for the unrecognized `words`, and suggest a similar flag if there is one."""
         flag = next((word for word in words if word.startswith("-")), None)
         if flag is None:
-            self.error(f"one word too many: {words[0]!r}")
+            self.error(f"unexpected argument {words[0]!r}")
         flag = flag.partition("=")[0]
         if flag in self._option_string_actions:
-            self.error(f"{flag!r} belongs behind the command")
+            self.error(f"{flag!r} must come after the command")
         self.error(_describe_unknown("flag", flag, list(self._option_string_actions)))
 
 
@@ -66,7 +80,7 @@ class PrintVersion(argparse.Action):
 
 def _describe_unknown(kind: str, given: str, known: Sequence[str]) -> str:
     near = get_close_matches(given, known, n=1)
-    return f"{given!r} is no {kind}" + (f", did you mean {near[0]!r}" if near else "")
+    return f"unknown {kind} {given!r}" + (f", did you mean {near[0]!r}" if near else "")
 
 
 def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:
@@ -110,7 +124,7 @@ def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:
         dest="namespace",
         metavar="NAME",
         default=default(None),
-        help="namespace, for commands that take one",
+        help="namespace, for commands that take one (default: the NAMESPACE argument)",
     )
     for flag, name, meaning in (
         (
@@ -119,8 +133,8 @@ def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:
             "file with the access token (default: the token in Z4_TOKEN, or Z4_TOKEN_FILE)",
         ),
         ("--ca", "ca_file", "CA certificate to trust; enables TLS (default: Z4_TLS_CA_FILE)"),
-        ("--cert", "certificate_file", "client certificate, if the peers require one"),
-        ("--key", "key_file", "private key of the client certificate"),
+        ("--cert", "certificate_file", "client certificate, if the peers require one (default: none)"),
+        ("--key", "key_file", "private key of the client certificate (default: none)"),
     ):
         group.add_argument(flag, dest=name, metavar="FILE", default=default(None), help=meaning)
     group.add_argument("-q", dest="queue", metavar="NAME", default=default(None), help=argparse.SUPPRESS)
@@ -133,7 +147,7 @@ def add_command(
     run: Callable[[argparse.Namespace], int | None] | None,
     explanation: str,
     *,
-    example: str = "",
+    example: str,
     about: Mapping[str, Any] | None = None,
 ) -> argparse.ArgumentParser:
     """Add a command that accepts the common flags, and return its parser.
@@ -150,7 +164,7 @@ def add_command(
         name,
         help=explanation,
         description=explanation[:1].upper() + explanation[1:] + ".",
-        epilog=f"example: {example}" if example else None,
+        epilog=format_example(example),
         parents=[create_common_flags(suppress=True)],
         allow_abbrev=False,
     )
@@ -160,21 +174,28 @@ def add_command(
     return parser
 
 
-def add_range_flags(parser: argparse.ArgumentParser, *, states: bool = True) -> None:
+def format_example(command_line: str) -> str:
+    """Return the last section of a command's help, which shows `command_line`."""
+    return f"example:\n  {command_line}"
+
+
+def add_range_flags(
+    parser: argparse.ArgumentParser, *, states: bool = True, default_states: str = "all"
+) -> None:
     """Add ``--from`` and ``--to``, which filter by delivery time, and ``--state`` if `states` is true."""
     parser.add_argument(
         "--from",
         dest="deliver_from",
         metavar="TIME",
         type=parse_time_argument,
-        help="earliest delivery time, inclusive, such as -2h",
+        help="earliest delivery time, inclusive, such as -2h (default: no limit)",
     )
     parser.add_argument(
         "--to",
         dest="deliver_to",
         metavar="TIME",
         type=parse_time_argument,
-        help="latest delivery time, exclusive",
+        help="latest delivery time, exclusive (default: no limit)",
     )
     if states:
         parser.add_argument(
@@ -183,7 +204,7 @@ def add_range_flags(parser: argparse.ArgumentParser, *, states: bool = True) -> 
             metavar="STATE[,...]",
             type=_parse_states,
             default=(),
-            help="task states: " + ", ".join(STATES),
+            help=f"task states to select: {', '.join(STATES)} (default: {default_states})",
         )
 
 
@@ -218,24 +239,26 @@ def parse_count_argument(text: str) -> int:
         argparse.ArgumentTypeError: The text is not an integer from 1 to 10^15.
     """
     if not text.isdecimal() or not 1 <= int(text) <= _MAX_COUNT:
-        raise argparse.ArgumentTypeError(f"{text!r} is no number from 1 to {_MAX_COUNT}")
+        raise argparse.ArgumentTypeError(
+            f"invalid number {text!r}: expected an integer from 1 to {_MAX_COUNT}"
+        )
     return int(text)
 
 
 def _parse_timeout(text: str) -> float:
     seconds = parse_duration_argument(text).total_seconds()
     if seconds <= 0:
-        raise argparse.ArgumentTypeError("must be more than nothing")
+        raise argparse.ArgumentTypeError("must be greater than 0")
     return seconds
 
 
 def _parse_states(text: str) -> tuple[str, ...]:
     found = tuple(word.strip() for word in text.split(",") if word.strip())
     if not found:
-        raise argparse.ArgumentTypeError("names no state; leave it out for all")
+        raise argparse.ArgumentTypeError("no state given; omit the flag to select all states")
     for word in found:
         if word not in STATES:
-            raise argparse.ArgumentTypeError(f"{word!r} is none of {', '.join(STATES)}")
+            raise argparse.ArgumentTypeError(f"unknown state {word!r} (valid: {', '.join(STATES)})")
     return found
 
 
@@ -247,7 +270,7 @@ def read_namespace(options: argparse.Namespace, given: str | None = None) -> str
     """
     name = given or options.namespace or options.queue
     if not name:
-        raise CommandError("name a namespace, as NAMESPACE or with -ns", USAGE)
+        raise CommandError("missing namespace: pass it as NAMESPACE or with -ns", USAGE)
     return str(name)
 
 
@@ -266,11 +289,13 @@ def read_task_references(options: argparse.Namespace, given: Sequence[str]) -> t
         name, slash, task_id = word.rpartition("/")
         if slash and namespace and name != namespace:
             raise CommandError(
-                f"{word!r} is not in namespace {namespace!r}: name tasks of one at a time", USAGE
+                f"{word!r} is not in namespace {namespace!r}: all tasks must be in one namespace", USAGE
             )
         if slash:
             namespace = name
         ids.append(task_id)
     if not namespace or not ids or not all(ids):
-        raise CommandError("name tasks as NAMESPACE ID, NAMESPACE/ID, or ID with -ns NAMESPACE", USAGE)
+        raise CommandError(
+            "missing task: specify NAMESPACE ID, NAMESPACE/ID, or ID with -ns NAMESPACE", USAGE
+        )
     return namespace, ids

@@ -30,10 +30,15 @@ _PAUSE_S: Final = 1.0
 def add(commands: Commands) -> None:
     """Register ``z4t backup``."""
     parser = add_command(
-        commands, "backup", _backup, "write the whole state of a peer to a file, or check one",
-        example="z4t backup z4-monday.backup && z4t backup verify z4-monday.backup",
-    )  # fmt: skip
-    parser.add_argument("words", metavar="[verify] FILE", nargs="+", help="a file; - is stdout, or stdin")
+        commands,
+        "backup",
+        _backup,
+        "save a backup of the cluster to a file, or verify a backup",
+        example="z4t backup z4-monday.backup",
+    )
+    parser.add_argument(
+        "words", metavar="[verify] FILE", nargs="+", help="backup file, or - for stdout (stdin with verify)"
+    )
 
 
 def _backup(options: argparse.Namespace) -> None:
@@ -45,11 +50,11 @@ def _backup(options: argparse.Namespace) -> None:
                 info = _verified(file)
             except BrokenBackup as problem:
                 raise CommandError(f"{file}: {problem}") from None
-            _tell(options, info, f"{file} is whole")
+            _tell(options, info, f"{file} is valid")
         case [file]:
             _save(options, "-" if file == "/dev/stdout" else file)
         case _:
-            options.parser.error("takes FILE, or verify FILE")
+            options.parser.error("expected FILE or verify FILE")
 
 
 def _verified(file: str) -> BackupInfo:
@@ -66,7 +71,7 @@ def _path(file: str) -> Path:
 
 def _save(options: argparse.Namespace, file: str) -> None:
     if not file:
-        raise CommandError("name the file to write", USAGE)
+        raise CommandError("missing backup file name", USAGE)
     import grpc
 
     from z4sql.rpc.errors import SHARD_MISSING, CallError
@@ -86,7 +91,7 @@ def _save(options: argparse.Namespace, file: str) -> None:
         # The next attempt may reach a different peer.
         time.sleep(_PAUSE_S)
     if file != "-":
-        _tell(options, info, f"{size_bytes / 1e6:.1f} MB of state in {file}")
+        _tell(options, info, f"saved {size_bytes / 1e6:.1f} MB to {file}")
 
 
 def _received(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo, int]:
@@ -100,7 +105,7 @@ def _received(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo
 
     peer, cluster = probe_endpoints(options)
     if cluster is not None and cluster.members and not cluster.leader_address:
-        report(f"{cluster.server_id} knows no leader: what others did since then is not in this backup")
+        report(f"{cluster.server_id} has no contact with a leader, so this backup may lack recent writes")
     shown = read_access(options)
     with shown.dial_blocking(peer) as channel:
         call = channel.unary_stream(Rpc.BACKUP)
@@ -145,19 +150,23 @@ def _tell(options: argparse.Namespace, info: BackupInfo, what: str) -> None:
     if options.output == "json":
         print_json(asdict(info))
     else:
-        print(f"{what}: cluster {info.cluster_id} after entry {info.applied_index}, from {info.peer}")
+        print(f"{what}: cluster {info.cluster_id} at log index {info.applied_index}, from {info.peer}")
 
 
 def add_restore_flags(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of ``z4 restore`` to `parser`."""
-    parser.add_argument("file", metavar="FILE", help="what `z4t backup` wrote; - is stdin")
+    parser.add_argument("file", metavar="FILE", help="backup file from `z4t backup`, or - for stdin")
     parser.add_argument(
-        "--paused", action="store_true", help="let no task run: all namespaces come up paused"
+        "--paused", action="store_true", help="pause all namespaces, so that no task is delivered"
     )
-    parser.add_argument("--config", metavar="FILE", type=Path, help="a TOML file that names the directories")
+    parser.add_argument(
+        "--config", metavar="FILE", type=Path, help="TOML file that sets the data directories (default: none)"
+    )
     for name, what in (("db", "the task store"), ("peer", "the replicated log")):
         parser.add_argument(
-            f"--{name}-data-dir", metavar="DIR", help=f"directory of {what} [Z4_{name.upper()}_DATA_DIR]"
+            f"--{name}-data-dir",
+            metavar="DIR",
+            help=f"directory of {what} (default: as for z4 server) [Z4_{name.upper()}_DATA_DIR]",
         )
 
 
@@ -186,12 +195,11 @@ def restore(options: argparse.Namespace) -> int:
     except CannotRecover as problem:
         return _failed("restore", problem)
     due = f"{format_count(found.due, 'task')} {'is' if found.due == 1 else 'are'} due"
-    wait = ", and will wait: every namespace is paused" if options.paused else " and will run at once"
+    wait = ", but all namespaces are paused" if options.paused else " and will be delivered immediately"
     print(
-        f"restored cluster {found.info.cluster_id} after entry {found.info.applied_index}, of "
-        f"{found.info.taken_at}: {due}{wait if found.due else ''}\n"
-        f"start `z4 server` with {state_dir} and {log_dir}, under any name: "
-        "it is a new cluster, which others can join"
+        f"restored cluster {found.info.cluster_id} at log index {found.info.applied_index}, taken at "
+        f"{found.info.taken_at}: {due}{wait if found.due else ''}\nstart `z4 server` with {state_dir} "
+        f"and {log_dir} and any peer ID to form a new cluster that other peers can join"
     )
     return 0
 
@@ -201,7 +209,7 @@ def add_recover_flags(parser: argparse.ArgumentParser) -> None:
     from z4sql.server.config import add_flags
 
     add_flags(parser)
-    parser.add_argument("--yes", action="store_true", help="do not ask")
+    parser.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
 
 
 def recover(options: argparse.Namespace) -> int:
@@ -229,25 +237,23 @@ def recover(options: argparse.Namespace) -> int:
         if alive := asyncio.run(asking):
             return _failed(
                 "recover",
-                f"cluster {found.cluster_id} is not lost: {' and '.join(alive)} answered, and have a leader. "
-                f"Start {found.name} again{', and add it' if found.is_removed else ''}",
+                f"cluster {found.cluster_id} still has a quorum: {' and '.join(alive)} reported a leader. "
+                f"Restart {found.name}{' and add it to the cluster' if found.is_removed else ''}",
             )
         others = ", ".join(found.others) or "any other peers"
         stores = " and ".join(found.lacking)
-        lacking = f"It has no copy of {stores}, which will be empty.\n" if stores else ""
+        lacking = f"It has no replica of {stores}, which will be empty.\n" if stores else ""
         if found.has_lost_entries:
             print(f"The log of {found.name} is damaged. Acknowledged writes may be missing.")
         if found.is_removed:
-            print(
-                f"{found.name} was removed from its cluster: another member has more, if there is one left."
-            )
+            print(f"{found.name} was removed from its cluster, so any surviving member has newer data.")
         print(
-            f"{found.name} has cluster {found.cluster_id} up to entry {found.last_index}, written {at}.\n"
-            f"What only {others} had is lost: tasks acknowledged later, and what was done to them.\n"
-            f"{lacking}"
-            f"{found.name} becomes a cluster of one. Move the directories of {others} away before they start."
+            f"{found.name} has the log of cluster {found.cluster_id} up to index {found.last_index}, "
+            f"written {at}.\nLater writes, which only {others} had, will be lost even if they were "
+            f"acknowledged.\n{lacking}{found.name} will become a one-peer cluster. Move the data "
+            f"directories of {others} aside before you restart them."
         )
-        confirm("Go on?", yes=options.yes)
+        confirm("Continue?", yes=options.yes)
         with owners_kept(state_dir, log_dir):
             make_cluster_of_one(state_dir, log_dir, settings.peer_advertise_addr)
     except config.ConfigError as problem:
@@ -256,7 +262,7 @@ def recover(options: argparse.Namespace) -> int:
         return _failed("recover", problem, problem.code)
     except (AccessFileError, CannotRecover, OSError) as problem:
         return _failed("recover", problem)
-    print(f"done: start {found.name}, and add peers to it")
+    print(f"recovery complete: start {found.name}, then add peers to it")
     return 0
 
 

@@ -19,49 +19,76 @@ def add(commands: Commands) -> None:
         commands,
         "fault",
         None,
-        "inject faults into peers with Z4_FAULT_INJECTION=true, to test your programs",
+        "inject faults for testing (requires Z4_FAULT_INJECTION=true)",
+        example="z4t fault drop peer2",
     )
     switches = fault.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
     dropping = add_command(
-        switches, "drop", _drop, "cut a peer off from the others, or from one", example="z4t fault drop peer2"
+        switches,
+        "drop",
+        _drop,
+        "partition a peer from all other peers, or from one",
+        example="z4t fault drop peer2",
     )
     delaying = add_command(
-        switches, "delay", _delay, "let what a peer tells the others, and hears, come late",
+        switches,
+        "delay",
+        _delay,
+        "add latency to a peer's messages to and from other peers",
         example="z4t fault delay peer2 200ms",
-    )  # fmt: skip
+    )
     refusing = add_command(
-        switches, "grpc", _grpc, "have a peer refuse its clients, while it goes on as a member",
+        switches,
+        "grpc",
+        _grpc,
+        "reject client requests on a peer, which remains a member",
         example="z4t fault grpc off peer2",
-    )  # fmt: skip
-    refusing.add_argument("switch", choices=("off",))
+    )
+    refusing.add_argument("switch", choices=("off",), help="state to put the client API in")
     for parser in (dropping, delaying, refusing):
-        parser.add_argument("peer", metavar="PEER")
-    delaying.add_argument("delay", type=parse_duration_argument, metavar="DURATION", help="200ms")
+        parser.add_argument("peer", metavar="PEER", help="ID of the peer")
+    delaying.add_argument(
+        "delay", type=parse_duration_argument, metavar="DURATION", help="latency to add, such as 200ms"
+    )
     for parser in (dropping, delaying):
-        parser.add_argument("--from", dest="other", default="", metavar="PEER", help="between these two only")
-    ending = add_command(switches, "clear", _none, "end the faults of a peer, or of all")
-    ending.add_argument("peer", nargs="?", default="", metavar="PEER")
+        parser.add_argument(
+            "--from",
+            dest="other",
+            default="",
+            metavar="PEER",
+            help="peer at the other end of the affected link (default: all other peers)",
+        )
+    ending = add_command(
+        switches,
+        "clear",
+        _none,
+        "clear the injected faults of one peer or of all peers",
+        example="z4t fault clear",
+    )
+    ending.add_argument(
+        "peer", nargs="?", default="", metavar="PEER", help="ID of the peer (default: all peers)"
+    )
 
 
 def _drop(options: argparse.Namespace) -> None:
     _set(options, other_id=options.other, drop=True)
-    print(f"{options.peer} is cut off from {options.other or 'all others'}")
+    print(f"{options.peer} is partitioned from {options.other or 'all other peers'}")
 
 
 def _delay(options: argparse.Namespace) -> None:
     delay_ms = round(options.delay.total_seconds() * 1000)
     _set(options, other_id=options.other, delay_ms=delay_ms)
-    print(f"between {options.peer} and {options.other or 'all others'} everything comes {delay_ms} ms late")
+    print(f"added {delay_ms} ms of latency between {options.peer} and {options.other or 'all other peers'}")
 
 
 def _grpc(options: argparse.Namespace) -> None:
     _set(options, refuse_clients=True)
-    print(f"{options.peer} refuses its clients")
+    print(f"{options.peer} now rejects client requests")
 
 
 def _none(options: argparse.Namespace) -> None:
     _set(options)
-    print(f"{options.peer or 'every peer'} is well")
+    print(f"cleared the faults of {options.peer or 'all peers'}")
 
 
 def _set(options: argparse.Namespace, **fault: object) -> None:

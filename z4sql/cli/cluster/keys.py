@@ -25,36 +25,76 @@ _SHARD: Final = "keys"
 
 def add(commands: Commands) -> None:
     """Register the ``kv`` command and its subcommands."""
-    group = add_command(commands, "kv", None, "keep small things that many programs share")
+    group = add_command(commands, "kv", None, "read and write the key-value store", example="z4t kv get mode")
     verbs = group.add_subparsers(dest="verb", required=True, metavar="COMMAND")
-    setting = add_command(verbs, "set", _set, "set a key", example="z4t kv set mode quiet --ttl 1h")
-    setting.add_argument("key", metavar="KEY")
-    setting.add_argument("value", metavar="VALUE", help="- reads it from standard input")
-    setting.add_argument(
-        "--ttl", type=parse_duration_argument, metavar="DURATION", help="it ends after this time"
+    setting = add_command(
+        verbs, "set", _set, "set the value of a key", example="z4t kv set mode quiet --ttl 1h"
     )
-    setting.add_argument("--lease", default="", metavar="NAME", help="it ends with this lease")
+    setting.add_argument("key", metavar="KEY", help="name of the key")
+    setting.add_argument("value", metavar="VALUE", help="new value, or - to read it from stdin")
     setting.add_argument(
-        "--if-version", type=int, metavar="N", help="only if it has this version; 0: only if it is not there"
+        "--ttl", type=parse_duration_argument, metavar="DURATION", help="time to live (default: no expiry)"
     )
-    getting = add_command(verbs, "get", _get, "print a key's value; exit code 1 when it is not there")
-    getting.add_argument("key", metavar="KEY")
+    setting.add_argument(
+        "--lease",
+        default="",
+        metavar="NAME",
+        help="lease to attach; the key is deleted when the lease expires (default: none)",
+    )
+    setting.add_argument(
+        "--if-version",
+        type=int,
+        metavar="N",
+        help="version that the key must have, or 0 if it must not exist (default: no check)",
+    )
+    getting = add_command(
+        verbs,
+        "get",
+        _get,
+        "print the value of a key; exit with 1 if it does not exist",
+        example="z4t kv get mode",
+    )
+    getting.add_argument("key", metavar="KEY", help="name of the key")
     scanning = add_command(
-        verbs, "list", _scan, "print keys that begin with a prefix", example="z4t kv list a"
+        verbs, "list", _scan, "list the keys that start with a prefix", example="z4t kv list config/"
     )
-    scanning.add_argument("prefix", nargs="?", default="", metavar="PREFIX")
-    scanning.add_argument("--limit", type=parse_count_argument, metavar="N", help="no more than these")
+    scanning.add_argument(
+        "prefix", nargs="?", default="", metavar="PREFIX", help="key prefix (default: all keys)"
+    )
+    scanning.add_argument(
+        "--limit", type=parse_count_argument, metavar="N", help="maximum number of keys (default: no limit)"
+    )
     deleting = add_command(
-        verbs, "delete", _delete, "delete a key and print what it had; exit code 1 when it is not there"
+        verbs,
+        "delete",
+        _delete,
+        "delete a key and print its value; exit with 1 if it does not exist",
+        example="z4t kv delete mode",
     )
-    deleting.add_argument("key", metavar="KEY")
-    watching = add_command(verbs, "watch", _watch, "print keys, and then every change of them")
-    watching.add_argument("prefix", nargs="?", default="", metavar="PREFIX")
-    watching.add_argument("--count", type=parse_count_argument, metavar="N", help="end after so many changes")
+    deleting.add_argument("key", metavar="KEY", help="name of the key")
+    watching = add_command(
+        verbs,
+        "watch",
+        _watch,
+        "print the current keys, then stream their changes",
+        example="z4t kv watch config/",
+    )
+    watching.add_argument(
+        "prefix", nargs="?", default="", metavar="PREFIX", help="key prefix (default: all keys)"
+    )
+    watching.add_argument(
+        "--count",
+        type=parse_count_argument,
+        metavar="N",
+        help="number of changes after which to exit (default: no limit)",
+    )
     # Accept --shard both before and after the subcommand.
     for parser, default in ((group, _SHARD), *((verb, argparse.SUPPRESS) for verb in verbs.choices.values())):
         parser.add_argument(
-            "--shard", default=default, metavar="NAME", help="in a store of its own, see `z4t shard create`"
+            "--shard",
+            default=default,
+            metavar="NAME",
+            help=f"key-value shard to use; see `z4t shard create` (default: {_SHARD})",
         )
 
 

@@ -13,29 +13,47 @@ from z4sql.proto.rpcs import Rpc
 
 def add(commands: Commands) -> None:
     """Register the ``leader`` command and its subcommands."""
-    leader = add_command(commands, "leader", None, "give leadership to another peer")
+    leader = add_command(
+        commands, "leader", None, "transfer leadership to another peer", example="z4t leader move peer2"
+    )
     offered = leader.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
     moving = add_command(
-        offered, "move", _move, "have a peer lead, or whoever is furthest", example="z4t leader move peer2"
+        offered, "move", _move, "transfer leadership to a peer", example="z4t leader move peer2"
     )
-    moving.add_argument("peer", nargs="?", default="", metavar="PEER")
+    moving.add_argument(
+        "peer",
+        nargs="?",
+        default="",
+        metavar="PEER",
+        help="ID of the new leader (default: the most up-to-date voter)",
+    )
     shuffling = add_command(
-        offered, "shuffle", _shuffle, "have another peer lead again and again, to see that nothing minds"
+        offered,
+        "shuffle",
+        _shuffle,
+        "transfer leadership periodically to test failover",
+        example="z4t leader shuffle --every 1m",
     )
     shuffling.add_argument(
-        "--every", type=parse_duration_argument, default=timedelta(seconds=30), metavar="DURATION", help="30s"
+        "--every",
+        type=parse_duration_argument,
+        default=timedelta(seconds=30),
+        metavar="DURATION",
+        help="interval between transfers (default: 30s)",
     )
-    shuffling.add_argument("--count", type=int, default=0, metavar="N", help="stop after so many times")
+    shuffling.add_argument(
+        "--count", type=int, default=0, metavar="N", help="number of transfers (default: no limit)"
+    )
 
 
 def _move(options: argparse.Namespace) -> None:
-    print(f"{_moved(options, options.peer)} leads")
+    print(f"{_moved(options, options.peer)} is the leader")
 
 
 def _shuffle(options: argparse.Namespace) -> None:
     moves = 0
     while True:
-        print(f"{_moved(options, '')} leads", flush=True)
+        print(f"{_moved(options, '')} is the leader", flush=True)
         moves += 1
         if moves == options.count:
             return

@@ -40,18 +40,45 @@ _AGAIN_S = 3.0
 
 def add(commands: Commands) -> None:
     """Register ``info``, ``health``, ``add-peer``, ``remove-peer`` and ``check``."""
-    add_command(commands, "info", _info, "print members and leader as JSON")
-    add_command(commands, "health", _health, "succeed while the peer knows a leader")
+    add_command(
+        commands,
+        "info",
+        _info,
+        "print the members and the leader as JSON",
+        example="z4t -t 127.0.0.1:6355 info",
+    )
+    add_command(
+        commands,
+        "health",
+        _health,
+        "check that a peer is up and knows the leader",
+        example="z4t -t 127.0.0.1:6355 health",
+    )
     adding = add_command(
-        commands, "add-peer", _add_peer, "add a peer (-p, -id) and wait until it votes",
+        commands,
+        "add-peer",
+        _add_peer,
+        "add a peer to the cluster and wait until it has caught up",
         example="z4t -t 127.0.0.1:6355 -p peer2:6356 -id peer2 add-peer",
-    )  # fmt: skip
-    removing = add_command(commands, "remove-peer", _remove_peer, "remove a peer (-id)")
-    removing.add_argument("--force", action="store_true", help="also when no majority would be left")
+    )
+    removing = add_command(
+        commands,
+        "remove-peer",
+        _remove_peer,
+        "remove a peer from the cluster",
+        example="z4t -id peer2 remove-peer",
+    )
+    removing.add_argument(
+        "--force", action="store_true", help="remove the peer even if the cluster loses quorum"
+    )
     for parser in (adding, removing):
         add_member_flags(parser, suppress=True)
     add_command(
-        commands, "check", _check, "compare the states of all members: 0 equal, 1 different, 4 not compared"
+        commands,
+        "check",
+        _check,
+        "compare the replicas' state hashes; exit with 1 if they differ, 4 if unknown",
+        example="z4t check -timeout 2m",
     )
 
 
@@ -66,10 +93,14 @@ def add_member_flags(parser: argparse.ArgumentParser, *, suppress: bool) -> None
         dest="peer_address",
         metavar="HOST:PORT",
         default=default,
-        help="add-peer: where it listens for peers",
+        help="Raft address of the new peer (required for add-peer)",
     )
     parser.add_argument(
-        "-id", dest="id", metavar="NAME", default=default, help="add-peer, remove-peer: the name of the peer"
+        "-id",
+        dest="id",
+        metavar="NAME",
+        default=default,
+        help="ID of the peer (required for add-peer and remove-peer)",
     )
 
 
@@ -119,7 +150,7 @@ def list_shards(options: argparse.Namespace) -> None:
                     "name": shard.name,
                     "leader": shard.leader_id or None,
                     "members": list(shard.member_ids),
-                    "listeners": list(shard.learner_ids),
+                    "learners": list(shard.learner_ids),
                     "applied_index": shard.applied_index,
                     **({"replicas": shard.replicas} if shard.replicas else {}),
                 },
@@ -128,7 +159,7 @@ def list_shards(options: argparse.Namespace) -> None:
         return
     has_listeners = any(shard.learner_ids for shard in shards)
     print_table(
-        ("SHARD", "LEADER", "APPLIED", "MEMBERS", *(["LISTENING"] if has_listeners else [])),
+        ("SHARD", "LEADER", "APPLIED", "MEMBERS", *(["LEARNERS"] if has_listeners else [])),
         (
             (
                 shard.name,
@@ -141,9 +172,9 @@ def list_shards(options: argparse.Namespace) -> None:
         ),
     )
     if not info.leader_id:
-        print(f"{info.server_id} hears no leader: this is what it knew last", file=sys.stderr)
+        print(f"{info.server_id} has no contact with a leader, so this list may be stale", file=sys.stderr)
     elif missed := [shard.name for shard in shards if not shard.leader_id]:
-        print(f"nobody leads {' and '.join(missed)}: who had it last is shown", file=sys.stderr)
+        print(f"no leader for {' and '.join(missed)}: showing the last known replicas", file=sys.stderr)
 
 
 def _member(member: pb.Server) -> dict[str, object]:
@@ -198,7 +229,7 @@ def _check(options: argparse.Namespace) -> int:
 def _need(options: argparse.Namespace, *flags: tuple[str, str | None]) -> None:
     for flag, value in flags:
         if not value:
-            options.parser.error(f"needs {flag}")
+            options.parser.error(f"missing {flag}")
 
 
 def call_admin(
@@ -245,8 +276,8 @@ def call_admin(
             said, code = CallError.from_rpc_error(error), error.code()
             if said.reason == OUTCOME_UNKNOWN or (said.is_lost and code is grpc.StatusCode.UNAVAILABLE):
                 unknown = (
-                    f"{chosen}, or the leader behind it, ended while it had the call: "
-                    "whether it was done is not known, `z4t status` and `z4t plan` may tell"
+                    f"outcome unknown: {chosen} or its leader failed during the call. "
+                    "Check `z4t status` and `z4t plan` before you retry"
                 )
                 if rpc.declaration.idempotency is Idempotency.UNSAFE:
                     raise CommandError(unknown, UNAVAILABLE) from None
@@ -320,7 +351,7 @@ def check(target: str, timeout_s: float, access: Access | None = None) -> int:
     if verdict == DIFFERENT:
         print("z4t: the members' states differ at the same applied index", file=sys.stderr)
     if verdict == NOT_COMPARED:
-        print(f"z4t: not compared: {_obstacle(answers)}", file=sys.stderr)
+        print(f"z4t: cannot compare the members' states: {_obstacle(answers)}", file=sys.stderr)
     return verdict
 
 
@@ -329,8 +360,8 @@ def _obstacle(answers: Sequence[MemberState]) -> str:
     if problem := next((answer.problem for answer in answers if answer.problem), ""):
         return problem
     for shard, lacking in _lacking(answers).items():
-        return f"what others have of {shard} is not on {' and '.join(sorted(lacking))}: see `z4t shard list`"
-    return "the members did not stand at one applied index: stop the writers"
+        return f"shard {shard} has no replica on {' and '.join(sorted(lacking))}: see `z4t shard list`"
+    return "the members never reported the same applied index: stop all writes and retry"
 
 
 def _lacking(answers: Sequence[MemberState]) -> dict[str, set[str]]:
@@ -426,7 +457,7 @@ def _ask_advertised(member: str, peer: _Peer, request: bytes, deadline: float) -
     elif found:
         problem = f"{member}: {peer.address} belongs to cluster {found}, not {peer.cluster_id}"
     else:
-        problem = f"{member} is a member of no cluster now: it has no data"
+        problem = f"{member} is not a cluster member: it has no data"
     return [MemberState(member, problem=problem, is_away=True)]
 
 
@@ -440,7 +471,7 @@ def _ask(member: str, peer: _Peer, request: bytes, deadline: float) -> list[Memb
         soon = min(deadline, time.monotonic() + ANSWER_TIMEOUT_S)
         info = pb.ClusterInfo.FromString(_call_member(peer, Rpc.GET_CLUSTER_INFO, b"", soon))
         if info.not_member_reason:
-            problem = f"{member} is a member of no cluster now: {info.not_member_reason}"
+            problem = f"{member} is not a cluster member: {info.not_member_reason}"
             return [MemberState(member, problem=problem, is_away=True)]
     except grpc.RpcError as error:
         if why := describe_unreachable(address, error):

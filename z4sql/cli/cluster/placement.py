@@ -28,25 +28,31 @@ _ALL: Final = "all"
 def add(commands: Commands) -> None:
     """Register ``plan``, ``drain`` and ``voters``."""
     add_command(
-        commands, "plan", _plan, "show what the cluster is about to do of itself, and what it cannot do"
+        commands, "plan", _plan, "show pending and blocked placement changes", example="z4t plan -o json"
     )
     draining = add_command(
-        commands, "drain", _drain, "empty a peer before it is stopped: others lead and vote in its place",
+        commands,
+        "drain",
+        _drain,
+        "move leadership and votes off a peer before you stop it",
         example="z4t drain peer2",
-    )  # fmt: skip
-    draining.add_argument("peer", metavar="PEER")
-    draining.add_argument("--undo", action="store_true", help="use the peer as before")
+    )
+    draining.add_argument("peer", metavar="PEER", help="ID of the peer")
+    draining.add_argument("--undo", action="store_true", help="return a drained peer to service")
     voting = add_command(
-        commands, "voters", _voters, "say how many peers vote; the others listen, and replace who is lost",
+        commands,
+        "voters",
+        _voters,
+        "set the number of voters; learners replace voters that fail",
         example="z4t voters 3 --replace-after 10m",
-    )  # fmt: skip
-    voting.add_argument("count", type=_count, metavar="N|all")
+    )
+    voting.add_argument("count", type=_count, metavar="N|all", help="number of voters, or 'all'")
     voting.add_argument(
         "--replace-after",
         type=parse_duration_argument,
         default=timedelta(minutes=10),
         metavar="DURATION",
-        help="how long a peer may be silent before another votes in its place (10m)",
+        help="time for which a voter may be unreachable before a learner replaces it (default: 10m)",
     )
 
 
@@ -59,7 +65,9 @@ def _count(text: str) -> int:
     if text == _ALL:
         return 0
     if not text.isdecimal() or not int(text):
-        raise argparse.ArgumentTypeError(f"{text!r} is neither a number of peers nor {_ALL}")
+        raise argparse.ArgumentTypeError(
+            f"invalid number of voters {text!r}: expected a positive integer or {_ALL!r}"
+        )
     return int(text)
 
 
@@ -81,9 +89,9 @@ def _plan(options: argparse.Namespace) -> None:
     for event in plan.deferred_steps:
         print(f"later: {event}")
     for obstacle in plan.obstacles:
-        print(f"not done: {obstacle}")
+        print(f"blocked: {obstacle}")
     if not (plan.steps or plan.deferred_steps or plan.obstacles):
-        print("nothing is to be done")
+        print("no pending changes")
 
 
 def _drain(options: argparse.Namespace) -> None:
@@ -92,9 +100,9 @@ def _drain(options: argparse.Namespace) -> None:
     recorded(options, Rpc.DRAIN_MEMBER, pb.DrainMemberRequest(member_id=options.peer, undo=options.undo))
     plan = _settled(options)
     if plan.steps:
-        print(f"not yet: {'; '.join(plan.steps)}: see `z4t plan`", file=sys.stderr)
+        print(f"still in progress: {'; '.join(plan.steps)}; see `z4t plan`", file=sys.stderr)
     kept = [each for each in plan.obstacles if each.startswith(f"{options.peer} ")]
-    print("; ".join(kept) or f"{options.peer} {'is used again' if options.undo else 'is empty'}")
+    print("; ".join(kept) or f"{options.peer} {'is back in service' if options.undo else 'is drained'}")
 
 
 def _voters(options: argparse.Namespace) -> None:
@@ -102,14 +110,16 @@ def _voters(options: argparse.Namespace) -> None:
 
     silence_s = round(options.replace_after.total_seconds())
     if not silence_s:
-        raise CommandError("--replace-after: must be a second at least: each election takes about one", USAGE)
+        raise CommandError(
+            "--replace-after: must be at least 1s, because an election takes about that long", USAGE
+        )
     request = pb.Placement(voters=options.count, replace_after_seconds=silence_s)
     recorded(options, Rpc.SET_PLACEMENT, request)
     if options.count:
         silence = format_duration(options.replace_after)
-        print(f"{options.count} peers are to vote; one that is silent for {silence} is replaced by another")
+        print(f"voters set to {options.count}; a voter that is unreachable for {silence} is replaced")
     else:
-        print("all peers are to vote")
+        print("all peers will be voters")
 
 
 def recorded(options: argparse.Namespace, rpc: Rpc, request: Message) -> None:
@@ -137,7 +147,8 @@ def recorded(options: argparse.Namespace, rpc: Rpc, request: Message) -> None:
             lost = error.details()
         if time.monotonic() >= deadline_s:
             raise CommandError(
-                f"nobody has confirmed it, and it may or may not be noted: say it again ({lost})", UNAVAILABLE
+                f"outcome unknown: the change was not confirmed in time. It is safe to retry ({lost})",
+                UNAVAILABLE,
             )
         time.sleep(_POLL_S)
 

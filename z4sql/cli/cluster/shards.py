@@ -30,7 +30,7 @@ _ANY: Final = "any"
 
 def add(commands: Commands) -> None:
     """Register ``shard``, ``replica`` and ``bus`` with their subcommands."""
-    verbs = _group(commands, "shard", "make a key-value store of its own, on some of the peers")
+    verbs = _group(commands, "shard", "list shards, and manage key-value shards", example="z4t shard list")
     listing = add_command(
         verbs,
         "list",
@@ -42,68 +42,109 @@ def add(commands: Commands) -> None:
     getting = add_command(
         verbs, "get", list_shards, "show the leader and replicas of a shard", example="z4t shard get sessions"
     )
-    getting.add_argument("shard", metavar="NAME")
+    getting.add_argument("shard", metavar="NAME", help="name of the shard")
     creating = add_command(
-        verbs, "create", _create, "create one, and wait until it is there",
+        verbs,
+        "create",
+        _create,
+        "create a key-value shard and wait for its replicas",
         example="z4t shard create sessions --replicas 3 --spread zone",
-    )  # fmt: skip
-    creating.add_argument("shard", metavar="NAME")
-    creating.add_argument(
-        "--replicas", type=parse_count_argument, default=3, metavar="N", help="how many peers have it (3)"
     )
-    setting = add_command(verbs, "set", _set, "have more copies of one, or fewer, or have them elsewhere")
-    setting.add_argument("shard", metavar="NAME")
-    setting.add_argument("--replicas", type=parse_count_argument, required=True, metavar="N")
-    for parser, usual in ((creating, " (zone)"), (setting, "")):
+    creating.add_argument("shard", metavar="NAME", help="name of the shard")
+    creating.add_argument(
+        "--replicas",
+        type=parse_count_argument,
+        default=3,
+        metavar="N",
+        help="number of replicas (default: 3)",
+    )
+    setting = add_command(
+        verbs,
+        "set",
+        _set,
+        "change the number or placement of a shard's replicas",
+        example="z4t shard set sessions --replicas 5",
+    )
+    setting.add_argument("shard", metavar="NAME", help="name of the shard")
+    setting.add_argument(
+        "--replicas", type=parse_count_argument, required=True, metavar="N", help="number of replicas"
+    )
+    for parser, spread, tags in ((creating, "zone", "any"), (setting, "unchanged", "unchanged")):
         parser.add_argument(
-            "--spread", default="", metavar="TAG", help=f"on peers whose tags TAG=... differ{usual}"
+            "--spread",
+            default="",
+            metavar="TAG",
+            help=f"peer tag whose value should differ between replicas (default: {spread})",
         )
         parser.add_argument(
             "--on",
             type=_tags,
             default=(),
             metavar="TAG,...|any",
-            help="on peers that have all of these tags, or on any",
+            help=f"tags that a peer must have to host a replica, or 'any' (default: {tags})",
         )
-    deleting = add_command(verbs, "delete", _delete, "delete one, with all that it holds")
-    deleting.add_argument("shard", metavar="NAME")
-    deleting.add_argument("--yes", action="store_true", help="do not ask")
-    verbs = _group(commands, "replica", "say which peers have a copy of such a store")
+    deleting = add_command(
+        verbs,
+        "delete",
+        _delete,
+        "delete a key-value shard and all its keys",
+        example="z4t shard delete sessions --yes",
+    )
+    deleting.add_argument("shard", metavar="NAME", help="name of the shard")
+    deleting.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
+    verbs = _group(
+        commands,
+        "replica",
+        "add or delete a replica of a key-value shard",
+        example="z4t replica add sessions --on peer4",
+    )
     for name, run, explanation in (
-        ("add", _add, "have one more copy of a shard, on a peer"),
-        ("delete", _remove, "take a copy back that was added so"),
+        ("add", _add, "add a replica of a shard on a peer"),
+        ("delete", _remove, "delete a replica that `z4t replica add` created"),
     ):
-        placing = add_command(verbs, name, run, explanation)
-        placing.add_argument("shard", metavar="SHARD")
-        placing.add_argument("--on", required=True, metavar="PEER")
-    verbs.choices["add"].add_argument("--learner", action="store_true", help="a copy that does not vote")
-    verbs = _group(commands, "bus", "send commands to such a store, and questions, as its machine takes them")
+        placing = add_command(
+            verbs, name, run, explanation, example=f"z4t replica {name} sessions --on peer4"
+        )
+        placing.add_argument("shard", metavar="SHARD", help="name of the shard")
+        placing.add_argument("--on", required=True, metavar="PEER", help="ID of the peer")
+    verbs.choices["add"].add_argument("--learner", action="store_true", help="add a non-voting replica")
+    verbs = _group(
+        commands,
+        "bus",
+        "send raw commands and queries to a key-value shard",
+        example="""z4t bus query sessions '{"get": {"key": "a"}}'""",
+    )
     proposing = add_command(
-        verbs, "propose", _propose, "have a command carried out, and print its result",
+        verbs,
+        "propose",
+        _propose,
+        "commit a command through Raft and print its result",
         example="""z4t bus propose sessions '{"set": {"key": "a", "value": "1"}}'""",
-    )  # fmt: skip
-    proposing.add_argument("shard", metavar="SHARD")
+    )
+    proposing.add_argument("shard", metavar="SHARD", help="name of the shard")
     proposing.add_argument(
-        "command_text", metavar="COMMAND", help="as JSON: set, delete, batch, lease, end_lease"
+        "command_text",
+        metavar="COMMAND",
+        help="JSON object with one of: set, delete, batch, lease, end_lease",
     )
     asking = add_command(
         verbs,
         "query",
         _query,
-        "ask what it has",
+        "run a read-only query and print its result",
         example="""z4t bus query sessions '{"get": {"key": "a"}}'""",
     )
-    asking.add_argument("shard", metavar="SHARD")
-    asking.add_argument("question", metavar="QUESTION", help="as JSON: get or scan")
+    asking.add_argument("shard", metavar="SHARD", help="name of the shard")
+    asking.add_argument("question", metavar="QUERY", help="JSON object with one of: get, scan")
     asking.add_argument(
         "--linearizable",
         action="store_true",
-        help="see all that was carried out before, not what one copy has",
+        help="see all committed writes (default: a possibly stale read from one replica)",
     )
 
 
-def _group(commands: Commands, name: str, explanation: str) -> Commands:
-    group = add_command(commands, name, None, explanation)
+def _group(commands: Commands, name: str, explanation: str, *, example: str) -> Commands:
+    group = add_command(commands, name, None, explanation, example=example)
     verbs: Commands = group.add_subparsers(dest="verb", required=True, metavar="COMMAND")
     return verbs
 
@@ -112,9 +153,9 @@ def _create(options: argparse.Namespace) -> None:
     recorded(options, Rpc.CREATE_SHARD, _wanted(options))
     found = _placed(options)
     if found is None:
-        print(f"{options.shard} is not there yet: see `z4t plan`", file=sys.stderr)
+        print(f"shard {options.shard} is not ready yet: see `z4t plan`", file=sys.stderr)
         return
-    print(f"{options.shard} is on {' '.join(found.member_ids)}")
+    print(f"{options.shard} has replicas on {' '.join(found.member_ids)}")
     if len(found.member_ids) < options.replicas:
         print(
             f"{len(found.member_ids)} of {options.replicas} replicas placed: no other peer is eligible",
@@ -166,25 +207,25 @@ def _placed(options: argparse.Namespace) -> pb.Shard | None:
 
 def _set(options: argparse.Namespace) -> None:
     recorded(options, Rpc.CREATE_SHARD, _wanted(options, change=True))
-    print(f"{options.shard} is to be on {format_count(options.replicas, 'peer')}: see `z4t plan`")
+    print(f"{options.shard} will have {format_count(options.replicas, 'replica')}: see `z4t plan`")
 
 
 def _delete(options: argparse.Namespace) -> None:
     from z4sql.proto import z4_pb2 as pb
 
-    confirm(f"delete {options.shard!r} with all that it holds?", yes=options.yes)
+    confirm(f"delete shard {options.shard!r} and all its keys?", yes=options.yes)
     recorded(options, Rpc.DELETE_SHARD, pb.DeleteShardRequest(name=options.shard))
-    print(f"{options.shard} is deleted")
+    print(f"deleted shard {options.shard}")
 
 
 def _add(options: argparse.Namespace) -> None:
     _place(options, reader=options.learner)
-    print(f"{options.on} gets a copy of {options.shard}{', which does not vote' if options.learner else ''}")
+    print(f"adding a {'learner' if options.learner else 'voting'} replica of {options.shard} on {options.on}")
 
 
 def _remove(options: argparse.Namespace) -> None:
     _place(options, undo=True)
-    print(f"{options.on} gives its copy of {options.shard} up")
+    print(f"deleting the replica of {options.shard} on {options.on}")
 
 
 def _place(options: argparse.Namespace, **how: bool) -> None:
@@ -236,7 +277,7 @@ def _read(message: Message, text: str) -> None:
     try:
         _fill(message, json.loads(text))
     except (ValueError, TypeError, AttributeError) as problem:
-        raise CommandError(f"not a {message.DESCRIPTOR.name} as JSON: {problem}", USAGE) from None
+        raise CommandError(f"invalid JSON for a {message.DESCRIPTOR.name}: {problem}", USAGE) from None
 
 
 def _fill(message: Any, given: dict[str, Any]) -> None:
@@ -244,10 +285,10 @@ def _fill(message: Any, given: dict[str, Any]) -> None:
         field = message.DESCRIPTOR.fields_by_name.get(name)
         if field is None:
             known = ", ".join(message.DESCRIPTOR.fields_by_name)
-            raise ValueError(f"there is no field {name!r}; known: {known}")
+            raise ValueError(f"unknown field {name!r} (valid: {known})")
         if field.message_type is None:
             if field.type == field.TYPE_BYTES and not isinstance(value, str):
-                raise ValueError(f"{name} must be a text, is {json.dumps(value)}")
+                raise ValueError(f"{name} must be a string, not {json.dumps(value)}")
             setattr(message, name, value.encode() if field.type == field.TYPE_BYTES else value)
         elif isinstance(value, list):
             for each in value:

@@ -37,9 +37,12 @@ def add(commands: Commands) -> None:
         commands,
         "status",
         _status,
-        "show members and namespaces; exit with 1 if a peer or leader is missing, damaged or low on disk",
+        "show peers and namespaces; exit with 1 if the cluster is unhealthy",
+        example="z4t status -o json",
     )
-    member = add_command(commands, "member", None, "inspect the members of the cluster")
+    member = add_command(
+        commands, "member", None, "inspect the members of the cluster", example="z4t member list"
+    )
     verbs = member.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
     add_command(
         verbs,
@@ -108,8 +111,8 @@ def _known_of_members(options: argparse.Namespace, client: Client) -> pb.Cluster
         raise CommandError(f"{info.server_id} IS REPAIRING ITS LOG: {info.log_damage}", UNAVAILABLE)
     if not info.members:
         raise CommandError(
-            f"{info.server_id} has only just joined, and does not know the other members yet: "
-            "retry, or ask another peer with -t",
+            f"{info.server_id} has only just joined and does not know the other members yet: retry, or "
+            "query another peer with -t",
             UNAVAILABLE,
         )
     if info.leader_id not in ("", info.server_id) and info.leader_service_address:
@@ -189,10 +192,12 @@ def print_status(info: pb.ClusterInfo, namespaces: list[Namespace]) -> None:
     now = datetime.now(UTC)
     _print_members(info, now)
     if 0 < info.cluster_version < info.max_cluster_version:
-        print(f"cluster version {info.cluster_version}: it rises when every member runs z4 {info.version}")
+        print(
+            f"cluster version {info.cluster_version}: it is upgraded when every member runs z4 {info.version}"
+        )
     print()
     print_table(
-        ("NAMESPACE", "WAITING", "RUNNING", "DEAD", "DUE SINCE", "PAUSED"),
+        ("NAMESPACE", "WAITING", "RUNNING", "DEAD", "OVERDUE BY", "PAUSED"),
         (
             (
                 namespace.name,
@@ -210,21 +215,25 @@ def print_status(info: pb.ClusterInfo, namespaces: list[Namespace]) -> None:
 def _print_members(info: pb.ClusterInfo, now: datetime) -> None:
     for member in info.members:
         if member.report.faults:
-            print(f"{member.id} IS MADE SICK: {', '.join(member.report.faults)}; `z4t fault clear` ends it\n")
+            print(
+                f"{member.id} HAS INJECTED FAULTS: {', '.join(member.report.faults)}; run `z4t fault clear` "
+                "to remove them\n"
+            )
         if member.report.state_damage:
             print(f"{member.id} IS DAMAGED: {member.report.state_damage}")
-            print("It restores itself as soon as it can reach a peer with an intact copy.\n")
+            print("It recovers automatically when it can reach a healthy replica.\n")
     for name in _repairing(info):
         print(f"{name} IS REPAIRING ITS LOG: it has lost synced entries, so check its disk.")
         print("It does not vote until a leader, elected by the other peers, has sent them again.\n")
     if not info.leader_id:
-        print("there is no leader: nothing is written or delivered\n")
+        print("there is no leader: writes and deliveries are unavailable\n")
     elif missed := _leaderless(info):
         print(
-            f"nobody leads {' and '.join(missed)}: nothing there is read or written; see `z4t shard list`\n"
+            f"no leader for {' and '.join(missed)}: reads and writes there are unavailable; see `z4t "
+            "shard list`\n"
         )
     print_table(
-        ("PEER", "ROLE", "STATE", "BEHIND", "DISK", "CERTIFICATE", "VERSION", "SERVICE", "SQL"),
+        ("PEER", "ROLE", "STATE", "REPLICATION LAG", "DISK", "CERTIFICATE", "VERSION", "SERVICE", "SQL"),
         (
             (
                 member.id,
@@ -235,7 +244,7 @@ def _print_members(info: pb.ClusterInfo, now: datetime) -> None:
                 _certificate(member, now),
                 member.version,
                 member.service_address,
-                f"{member.sql_address}{', not served' if member.report.sql_down else ''}",
+                f"{member.sql_address}{' (down)' if member.report.sql_down else ''}",
             )
             for member in info.members
         ),
@@ -261,7 +270,7 @@ def _role(info: pb.ClusterInfo, member: pb.Server) -> str:
         return "leader"
     if member.voter:
         return "follower"
-    return "reader" if "reader" in member.tags else "listener"
+    return "reader" if "reader" in member.tags else "learner"
 
 
 def _is_known(info: pb.ClusterInfo, member: pb.Server) -> bool:
@@ -277,14 +286,14 @@ def _behind(info: pb.ClusterInfo, member: pb.Server) -> str:
 
 def _state(info: pb.ClusterInfo, member: pb.Server) -> str:
     if not _is_known(info, member):
-        return member.report.state or ("does not answer" if member.service_address else "unknown")
+        return member.report.state or ("unreachable" if member.service_address else "unknown")
     if member.last_contact_ms <= _SILENT_MS:
         state = member.report.state or "alive"
         if not member.clock_ahead_ms:
             return state
         differs = format_duration(timedelta(milliseconds=abs(member.clock_ahead_ms)))
-        return f"{state}, its clock is {differs} {'behind' if member.clock_ahead_ms < 0 else 'ahead'}"
-    return f"silent for {format_duration(timedelta(milliseconds=member.last_contact_ms))}"
+        return f"{state}, clock {differs} {'behind' if member.clock_ahead_ms < 0 else 'ahead'}"
+    return f"unreachable for {format_duration(timedelta(milliseconds=member.silent_ms))}"
 
 
 def _disk(member: pb.Server) -> str:
@@ -299,7 +308,7 @@ def _disk(member: pb.Server) -> str:
 def _certificate(member: pb.Server, now: datetime) -> str:
     if (ends_at := _certificate_end(member)) is None:
         return ""
-    return f"ends in {format_duration(ends_at - now)}" if ends_at > now else "has ended"
+    return f"expires in {format_duration(ends_at - now)}" if ends_at > now else "expired"
 
 
 def _certificate_end(member: pb.Server) -> datetime | None:

@@ -49,9 +49,13 @@ class _NotYet(CommandError):
 
 def add(commands: Commands) -> None:
     """Register ``z4t top``."""
-    explanation = "watch what needs attention, and the tasks around now, until Ctrl-C"
-    parser = add_command(commands, "top", _top, explanation)
-    parser.add_argument("--once", action="store_true", help="show it once, as when the output is no terminal")
+
+    parser = add_command(
+        commands, "top", _top, "show a live view of alerts and task activity", example="z4t top --once"
+    )
+    parser.add_argument(
+        "--once", action="store_true", help="print once and exit (default: only if stdout is not a terminal)"
+    )
 
 
 def _top(options: argparse.Namespace) -> int:
@@ -122,7 +126,7 @@ def _overview(options: argparse.Namespace, shown: Access) -> Told:
         response = connection.getresponse()
         answer = json.loads(response.read())
     except (OSError, HTTPException, ValueError) as problem:
-        raise _NotYet(f"{address} does not tell its overview: {problem}", UNAVAILABLE) from None
+        raise _NotYet(f"cannot fetch the overview from {address}: {problem}", UNAVAILABLE) from None
     finally:
         connection.close()
     if response.status in _HTTP_DENIED:
@@ -140,16 +144,14 @@ def _page(told: Told, problem: str = "") -> Group:
     now = datetime.fromisoformat(told["at"])
     lines = [Text(f"z4  {now:%Y-%m-%d %H:%M:%S} UTC", "bold"), _numbers(told)]
     if problem:
-        lines.append(Text(f"as it was then: {problem}", "red"))
+        lines.append(Text(f"showing stale data: {problem}", "red"))
     lines.append(Text())
     for trouble in told["troubles"]:
         said = _INSTANT.sub(lambda at: f"{datetime.fromisoformat(at[0]):%Y-%m-%d %H:%M} UTC", trouble["text"])
         lines.append(Text.assemble(("! ", "bold red"), (_short(trouble["about"]), "bold"), " ", said))
     if not told["troubles"]:
-        unknown = told["problem"] or "counting the tasks"
-        lines.append(
-            Text("nothing needs anybody", "green") if told["is_complete"] else Text(unknown, "yellow")
-        )
+        unknown = told["problem"] or "counting tasks"
+        lines.append(Text("no alerts", "green") if told["is_complete"] else Text(unknown, "yellow"))
     parts: list[Text | Table] = [*lines, Text(), *_chart(told), Text(), _namespaces(told, now)]
     if told["errors"]:
         parts += [Text(), _errors(told, now)]
@@ -198,7 +200,7 @@ def _chart(told: Told) -> list[Text]:
             line.append(_EIGHTHS[round(8 * min(max(height - row, 0), 1))], _colour(bar, row, height))
         rows.append(line)
     axis = Text("-6 h".ljust(len(bars) // 2) + "now" + "+6 h".rjust(len(bars) - len(bars) // 2 - 3), "dim")
-    legend = Text(f"up to {highest} in {step_s // 60} minutes: ", "dim")
+    legend = Text(f"peak {highest} tasks per {step_s // 60} min: ", "dim")
     for kind, colour in _KINDS:
         legend.append(f"{kind} ", colour)
     return [*rows, axis, legend]
@@ -217,7 +219,7 @@ def _colour(bar: Sequence[int], row: int, height: float) -> str:
 def _namespaces(told: Told, now: datetime) -> Table:
     from rich.text import Text
 
-    table = _table("NAMESPACE", "WAITING", "RUNNING", "DEAD", "OVERDUE", "SINCE", "CONSUMERS")
+    table = _table("NAMESPACE", "WAITING", "RUNNING", "DEAD", "OVERDUE", "OVERDUE BY", "CONSUMERS")
     for one in told["namespaces"]:
         since = one["due_since"]
         table.add_row(
@@ -233,7 +235,7 @@ def _namespaces(told: Told, now: datetime) -> Table:
 def _errors(told: Told, now: datetime) -> Table:
     from rich.text import Text
 
-    table = _table("ERROR", "TASKS", "LAST")
+    table = _table("ERROR", "TASKS", "LAST SEEN")
     for one in told["errors"]:
         table.add_row(
             Text(f"{', '.join(map(_short, one['namespaces']))}: {one['example']}"),

@@ -54,7 +54,7 @@ def _worker(endpoints: Sequence[str]) -> Worker:
     @worker.handler("boarding_sms")
     def send(task: Task) -> None:
         if "@" in task.metadata["to"]:
-            raise Dead(f"{task.metadata['to']} is no phone number")
+            raise Dead(f"invalid phone number: {task.metadata['to']}")
         raise ConnectionError(_REFUSED)
 
     return worker

@@ -84,7 +84,7 @@ class PeerProcess:
             **self.environment,
         }
         self._output = self.log.open("ab")
-        self._process = subprocess.Popen(  # noqa: S603 - our own words
+        self._process = subprocess.Popen(  # noqa: S603 - the command line is trusted
             self.command(),
             env=environment,
             stdin=subprocess.PIPE if self.ends_with_us else subprocess.DEVNULL,
@@ -161,7 +161,7 @@ class LocalCluster:
             self.wait_healthy(peer, leaderless=True)
             arguments = ["-t", self.peers[0].service_address, "-p", peer.peer_address, "-id", peer.name]
             if z4t.main([*arguments, "add-peer"]) != 0:
-                raise ClusterFailed(f"{peer.name} could not be added: see {peer.log}")
+                raise ClusterFailed(f"cannot add {peer.name} to the cluster: see {peer.log}")
         for peer in self.peers:
             self.wait_healthy(peer)
             if self.sql:
@@ -218,7 +218,7 @@ class LocalCluster:
         """
         deadline = time.monotonic() + timeout_s
         while not serves_sql(peer):
-            self._check(peer, deadline, "its SQL port does not answer")
+            self._check(peer, deadline, "its SQL port is not responding")
             time.sleep(0.02)
 
     def _check(self, peer: PeerProcess, deadline: float, problem: str) -> None:

@@ -96,7 +96,7 @@ def run(path: Path) -> int:
         except KeyboardInterrupt:
             # The terminal may have been closed.
             with suppress(OSError):
-                print("\nending the cluster", flush=True)
+                print("\nstopping the cluster", flush=True)
         finally:
             # A second signal must not interrupt the shutdown of the peers.
             for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -132,7 +132,7 @@ def _watch(cluster: LocalCluster, with_sql: Collection[str]) -> None:
     while True:
         for peer in cluster.peers:
             if not peer.running():
-                print(f"{peer.name} has ended, and starts again: see {peer.log}", flush=True)
+                print(f"{peer.name} exited and is being restarted: see {peer.log}", flush=True)
                 peer.stop()
                 time.sleep(_PAUSE_S)
                 peer.start()
@@ -148,7 +148,7 @@ def _obstacles(cluster: LocalCluster, with_sql: Collection[str]) -> dict[str, st
     found = {}
     for peer in cluster.peers:
         if not peer.running():
-            raise ClusterFailed(f"{peer.name} does not come up: {_last_words(peer)}")
+            raise ClusterFailed(f"{peer.name} failed to start: {_last_words(peer)}")
         if obstacle := _obstacle(peer, has_sql=peer.name in with_sql):
             found[peer.name] = obstacle
     return found
@@ -167,17 +167,17 @@ def _tell(cluster: LocalCluster, with_sql: Collection[str]) -> None:
             for peer in cluster.peers
         ),
     )
-    print("the cluster is ready; Ctrl-C ends it", flush=True)
+    print("the cluster is ready; press Ctrl-C to stop it", flush=True)
 
 
 def _obstacle(peer: PeerProcess, *, has_sql: bool) -> str:
     try:
         with _DIRECT.open(f"http://127.0.0.1:{peer.ports.metrics}/readyz", timeout=_ANSWER_S):
-            return "" if not has_sql or serves_sql(peer) else "its SQL port does not answer"
+            return "" if not has_sql or serves_sql(peer) else "its SQL port is not responding"
     except HTTPError as answer:
         return answer.read().decode().strip()
     except OSError:
-        return "it does not answer"
+        return "it is not responding"
 
 
 def _last_words(peer: PeerProcess) -> str:
@@ -215,17 +215,17 @@ class _Reader:
     def cluster(self, root: yaml.Node | None) -> ClusterPlan:
         """Convert the root node to a plan, and raise `FileError` if the file is invalid."""
         if root is None:
-            raise FileError(f"{self._path}: is empty: name some `peers`")
+            raise FileError(f"{self._path}: the file is empty; define at least one peer under `peers`")
         found = dict(self._fields(root, "the file"))
         for name, (key, _) in found.items():
             if name not in _FIELDS:
-                raise self._error(key, f"{name!r} is none of {', '.join(_FIELDS)}")
+                raise self._error(key, f"unknown field {name!r} (valid: {', '.join(_FIELDS)})")
         if "peers" not in found:
-            raise self._error(root, "names no `peers`")
+            raise self._error(root, "missing field `peers`")
         shared = self._settings(found["settings"][1], "settings") if "settings" in found else {}
         peers = dict(self._fields(found["peers"][1], "peers"))
         if not peers:
-            raise self._error(found["peers"][1], "`peers` names none")
+            raise self._error(found["peers"][1], "`peers` is empty; define at least one peer")
         data = None
         if "data" in found and not _is_empty(found["data"][1]):
             data = Path(self._text(found["data"][1], "data")).expanduser()
@@ -255,7 +255,7 @@ class _Reader:
         settings = {}
         for name, (key, value) in self._fields(node, where):
             if name in _OWN:
-                raise self._error(key, f"{where}.{name} follows from the file: leave it out")
+                raise self._error(key, f"{where}.{name} is set automatically; remove it")
             text = self._text(value, f"{where}.{name}")
             try:
                 check_setting(name, text)
@@ -271,13 +271,17 @@ class _Reader:
                 port = getattr(plan.ports, kind)
                 what = f"{name}: {setting} {port}"
                 if not port:
-                    raise FileError(f"{self._path}:{plan.line}: {what} is none: give one from 1 to 65535")
+                    raise FileError(
+                        f"{self._path}:{plan.line}: {what} is invalid; use a port from 1 to 65535"
+                    )
                 if (other := owners.setdefault(port, what)) != what:
-                    raise FileError(f"{self._path}:{plan.line}: {what} is also that of {other}: give another")
+                    raise FileError(
+                        f"{self._path}:{plan.line}: {what} conflicts with {other}; use another port"
+                    )
             if busy := taken([plan.ports]):
                 raise FileError(
-                    f"{self._path}:{plan.line}: {owners[busy[0]]} is in use by another program: end that, or "
-                    "give another port"
+                    f"{self._path}:{plan.line}: {owners[busy[0]]} is in use by another program; "
+                    "stop that program or use another port"
                 )
 
     def _fields(self, node: yaml.Node, where: str) -> Iterator[tuple[str, tuple[yaml.Node, yaml.Node]]]:
@@ -285,12 +289,12 @@ class _Reader:
         if _is_empty(node):
             return
         if not isinstance(node, yaml.MappingNode):
-            raise self._error(node, f"{where} must have fields, each as `name: value`")
+            raise self._error(node, f"{where} must be a mapping of `name: value` entries")
         names = set()
         for key, value in node.value:
             name = self._text(key, where)
             if name in names:
-                raise self._error(key, f"{where} has {name!r} twice")
+                raise self._error(key, f"{where} has a duplicate key {name!r}")
             names.add(name)
             yield name, (key, value)
 
@@ -299,7 +303,7 @@ class _Reader:
         if isinstance(node, yaml.SequenceNode):
             return ",".join(self._text(each, where) for each in node.value)
         if not isinstance(node, yaml.ScalarNode):
-            raise self._error(node, f"{where} must be one value, or a list")
+            raise self._error(node, f"{where} must be a scalar or a list")
         return str(node.value)
 
     def _error(self, node: yaml.Node, problem: str) -> FileError:

@@ -28,19 +28,31 @@ _EVERY: Final = timedelta(minutes=10)
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of ``z4 archive`` to `parser`."""
-    parser.add_argument("names", nargs="*", metavar="NAMESPACE", help="all, and those to come, when none")
-    parser.add_argument("--to", required=True, metavar="DIR|URL", help="as s3://bucket/tasks")
+    parser.add_argument(
+        "names",
+        nargs="*",
+        metavar="NAMESPACE",
+        help="namespaces to archive (default: all, including any created later)",
+    )
+    parser.add_argument(
+        "--to",
+        required=True,
+        metavar="DIR|URL",
+        help="destination directory or URL, such as s3://bucket/tasks",
+    )
     parser.add_argument(
         "--every",
         type=parse_duration_argument,
         default=_EVERY,
         metavar="DURATION",
-        help="a file after so long; 10m",
+        help="interval between archive runs (default: 10m)",
     )
     how = parser.add_mutually_exclusive_group()
-    how.add_argument("--once", action="store_true", help="archive what has finished by now, and stop")
+    how.add_argument("--once", action="store_true", help="archive the tasks that have finished, then exit")
     how.add_argument(
-        "--disable", action="store_true", help="archive these no more: finished tasks are forgotten again"
+        "--disable",
+        action="store_true",
+        help="stop archiving the namespaces, so that retention deletes their finished tasks again",
     )
 
 
@@ -78,7 +90,7 @@ async def _run(options: argparse.Namespace) -> int:
     from z4sql.client.connection import ClusterConnection
 
     if not options.every:
-        raise CommandError("--every: must be longer than 0 s, as 10m", USAGE)
+        raise CommandError("--every: must be greater than 0, such as 10m", USAGE)
     destination = Destination(options.to)
     connection = ClusterConnection(await asyncio.to_thread(order_endpoints, options), read_access(options))
     try:
@@ -86,7 +98,7 @@ async def _run(options: argparse.Namespace) -> int:
         if options.disable:
             for namespace in options.names or await archiver.namespaces():
                 if await archiver.end(namespace):
-                    print(f"{namespace!r} is archived no more", flush=True)
+                    print(f"stopped archiving {namespace!r}", flush=True)
             return OK
         if options.once:
             return await _archive(options, archiver, asyncio.Event())
@@ -135,13 +147,17 @@ async def _keep_on(options: argparse.Namespace, connection: ClusterConnection) -
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stopping.set)
     location = strip_credentials(options.to)
-    print(f"z4 archive: to {location}, every {format_duration(options.every)}", file=sys.stderr, flush=True)
+    print(
+        f"z4 archive: archiving to {location} every {format_duration(options.every)}",
+        file=sys.stderr,
+        flush=True,
+    )
     while not stopping.is_set():
         next_round_s = asyncio.get_running_loop().time() + options.every.total_seconds()
         try:
             await _archive(options, Archiver(connection, Destination(options.to)), stopping)
         except (ArchiveProblem, Z4Error) as problem:
-            print(f"z4 archive: {problem}; trying again", file=sys.stderr, flush=True)
+            print(f"z4 archive: {problem}; retrying in the next run", file=sys.stderr, flush=True)
         try:
             async with asyncio.timeout_at(next_round_s):
                 await stopping.wait()

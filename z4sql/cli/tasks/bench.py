@@ -30,21 +30,43 @@ QUANTILES: Final = (0.5, 0.9, 0.99, 0.999, 1.0)
 def add(commands: Commands) -> None:
     """Register ``bench``."""
     parser = add_command(
-        commands, "bench", _bench, "create tasks, consume them, and print how late they came",
+        commands,
+        "bench",
+        _bench,
+        "measure task throughput and delivery latency",
         example="z4t bench --count 20000 --rate 2000 --delay 2s",
-    )  # fmt: skip
-    parser.add_argument(
-        "--count", type=parse_count_argument, default=10_000, metavar="N", help="tasks; 10000"
     )
     parser.add_argument(
-        "--rate", type=parse_count_argument, metavar="N", help="creates a second; as many as possible"
+        "--count",
+        type=parse_count_argument,
+        default=10_000,
+        metavar="N",
+        help="number of tasks (default: 10000)",
     )
     parser.add_argument(
-        "--delay", type=parse_duration_argument, default=timedelta(seconds=1), metavar="DURATION", help="1s"
+        "--rate",
+        type=parse_count_argument,
+        metavar="N",
+        help="tasks to create per second (default: no limit)",
     )
-    parser.add_argument("--payload-bytes", type=parse_count_argument, default=100, metavar="N", help="100")
     parser.add_argument(
-        "--keep", action="store_true", help=f"do not purge the tasks afterwards (of -ns, else {_NAMESPACE})"
+        "--delay",
+        type=parse_duration_argument,
+        default=timedelta(seconds=1),
+        metavar="DURATION",
+        help="time from creation until a task is due (default: 1s)",
+    )
+    parser.add_argument(
+        "--payload-bytes",
+        type=parse_count_argument,
+        default=100,
+        metavar="N",
+        help="payload size in bytes (default: 100)",
+    )
+    parser.add_argument(
+        "--keep",
+        action="store_true",
+        help=f"leave the tasks in the namespace (-ns, or {_NAMESPACE}) instead of purging them",
     )
 
 
@@ -64,8 +86,8 @@ async def _run(options: argparse.Namespace, endpoints: list[str]) -> int:
     async with create_async_client(options, endpoints, _TIMEOUT_S) as client:
         async for _ in client.list(namespace, page_size=1):
             raise CommandError(
-                f"{namespace!r} holds tasks, which would be consumed and purged: name another with -ns, or"
-                f" say: z4t namespace purge {namespace}"
+                f"namespace {namespace!r} is not empty, and the benchmark would consume and purge its tasks. "
+                f"Choose another with -ns, or run `z4t namespace purge {namespace}`"
             )
         purge_timeout_s = options.timeout_s or _TIMEOUT_S
         try:
@@ -105,14 +127,14 @@ async def _measure(options: argparse.Namespace, client: AsyncClient, namespace: 
         "namespace": namespace,
         "created": options.count,
         "created_per_second": round(options.count / created_s),
-        "create_call_ms": {_name(part): round(quantile(call_ms, part), 3) for part in QUANTILES},
+        "create_latency_ms": {_name(part): round(quantile(call_ms, part), 3) for part in QUANTILES},
         "delivered": len(taking.seen),
         "delivered_per_second": round(len(taking.seen) / total_s),
-        "lateness_ms": {_name(part): round(quantile(lateness_ms, part), 3) for part in QUANTILES}
+        "delivery_latency_ms": {_name(part): round(quantile(lateness_ms, part), 3) for part in QUANTILES}
         if lateness_ms
         else {},
         "early": sum(late < 0 for late in lateness_ms),
-        "again": taking.again,
+        "redelivered": taking.again,
         "missing": options.count - len(lateness_ms),
     }
 

@@ -33,39 +33,63 @@ _POLL_S = 1.0
 def add(commands: Commands) -> None:
     """Register ``consume``."""
     parser = add_command(
-        commands, "consume", _consume, "print due tasks, or run a program for each, and acknowledge them",
+        commands,
+        "consume",
+        _consume,
+        "print due tasks, or run a program for each, and acknowledge them",
         example="z4t consume welcome_emails --exec 'sendmail -t' --concurrency 4",
-    )  # fmt: skip
-    parser.add_argument("name", nargs="?", metavar="NAMESPACE")
+    )
+    parser.add_argument("name", nargs="?", metavar="NAMESPACE", help="name of the namespace (default: -ns)")
     parser.add_argument(
         "--exec",
         dest="program",
         metavar="CMD",
-        help="run this by the shell for each task: the payload on its standard input, Z4_TASK_ID, "
+        help="shell command to run for each task. It receives the payload on stdin, and Z4_TASK_ID, "
         "Z4_TASK_NAMESPACE, Z4_TASK_ATTEMPT, Z4_TASK_DELIVER_AT and Z4_TASK_METADATA (JSON) in its "
-        "environment; exit code 0 acknowledges, any other gives the task back",
+        "environment. Exit code 0 acks the task, and any other code nacks it (default: print the "
+        "task)",
     )
     parser.add_argument(
-        "--concurrency", type=parse_count_argument, default=1, metavar="N", help="programs at once"
+        "--concurrency",
+        type=parse_count_argument,
+        default=1,
+        metavar="N",
+        help="maximum number of concurrent --exec commands (default: 1)",
     )
     parser.add_argument(
-        "--dead-on", type=parse_count_argument, metavar="CODE", help="this exit code: no further attempt"
+        "--dead-on",
+        type=parse_count_argument,
+        metavar="CODE",
+        help="exit code that marks the task as dead without a retry (default: none)",
     )
     parser.add_argument(
         "--snooze-on",
         type=parse_count_argument,
         metavar="CODE",
-        help="this one: not now, and the attempt does not count",
+        help="exit code that snoozes the task without using an attempt (default: none)",
     )
-    parser.add_argument("--count", type=parse_count_argument, metavar="N", help="end after so many tasks")
     parser.add_argument(
-        "--lease", type=parse_duration_argument, metavar="DURATION", help="instead of the ack deadline"
+        "--count",
+        type=parse_count_argument,
+        metavar="N",
+        help="number of tasks after which to exit (default: no limit)",
     )
-    parser.add_argument("--consumer", default="", metavar="NAME", help="shown as lease owner")
+    parser.add_argument(
+        "--lease",
+        type=parse_duration_argument,
+        metavar="DURATION",
+        help="lease duration (default: the namespace's ack deadline)",
+    )
+    parser.add_argument(
+        "--consumer",
+        default="",
+        metavar="NAME",
+        help="consumer name, shown as the lease owner (default: generated)",
+    )
     parser.add_argument(
         "--no-ack",
         action="store_true",
-        help="look only: every task is given back, and the attempt does not count",
+        help="print each task and release it without using an attempt",
     )
 
 
@@ -75,9 +99,9 @@ def _consume(options: argparse.Namespace) -> int:
     namespace = read_namespace(options, options.name)
     for flag, code in (("--dead-on", options.dead_on), ("--snooze-on", options.snooze_on)):
         if options.program is None and code is not None:
-            raise CommandError(f"{flag} goes with --exec", USAGE)
+            raise CommandError(f"{flag} requires --exec", USAGE)
     if options.program is not None and options.no_ack:
-        raise CommandError("--no-ack does not go with --exec", USAGE)
+        raise CommandError("--no-ack cannot be combined with --exec", USAGE)
     return asyncio.run(_run(options, namespace, order_endpoints(options)))
 
 
@@ -172,7 +196,7 @@ async def _announce(client: AsyncClient, namespace: str) -> None:
     try:
         await client.namespaces.get(namespace)
     except NotFound:
-        print(f"z4t: {namespace!r} is a new namespace: waiting for its first task", file=sys.stderr)
+        print(f"z4t: namespace {namespace!r} does not exist yet; waiting for its first task", file=sys.stderr)
     except Z4Error:
         # The warning is optional, so ignore permission errors and temporary failures.
         return

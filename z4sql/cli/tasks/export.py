@@ -44,13 +44,20 @@ class TaskWriter(Protocol):
 def add(commands: Commands) -> None:
     """Register ``export``."""
     parser = add_command(
-        commands, "export", _export, "write the tasks of a namespace to a file, by deliver_at",
+        commands,
+        "export",
+        _export,
+        "export the tasks of a namespace to Parquet, JSON Lines or CSV",
         example="z4t export welcome_emails april.parquet --from 2022-04-01 --to 2022-05-01",
-    )  # fmt: skip
-    parser.add_argument("name", metavar="NAMESPACE")
-    parser.add_argument("file", nargs="?", default="-", metavar="FILE", help="- or none: standard output")
+    )
+    parser.add_argument("name", metavar="NAMESPACE", help="name of the namespace")
     parser.add_argument(
-        "--format", choices=tuple(_WRITERS), help="that of the file's name when not given; jsonl otherwise"
+        "file", nargs="?", default="-", metavar="FILE", help="output file, or - for stdout (default: -)"
+    )
+    parser.add_argument(
+        "--format",
+        choices=tuple(_WRITERS),
+        help="file format (default: from the file extension, or else jsonl)",
     )
     add_range_flags(parser)
 

@@ -43,74 +43,177 @@ _DAY_S = 86_400.0
 if TYPE_CHECKING:
     from z4sql.client import Client, Limit, Namespace
 
-_named = partial(add_command, about={"dest": "name", "nargs": "?", "metavar": "NAMESPACE"})
-_of_key = partial(add_command, about={"dest": "references", "nargs": "+", "metavar": "[NAMESPACE] KEY"})
+_named = partial(
+    add_command,
+    about={
+        "dest": "name",
+        "nargs": "?",
+        "metavar": "NAMESPACE",
+        "help": "name of the namespace (default: -ns)",
+    },
+)
+_of_key = partial(
+    add_command,
+    about={
+        "dest": "references",
+        "nargs": "+",
+        "metavar": "[NAMESPACE] KEY",
+        "help": "namespace and limit key",
+    },
+)
 
 
 def add(commands: Commands) -> None:
     """Register ``namespace`` and ``limit`` with their subcommands."""
-    parser = add_command(commands, "namespace", None, "show and set how tasks are delivered and kept")
-    nouns = parser.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
-    add_command(nouns, "list", _list, "print all namespaces")
-    _named(nouns, "get", _show, "print the settings of a namespace")
-    setting = _named(
-        nouns, "set", _set, "change settings; the namespace comes into being if it is new",
-        example="z4t namespace set welcome_emails --max-attempts 5 --ack-deadline 30s --retention 7d",
-    )  # fmt: skip
-    setting.add_argument(
-        "--ack-deadline", type=parse_duration_argument, metavar="DURATION", help="how long a lease lasts"
+    parser = add_command(
+        commands,
+        "namespace",
+        None,
+        "configure, pause, purge and delete namespaces",
+        example="z4t namespace list",
     )
-    setting.add_argument("--max-attempts", type=parse_count_argument, metavar="N", help="then a task is dead")
+    nouns = parser.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
+    add_command(nouns, "list", _list, "list all namespaces", example="z4t namespace list")
+    _named(
+        nouns,
+        "get",
+        _show,
+        "show the settings and task counts of a namespace",
+        example="z4t namespace get welcome_emails",
+    )
+    setting = _named(
+        nouns,
+        "set",
+        _set,
+        "change the settings of a namespace, creating it if necessary",
+        example="z4t namespace set welcome_emails --max-attempts 5 --ack-deadline 30s --retention 7d",
+    )
+    setting.add_argument(
+        "--ack-deadline",
+        type=parse_duration_argument,
+        metavar="DURATION",
+        help="lease duration: the time that a consumer has to ack a task (default: unchanged)",
+    )
+    setting.add_argument(
+        "--max-attempts",
+        type=parse_count_argument,
+        metavar="N",
+        help="number of attempts after which a task is dead (default: unchanged)",
+    )
     setting.add_argument(
         "--min-backoff",
         type=parse_duration_argument,
         metavar="DURATION",
-        help="pause after the first failure",
+        help="delay before the first retry (default: unchanged)",
     )
     setting.add_argument(
-        "--max-backoff", type=parse_duration_argument, metavar="DURATION", help="the longest pause"
+        "--max-backoff",
+        type=parse_duration_argument,
+        metavar="DURATION",
+        help="maximum delay between retries (default: unchanged)",
     )
-    setting.add_argument("--backoff-multiplier", type=float, metavar="X", help="growth of the pause")
     setting.add_argument(
-        "--retention", type=parse_duration_argument, metavar="DURATION", help="keep finished tasks so long"
+        "--backoff-multiplier",
+        type=float,
+        metavar="X",
+        help="factor by which the delay grows with each retry (default: unchanged)",
     )
-    _add_limits(setting, "", "of the namespace")
-    _add_limits(setting, "-per-key", "under each limit key")
-    pause = _named(nouns, "pause", _pause, "deliver nothing until resumed")
+    setting.add_argument(
+        "--retention",
+        type=parse_duration_argument,
+        metavar="DURATION",
+        help="time for which finished tasks are retained (default: unchanged)",
+    )
+    _add_limits(setting, "", "in the namespace")
+    _add_limits(setting, "-per-key", "per limit key")
+    pause = _named(
+        nouns,
+        "pause",
+        _pause,
+        "pause the delivery of a namespace's tasks",
+        example="z4t namespace pause welcome_emails --for 1h",
+    )
     until = pause.add_mutually_exclusive_group()
-    until.add_argument("--until", type=parse_time_argument, metavar="TIME", help="resume by itself then")
+    until.add_argument(
+        "--until",
+        type=parse_time_argument,
+        metavar="TIME",
+        help="time at which to resume automatically (default: never)",
+    )
     until.add_argument(
         "--for",
         dest="length",
         type=parse_duration_argument,
         metavar="DURATION",
-        help="resume by itself after",
+        help="duration after which to resume automatically (default: never)",
     )
-    _named(nouns, "resume", _resume, "deliver again")
+    _named(
+        nouns,
+        "resume",
+        _resume,
+        "resume the delivery of a namespace's tasks",
+        example="z4t namespace resume welcome_emails",
+    )
     purge = _named(
-        nouns, "purge", _purge, "forget the tasks of a namespace, whatever their state",
+        nouns,
+        "purge",
+        _purge,
+        "delete the tasks of a namespace in bulk",
         example="z4t namespace purge welcome_emails -s done,dead --to -7d",
-    )  # fmt: skip
+    )
     add_range_flags(purge)
-    purge.add_argument("--dry-run", action="store_true", help="count, and change nothing")
-    purge.add_argument("--yes", action="store_true", help="do not ask")
-    delete = _named(nouns, "delete", _delete, "forget a namespace with its tasks, schedules and settings")
-    delete.add_argument("--yes", action="store_true", help="do not ask")
-    limit = add_command(commands, "limit", None, "limit the tasks under one key")
+    purge.add_argument(
+        "--dry-run", action="store_true", help="count the matching tasks without deleting them"
+    )
+    purge.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
+    delete = _named(
+        nouns,
+        "delete",
+        _delete,
+        "delete a namespace with its tasks, schedules and settings",
+        example="z4t namespace delete welcome_emails --yes",
+    )
+    delete.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
+    limit = add_command(
+        commands,
+        "limit",
+        None,
+        "manage concurrency and rate limits per key",
+        example="z4t limit list webhooks",
+    )
     nouns = limit.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
-    _named(nouns, "list", _list_limits, "print the keys that have limits of their own, or unfinished tasks")
-    _of_key(nouns, "get", _show_limit, "print what may run under a key, and what does")
+    _named(
+        nouns,
+        "list",
+        _list_limits,
+        "list the keys that have limits or unfinished tasks",
+        example="z4t limit list webhooks",
+    )
+    _of_key(
+        nouns,
+        "get",
+        _show_limit,
+        "show the limits and current usage of a key",
+        example="z4t limit get webhooks acme",
+    )
     limit_set = _of_key(
-        nouns, "set", _set_limit, "so many at once, so many starts a second; 0 at once holds them",
+        nouns,
+        "set",
+        _set_limit,
+        "set the concurrency and rate limits of a key (a concurrency of 0 pauses it)",
         example="z4t limit set webhooks acme --max-concurrency 5 --rate-limit 10",
-    )  # fmt: skip
-    _add_limits(limit_set, "", "under this key", none="as the namespace says for each key")
-    _of_key(nouns, "delete", _remove_limit, "limit a key as the namespace says for each")
+    )
+    _add_limits(limit_set, "", "with this key", none="the namespace's per-key limit")
+    _of_key(
+        nouns,
+        "delete",
+        _remove_limit,
+        "delete the limits of a key, so that the namespace's per-key limits apply",
+        example="z4t limit delete webhooks acme",
+    )
 
 
-def _add_limits(
-    parser: argparse.ArgumentParser, suffix: str, whose: str, *, none: str = "any number"
-) -> None:
+def _add_limits(parser: argparse.ArgumentParser, suffix: str, whose: str, *, none: str = "no limit") -> None:
     """Add the flags for a concurrency limit and a rate limit.
 
     Args:
@@ -124,14 +227,14 @@ def _add_limits(
         type=_count,
         default=...,
         metavar="N",
-        help=f"run so many {whose} at once; none: {none}",
+        help=f"maximum number of running tasks {whose}, or 'none' for {none} (default: unchanged)",
     )
     parser.add_argument(
         f"--rate-limit{suffix}",
         type=_rate,
         default=...,
         metavar="X",
-        help=f"start so many {whose} a second; none: {none}",
+        help=f"maximum task starts per second {whose}, or 'none' for {none} (default: unchanged)",
     )
 
 
@@ -139,7 +242,9 @@ def _count(text: str) -> int | None:
     if text == "none":
         return None
     if not text.isdecimal():
-        raise argparse.ArgumentTypeError(f"{text!r} is no whole number from 0 on, and not 'none'")
+        raise argparse.ArgumentTypeError(
+            f"invalid concurrency {text!r}: expected a non-negative integer or 'none'"
+        )
     return int(text)
 
 
@@ -151,7 +256,7 @@ def _rate(text: str) -> float | None:
     except ValueError:
         rate = 0.0
     if not 0 < rate < float("inf"):
-        raise argparse.ArgumentTypeError(f"{text!r} is no number above 0, and not 'none'")
+        raise argparse.ArgumentTypeError(f"invalid rate {text!r}: expected a positive number or 'none'")
     return rate
 
 
@@ -190,7 +295,7 @@ def _set(options: argparse.Namespace) -> None:
     # None removes a limit, so the flags of limits default to an ellipsis.
     given |= {name: value for name, value in limits.items() if value is not ...}
     if not given:
-        raise CommandError("say what to set, for example --max-attempts 5", USAGE)
+        raise CommandError("specify at least one setting, such as --max-attempts 5", USAGE)
     with connect(options, led=True) as client:
         _change(options, client, lambda name: client.namespaces.set(name, **given))
 
@@ -215,7 +320,7 @@ def _show_limit(options: argparse.Namespace) -> None:
 
 def _set_limit(options: argparse.Namespace) -> None:
     if options.max_concurrency is ... and options.rate_limit is ...:
-        raise CommandError("say what to set, for example --max-concurrency 5", USAGE)
+        raise CommandError("specify --max-concurrency, --rate-limit or both", USAGE)
     _change_limit(options, options.max_concurrency, options.rate_limit)
 
 
@@ -242,7 +347,7 @@ def _key_of(options: argparse.Namespace) -> tuple[str, str]:
     """
     *named, key = options.references
     if len(named) > 1:
-        raise CommandError("give one namespace and one limit key", USAGE)
+        raise CommandError("too many arguments: expected one namespace and one limit key", USAGE)
     return read_namespace(options, named[0] if named else None), key
 
 
@@ -255,8 +360,8 @@ def _print_limit(options: argparse.Namespace, limit: Limit) -> None:
     if limit.group_tasks and not limit.running + limit.waiting:
         tasks = format_count(limit.group_tasks, "task")
         print(
-            f"z4t: {limit.limit_key!r} is a group with {tasks}, which the limits of a key do not hold: "
-            "to hold them, pause the namespace",
+            f"z4t: {limit.limit_key!r} is a group with {tasks}, and per-key limits do not apply to "
+            "groups. To stop these tasks, pause the namespace",
             file=sys.stderr,
         )
 
@@ -265,7 +370,7 @@ def _pause(options: argparse.Namespace) -> None:
     until = options.until if options.length is None else datetime.now(UTC) + options.length
     if until is not None and until <= datetime.now(UTC):
         flag = "--until" if options.length is None else "--for"
-        raise CommandError(f"{flag}: must end in the future", USAGE)
+        raise CommandError(f"{flag}: the pause must end in the future", USAGE)
     with connect(options, led=True) as client:
         _change(options, client, lambda name: client.namespaces.pause(name, until=until))
 
@@ -296,7 +401,7 @@ def _saying_if_new(client: Client, name: str) -> Iterator[None]:
         is_known = False
     yield
     if not is_known and not name.endswith("*"):
-        print(f"z4t: {name!r} is a new namespace", file=sys.stderr)
+        print(f"z4t: created namespace {name!r}", file=sys.stderr)
 
 
 def _purge(options: argparse.Namespace) -> int:
@@ -319,9 +424,9 @@ def _delete(options: argparse.Namespace) -> None:
     if options.output == "json":
         print_json({"deleted": name, "tasks": count})
     elif name.endswith("*") and not count:
-        print(f"the settings for {name!r} are deleted; namespaces that begin so stay, as they are")
+        print(f"deleted the settings for {name!r}; existing namespaces that match are unchanged")
     else:
-        print(f"{name!r} is deleted, with {format_count(count, 'task')}")
+        print(f"deleted namespace {name!r} and {format_count(count, 'task')}")
 
 
 def _print(options: argparse.Namespace, namespace: Namespace) -> None:

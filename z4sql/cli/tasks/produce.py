@@ -67,17 +67,27 @@ _OF_STORED_TASKS: Final = frozenset(
 def add(commands: Commands) -> None:
     """Register ``produce``."""
     parser = add_command(
-        commands, "produce", _produce, "create tasks from JSON lines, in batches",
+        commands,
+        "produce",
+        _produce,
+        "create tasks in bulk from JSON Lines",
         example="z4t produce - -ns welcome_emails < tasks.jsonl",
-    )  # fmt: skip
-    parser.add_argument("file", nargs="?", default="-", metavar="FILE", help="- or nothing: standard input")
+    )
     parser.add_argument(
-        "--batch", type=parse_count_argument, default=BATCH, metavar="N", help="tasks in a batch at most"
+        "file", nargs="?", default="-", metavar="FILE", help="input file, or - for stdin (default: -)"
+    )
+    parser.add_argument(
+        "--batch",
+        type=parse_count_argument,
+        default=BATCH,
+        metavar="N",
+        help=f"maximum number of tasks per request (default: {BATCH})",
     )
     parser.add_argument(
         "--request-ids",
         metavar="PREFIX",
-        help="request id PREFIX:LINE for lines without one: a repeated run creates nothing twice",
+        help="prefix for the request IDs PREFIX:LINE, which make a repeated run idempotent (default: use "
+        "only the request IDs in the input)",
     )
     parser.add_argument(
         "--allow-finished",
@@ -85,7 +95,7 @@ def add(commands: Commands) -> None:
         help="also create tasks whose state is done, dead, canceled or expired, so that they run again "
         "(default: reject their lines)",
     )
-    parser.add_argument("--dry-run", action="store_true", help="check the lines, create nothing")
+    parser.add_argument("--dry-run", action="store_true", help="validate the input without creating tasks")
 
 
 def read_line(text: bytes, namespace: str | None, now: datetime, *, allow_finished: bool = False) -> NewTask:
@@ -99,9 +109,9 @@ def read_line(text: bytes, namespace: str | None, now: datetime, *, allow_finish
     try:
         given = json.loads(text)
     except ValueError as problem:
-        raise ValueError(f"is no JSON: {problem}") from None
+        raise ValueError(f"invalid JSON: {problem}") from None
     if not isinstance(given, dict):
-        raise ValueError("is no JSON object")
+        raise ValueError("expected a JSON object")
     for name in given:
         if name not in FIELDS and name not in _OF_STORED_TASKS:
             near = get_close_matches(name, FIELDS, n=1)
@@ -114,19 +124,19 @@ def read_line(text: bytes, namespace: str | None, now: datetime, *, allow_finish
         )
     name = given.get("namespace") or namespace
     if not name:
-        raise ValueError("namespace: is required, in the line or with -ns")
+        raise ValueError("namespace: missing; set it in the line or with -ns")
     if not isinstance(name, str):
         raise ValueError("namespace: must be a string")
     tts_seconds = given.get("tts_seconds")
     delay = _read(given, "delay", parse_duration)
     if tts_seconds is not None:
         if not isinstance(tts_seconds, int) or isinstance(tts_seconds, bool) or tts_seconds < 0:
-            raise ValueError("tts_seconds: must be a number of whole seconds")
+            raise ValueError("tts_seconds: must be a non-negative integer")
         if tts_seconds and delay is not None:
-            raise ValueError("tts_seconds: give it or delay, not both")
+            raise ValueError("tts_seconds: cannot be combined with delay")
         delay = parse_duration(str(tts_seconds)) if tts_seconds else delay
     elif delay is not None and given.get("deliver_at") is not None:
-        raise ValueError("delay: give it or deliver_at, not both")
+        raise ValueError("delay: cannot be combined with deliver_at")
     return NewTask(
         name,
         None if delay is not None else _read(given, "deliver_at", lambda at: parse_instant(at, now)),
@@ -148,7 +158,7 @@ def _priority(given: object) -> int:
     if given is None:
         return 0
     if not isinstance(given, int) or isinstance(given, bool) or not 0 <= given <= 9:
-        raise ValueError("priority: must be a whole number from 0 to 9")
+        raise ValueError("priority: must be an integer from 0 to 9")
     return given
 
 
@@ -180,7 +190,7 @@ def _payload(given: dict[str, object]) -> bytes:
     encoded, payload = given.get("payload_base64"), given.get("payload")
     if encoded is not None:
         if payload is not None:
-            raise ValueError("payload_base64: give it or payload, not both")
+            raise ValueError("payload_base64: cannot be combined with payload")
         try:
             return base64.b64decode(str(encoded), validate=True)
         except binascii.Error as problem:
@@ -207,7 +217,10 @@ def _produce(options: argparse.Namespace) -> int:
     try:
         asyncio.run(producer.run(file, endpoints))
     except KeyboardInterrupt:
-        print(f"z4t: interrupted: {producer.counts()} for certain", file=sys.stderr)
+        print(
+            f"z4t: interrupted: {producer.counts()}; batches in flight may also have been created",
+            file=sys.stderr,
+        )
         return INTERRUPTED
     if options.output == "table":
         print(producer.counts())
@@ -254,7 +267,9 @@ class _Producer:
                         room.acquire()
                         loop.call_soon_threadsafe(lines.put_nowait, (number, line))
                 except OSError as problem:
-                    loop.call_soon_threadsafe(self._fail, number + 1, f"not read: {problem.strerror}")
+                    loop.call_soon_threadsafe(
+                        self._fail, number + 1, f"cannot read the input: {problem.strerror}"
+                    )
                 loop.call_soon_threadsafe(lines.put_nowait, None)
 
         threading.Thread(target=read, daemon=True).start()
@@ -267,7 +282,7 @@ class _Producer:
     def counts(self) -> str:
         """Return a summary of how many tasks were created, expired before delivery, or failed."""
         done = "would be created" if self._options.dry_run else "created"
-        too_late = f", {self._too_late} too late to be delivered" if self._too_late else ""
+        too_late = f", {self._too_late} will expire before delivery" if self._too_late else ""
         failed = f", {self.failed} failed" if self.failed else ""
         return f"{format_count(self._created, 'task')} {done}{too_late}{failed}"
 
@@ -313,11 +328,11 @@ class _Producer:
             task = read_line(text, self._namespace, now, allow_finished=self._options.allow_finished)
         except (ValueError, RecursionError) as problem:
             too_deep = isinstance(problem, RecursionError)
-            self._fail(number, "is nested too deeply" if too_deep else str(problem))
+            self._fail(number, "invalid JSON: nested too deeply" if too_deep else str(problem))
             return None
         if _is_too_late(task, now):
             self._too_late += 1
-            _tell(number, "expire_at: is over before the task is due, so it will not be delivered")
+            _tell(number, "expire_at: the task expires before it is due, so it will not be delivered")
         if self._options.request_ids and not task.request_id:
             from dataclasses import replace
 

@@ -72,7 +72,7 @@ class Programs:
         try:
             code, last_line = running.result()
         except (OSError, RuntimeError) as problem:
-            await delivery.nack(f"the program was not started: {problem}")
+            await delivery.nack(f"cannot start the program: {problem}")
             return
         if code == 0:
             await delivery.ack()
@@ -80,7 +80,7 @@ class Programs:
         if code == self._snooze_code:
             await delivery.snooze(reason=last_line)
             return
-        error = f"exit code {code}" if code > 0 else f"ended by signal {-code}"
+        error = f"exit code {code}" if code > 0 else f"killed by signal {-code}"
         if last_line:
             error += f": {last_line}"
         if code == self._dead_code:

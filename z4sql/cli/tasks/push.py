@@ -31,7 +31,7 @@ from z4sql.urls import Redactor, strip_credentials, strip_to_origin
 if TYPE_CHECKING:
     from z4sql.client import Task
 
-SECRET_PREFIX: Final = "whsec_"  # noqa: S105 - what stands before one
+SECRET_PREFIX: Final = "whsec_"  # noqa: S105 - a prefix, not a secret
 _SECRET_BYTES: Final = 32
 _SECRET_BYTES_MIN: Final = 24
 _ANSWER: Final = timedelta(seconds=30)
@@ -45,23 +45,28 @@ _SHOWN_MAX: Final = 200
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of ``z4 push`` to `parser`."""
-    parser.add_argument("name", nargs="?", metavar="NAMESPACE")
-    parser.add_argument("--to", required=True, metavar="URL", type=_url, help="where each task is posted")
+    parser.add_argument("name", nargs="?", metavar="NAMESPACE", help="name of the namespace (default: -ns)")
+    parser.add_argument("--to", required=True, metavar="URL", type=_url, help="URL to post each task to")
     parser.add_argument(
         "--secret-file",
         type=Path,
         metavar="FILE",
-        help="the secrets to sign with, one a line [themselves in Z4_PUSH_SECRET]; made when not there",
+        help="file with one signing secret per line, created if missing (default: the secrets in "
+        "Z4_PUSH_SECRET)",
     )
     parser.add_argument(
-        "--concurrency", type=parse_count_argument, default=10, metavar="N", help="requests at once"
+        "--concurrency",
+        type=parse_count_argument,
+        default=10,
+        metavar="N",
+        help="maximum number of concurrent requests (default: 10)",
     )
     parser.add_argument(
         "--request-timeout",
         type=parse_duration_argument,
         default=_ANSWER,
         metavar="DURATION",
-        help="30s when not given",
+        help="timeout of each HTTP request (default: 30s)",
     )
 
 
@@ -80,7 +85,7 @@ def run(options: argparse.Namespace) -> int:
         )
         worker.handler(namespace, concurrency=options.concurrency)(endpoint.post)
         print(
-            f"z4 push: tasks of {namespace!r} go to {strip_to_origin(options.to)}",
+            f"z4 push: posting the tasks of {namespace!r} to {strip_to_origin(options.to)}",
             file=sys.stderr,
             flush=True,
         )
@@ -151,9 +156,9 @@ class Endpoint:
                     file=sys.stderr,
                     flush=True,
                 )
-            raise Snooze(min(2.0**self._misses, _PAUSE_MAX_S), f"not reached: {reason}") from None
+            raise Snooze(min(2.0**self._misses, _PAUSE_MAX_S), f"endpoint unreachable: {reason}") from None
         except HTTPError as problem:
-            raise Retry(f"no answer: {self._redactor.redact(str(problem))}") from None
+            raise Retry(f"no response: {self._redactor.redact(str(problem))}") from None
         self._misses = 0
         if 200 <= answer.status < 300:
             return content if len(content) <= _ANSWER_BYTES_MAX else b""
@@ -161,7 +166,7 @@ class Endpoint:
         if 300 <= answer.status < 400:
             # The target may be relative, and may be signed with other secrets.
             target = strip_credentials(answer.headers.get("location", "")).partition("?")[0]
-            text = f"redirects are not followed, to {self._redactor.redact(target)}"
+            text = f"redirect to {self._redactor.redact(target)} not followed"
         error = f"HTTP {answer.status}{text and f': {text}'}"
         match answer.status:
             case 410:
@@ -251,7 +256,9 @@ def signing(options: argparse.Namespace) -> Callable[[], Sequence[bytes]]:
     if file is None:
         if not (given := os.environ.get("Z4_PUSH_SECRET", "").split()):
             raise CommandError(
-                "say --secret-file FILE; a new secret is written where there is no file", USAGE
+                "missing signing secret: set Z4_PUSH_SECRET, or pass --secret-file FILE, which is created if "
+                "it does not exist",
+                USAGE,
             )
         secrets = _decoded(given, "Z4_PUSH_SECRET")
         return lambda: secrets
@@ -265,10 +272,10 @@ def signing(options: argparse.Namespace) -> Callable[[], Sequence[bytes]]:
             if (now := _mark(file)) != mark:
                 mark = now
                 latest = _read(file)
-                print(f"z4 push: signs with {format_count(len(latest), 'secret')} of {file}", file=sys.stderr)
+                print(f"z4 push: loaded {format_count(len(latest), 'secret')} from {file}", file=sys.stderr)
         except CommandError as problem:
             # The file may be in the middle of an update.
-            print(f"z4 push: {problem}; the former secrets go on", file=sys.stderr)
+            print(f"z4 push: {problem}; still using the previous secrets", file=sys.stderr)
         return latest
 
     return choose
@@ -281,7 +288,7 @@ def _make_secret(file: Path) -> None:
             made.write(f"{text}\n")
     except OSError as problem:
         raise CommandError(f"{problem.filename}: {problem.strerror}", USAGE) from None
-    print(f"z4 push: a new secret is in {file}: give it to the endpoint", file=sys.stderr)
+    print(f"z4 push: wrote a new secret to {file}; configure the endpoint to verify it", file=sys.stderr)
 
 
 def _mark(file: Path) -> tuple[int, int, int]:
@@ -314,8 +321,8 @@ def _decoded(given: Sequence[str], where: str) -> list[bytes]:
             secrets.append(b"")
         if not text.startswith(SECRET_PREFIX) or len(secrets[-1]) < _SECRET_BYTES_MIN:
             raise CommandError(
-                f"{where}: is no secret: that is {SECRET_PREFIX} and {_SECRET_BYTES_MIN} or more bytes as "
-                "base64; several stand on a line each",
+                f"{where}: invalid secret: expected one per line, each {SECRET_PREFIX} followed by at least "
+                f"{_SECRET_BYTES_MIN} bytes in base64",
                 USAGE,
             )
     return secrets

@@ -30,14 +30,25 @@ _add_named = partial(
 
 def add(commands: Commands) -> None:
     """Register the ``quota`` command and its subcommands."""
-    parser = add_command(commands, "quota", None, "limit the number and size of stored tasks")
+    parser = add_command(
+        commands, "quota", None, "limit the number and size of stored tasks", example="z4t quota list"
+    )
     verbs = parser.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
-    add_command(verbs, "list", _list, "list all quotas with their usage")
-    _add_named(verbs, "get", _get, "print the quotas that apply to a namespace, with their usage")
+    add_command(verbs, "list", _list, "list all quotas with their usage", example="z4t quota list")
+    _add_named(
+        verbs,
+        "get",
+        _get,
+        "print the quotas that apply to a namespace, with their usage",
+        example="z4t quota get team_a.mail",
+    )
     setting = _add_named(
-        verbs, "set", _set, "create or change a quota (requires the admin role)",
+        verbs,
+        "set",
+        _set,
+        "create or change a quota (requires the admin role)",
         example="z4t quota set 'team_a.*' --max-tasks 1000000 --max-bytes 10GiB",
-    )  # fmt: skip
+    )
     setting.add_argument(
         "--max-tasks",
         type=_parse_max_tasks,
@@ -52,7 +63,13 @@ def add(commands: Commands) -> None:
         metavar="SIZE",
         help="the maximum total size of payloads and metadata, or 'none' (default: unchanged)",
     )
-    _add_named(verbs, "delete", _delete, "delete a quota (requires the admin role)")
+    _add_named(
+        verbs,
+        "delete",
+        _delete,
+        "delete a quota (requires the admin role)",
+        example="z4t quota delete 'team_a.*'",
+    )
 
 
 def _parse_max_tasks(text: str) -> int | None:

@@ -25,63 +25,115 @@ _named = partial(
         "dest": "references",
         "nargs": "*",
         "metavar": "NAMESPACE [NAME]",
-        "help": "without NAME: the one named as the namespace",
+        "help": "namespace and schedule name (default name: that of the namespace)",
     },
 )
 
 
 def add(commands: Commands) -> None:
     """Register the ``schedule`` command and its subcommands."""
-    parser = add_command(commands, "schedule", None, "make tasks again and again")
+    parser = add_command(
+        commands, "schedule", None, "manage recurring schedules", example="z4t schedule list"
+    )
     nouns = parser.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
     create = _named(
-        nouns, "create", _create, "make a schedule, or change the one of that name",
+        nouns,
+        "create",
+        _create,
+        "create a schedule, or update the one with the same name",
         example="z4t schedule create reports --cron '0 9 * * MON' --time-zone Europe/Berlin --payload weekly",
-    )  # fmt: skip
-    when = create.add_mutually_exclusive_group(required=True)
-    when.add_argument("--cron", default="", metavar="'M H D M W'", help="minute, hour, day, month, weekday")
-    when.add_argument(
-        "--every", type=parse_duration_argument, metavar="DURATION", help="again and again after so long"
     )
-    create.add_argument("--time-zone", default="", metavar="ZONE", help="as Europe/Berlin; UTC if not given")
-    create.add_argument("--first-day", type=_day, metavar="DAY", help="not before it, as 2026-12-31")
-    create.add_argument("--last-day", type=_day, metavar="DAY", help="not after it")
+    when = create.add_mutually_exclusive_group(required=True)
+    when.add_argument(
+        "--cron",
+        default="",
+        metavar="'M H D M W'",
+        help="cron expression: minute, hour, day, month, weekday (required without --every)",
+    )
+    when.add_argument(
+        "--every",
+        type=parse_duration_argument,
+        metavar="DURATION",
+        help="interval between runs (required without --cron)",
+    )
     create.add_argument(
-        "--jitter", type=parse_duration_argument, metavar="DURATION", help="up to so much later, at random"
+        "--time-zone", default="", metavar="ZONE", help="time zone, such as Europe/Berlin (default: UTC)"
+    )
+    create.add_argument(
+        "--first-day",
+        type=_day,
+        metavar="DAY",
+        help="first date on which to run, such as 2026-12-31 (default: no limit)",
+    )
+    create.add_argument(
+        "--last-day", type=_day, metavar="DAY", help="last date on which to run (default: no limit)"
+    )
+    create.add_argument(
+        "--jitter",
+        type=parse_duration_argument,
+        metavar="DURATION",
+        help="maximum random delay of each run (default: 0s)",
     )
     create.add_argument(
         "--overlap",
         default="",
         choices=("skip", "queue", "all"),
-        help="while an earlier task of it is not finished: make none, let it wait, or run beside it",
+        help="action if the previous task is unfinished: skip the run, queue it, or run all concurrently "
+        "(default: skip; with --catch-up all, no run is skipped)",
     )
     create.add_argument(
         "--catch-up",
         default="",
         choices=("last", "none", "all"),
-        help="after an outage: make the last of the missed tasks, none, or all",
+        help="missed runs to create after an outage (default: last)",
     )
     create.add_argument(
         "--catch-up-within",
         type=parse_duration_argument,
         metavar="DURATION",
-        help="with --catch-up all: of so long; 7d",
+        help="maximum age of the missed runs for --catch-up all (default: 7d)",
     )
     add_content_flags(create)
-    listing = add_command(nouns, "list", _list, "print the schedules of a namespace, or all")
-    listing.add_argument("name", nargs="?", metavar="NAMESPACE")
-    _named(nouns, "get", _show, "print a schedule and its next times")
-    _named(nouns, "pause", _pause, "make no tasks until it is resumed; what is missed is not made up for")
-    _named(nouns, "resume", _resume, "go on with the next time from now")
-    _named(nouns, "run-now", _run_now, "make a task beside those of its times, and print its id")
-    _named(nouns, "delete", _delete, "delete a schedule; its tasks stay")
+    listing = add_command(nouns, "list", _list, "list schedules", example="z4t schedule list reports")
+    listing.add_argument(
+        "name", nargs="?", metavar="NAMESPACE", help="name of the namespace (default: all namespaces)"
+    )
+    _named(nouns, "get", _show, "show a schedule and its next run times", example="z4t schedule get reports")
+    _named(
+        nouns,
+        "pause",
+        _pause,
+        "pause a schedule; runs that fall in the pause are skipped",
+        example="z4t schedule pause reports",
+    )
+    _named(
+        nouns,
+        "resume",
+        _resume,
+        "resume a schedule at its next run time",
+        example="z4t schedule resume reports",
+    )
+    _named(
+        nouns,
+        "run-now",
+        _run_now,
+        "create an extra task from a schedule and print its ID",
+        example="z4t schedule run-now reports",
+    )
+    _named(
+        nouns,
+        "delete",
+        _delete,
+        "delete a schedule, but not its existing tasks",
+        example="z4t schedule delete reports",
+    )
 
 
 def _day(text: str) -> date:
     try:
         return date.fromisoformat(text)
     except ValueError:
-        raise argparse.ArgumentTypeError(f"{text!r} is no day; write it as 2026-12-31") from None
+        raise argparse.ArgumentTypeError(f"invalid date {text!r} (example: 2026-12-31)") from None
 
 
 def _reference(options: argparse.Namespace) -> tuple[str, str]:
@@ -89,7 +141,7 @@ def _reference(options: argparse.Namespace) -> tuple[str, str]:
     given = list(options.references)
     namespace = read_namespace(options, None if options.namespace or not given else given.pop(0))
     if len(given) > 1:
-        raise CommandError("give one namespace and one name", USAGE)
+        raise CommandError("too many arguments: expected one namespace and one schedule name", USAGE)
     return namespace, given[0] if given else ""
 
 
@@ -170,7 +222,7 @@ def _when(schedule: Schedule) -> str:
 
 def _row(schedule: Schedule) -> tuple[str, ...]:
     """Format a schedule as a table row with the columns in `_TITLES`."""
-    next_at = "paused" if schedule.paused else "over"
+    next_at = "paused" if schedule.paused else "finished"
     if schedule.next_times:
         next_at = format_instant(schedule.next_times[0])
     if schedule.error:

@@ -42,77 +42,125 @@ from z4sql.diagnostics.explanation import explain
 if TYPE_CHECKING:
     from z4sql.client import Client, ConnectedConsumer, Namespace, Task
 
+_EXAMPLE_TASK = "welcome_emails 4003NPD1EW7TK0000000000000"
 _LIST_LIMIT = 100
 _DAY = timedelta(days=1)
 
 
 def add(commands: Commands) -> None:
     """Register ``task`` and ``dead`` with their subcommands."""
-    task = add_command(commands, "task", None, "create, find, explain and change tasks")
+    task = add_command(
+        commands, "task", None, "create, inspect and change tasks", example="z4t task list welcome_emails"
+    )
     _add_task_commands(task.add_subparsers(dest="subcommand", required=True, metavar="COMMAND"))
-    dead = add_command(commands, "dead", None, "list and redrive tasks that failed for good")
+    dead = add_command(
+        commands, "dead", None, "list and redrive dead tasks", example="z4t dead list welcome_emails"
+    )
     _add_dead_commands(dead.add_subparsers(dest="subcommand", required=True, metavar="COMMAND"))
 
 
 def _add_task_commands(commands: Commands) -> None:
     create = add_command(
-        commands, "create", _create, "create a task and print its id",
+        commands,
+        "create",
+        _create,
+        "create a task and print its ID",
         example="z4t task create welcome_emails --in 3h --payload hello -m user=42",
-    )  # fmt: skip
-    create.add_argument("name", nargs="?", metavar="NAMESPACE")
-    when = create.add_mutually_exclusive_group()
-    when.add_argument(
-        "--at", metavar="TIME", type=parse_time_argument, help="when it is due; now when not given"
     )
+    create.add_argument("name", nargs="?", metavar="NAMESPACE", help="name of the namespace (default: -ns)")
+    when = create.add_mutually_exclusive_group()
+    when.add_argument("--at", metavar="TIME", type=parse_time_argument, help="delivery time (default: now)")
     when.add_argument(
-        "--in", dest="delay", metavar="DURATION", type=parse_duration_argument, help="due after so long"
+        "--in",
+        dest="delay",
+        metavar="DURATION",
+        type=parse_duration_argument,
+        help="delay before delivery (default: 0s)",
     )
     add_content_flags(create)
     create.add_argument(
-        "--expire", metavar="TIME", type=parse_time_argument, help="not delivered at or after this"
+        "--expire",
+        metavar="TIME",
+        type=parse_time_argument,
+        help="time at which the task expires if it is unfinished (default: never)",
     )
-    create.add_argument("--request-id", default="", metavar="ID", help="the same id gives the same task")
     create.add_argument(
-        "--unique-key", default="", metavar="KEY", help="one unfinished task has it at a time"
+        "--request-id",
+        default="",
+        metavar="ID",
+        help="idempotency key: a repeated request returns the same task (default: generated)",
     )
     create.add_argument(
-        "--unique-for", metavar="DURATION", type=parse_duration_argument, help="and for so long, even if done"
+        "--unique-key",
+        default="",
+        metavar="KEY",
+        help="key that only one unfinished task can hold at a time (default: none)",
+    )
+    create.add_argument(
+        "--unique-for",
+        metavar="DURATION",
+        type=parse_duration_argument,
+        help="time for which the unique key is held even if the task has finished (default: only until it "
+        "finishes)",
     )
     create.add_argument(
         "--on-existing",
         choices=("skip", "replace", "refuse"),
         default="skip",
-        help="if another task has the key: print its id; replace it while it waits; or fail",
+        help="action if another task holds the unique key: print its ID, replace it if it is waiting, or "
+        "fail (default: skip)",
     )
 
     listing = add_command(
-        commands, "list", _list, "print the tasks of a namespace by deliver_at",
+        commands,
+        "list",
+        _list,
+        "list the tasks of a namespace by delivery time",
         example="z4t task list welcome_emails --from -1h --to +1h -s scheduled,leased",
-    )  # fmt: skip
+    )
     _add_list_flags(listing)
     add_range_flags(listing)
 
-    _add_reference(add_command(commands, "get", _get, "print all about a task"))
     _add_reference(
-        add_command(commands, "wait", _wait, "wait until tasks are done, and print what their workers left")
+        add_command(
+            commands, "get", _get, "show a task and its history", example=f"z4t task get {_EXAMPLE_TASK}"
+        )
     )
     _add_reference(
-        add_command(commands, "explain", _explain, "say why a task has, or has not, been delivered")
+        add_command(
+            commands,
+            "wait",
+            _wait,
+            "wait until tasks are done and print their results",
+            example=f"z4t task wait {_EXAMPLE_TASK} -timeout 5m",
+        )
+    )
+    _add_reference(
+        add_command(
+            commands,
+            "explain",
+            _explain,
+            "explain why a task has or has not been delivered",
+            example=f"z4t task explain {_EXAMPLE_TASK}",
+        )
     )
     for name, change, explanation in (
-        ("cancel", _cancel, "cancel tasks that are not finished"),
-        ("run-now", _run_now, "make tasks due at once"),
-        ("delete", _remove, "forget tasks, whatever their state"),
+        ("cancel", _cancel, "cancel unfinished tasks"),
+        ("run-now", _run_now, "make tasks due immediately"),
+        ("delete", _remove, "delete tasks in any state"),
     ):
-        parser = add_command(commands, name, change, explanation)
+        parser = add_command(commands, name, change, explanation, example=f"z4t task {name} {_EXAMPLE_TASK}")
         _add_references(parser)
     reschedule = add_command(
-        commands, "reschedule", _reschedule, "give tasks another time",
-        example="z4t task reschedule welcome_emails 4003NPD1EW7TK0000000000000 --at +3h",
-    )  # fmt: skip
+        commands,
+        "reschedule",
+        _reschedule,
+        "change the delivery time of tasks",
+        example=f"z4t task reschedule {_EXAMPLE_TASK} --at +3h",
+    )
     _add_references(reschedule)
     reschedule.add_argument(
-        "--at", metavar="TIME", type=parse_time_argument, required=True, help="the new deliver_at"
+        "--at", metavar="TIME", type=parse_time_argument, required=True, help="new delivery time"
     )
 
 
@@ -122,51 +170,92 @@ def add_content_flags(parser: argparse.ArgumentParser) -> None:
     Use `given_metadata` and `given_payload` to read the first two.
     """
     content = parser.add_mutually_exclusive_group()
-    content.add_argument("--payload", metavar="TEXT", help="its content")
-    content.add_argument("--payload-file", metavar="FILE", help="its content, from a file or - for stdin")
-    parser.add_argument(
-        *("-m", "--metadata"), action="append", default=[], metavar="KEY=VALUE", help="may be repeated"
+    content.add_argument("--payload", metavar="TEXT", help="payload of the task (default: empty)")
+    content.add_argument(
+        "--payload-file", metavar="FILE", help="file with the payload, or - for stdin (default: none)"
     )
-    parser.add_argument("--priority", type=int, default=0, metavar="0-9", help="of what is due 9 goes first")
+    parser.add_argument(
+        *("-m", "--metadata"),
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="metadata entry; repeatable (default: none)",
+    )
+    parser.add_argument(
+        "--priority",
+        type=int,
+        default=0,
+        metavar="0-9",
+        help="priority among due tasks; 9 is delivered first (default: 0)",
+    )
     lane = parser.add_mutually_exclusive_group()
-    lane.add_argument("--group", default="", metavar="NAME", help="run after the others of this group")
-    lane.add_argument("--limit-key", default="", metavar="KEY", help="keep the limits of this key")
+    lane.add_argument(
+        "--group",
+        default="",
+        metavar="NAME",
+        help="group whose tasks run one at a time, in order (default: none)",
+    )
+    lane.add_argument(
+        "--limit-key",
+        default="",
+        metavar="KEY",
+        help="key whose concurrency and rate limits apply (default: none)",
+    )
 
 
 def _add_dead_commands(commands: Commands) -> None:
-    listing = add_command(commands, "list", _dead_list, "print the dead tasks of a namespace")
+    listing = add_command(
+        commands,
+        "list",
+        _dead_list,
+        "list the dead tasks of a namespace",
+        example="z4t dead list welcome_emails --from -1d",
+    )
     _add_list_flags(listing)
     add_range_flags(listing, states=False)
     redrive = add_command(
-        commands, "redrive", _redrive, "try dead (or canceled, or expired) tasks again",
+        commands,
+        "redrive",
+        _redrive,
+        "retry dead, canceled or expired tasks",
         example="z4t dead redrive welcome_emails --all --from -1d",
-    )  # fmt: skip
-    redrive.add_argument("references", nargs="*", metavar="[NAMESPACE] ID")
-    redrive.add_argument("--all", action="store_true", help="all dead tasks of NAMESPACE in the range")
-    redrive.add_argument("--dry-run", action="store_true", help="with --all: count, and change nothing")
-    redrive.add_argument("--yes", action="store_true", help="do not ask")
-    add_range_flags(redrive)
+    )
+    redrive.add_argument(
+        "references", nargs="*", metavar="[NAMESPACE] ID", help="namespace and task IDs, or NAMESPACE/ID"
+    )
+    redrive.add_argument("--all", action="store_true", help="redrive all matching tasks of the namespace")
+    redrive.add_argument(
+        "--dry-run", action="store_true", help="with --all, count the tasks without redriving them"
+    )
+    redrive.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
+    add_range_flags(redrive, default_states="dead")
 
 
 def _add_list_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", nargs="?", metavar="NAMESPACE")
+    parser.add_argument("name", nargs="?", metavar="NAMESPACE", help="name of the namespace (default: -ns)")
     parser.add_argument(
         "--limit",
         type=parse_count_argument,
         default=_LIST_LIMIT,
-        help=f"at most so many; {_LIST_LIMIT} when not given",
+        help=f"maximum number of tasks (default: {_LIST_LIMIT})",
     )
-    parser.add_argument("--all", action="store_true", help="without a limit")
-    parser.add_argument("--payload", action="store_true", dest="with_payload", help="with payloads (json)")
+    parser.add_argument("--all", action="store_true", help="list all matching tasks, ignoring --limit")
+    parser.add_argument(
+        "--payload", action="store_true", dest="with_payload", help="include the payloads in JSON output"
+    )
 
 
 def _add_reference(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", nargs="+", metavar="[NAMESPACE] ID", help="or NAMESPACE/ID")
+    parser.add_argument(
+        "references", nargs="+", metavar="[NAMESPACE] ID", help="namespace and task IDs, or NAMESPACE/ID"
+    )
 
 
 def _add_references(parser: argparse.ArgumentParser) -> None:
     _add_reference(parser)
-    parser.add_argument("--etag", default="", help="only when the task was not changed since (one task)")
+    parser.add_argument(
+        "--etag", default="", help="etag that the task must still have, for a single task (default: no check)"
+    )
 
 
 def _create(options: argparse.Namespace) -> None:
@@ -174,7 +263,7 @@ def _create(options: argparse.Namespace) -> None:
     metadata = given_metadata(options.metadata)
     payload = given_payload(options)
     if options.expire is not None and options.expire <= datetime.now(UTC):
-        raise CommandError("--expire: must lie in the future", USAGE)
+        raise CommandError("--expire: must be in the future", USAGE)
     with connect(options, led=True) as client:
         task_id = client.create(
             namespace,
@@ -207,7 +296,7 @@ def given_metadata(pairs: list[str]) -> dict[str, str]:
     for pair in pairs:
         name, equals, value = pair.partition("=")
         if not equals or not name:
-            raise CommandError(f"metadata {pair!r} is not KEY=VALUE", USAGE)
+            raise CommandError(f"invalid metadata {pair!r}: expected KEY=VALUE", USAGE)
         found[name] = value
     return found
 
@@ -326,9 +415,9 @@ def _print_list(options: argparse.Namespace, states: tuple[str, ...]) -> None:
             count = print_table(LIST_TITLES, (task_row(task, now) for task in shown))
         if not count:
             client.namespaces.get(namespace)
-            print(f"no tasks of {namespace!r} there", file=sys.stderr)
+            print(f"no matching tasks in {namespace!r}", file=sys.stderr)
         if limit is not None and next(tasks, None) is not None:
-            print(f"only the first {limit}: say --all, or --limit N", file=sys.stderr)
+            print(f"showing only the first {limit} tasks; pass --all or --limit N for more", file=sys.stderr)
 
 
 def _cancel(options: argparse.Namespace) -> int:
@@ -385,7 +474,7 @@ def _each(
         elif options.output == "json":
             print_json({"id": task_id} if task is None else task_json(task), lines=True)
         elif task is None:
-            print(f"{task_id} removed")
+            print(f"{task_id} deleted")
         else:
             print(f"{task_id} {_standing(task)}")
     return worst
@@ -403,10 +492,10 @@ def _standing(task: Task) -> str:
 def _redrive(options: argparse.Namespace) -> int:
     if not options.all:
         if len(options.references) + bool(options.namespace) < 2 and "/" not in "".join(options.references):
-            raise CommandError("name tasks as NAMESPACE ID, or say NAMESPACE --all", USAGE)
+            raise CommandError("missing task: specify NAMESPACE ID, or NAMESPACE --all", USAGE)
         return _change(options, lambda client, *one: client.redrive(*one))
     if len(options.references) > 1:
-        raise CommandError("with --all, name the namespace only", USAGE)
+        raise CommandError("--all cannot be combined with task IDs", USAGE)
     namespace = read_namespace(options, next(iter(options.references), None))
     states = options.states or ("dead",)
     with connect(options, led=not options.dry_run) as client:

@@ -1,12 +1,12 @@
 FROM python:3.11-slim AS build
 COPY . /source
-# Wheels laid beside the sources are preferred, so that the image can be built without a network.
+# If the wheels/ directory is not empty, install from it, so that the image can be built offline.
 RUN python3 -m venv --without-pip /z4 \
  && mkdir -p /source/wheels \
  && python3 -m pip --python /z4/bin/python3 install --no-cache-dir --constraint /source/constraints.txt \
       --find-links /source/wheels \
       $(test -n "$(ls /source/wheels)" && echo --no-index) /source
-# Parts of Arrow that no peer loads: a seventh of the image.
+# Remove the parts of Arrow that z4 never loads, which make up a seventh of the image.
 RUN cd /z4/lib/python3*/site-packages/pyarrow && rm -r include tests *flight*
 
 FROM python:3.11-slim
@@ -20,7 +20,7 @@ USER z4
 VOLUME /var/lib/z4
 EXPOSE 6355 6356 3306 2112
 STOPSIGNAL SIGTERM
-# By bash alone: starting Python costs a hundred times what the question does.
+# Use only bash, because starting Python costs a hundred times as much as the request.
 SHELL ["/bin/bash", "-c"]
 HEALTHCHECK --interval=2s --timeout=3s --start-period=20s --retries=5 \
   CMD exec 3<>"/dev/tcp/${Z4_METRICS_HOST:-127.0.0.1}/${Z4_METRICS_PORT:-2112}" \

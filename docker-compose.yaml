@@ -1,5 +1,5 @@
-# Three peers: gRPC, HTTP and the console on 6355, 6455, 6555; MySQL on 3306, 3307, 3308. For trying out: no
-# credentials.
+# Three peers without credentials, for evaluation only. gRPC, HTTP and the console are on ports 6355, 6455 and 6555,
+# and MySQL is on ports 3306, 3307 and 3308.
 x-peer: &peer
   image: z4
   pull_policy: never
@@ -14,7 +14,7 @@ x-settings: &settings
 services:
   peer1:
     <<: *peer
-    build: .  # once, for all three
+    build: .  # The other services reuse this image.
     environment: {<<: *settings, Z4_PEER_ID: peer1}
     ports: ["127.0.0.1:6355:6355", "127.0.0.1:3306:3306"]
     volumes: ["peer1:/var/lib/z4"]
@@ -31,7 +31,7 @@ services:
     ports: ["127.0.0.1:6555:6355", "127.0.0.1:3308:3306"]
     volumes: ["peer3:/var/lib/z4"]
 
-  # Tasks that become due now, and a worker: so that there is something to see. Remove it for tasks of your own.
+  # Creates and consumes sample tasks. Remove this service if you do not want sample data.
   demo:
     <<: *peer
     command: demo -t peer1:6355,peer2:6355,peer3:6355

@@ -147,10 +147,10 @@ class LegacyQueue:
 
     async def delete(self, data: bytes, context: Context) -> bytes:
         """Delete a task. The call also succeeds if the task does not exist."""
-        request_fields = parse(pb.TaskDeletion, data)
-        reference = self._reference(request_fields.reference, context)
+        deletion = parse(pb.TaskDeletion, data)
+        reference = self._reference(deletion.reference, context)
         change = pb.ChangeTaskRequest(
-            request_id=request_fields.request_id,
+            request_id=deletion.request_id,
             namespace=reference.queue,
             task_id=reference.task_id,
             remove=Empty(),

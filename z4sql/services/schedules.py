@@ -218,13 +218,13 @@ class Schedules:
         return self._commands.clock_us()
 
     async def _execute(self, make: Callable[[], bytes], context: Context) -> None:
-        def result() -> bytes:
+        def build() -> bytes:
             try:
                 return make()
             except InvalidTask as problem:
                 raise invalid(problem.field, problem.problem) from None
 
-        await self._forwarding.carry_out(result, time_left_s(context))
+        await self._forwarding.carry_out(build, time_left_s(context))
 
     def _read(self, namespace: str, name: str) -> Schedule | None:
         try:

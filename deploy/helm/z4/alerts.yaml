@@ -1,5 +1,5 @@
-# What should wake somebody, and what to do then. Prometheus: rule_files: [alerts.yaml]; the peers of a cluster are
-# one job, whose name has z4 in it. The Prometheus operator: `prometheus.alerts` of the chart.
+# Alerting rules for z4. Load them with `rule_files: [alerts.yaml]`, or with the chart's `prometheus.alerts` if you use
+# the Prometheus operator. Scrape the peers of a cluster as one job whose name contains "z4".
 groups:
   - name: z4
     rules:
@@ -8,69 +8,69 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} has no leader: no task is created or delivered"
-          action: "`z4t status` tells who is silent. Start those peers. If a majority is lost for good: `z4 recover`."
+          summary: "{{ $labels.job }} has no leader, so tasks cannot be created or delivered"
+          action: "Run `z4t status` and start the unreachable peers. If quorum is permanently lost, run `z4 recover`."
 
       - alert: Z4MemberUnreachable
         expr: max by (job, member) (z4_raft_member_last_contact_seconds) > 60
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The leader has not heard {{ $labels.member }} for {{ $value | humanizeDuration }}"
-          action: "See whether its process runs, then what its log says last. Gone for good: `z4t remove-peer`, and add another."
+          summary: "The leader has had no contact with {{ $labels.member }} for {{ $value | humanizeDuration }}"
+          action: "Check the peer's process and log. If it is permanently lost, run `z4t remove-peer` and add a new peer."
 
       - alert: Z4ReplicationLagHigh
         expr: max by (job, member) (z4_raft_member_lag_entries) > 10000
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.member }} lacks {{ $value | humanize }} entries of the log, and does not catch up"
-          action: "Compare its disk and CPU with the others': `z4_raft_log_fsync_duration_seconds`, `z4_host_busy_ratio`."
+          summary: "{{ $labels.member }} is {{ $value | humanize }} log entries behind the leader"
+          action: "Compare `z4_raft_log_fsync_duration_seconds` and `z4_host_busy_ratio` with those of the other peers."
 
       - alert: Z4ClockSkew
         expr: max by (job, member) (abs(z4_clock_offset_seconds)) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of {{ $labels.member }} is {{ $value | humanizeDuration }} off the others'"
-          action: "Set it right, and see to its time synchronisation. One wrong clock harms nothing; most of them would."
+          summary: "The clock of {{ $labels.member }} differs from the cluster's by {{ $value | humanizeDuration }}"
+          action: "Correct the clock and check time synchronization. The cluster tolerates a minority of wrong clocks."
 
       - alert: Z4CertificateExpiring
         expr: (z4_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
-          action: "Put new files into the place of the old ones: peers read them by themselves. Without, nobody connects any more."
+          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          action: "Replace the certificate files, which peers reload automatically. Connections fail after expiry."
 
       - alert: Z4FrequentLeaderChanges
         expr: max by (job) (increase(z4_raft_leader_changes_total[15m])) > 4
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} changes its leader again and again"
-          action: "Peers get too little CPU (`z4_host_loop_stalls_total`), or the network between them loses packets."
+          summary: "The leader of {{ $labels.job }} changed more than 4 times in 15 minutes"
+          action: "Check for CPU starvation (`z4_host_loop_stalls_total`) and for packet loss between the peers."
 
       - alert: Z4DiskLow
         expr: z4_disk_free_bytes < z4_disk_reserve_bytes
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B left for its {{ $labels.directory }}"
-          action: "Enlarge the disk, or `z4t namespace purge` what is over. Creates are refused once a majority is low."
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free space for its {{ $labels.directory }} directory"
+          action: "Enlarge the disk, or run `z4t namespace purge`. Creates are rejected once a majority of disks is low."
 
       - alert: Z4DiskTooSmallForSnapshots
         expr: z4_disk_free_bytes{directory="state"} < on (job, instance) group_left () z4_state_bytes
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has no room for a second copy of its state, which a snapshot takes for a moment"
-          action: "Enlarge the disk, or keep what is done for a shorter time: `z4t namespace set`."
+          summary: "{{ $labels.instance }} lacks the free space for a second copy of its state, which a snapshot needs"
+          action: "Enlarge the disk, or shorten the retention of finished tasks with `z4t namespace set`."
 
       - alert: Z4DiskWriteErrors
         expr: z4_state_background_errors > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} cannot write files of its state"
-          action: "Look at the disk, `dmesg` first. When it is well, restart the peer; else replace it by another."
+          summary: "{{ $labels.instance }} cannot write its state to disk"
+          action: "Check the disk with `dmesg`. Restart the peer if the disk is healthy, and otherwise replace the peer."
 
       - alert: Z4LogDamaged
         expr: z4_raft_log_repairing > 0
@@ -100,32 +100,32 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Every write to {{ $labels.instance }} waits {{ $value | humanizeDuration }} for its disk"
-          action: "Who else writes to this disk? The log (`Z4_PEER_DATA_DIR`) may have one of its own."
+          summary: "The 99th percentile of fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          action: "Check for other load on the disk. Consider a dedicated disk for the log (`Z4_PEER_DATA_DIR`)."
 
       - alert: Z4WritesRejected
         expr: sum by (job) (rate(z4_raft_rejected_commands_total{reason="Busy"}[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} is sent more than it can write; clients are told to wait"
-          action: "`z4_host_busy_ratio` names the worker that is the limit. Creating in batches costs a tenth."
+          summary: "{{ $labels.job }} is overloaded and is rejecting writes"
+          action: "Find the saturated worker in `z4_host_busy_ratio`. Creating tasks in batches costs a tenth as much."
 
       - alert: Z4TasksLate
         expr: histogram_quantile(0.99, sum by (job, le) (rate(z4_task_lateness_seconds_bucket[5m]))) > 10
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "One task of a hundred is delivered {{ $value | humanizeDuration }} late or more"
-          action: "Workers are too few or too slow: start more, or raise their concurrency."
+          summary: "The 99th percentile of delivery lateness is {{ $value | humanizeDuration }}"
+          action: "Start more workers, or increase their concurrency."
 
       - alert: Z4TasksOverdue
         expr: max by (job, task_namespace) (z4_oldest_due_age_seconds) > 600
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Tasks of {{ $labels.task_namespace }} are due since {{ $value | humanizeDuration }}"
-          action: "Nobody takes them: are its workers running? `z4t namespace get` tells whether it is paused."
+          summary: "The oldest due task in {{ $labels.task_namespace }} has waited for {{ $value | humanizeDuration }}"
+          action: "Check that the namespace has running workers. `z4t namespace get` shows whether it is paused."
 
       - alert: Z4SchedulesLate
         expr: max by (job) (z4_schedule_lateness_seconds) > 60
@@ -142,5 +142,5 @@ groups:
           or 0 * sum by (job, task_namespace) (z4_tasks{state="dead"}) and on (job) z4_is_leader offset 15m) > 10
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanize }} tasks of {{ $labels.task_namespace }} were given up within 15 minutes"
-          action: "`z4t dead list` shows their last errors. Mend the handler, then `z4t dead redrive`."
+          summary: "{{ $value | humanize }} tasks in {{ $labels.task_namespace }} failed permanently in the last 15 minutes"
+          action: "Run `z4t dead list` to see their errors. Fix the handler, and then run `z4t dead redrive`."

@@ -1,16 +1,17 @@
-# How many peers: 3 outlive the loss of one, 5 of two. Before a scale-down remove the last one: z4t -id z4-4 remove-peer
-# Before a later scale-up delete what it left (kubectl delete pvc data-z4-4): a peer that was removed does not join again.
+# Number of peers. Three peers tolerate one failure, and five tolerate two. Before you scale down, remove the last
+# peer: `z4t -id z4-4 remove-peer`. Before you scale up again, delete its volume (`kubectl delete pvc data-z4-4`),
+# because a removed peer cannot rejoin with its old data.
 replicas: 3
 
 image:
   repository: z4
-  # The chart's appVersion, unless one is named.
+  # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# Name of a Secret with access.toml, tls.crt, tls.key and ca.crt, and the token of an administrator in admin-token
-# for the backups. docs/how-to/deploy-as-a-service.md has the commands that make it.
+# Name of a Secret that contains access.toml, tls.crt, tls.key, ca.crt, and admin-token (an administrator's token,
+# used for backups). See docs/how-to/deploy-as-a-service.md for the commands that create it.
 # access.toml must contain a peer_token. With a secret, MySQL clients must use TLS unless they connect from loopback.
 secret: ""
 
@@ -18,38 +19,38 @@ secret: ""
 # client-ca.crt, and client.crt and client.key for the backups (`z4 certs --client DIR` creates all three).
 clientCertificates: false
 
-# Instead of a secret, for trying out: whoever reaches the ports may do everything.
+# Run without a secret, for evaluation only. Every client that can reach the ports has full access.
 insecure: false
 
-# Of each peer. A snapshot for another peer takes the room of the state once more.
+# Volume of each peer. A snapshot temporarily needs as much free space as the state occupies.
 storage:
   size: 20Gi
   class: ""
 
-# SQL takes up to about 1 GB beside what queries sort and group.
+# The SQL process uses up to about 1 GB, plus the memory that queries need for sorting and grouping.
 resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 4Gi}
 
-# All of them are in docs/reference/settings.md: Z4_DEBUG_LOGGING_ENABLED: "true"
+# Additional environment variables, such as Z4_DEBUG_LOGGING_ENABLED: "true". See docs/reference/settings.md.
 settings: {}
 
-# The whole state as a file for each day of the week. No schedule: no backups.
+# Full backups, with one file for each day of the week. An empty schedule disables them.
 backup:
   schedule: "0 3 * * *"
   storage:
     size: 20Gi
     class: ""
 
-# Name of a backup to put into the volume of the first peer, while no peer runs. Not for an installation: only to render
-# templates/restore.yaml, as docs/how-to/deploy-as-a-service.md has it.
+# File name of a backup to restore into the first peer's volume while all peers are stopped. Set it only to render
+# templates/restore.yaml, never for an installation. See docs/how-to/deploy-as-a-service.md.
 restore: ""
 
 # For clusters with the Prometheus operator.
 prometheus:
-  # Has the peers' metrics read. With a secret that opens port 2112, which asks for no token, to the cluster's network.
+  # Create a PodMonitor. With a secret, this exposes port 2112, which needs no token, to the cluster network.
   monitor: false
-  # The rules of alerts.yaml.
+  # Create a PrometheusRule from alerts.yaml.
   alerts: false
 
 nodeSelector: {}

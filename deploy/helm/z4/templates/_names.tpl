@@ -14,7 +14,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 
-{{- /* A value as it was written: Helm would make 2e+09 of a large number. */ -}}
+{{- /* Render a value as written. Helm would otherwise format a large number as 2e+09. */ -}}
 {{- define "z4.text" -}}
 {{ ternary . (toJson .) (kindIs "string" .) }}
 {{- end }}
@@ -23,7 +23,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{ .Values.image.repository }}:{{ include "z4.text" (.Values.image.tag | default .Chart.AppVersion) }}
 {{- end }}
 
-{{- /* The peer ports of all peers, the same list for each. */ -}}
+{{- /* The addresses of all peers, for Z4_JOIN. */ -}}
 {{- define "z4.join" -}}
 {{- $addresses := list }}
 {{- range until (int .Values.replicas) }}

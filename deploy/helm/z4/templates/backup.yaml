@@ -5,7 +5,7 @@ kind: PersistentVolumeClaim
 metadata:
   name: {{ $name }}-backups
   labels: {{- include "z4.labels" . | nindent 4 }}
-  # They outlive the release.
+  # Backups are retained when the release is uninstalled.
   annotations: {helm.sh/resource-policy: keep}
 spec:
   accessModes: [ReadWriteOnce]
@@ -21,7 +21,7 @@ metadata:
   labels: {{- include "z4.labels" . | nindent 4 }}
 spec:
   schedule: {{ .Values.backup.schedule | quote }}
-  # One that hangs must not keep the next ones from running.
+  # A hung backup must not block later ones.
   concurrencyPolicy: Replace
   jobTemplate:
     spec:
@@ -44,7 +44,7 @@ spec:
               securityContext: {{- include "z4.containerSecurity" . | nindent 16 }}
               command: [/bin/bash, -ec]
               args:
-                # The former file of this day stays until the new one is known to be whole.
+                # Keep last week's file until the new backup has been verified.
                 - |
                   file=/backup/z4-$(date +%a).backup
                   z4t backup "$file.new"{{ if .Values.clientCertificates }} --cert /etc/z4/client.crt --key /etc/z4/client.key{{ end }}

@@ -1,6 +1,6 @@
 {{- if .Values.restore }}
 {{- $name := include "z4.name" . }}
-# Puts a backup into the volume of the first peer, while no peer runs: docs/how-to/deploy-as-a-service.md, "On Kubernetes".
+# Restores a backup into the first peer's volume. Stop all peers first: see docs/how-to/deploy-as-a-service.md.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -26,7 +26,7 @@ spec:
           securityContext: {{- include "z4.containerSecurity" . | nindent 12 }}
           command: [/bin/bash, -ec]
           args:
-            # What the peer had stays beside it, until somebody deletes it.
+            # The existing data is moved aside, and must be deleted manually.
             - |
               z4t backup verify /backup/{{ .Values.restore }}
               former=/var/lib/z4/before-$(date +%s)

@@ -1,5 +1,5 @@
 {{- $name := include "z4.name" . }}
-# For clients: whichever peer is ready.
+# Routes clients to any peer that is ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -11,7 +11,7 @@ spec:
     - {name: service, port: 6355, targetPort: service}
     - {name: mysql, port: 3306, targetPort: mysql}
 ---
-# Gives each peer a name of its own, also before it is ready: they have to find each other first.
+# Gives each peer a stable DNS name before it is ready, because peers must find each other to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -24,7 +24,7 @@ spec:
   ports:
     - {name: peers, port: 6356, targetPort: peers}
 ---
-# Nodes are emptied one peer at a time, so that a majority stays.
+# Node drains evict one peer at a time, which preserves quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

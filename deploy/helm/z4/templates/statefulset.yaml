@@ -1,5 +1,5 @@
 {{- if not (or .Values.secret .Values.insecure) }}
-{{- fail "z4 needs to know its callers: name a Secret with `--set secret=NAME` (docs/how-to/deploy-as-a-service.md), or try it out without credentials: `--set insecure=true`" }}
+{{- fail "credentials are required: pass `--set secret=NAME` (see docs/how-to/deploy-as-a-service.md), or `--set insecure=true` to evaluate z4 without authentication" }}
 {{- end }}
 {{- if and .Values.clientCertificates (not .Values.secret) }}
 {{- fail "clientCertificates requires a secret: add `--set secret=NAME`" }}
@@ -13,7 +13,7 @@ metadata:
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-peers
-  # The first start needs all of them; an update goes on when the last peer is ready again.
+  # Forming the cluster requires all peers. A rolling update still waits for each peer to become ready.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "z4.selector" . | nindent 6 }}
@@ -21,7 +21,7 @@ spec:
     metadata:
       labels: {{- include "z4.selector" . | nindent 8 }}
     spec:
-      # Variables of services called z4 would look like settings.
+      # The link variables of a service named z4 would look like settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 30
@@ -44,7 +44,7 @@ spec:
             - name: Z4_PEER_ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: Z4_JOIN, value: {{ include "z4.join" . | quote }}}
-            # As in that list, and also for a peer that is not on it: `kubectl scale` does not make it longer.
+            # Set explicitly, because `kubectl scale` adds peers without adding them to Z4_JOIN.
             - {name: Z4_PEER_ADVERTISE_ADDR, value: $(Z4_PEER_ID).{{ $name }}-peers.{{ .Release.Namespace }}.svc:6356}
             {{- if .Values.secret }}
             - {name: Z4_ACCESS_FILE, value: /etc/z4/access.toml}
@@ -55,7 +55,7 @@ spec:
             - {name: Z4_TLS_CLIENT_AUTH, value: required}
             - {name: Z4_TLS_CLIENT_CA_FILE, value: /etc/z4/client-ca.crt}
             {{- end }}
-            # For z4t within the pod: its certificate has this name, and not that of the loopback.
+            # For z4t inside the pod. The certificate is valid for this name, but not for localhost.
             - {name: Z4_ENDPOINT, value: $(Z4_PEER_ID).{{ $name }}-peers.{{ .Release.Namespace }}.svc:6355}
             - {name: Z4_TOKEN_FILE, value: /etc/z4/admin-token}
             {{- if .Values.prometheus.monitor }}
